@@ -10,6 +10,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Final
 
@@ -59,7 +60,8 @@ class SendingThreads:
                 sent = 0
             finally:
                 os.close(descriptor)
-            self._loop.call_soon_threadsafe(done, rest_of(parts, sent))
+            with suppress(RuntimeError):  # the loop is closed: the server has ended
+                self._loop.call_soon_threadsafe(done, rest_of(parts, sent))
             del work, parts  # while the thread waits, it keeps no response
 
 

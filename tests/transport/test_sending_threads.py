@@ -6,6 +6,8 @@ import asyncio
 import errno
 import os
 import random
+import socket
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -49,6 +51,37 @@ async def sending(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Runnin
         yield run, sizes
 
 
+@pytest.fixture
+def may_write(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Threads write to their sockets only after this event has been set."""
+    event, writev = threading.Event(), os.writev
+
+    def delayed(descriptor: int, parts: list[bytes]) -> int:
+        assert event.wait(WAIT_SECONDS)
+        return writev(descriptor, parts)
+
+    monkeypatch.setattr(os, "writev", delayed)
+    return event
+
+
+def test_thread_that_outlives_the_event_loop_ends_without_an_error(
+    may_write: threading.Event,
+) -> None:
+    """pytest fails a test in which a thread raises an exception."""
+    loop = asyncio.new_event_loop()
+    threads, others = SendingThreads(loop, 1), set(threading.enumerate())
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        for part in (b"first ", b"second"):
+            assert threads.send(asyncio.Transport({"socket": ours}), [part], lambda rest: None)
+        (thread,) = (t for t in set(threading.enumerate()) - others if t.name == "send")
+        threads.close()
+        loop.close()
+        may_write.set()
+        thread.join(WAIT_SECONDS)
+        assert theirs.recv(100) == b"first second"
+
+
 async def test_two_streams_arrive_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     async with sending(monkeypatch) as (run, sizes):
         client = await RawClient.connect(run.port, HELLO)
@@ -81,7 +114,9 @@ async def test_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatc
         sock.close()
 
 
-async def test_goaway_follows_what_a_thread_sends(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_goaway_follows_what_a_thread_sends(
+    monkeypatch: pytest.MonkeyPatch, may_write: threading.Event
+) -> None:
     async with sending(monkeypatch) as (run, sizes):
         client = await RawClient.connect(run.port, HELLO)
         client.send(opened(1))
@@ -89,6 +124,7 @@ async def test_goaway_follows_what_a_thread_sends(monkeypatch: pytest.MonkeyPatc
         (connection,) = run.server._endpoints[0].connections
         assert connection._thread_sends  # type: ignore[attr-defined]
         connection.fault(11, "enough")  # type: ignore[attr-defined]
+        may_write.set()
         await client.until_closed()
         assert client.frames[-1].kind == frames.GOAWAY
         data = b"".join(f.payload for f in client.frames if f.kind == frames.DATA)
