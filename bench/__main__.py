@@ -16,6 +16,7 @@ from pathlib import Path
 from bench import cluster
 from bench.connection import ReplyFailed
 from bench.control_plane import list_objects, many_leases, many_watchers
+from bench.delays import long_operations, watch_during_large_responses
 from bench.measures import FULL, MEASURES, QUICK, Measure, Run, Scale, WrongResult, load_small
 from bench.report import Samples, table
 from bench.targets import NO_SECURITY, Security, Target, etcd_target, keydeck_target
@@ -28,24 +29,29 @@ ALL_MEASURES = (
     Measure("list-objects", list_objects),
     Measure("many-watchers", many_watchers),
     Measure("many-leases", many_leases, fresh=True),
+    Measure("watch-large", watch_during_large_responses),
+    Measure("long-operations", long_operations, fresh=True),
 )
 
 
 def arguments(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="small amounts, under two minutes")
+    parser.add_argument("--quick", action="store_true", help="small amounts, a few minutes")
     parser.add_argument("--etcd", metavar="PATH", help="the etcd binary to compare with")
     parser.add_argument("--subject-etcd", metavar="PATH", help="an etcd instead of Keydeck")
     parser.add_argument("--tls", action="store_true", help="clients use TLS, with both servers")
-    names = [measure.name for measure in ALL_MEASURES]
+    names = [measure.name for measure in (*ALL_MEASURES, *cluster.MEASURES)]
     parser.add_argument("--only", action="append", choices=names, help="only this measure")
     parser.add_argument("--keys", type=int, help="number of keys in the large keyspace")
     parser.add_argument("--auth", action="store_true", help="clients log in, with both servers")
-    parser.add_argument(
-        "--cluster", type=int, choices=(3, 5), help="compare clusters of this size; puts only"
-    )
+    parser.add_argument("--cluster", type=int, choices=(3, 5), help="compare clusters of this size")
     parser.add_argument("--keep", action="store_true", help="keep data directories and logs")
-    return parser.parse_args(argv)
+    options = parser.parse_args(argv)
+    available = [m.name for m in (cluster.MEASURES if options.cluster else ALL_MEASURES)]
+    for name in options.only or ():
+        if name not in available:
+            parser.error(f"{name} is measured {'without' if options.cluster else 'with'} --cluster")
+    return options
 
 
 def _release(path: str | None) -> EtcdRelease:
@@ -126,9 +132,10 @@ def note_calls(samples: Samples) -> None:
 def clusters(options: argparse.Namespace, scale: Scale, data: Path) -> int:
     """Compare clusters and print one table."""
     subject = _release(options.subject_etcd) if options.subject_etcd else None
+    chosen = [m for m in cluster.MEASURES if not options.only or m.name in options.only]
     try:
         with cluster.running(_release(options.etcd), subject, options.cluster, data) as pair:
-            samples = cluster.measure_clusters(Run(scale), pair, run_measure)  # type: ignore[arg-type]
+            samples = cluster.measure_clusters(Run(scale), chosen, pair, run_measure)  # type: ignore[arg-type]
     except ServerFailed as failure:
         print(failure, file=sys.stderr)
         return 1

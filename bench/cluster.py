@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from bench import requests
+from bench.delays import connected, lock_handovers, watch_delays
 from bench.load import ConnectionGroup, percentile
 from bench.measures import Measure, Run, Sample, WrongResult
 from bench.report import Samples
@@ -144,6 +145,19 @@ def _many(connections: int, streams: int) -> Callable[[Run, ClusterTarget], Samp
     return measure
 
 
+def _watch_at_follower(run: Run, target: ClusterTarget) -> Sample:
+    """Fewer than 100 puts per second at the leader, and a watcher at a follower."""
+    with connected([target.leader, target.followers[-1]]) as channels:
+        delays = watch_delays(run.scale.watch_puts, channels)
+    return Sample({"watch delay p50, follower": percentile(delays, 0.5)})
+
+
+def _lock_at_followers(run: Run, target: ClusterTarget) -> Sample:
+    """20 clients of the followers compete for one lock."""
+    members = target.followers * (20 // len(target.followers))
+    return Sample({"lock handovers, followers": lock_handovers(run.scale.ranges, members)})
+
+
 def _check(target: ClusterTarget, before: int, count: int) -> None:
     written = target.leader.revision() - before
     if written != count:
@@ -157,6 +171,8 @@ MEASURES = (
         Measure(f"put-{connections}x{streams}", _many(connections, streams))  # type: ignore[arg-type]
         for connections, streams in CONCURRENCIES
     ),
+    Measure("watch-follower", _watch_at_follower),  # type: ignore[arg-type]
+    Measure("lock", _lock_at_followers),  # type: ignore[arg-type]
 )
 
 
@@ -192,11 +208,12 @@ def running(
 
 def measure_clusters(
     run: Run,
+    measures: Sequence[Measure],
     pair: tuple[ClusterTarget, ClusterTarget],
     run_measure: Callable[[Measure, Run, tuple[ClusterTarget, ClusterTarget], Samples], None],
 ) -> Samples:
     samples = Samples((pair[0].label, pair[1].label))
-    for measure in MEASURES:
+    for measure in measures:
         print(measure.name, file=sys.stderr, flush=True)
         for target in pair:
             target.find_leader()

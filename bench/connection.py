@@ -157,12 +157,15 @@ class Connection:
             position = end
         self._rest = data[position:]
         self.outstanding -= finished
-        self.data_bytes += body
-        self._unrenewed += body
+        self._count_data(body)
+        return finished
+
+    def _count_data(self, size: int) -> None:
+        self.data_bytes += size
+        self._unrenewed += size
         if self._unrenewed > RENEW_BYTES:
             self.send_raw(frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", self._unrenewed)))
             self._unrenewed = 0
-        return finished
 
     def read(self) -> bytes:
         """Available data; empty if it was only part of the TLS protocol."""
@@ -182,7 +185,7 @@ class Connection:
         fields = self._decode(block, flags)
         if fields.get(":status") != "200":
             raise ReplyFailed(f"HTTP status {fields.get(':status')}")
-        if _leaves_table(block):
+        if leaves_table(block):
             self._known_headers.add(block)
 
     def _check_trailers(self, block: bytes, flags: int) -> None:
@@ -191,13 +194,13 @@ class Connection:
             raise ReplyFailed(
                 f"grpc-status {fields.get('grpc-status')}: {fields.get('grpc-message')}"
             )
-        if _leaves_table(block):
+        if leaves_table(block):
             self._known_trailers.add(block)
 
     def _decode(self, block: bytes, flags: int) -> dict[str, str]:
         if flags & 0x28 or not flags & END_HEADERS:
             raise ReplyFailed("padded, prioritised or continued header frames are not supported")
-        if not _leaves_table(block):
+        if not leaves_table(block):
             self._known_headers.clear()
             self._known_trailers.clear()
         return {str(name): str(value) for name, value in self._decoder.decode(block)}
@@ -216,7 +219,7 @@ class Connection:
             raise ReplyFailed(f"frame type {kind} on stream {stream_id}: {payload[:100]!r}")
 
 
-def _leaves_table(block: bytes) -> bool:
+def leaves_table(block: bytes) -> bool:
     """Whether no field of the block changes the HPACK dynamic table (RFC 7541 §6)."""
     position = 0
     while position < len(block):

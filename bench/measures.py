@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from bench import h2load, requests
 from bench.load import ConnectionGroup, Result, percentile
@@ -37,6 +38,7 @@ class Scale:
     keepalives: int
     old_revisions: int
     watched_seconds: int
+    deleted_keys: int = 200_000
 
 
 QUICK = Scale(2, 100_000, 1_500, 30_000, 40_000, 500, 20, 20_000, 150, 50_000, 100_000, 3)
@@ -183,19 +185,25 @@ def range_1000(run: Run, target: Target) -> Sample:
     return _rate_sample("range of 1000 keys", result, cpu, target)
 
 
-def large_responses(run: Run, target: Target) -> Sample:
-    """10 connections with one stream each read 10 values of 500 kB."""
-    for number in range(10):
-        put = rpc.PutRequest(key=b"/large/%d" % number, value=b"%d" % number * 500_000)
+def write_large(target: Target, values: int) -> rpc.RangeRequest:
+    """Write 5 MB in so many values; returns the request that reads them."""
+    prefix = b"/large/%d/" % values
+    for number in range(values):
+        put = rpc.PutRequest(key=requests.key(number, prefix), value=b"v" * (5_000_000 // values))
         target.kv.Put(put, timeout=30)
-    body = rpc.RangeRequest(key=b"/large/", range_end=b"/large0").SerializeToString()
-    one = target.kv.Range(rpc.RangeRequest.FromString(body), timeout=30)
+    return rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0")
+
+
+def large_responses(values: int, run: Run, target: Target) -> Sample:
+    """10 connections with one stream each read 5 MB in so many values."""
+    request = write_large(target, values)
+    one = target.kv.Range(request, timeout=30)
     with ConnectionGroup(target.address, requests.RANGE, 10) as group:
-        group.prepare([body] * run.scale.ranges)
+        group.prepare([request.SerializeToString()] * run.scale.ranges)
         cpu = target.cpu()
         result = group.run(1)
     _check_read(target, result, one.ByteSize())
-    return _rate_sample("response of 5 MB", result, cpu, target)
+    return _rate_sample(f"response of 5 MB, {values} values", result, cpu, target)
 
 
 def lease_keepalive(run: Run, target: Target) -> Sample:
@@ -333,7 +341,8 @@ MEASURES = (
     Measure("get-serializable", get_serializable),
     Measure("get-deadline", get_deadline),
     Measure("range-1000", range_1000),
-    Measure("large-responses", large_responses),
+    Measure("large-values", partial(large_responses, 10)),
+    Measure("large-responses", partial(large_responses, 500)),
     Measure("put-many", put_many),
     Measure("txn", txn_create),
     Measure("watch", watch_fan_out),

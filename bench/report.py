@@ -26,22 +26,25 @@ class Row:
 
 ROWS = {
     "put 1x1": Row("/s", True),
-    "put latency p50": Row("ms", False, "≤ 1"),
-    "put latency p99": Row("ms", False, "≤ 1"),
-    "put 100x10": Row("/s", True, "≥ 3"),
+    "put latency p50": Row("ms", False, "≤ 0.9"),
+    "put latency p99": Row("ms", False, "≤ 0.9"),
+    "put 100x10": Row("/s", True, "≥ 2.5"),
     "get linearizable": Row("/s", True, "≥ 3"),
     "get serializable": Row("/s", True, "≥ 3"),
     "get with deadline": Row("/s", True),
     "range of 1000 keys": Row("/s", True),
-    "response of 5 MB": Row("/s", True),
-    "txn create 100x10": Row("/s", True),
+    "response of 5 MB, 10 values": Row("/s", True, "≥ 1.5"),
+    "response of 5 MB, 500 values": Row("/s", True, "≥ 1.5"),
+    "watch delay p50, 5 MB responses on other connection": Row("ms", False, "≤ 1"),
+    "watch delay p50, 5 MB responses on same connection": Row("ms", False, "≤ 1"),
+    "txn create 100x10": Row("/s", True, "≥ 2"),
     "watch deliveries": Row("/s", True, "≥ 2"),
-    "lease keep-alives": Row("/s", True),
+    "lease keep-alives": Row("/s", True, "≥ 1.5"),
     "load of the large keyspace": Row("/s", True),
     "page of 100": Row("/s", True, "≥ 100"),
-    "memory after load (RSS)": Row("MB", False, "≤ 0.8"),
+    "memory after load (RSS)": Row("MB", False, "≤ 0.5"),
     "memory after load (anonymous)": Row("MB", False),
-    "restart": Row("s", False, "≤ 0.6"),
+    "restart": Row("s", False, "≤ 0.5"),
     "memory after restart (RSS)": Row("MB", False, "≤ 0.8"),
     "compaction of the large keyspace": Row("s", False),
     "list of 10,000 objects, pages": Row("s", False),
@@ -50,10 +53,15 @@ ROWS = {
     "watch delay p99, 1000 watchers": Row("ms", False),
     "leases granted": Row("/s", True),
     "keep-alives of 100,000 leases": Row("/s", True),
-    "compaction": Row("s", False),
+    "compaction": Row("s", False, "≤ 1"),
     "defragmentation": Row("s", False),
     "put p99 meanwhile": Row("ms", False),
     "put max meanwhile": Row("ms", False),
+}
+ROWS |= {
+    f"{operation}, {what}": Row(unit, False)
+    for operation in ("DeleteRange", "LeaseRevoke", "Compact", "10 logins")
+    for what, unit in (("duration", "s"), ("slowest get meanwhile", "ms"))
 }
 _CLUSTER_BUDGETS = {"/s": "≥ 1", "ms": "≤ 1", "µs": ""}
 ROWS |= {
@@ -65,6 +73,10 @@ ROWS |= {
     f"put {load}, {what}": Row(unit, unit == "/s", _CLUSTER_BUDGETS[unit])
     for load in ("1x64", "8x8", "100x10")
     for what, unit in (("leader", "/s"), ("leader CPU", "µs"), ("follower CPU", "µs"))
+}
+ROWS |= {
+    "watch delay p50, follower": Row("ms", False, "≤ 1"),
+    "lock handovers, followers": Row("/s", True, "≥ 1.5"),
 }
 """Results of clusters with several members of each kind (bench/cluster.py)."""
 _FACTOR = {"/s": 1.0, "ms": 1e3, "MB": 1 / 1e6, "s": 1.0, "µs": 1e6}

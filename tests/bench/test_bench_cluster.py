@@ -28,7 +28,7 @@ def test_every_result_of_a_cluster_has_a_row(tmp_path: Path) -> None:
         for number in range(3)
     ]
     target = ClusterTarget("three", servers)
-    run = Run(replace(QUICK, lone_puts=20, puts=2000))
+    run = Run(replace(QUICK, lone_puts=20, puts=2000, watch_puts=5, ranges=40))
     try:
         target.start()
         assert len(target.followers) == 2

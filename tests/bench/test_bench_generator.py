@@ -8,7 +8,7 @@ import pytest
 from hpack import Decoder, Encoder
 
 from bench import requests
-from bench.connection import Address, ReplyFailed, _leaves_table
+from bench.connection import Address, ReplyFailed, leaves_table
 from bench.frames import Script, deadline_blocks, header_blocks
 from bench.load import ConnectionGroup, percentile
 from bench.measures import Sample
@@ -39,11 +39,11 @@ def test_deadlines_differ_for_each_call() -> None:
 def test_blocks_that_change_the_dynamic_table_are_recognised() -> None:
     encoder = Encoder()
     literal = encoder.encode([("grpc-status", "0")])
-    assert not _leaves_table(literal)
-    assert _leaves_table(encoder.encode([("grpc-status", "0")]))
+    assert not leaves_table(literal)
+    assert leaves_table(encoder.encode([("grpc-status", "0")]))
     # RFC 7541 §6.2.2, §6.2.3 and §6.3: without indexing, never indexed, a new table size.
-    assert _leaves_table(b"\x00\x01a\x01b" + b"\x0f\x30\x01b" + b"\x10\x01a\x01b\x88")
-    assert not _leaves_table(b"\x88\x3f\xe1\x1f")
+    assert leaves_table(b"\x00\x01a\x01b" + b"\x0f\x30\x01b" + b"\x10\x01a\x01b\x88")
+    assert not leaves_table(b"\x88\x3f\xe1\x1f")
 
 
 def test_script_can_be_split_at_every_call() -> None:
@@ -73,7 +73,7 @@ def test_table_gives_ratios_of_medians() -> None:
     samples = Samples(("etcd", "Keydeck"))
     for side, rate in ((0, 100.0), (0, 200.0), (0, 110.0), (1, 330.0)):
         samples.add(side, Sample({"put 100x10": rate}))
-    assert "| put 100x10 ↑ | 110.0 /s | 330.0 /s | 3.00 | ≥ 3 |" in table(samples, ["title"])
+    assert "| put 100x10 ↑ | 110.0 /s | 330.0 /s | 3.00 | ≥ 2.5 |" in table(samples, ["title"])
 
 
 @pytest.mark.processes

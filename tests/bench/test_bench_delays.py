@@ -1,0 +1,42 @@
+"""The measures of delays, run on a member without comparing it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from bench import requests
+from bench.channel import run_until
+from bench.connection import ReplyFailed
+from bench.delays import connected, long_operations, watch_during_large_responses
+from bench.measures import QUICK, Run
+from bench.report import ROWS
+from bench.targets import Target, keydeck_target
+from kvserver.proto import rpc_pb2 as rpc
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture
+def target(tmp_path: Path) -> Iterator[Target]:
+    member = keydeck_target(tmp_path / "data")
+    member.start()
+    yield member
+    member.stop()
+
+
+def test_every_delay_has_a_row(target: Target) -> None:
+    """The measures also check the events and deletions that they cause."""
+    run = Run(replace(QUICK, watch_puts=3, deleted_keys=6000))
+    for measure in (watch_during_large_responses, long_operations):
+        assert measure(run, target).values.keys() <= ROWS.keys()
+
+
+def test_channel_raises_the_error_of_a_call(target: Target) -> None:
+    with connected([target]) as channels:
+        channels[0].call(requests.PUT, rpc.PutRequest())
+        with pytest.raises(ReplyFailed, match="key is not provided"):
+            run_until(channels, lambda: False)
