@@ -1,11 +1,12 @@
-"""Delays commit-only appends so that the commit index can be sent with the next entries.
+"""Delays commit-only appends under load, so that the commit index is sent with the next entries.
 
-Without this, a leader sends every commit at once in an append without entries, and each follower
-responds to it. With one writer after the other that is half of all messages and of their cost on
+A leader normally sends every commit at once in an append without entries, and each follower
+responds to it. With one write after the other that is half of all messages and of their cost on
 both sides, although the append of the next put contains the same index a fraction of a millisecond
-later. So a commit-only append is delayed by up to 2 ms, unless a client waits for it: a member that
-has forwarded a write or a read needs the commit to answer. It isn't delayed during a conf change
-either, because a removed member may never get another one.
+later. So if a commit follows the previous one within 2 ms, its append is delayed by up to 2 ms,
+unless a client waits for it: a member that has forwarded a write or a read needs the commit to
+answer. It isn't delayed during a conf change either, because a removed member may never get another
+one.
 
 For raft, a delayed append is the same as a lost one. Owner: the event loop.
 """
@@ -33,6 +34,7 @@ class CommitBroadcaster:
         self._node = node
         self._wakeup = wakeup
         self._committed = node.committed
+        self._committed_at = 0.0
         self._held: deque[tuple[int, float]] = deque()
         """Commit indexes that a follower may not know, and since when."""
         self._eager_until: dict[int, float] = {}
@@ -50,10 +52,12 @@ class CommitBroadcaster:
         self._committed = committed
         if not node.is_leader or node.is_alone:
             return
-        if node.has_pending_conf_change:
+        now = self._loop.time()
+        is_quiet = now - self._committed_at > COMMIT_DELAY_SECONDS
+        self._committed_at = now
+        if is_quiet or node.has_pending_conf_change:
             node.broadcast_commit()
             return
-        now = self._loop.time()
         for member in self._expecting(now):
             node.send_commit(member)
         self._held.append((committed, now))

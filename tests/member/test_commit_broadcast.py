@@ -56,7 +56,7 @@ class Loop:
 
 
 class Rig:
-    """The leader of three members, both others of which know all that is committed."""
+    """The leader of three members, which has just sent its first commit index to the others."""
 
     def __init__(self, voters: tuple[int, ...] = (OURS, SECOND, THIRD)) -> None:
         self.loop = Loop()
@@ -76,7 +76,6 @@ class Rig:
                 self.node.step(Message(MessageType.VOTE_RESPONSE, OURS, voter, self.node.term))
             self.turn()
             self.acknowledge(SECOND, THIRD)
-            self.loop.move(COMMIT_DELAY_SECONDS)
             self.acknowledge(SECOND, THIRD)
         self.heard.clear()
 
@@ -128,6 +127,13 @@ def rig() -> Rig:
     return Rig()
 
 
+def test_commit_index_after_a_pause_is_sent_at_once(rig: Rig) -> None:
+    for _ in range(3):
+        assert rig.wait(COMMIT_DELAY_SECONDS * 1.5) == []
+        index = rig.put(SECOND)
+        assert rig.heard == [(SECOND, 0, index), (THIRD, 0, index)]
+
+
 def test_commit_index_with_entries_soon_after_is_not_sent_alone(rig: Rig) -> None:
     rig.put(SECOND, THIRD)
     rig.loop.move(COMMIT_DELAY_SECONDS / 2)
@@ -143,6 +149,7 @@ def test_commit_index_without_new_entries_is_sent_after_the_delay(rig: Rig) -> N
     assert rig.heard == []
     assert rig.wait() == [(SECOND, 0, index), (THIRD, 0, index)]
     assert rig.wait(1) == []
+    rig.put(THIRD)
     index = rig.put(THIRD)
     assert rig.wait() == [(SECOND, 0, index), (THIRD, 0, index)]
 
@@ -167,6 +174,7 @@ def test_commit_index_for_a_member_with_waiting_clients_is_not_delayed(rig: Rig)
     assert rig.heard == [(SECOND, 0, first), (SECOND, 0, second)]
     assert rig.wait() == [(THIRD, 0, second)]
     rig.loop.move(COMMIT_EAGER_SECONDS)
+    rig.put(THIRD)
     rig.heard.clear()
     rig.put(THIRD)
     assert rig.heard == []
