@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
+from sortedcontainers import SortedList
+
 
 class Lease:
     """Owner: the loop, through the `Lessor`.
@@ -20,21 +22,23 @@ class Lease:
         self.remaining_seconds = 0
         self.deadline = inf
         self.queued_at = inf
-        # None, the only key, or a set: a set of one would be larger than all the rest.
-        self._keys: bytes | set[bytes] | None = None
+        # A list of one key would be larger than all the rest. More keys are kept in order, because
+        # sorting them for a revocation would block the event loop.
+        self._keys: bytes | SortedList | None = None
 
     def attach(self, key: bytes) -> None:
         keys = self._keys
         if keys is None:
             self._keys = key
-        elif isinstance(keys, set):
-            keys.add(key)
+        elif isinstance(keys, SortedList):
+            if key not in keys:
+                keys.add(key)
         elif keys != key:
-            self._keys = {keys, key}
+            self._keys = SortedList((keys, key))
 
     def detach(self, key: bytes) -> None:
         keys = self._keys
-        if isinstance(keys, set):
+        if isinstance(keys, SortedList):
             keys.discard(key)
         elif keys == key:
             self._keys = None
@@ -43,7 +47,7 @@ class Lease:
         """The attached keys in ascending order (spec/lease.md V2)."""
         if self._keys is None:
             return []
-        return sorted(self._keys) if isinstance(self._keys, set) else [self._keys]
+        return list(self._keys) if isinstance(self._keys, SortedList) else [self._keys]
 
     def life_seconds(self) -> int:
         """Its remaining time under a new primary: from the checkpoint if there is one, else the

@@ -48,8 +48,8 @@ MODULES = {
     "storage": "author_log",
     "storage/backend": "flush lmdb write_buffer",
     "storage/mvcc": """
-        compaction compare event index kv_codec range range_slices restore revision
-        store txn txn_check
+        compaction compare event index key_history key_tree kv_codec range range_slices
+        restore revision store txn txn_check
     """,
     "storage/wal": "encoder frame payload wal writer",
     "transport": """

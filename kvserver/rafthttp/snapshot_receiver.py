@@ -182,8 +182,6 @@ class SnapshotReceiver:
         conf_state = encode_conf_state(snapshot.conf_state)
         backend.commit_marks(snapshot.index, snapshot.term, conf_state)
         await self._flush(backend)
-        for _ in builder.sort_in_slices():
-            await asyncio.sleep(0)
         return builder
 
     async def _flush(self, backend: FileBackend) -> None:

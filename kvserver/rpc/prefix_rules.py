@@ -31,7 +31,6 @@ from kvserver.rpc.in_process import AnyCall, AnyStream
 from kvserver.rpc.interceptors import UnaryHandler, parse
 from kvserver.rpc.operations import Operation, operations_of
 from kvserver.storage.mvcc.range import interval_end
-from kvserver.storage.mvcc.revision import revision_key_of
 from kvserver.storage.mvcc.store import Store
 
 if TYPE_CHECKING:
@@ -113,11 +112,11 @@ class PrefixRules:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def load(self) -> None:
-        """Read the rules that have changed from the store. Two look-ups if there is none."""
-        index = self._store.index
-        first, last = index.live_positions(RULES_PREFIX, RULES_END)
-        keys = index.live.islice(first, min(last, first + RULES_MAX))
-        found = {key: revision_key_of(index.newest[key]) for key in keys}
+        """Read the rules that have changed from the store."""
+        live = self._store.index.live
+        end = live.skip(RULES_PREFIX, RULES_END, RULES_MAX)
+        keys, revisions = live.keys(RULES_PREFIX, end), live.revisions(RULES_PREFIX, end)
+        found = dict(zip(keys, revisions, strict=True))
         if found != self._revisions:
             for key in self._revisions.keys() - found.keys():
                 self._rules.pop(key, None)
@@ -228,14 +227,13 @@ class PrefixRules:
                 )
             if (rule.format or rule.schema is not None) and not put.ignore_value:
                 yield _value_check(rule, key, put.value)
-            if rule.max_keys is not None and put.key not in index.newest:
+            if rule.max_keys is not None and not index.is_live(put.key):
                 new_keys.add(put.key)
         if rule.max_keys is not None and new_keys:
-            first, last = index.live_positions(start, _end(start))
-            if last - first + len(new_keys) > rule.max_keys:
+            count = index.live.count(start, _end(start))
+            if count + len(new_keys) > rule.max_keys:
                 raise rule.refuse(
-                    f"{rule.prefix or 'the cluster'} may hold {rule.max_keys} keys and has "
-                    f"{last - first}"
+                    f"{rule.prefix or 'the cluster'} may hold {rule.max_keys} keys and has {count}"
                 )
 
     def _check_deletes(self, rule: Rule, operations: Iterable[Operation]) -> None:
@@ -248,8 +246,7 @@ class PrefixRules:
                 each_end = interval_end(each.key, each.range_end)
                 low = max(start, each.key)
                 high = min(end, each_end) if end and each_end else end or each_end
-                first, last = self._store.index.live_positions(low, high)
-                count += last - first
+                count += self._store.index.live.count(low, high)
         if count > rule.max_deletes:
             raise rule.refuse(
                 f"{count} keys under {rule.prefix or 'the cluster'} would be deleted at once, more "

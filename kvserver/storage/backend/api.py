@@ -113,8 +113,9 @@ class Backend(Protocol):
     def append(self, revision_key: bytes, record: bytes) -> None:
         """Add a record. Its key must be higher than all keys before it."""
 
-    def append_many(self, records: dict[bytes, bytes]) -> None:
-        """Add records by their revision keys, which ascend."""
+    def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
+        """Add very many records in constant time. Their revision keys ascend, and the sequence
+        never changes. Scans and snapshots contain them; `get` need not find them."""
 
     def get(self, revision_key: bytes) -> bytes | None: ...
 

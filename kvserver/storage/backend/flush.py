@@ -56,7 +56,7 @@ class FlushJob:
 
     def _write_records(self, txn: lmdb.Transaction[bytes], grant: Grant) -> None:
         cursor = txn.cursor(self.environment.tables[KEY])
-        pieces = record_slices(self.buffer.records.items())
+        pieces = record_slices(self.buffer.pairs())
         while True:
             with grant:
                 piece = next(pieces, None)

@@ -93,12 +93,11 @@ class LmdbBackend:
         self._records[revision_key] = record
         self._active.record_bytes += len(record)
 
-    def append_many(self, records: dict[bytes, bytes]) -> None:
-        if next(iter(records)) <= self._last_key:
-            raise FatalError(f"revision {next(iter(records)).hex()} was appended out of order")
-        self._last_key = next(reversed(records))
-        self._records.update(records)
-        self._active.record_bytes += sum(map(len, records.values()))
+    def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
+        if tombstones[0][0] <= self._last_key:
+            raise FatalError(f"revision {tombstones[0][0].hex()} was appended out of order")
+        self._last_key = tombstones[-1][0]
+        self._active.tombstones.append(tombstones)
 
     def get(self, revision_key: bytes) -> bytes | None:
         record = self._records.get(revision_key)
@@ -152,7 +151,8 @@ class LmdbBackend:
                 self._active.range(first, last),
             )
             if flushing or active:
-                pairs = (p for p in pairs if p[0] not in active and p[0] not in flushing)
+                # mypyc would turn a generator expression into a list of all records.
+                pairs = filter(lambda p: p[0] not in active and p[0] not in flushing, pairs)
             return list(islice(pairs, limit))
 
     def scan_all(self) -> Iterator[list[Pair]]:

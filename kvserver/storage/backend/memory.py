@@ -162,8 +162,8 @@ class MemoryBackend:
         self._sorted_keys.append(revision_key)
         self._change(KEY, revision_key, record)
 
-    def append_many(self, records: dict[bytes, bytes]) -> None:
-        for revision_key, record in records.items():
+    def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
+        for revision_key, record in tombstones:
             self.append(revision_key, record)
 
     def get(self, revision_key: bytes) -> bytes | None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
 from itertools import islice
 
 from kvserver.storage.backend.api import Pair
@@ -22,20 +23,22 @@ class WriteBuffer:
     """One buffer. `records` and `record_bytes` are filled by the backend itself: a put is one
     dictionary store there, without a call in between (0.1 us of a put's 10 us)."""
 
-    __slots__ = ("_sorted_keys", "record_bytes", "records", "removed", "tables")
+    __slots__ = ("_sorted_keys", "record_bytes", "records", "removed", "tables", "tombstones")
 
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}
         self.record_bytes = 0
+        self.tombstones: list[Sequence[Pair]] = []
+        """Further records: those of each deletion of very many keys."""
         self.removed: set[bytes] = set()
-        """Compacted keys that are in an older layer."""
+        """Compacted keys that are in an older layer or in `tombstones`."""
         self.tables: dict[str, dict[bytes, bytes | None]] = {table: {} for table in SMALL_TABLES}
         """None is a deletion. The marks are rows of `meta` like any other."""
         self._sorted_keys: list[bytes] = []
 
     @property
     def is_empty(self) -> bool:
-        return not (self.records or self.removed or any(self.tables.values()))
+        return not (self.records or self.tombstones or self.removed or any(self.tables.values()))
 
     @property
     def pending_records(self) -> int:
@@ -44,6 +47,8 @@ class WriteBuffer:
         meta = self.tables[META]
         marks = (CONSISTENT_INDEX in meta) + (TERM in meta) + (CONF_STATE in meta)
         rows = sum(map(len, self.tables.values()))
+        for run in self.tombstones:
+            rows += len(run)
         return len(self.records) + len(self.removed) + rows - marks
 
     def remove(self, revision_keys: Iterable[bytes]) -> None:
@@ -61,7 +66,19 @@ class WriteBuffer:
         keys = self.sorted_keys()
         begin = bisect_left(keys, first)
         end = bisect_left(keys, last, begin)
-        return ((key, self.records[key]) for key in islice(keys, begin, end))
+        within = keys[begin:end]
+        runs: list[Iterator[Pair]] = [
+            zip(within, map(self.records.__getitem__, within), strict=True)
+        ]
+        for run in self.tombstones:
+            positions = range(bisect_left(run, (first,)), bisect_left(run, (last,)))
+            runs.append(map(run.__getitem__, positions))
+        return iter(merge(*runs))
+
+    def pairs(self) -> Iterator[Pair]:
+        """All records, ascending."""
+        records = self.records.items()
+        return iter(merge(records, *self.tombstones) if self.tombstones else records)
 
     def sorted_keys(self) -> list[bytes]:
         """The record keys. They were stored ascending, so the list only has to catch up."""
@@ -75,6 +92,7 @@ class WriteBuffer:
         twin = WriteBuffer()
         twin.records = self.records.copy()
         twin.record_bytes = self.record_bytes
+        twin.tombstones = self.tombstones.copy()
         twin.removed = self.removed.copy()
         twin.tables = {table: rows.copy() for table, rows in self.tables.items()}
         return twin
@@ -119,7 +137,7 @@ def record_pieces(
     """The records of all layers, the oldest one first, in ascending order and in parts of `size`
     records. With `bytes_max` a piece ends with the record that reaches it."""
     removed: set[bytes] = set().union(*(layer.removed for layer in layers))
-    for source in (stored, *(iter(layer.records.items()) for layer in layers)):
+    for source in (stored, *(layer.pairs() for layer in layers)):
         pieces = bounded_pieces(source, size, bytes_max) if bytes_max else _pieces(source, size)
         for piece in pieces:
             yield [pair for pair in piece if pair[0] not in removed] if removed else piece

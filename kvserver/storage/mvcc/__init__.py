@@ -4,7 +4,8 @@
     revision.py      encoded revisions
     kv_codec.py      encoded KeyValues and response fields
     event.py         a change, for watchers
-    key_index.py     the revisions of one key
+    key_history.py   the revisions of one key
+    key_tree.py      keys in order, each with its newest revision and its history
     index.py         all keys: live ones, deleted ones, counting
     range.py         Range; range_slices.py does the work, range_stream.py is RangeStream
     txn.py           transactions; compare.py their compares, txn_check.py checks before proposing

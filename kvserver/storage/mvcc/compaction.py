@@ -14,8 +14,7 @@ its revision.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from kvserver.limits import COMPACTION_BATCH_REVISIONS
@@ -26,7 +25,9 @@ from kvserver.storage.backend.tables import (
     META,
     SCHEDULED_COMPACT_REVISION,
 )
+from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.hash import HashScan, KVHash
+from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.open_reads import OpenReads
 from kvserver.storage.mvcc.revision import (
     RevisionKey,
@@ -43,8 +44,11 @@ HASHES_MAX: Final = 10
 """Compaction hashes that are remembered (X5)."""
 STEP_RECORDS: Final = 2000
 """Records hashed in one step. There is a pause between two steps, so each is as long as allowed."""
-STEP_KEYS: Final = 2000
-"""Keys processed in one step, which takes much less than limits.SLICE_SECONDS_MAX."""
+PAGE_KEYS: Final = 250
+STEP_KEYS: Final = 10_000
+"""Keys that one step looks at, a page at a time. Most have nothing to remove."""
+STEP_HISTORIES: Final = 1000
+"""Histories that one step searches."""
 
 
 class Removal(NamedTuple):
@@ -71,6 +75,18 @@ class Archive(Protocol):
     def is_writing(self) -> bool: ...
 
     def add(self, compaction: CompactionRange, removals: Sequence[Removal]) -> None: ...
+
+
+class _RevisionSet:
+    """A set in 256 shards: one set of a million revisions blocks the event loop when it grows."""
+
+    def __init__(self) -> None:
+        self._shards: list[set[RevisionKey]] = [set() for _ in range(256)]
+
+    def shard(self, revision: RevisionKey) -> set[RevisionKey]:
+        """Chosen by the second lowest bytes of main and sub. With the lowest ones, all shards would
+        grow at the same moment."""
+        return self._shards[revision[6] ^ revision[15]]
 
 
 class Compactions:
@@ -149,11 +165,11 @@ class CompactionJob:
         "_bound",
         "_compaction",
         "_hash",
-        "_keys",
+        "_is_collecting",
+        "_next_key",
         "_removable",
         "_scan",
         "_store",
-        "_unseen",
         "is_finished",
         "revision",
     )
@@ -164,10 +180,11 @@ class CompactionJob:
         self.is_finished = False
         self._store = store
         self._bound = bound_after(revision)
-        self._keys: dict[bytes, None] | None = None
-        self._unseen: Iterator[bytes] | None = None
-        """Keys that the first pass hasn't processed yet; None if there is no first pass."""
-        self._removable: set[RevisionKey] = set()
+        self._next_key: bytes | None = b""
+        """Where the pass over the keys continues; None at its end."""
+        self._is_collecting = hashes
+        """Whether the first pass is under way."""
+        self._removable = _RevisionSet()
         self._scan = (
             HashScan(store.backend, revision, compaction.previous, self._kept, STEP_RECORDS)
             if hashes
@@ -185,8 +202,7 @@ class CompactionJob:
         if first is not self:
             first.step()
             return False
-        keys = self._keys if self._keys is not None else self._take_keys()
-        if self._unseen is not None:
+        if self._is_collecting:
             self._collect_removable()
         elif self._scan is not None:
             if self._scan.step():
@@ -198,58 +214,58 @@ class CompactionJob:
                 archived, self._archived = self._archived, None
                 self._discard(archived)
         elif not self._store.compactions.open_reads.is_any_below(self.revision):
-            self._remove(keys)
+            self._remove()
         return self.is_finished
 
     @property
     def is_removing(self) -> bool:
         """Whether the first two passes are over."""
-        return self._keys is not None and self._unseen is None and self._scan is None
+        return self._scan is None
 
     def upcoming(self) -> Span | None:
         """Records that the next step reads: those that are hashed."""
-        return None if self._scan is None or self._unseen is not None else self._scan.upcoming()
+        return None if self._scan is None or self._is_collecting else self._scan.upcoming()
 
-    def _take_keys(self) -> dict[bytes, None]:
-        """Keys written from now on, and those that still have something to lose after this
-        compaction, gather in a new set."""
-        index = self._store.index
-        self._keys = index.removable
-        index.removable = {}
-        if self._scan is not None:
-            self._unseen = iter(self._keys)
-        return self._keys
+    def _next_batch(self, revisions_max: int) -> list[tuple[bytes, KeyHistory, list[RevisionKey]]]:
+        """The next keys that lose revisions, with their histories and these revisions."""
+        batch: list[tuple[bytes, KeyHistory, list[RevisionKey]]] = []
+        keys = histories = revisions = 0
+        while self._next_key is not None and keys < STEP_KEYS:
+            page, self._next_key = self._store.index.compactable(self._next_key, PAGE_KEYS)
+            keys += PAGE_KEYS
+            for key, history in page:
+                if histories >= STEP_HISTORIES or (batch and revisions >= revisions_max):
+                    self._next_key = key
+                    return batch
+                histories += 1
+                if removable := key_history.removable(history, self.revision, self._bound):
+                    batch.append((key, history, removable))
+                    revisions += len(removable)
+        return batch
 
     def _collect_removable(self) -> None:
-        assert self._unseen is not None
-        histories = self._store.index.histories
-        keys = list(islice(self._unseen, STEP_KEYS))
-        for key in keys:
-            history = histories.get(key)
-            if history is not None:
-                self._removable.update(history.removable(self.revision, self._bound))
-        if len(keys) < STEP_KEYS:
-            self._unseen = None
+        for _, _, revisions in self._next_batch(STEP_RECORDS):
+            for revision in revisions:
+                self._removable.shard(revision).add(revision)
+        if self._next_key is None:
+            self._is_collecting, self._next_key = False, b""
 
     def _kept(self, pairs: list[Pair]) -> list[Pair]:
-        doomed = self._removable
-        return [pair for pair in pairs if pair[0] not in doomed]
+        return [pair for pair in pairs if pair[0] not in self._removable.shard(pair[0])]
 
-    def _remove(self, keys: dict[bytes, None]) -> None:
+    def _remove(self) -> None:
         """The next batch: from the index, and from the backend as soon as it is archived."""
         index, archive = self._store.index, self._store.compactions.archive
         removed: list[RevisionKey] = []
         removed_keys: dict[RevisionKey, bytes] = {}
-        batch = self._store.compactions.batch_revisions
         failpoints.hit("compactAfterAcquiredBatchTxLock")
-        for _ in range(min(len(keys), STEP_KEYS)):
-            key = keys.popitem()[0]
-            revisions = index.compact_key(key, self.revision, self._bound)
+        for key, history, revisions in self._next_batch(self._store.compactions.batch_revisions):
+            index.remove_oldest(key, history, len(revisions))
             removed += revisions
             if archive is not None:
                 removed_keys.update(dict.fromkeys(revisions, key))
-            if len(removed) >= batch:
-                break
+        for revision in removed:  # frees them batch by batch
+            self._removable.shard(revision).discard(revision)
         removed.sort()
         if archive is None:
             self._discard(removed)
@@ -269,7 +285,7 @@ class CompactionJob:
             self._store.backend.remove_revisions(revisions)
             failpoints.hit("compactAfterCommitBatch")
             self._store.counters.compacted += len(revisions)
-        if not self._keys:
+        if self._next_key is None:
             self.is_finished = True
-            self._removable = set()
+            self._removable = _RevisionSet()
             self._store.compactions.finish(self, self._hash)

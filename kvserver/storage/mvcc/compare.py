@@ -33,7 +33,7 @@ def compare_holds(store: Store, compare: rpc_pb2.Compare) -> bool:
     range_end = compare.range_end
     if not range_end:
         return _holds(store, compare, key)
-    keys = store.index.live_keys(key, interval_end(key, range_end))
+    keys = store.index.live.keys(key, interval_end(key, range_end))
     if not keys:
         return compare.target != _VALUE and _number_relates(store, compare, b"")
     return all(_holds(store, compare, k) for k in keys)
@@ -62,10 +62,9 @@ def _numbers(store: Store, compare: rpc_pb2.Compare, key: bytes) -> tuple[int, i
     if target == _MOD:
         return index.mod_revision(key), compare.mod_revision
     if target == _CREATE:
-        created = index.create_revision(key) if key in index.newest else 0
-        return created, compare.create_revision
+        return index.generation(key)[0], compare.create_revision
     if target == _VERSION:
-        return index.version(key) if key in index.newest else 0, compare.version
+        return index.generation(key)[1], compare.version
     if target == _LEASE:
         return store.leases.get(key, 0), compare.lease
     return 0, 0

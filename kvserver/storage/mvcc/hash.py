@@ -185,12 +185,7 @@ def _live_at(index: Index, bound: bytes) -> Kept:
     """The puts in force below `bound`."""
 
     def kept(pairs: list[Pair]) -> list[Pair]:
-        newest, find = index.revision, index.find
-        return [
-            pair
-            for pair in pairs
-            if newest(key := key_of(pair[1])) == pair[0] or find(key, bound) == pair[0]
-        ]
+        return [pair for pair in pairs if index.find(key_of(pair[1]), bound) == pair[0]]
 
     return kept
 

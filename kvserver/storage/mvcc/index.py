@@ -1,268 +1,220 @@
 """The key index: which revisions every key has (design D5). Everything here is in memory.
 
 Invariants
-- `newest` holds exactly the live keys, each with the revision of its newest put. Those without a
-  history have numbers, where possible; others share the revision key with their history.
-- `live` is the keys of `newest` in order; `dead` the keys that are not live but have history.
-- `histories` holds the keys about which `newest` does not say everything (see key_index).
-- Every revision key held here has a record in the backend.
+- `live` has the keys that exist now, each with the revision of its newest put.
+- `dead` has the deleted keys that still have a history, each with the revision of its deletion.
+- Every revision in the index has a record in the backend.
 
-Owner: the loop. Cost: count of a range O(log n) at the current revision, one dictionary look-up per
-key read there. Reads of the past look at live and dead keys and pick their revision.
+Reads of the current revision use `live` only. Reads of the past look at live and dead keys and pick
+their revision. Intervals are [key, end); an end of None means that there is none.
+
+Owner: the event loop.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
-from itertools import islice
-from typing import Any, Final
+from typing import Final
 
-from sortedcontainers import SortedList
-
-from kvserver.storage.mvcc.key_index import KeyHistory
-from kvserver.storage.mvcc.revision import (
-    Revision,
-    RevisionKey,
-    main_of,
-    number_of,
-    revision_key_of,
-    shortened,
-)
+from kvserver.storage.mvcc import key_history
+from kvserver.storage.mvcc.key_history import KeyHistory
+from kvserver.storage.mvcc.key_tree import KeyTree
+from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, main_of
 
 CHANGES_MAX: Final = 32_768
 """Number of recent creations and deletions of keys that are remembered, to count at a recent
 revision; half of them are dropped at a time. Searching all of them takes about 3 ms."""
 
-Page = tuple[list[Revision], bytes | None]
+Page = tuple[list[RevisionKey], bytes | None]
 """Revisions in key order, and the key to go on from; None at the end of the interval."""
 
 
 class Index:
     """All keys and their retained revisions."""
 
-    __slots__ = ("changes", "changes_floor", "dead", "histories", "live", "newest", "removable")
+    __slots__ = ("changes", "changes_floor", "dead", "live")
 
     def __init__(self) -> None:
-        self.newest: dict[bytes, Revision] = {}
-        self.histories: dict[bytes, KeyHistory] = {}
-        self.live: SortedList = SortedList()
-        self.dead: SortedList = SortedList()
-        self.removable: dict[bytes, None] = {}
-        """Keys with something to compact, now or after the next write. A dict as an ordered set:
-        compaction goes the same way in every replay."""
-        self.changes: list[tuple[int, bytes]] = []
-        """(main, key) of every key that came to life or died, oldest first."""
+        self.live = KeyTree()
+        self.dead = KeyTree()
+        self.changes: list[tuple[int, bytes, int]] = []
+        """(main, key, 1) for each creation and (main, key, -1) for each deletion, oldest first."""
         self.changes_floor = 0
         """`changes` is complete above this revision."""
 
     # Writing
 
-    def put(self, key: bytes, revision: RevisionKey, main: int, sub: int) -> KeyHistory | None:
-        """Record a put. Returns None if the key is new and has no history."""
-        # Hot: once per put. The caller takes create_revision and version from what it gets.
-        newest = self.newest
-        previous = newest.get(key)
-        if previous is not None:
-            newest[key] = revision
-            history = self.histories.get(key)
-            if history is None:
-                history = self.histories[key] = _history_of(revision_key_of(previous))
-            history.append(revision)
-            history.version += 1
-            self.removable[key] = None
-            return history
-        self.live.add(key)
-        self._note_change(main, key)
-        history = self.histories.get(key)
-        if history is None:
-            newest[key] = revision if sub else main
-            return None
-        newest[key] = revision
-        self.dead.remove(key)
-        history.append(revision)
-        history.create_revision = main
-        history.version = 1
-        return history
+    def put(self, key: bytes, revision: RevisionKey, main: int) -> tuple[int, int]:
+        """Record a put. Returns the create revision and the version that the key has now."""
+        if not self.live.seek(key):
+            self._create(key, revision, main, 1)
+            self._note_change(main, key, 1)
+            return main, 1
+        history = self._history_at_cursor()
+        create_revision, version = key_history.generation(history)
+        key_history.add_put(history, revision, create_revision, version + 1)
+        self.live.replace(revision, history)
+        return create_revision, version + 1
 
     def delete(self, key: bytes, tombstone: RevisionKey, main: int) -> None:
         """Record the deletion of a live key."""
-        self._add_tombstone(key, tombstone)
-        self.live.remove(key)
-        self.dead.add(key)
-        self.removable[key] = None
-        self._note_change(main, key)
+        self.add_tombstone(key, tombstone)
+        self._note_change(main, key, -1)
 
-    def add_tombstones(self, keys: list[bytes], tombstones: list[RevisionKey]) -> None:
-        """Record the deletion of live keys, given in ascending order. Until `move_to_dead` has been
-        called, only reads of past revisions are correct."""
-        # Hot, as is the second half: one request may delete a million keys.
-        for key, tombstone in zip(keys, tombstones, strict=True):
-            self._add_tombstone(key, tombstone)
-        self.removable.update(dict.fromkeys(keys))
-
-    def move_to_dead(self, keys: list[bytes], main: int) -> None:
-        """The second half of a deletion, for all of its keys or for some."""
-        live = self.live
-        first = live.bisect_left(keys[0])
-        last = first + len(keys)
-        if last <= len(live) and live[last - 1] == keys[-1]:
-            del live[first:last]
+    def add_put(
+        self, key: bytes, revision: RevisionKey, create_revision: int, version: int
+    ) -> None:
+        """Add a stored put. Earlier records of the key may have been compacted."""
+        if self.live.seek(key):
+            history = self._history_at_cursor()
+            key_history.add_put(history, revision, create_revision, version)
+            self.live.replace(revision, history)
         else:
-            for key in keys:
-                live.remove(key)
-        self.dead.update(keys)
-        if len(keys) >= CHANGES_MAX:
-            self.changes = []
-            self.changes_floor = main
+            self._create(key, revision, create_revision, version)
+
+    def add_tombstone(self, key: bytes, tombstone: RevisionKey) -> None:
+        """Add a stored deletion. Earlier records of the key may have been compacted."""
+        if self.live.seek(key):
+            history = self._history_at_cursor()
+            self.live.remove()
         else:
-            for key in keys:
-                self._note_change(main, key)
+            history = self._take_dead(key) or key_history.empty()
+        key_history.add_tombstone(history, tombstone)
+        self.dead.seek(key)
+        self.dead.insert(key, tombstone[:PUT_LENGTH], history)
 
-    def moves_quickly(self, count: int) -> bool:
-        """Whether so many neighbours are moved at once in less time than a few at a time: sorted
-        lists are built anew then (a tenth of a microsecond per key)."""
-        return len(self.live) <= 8 * count and len(self.dead) <= 4 * count
+    def _create(
+        self, key: bytes, revision: RevisionKey, create_revision: int, version: int
+    ) -> None:
+        """Insert the key at the cursor of `live`."""
+        history = self._take_dead(key)
+        if history is not None or version != 1:
+            history = history or key_history.empty()
+            key_history.add_put(history, revision, create_revision, version)
+        self.live.insert(key, revision, history)
 
-    def _add_tombstone(self, key: bytes, tombstone: RevisionKey) -> None:
-        previous = revision_key_of(self.newest.pop(key))
-        history = self.histories.get(key)
-        if history is None:
-            self.histories[key] = KeyHistory((previous, tombstone))
-        else:
-            history.append(tombstone)
+    def _history_at_cursor(self) -> KeyHistory:
+        return self.live.history() or key_history.created_by(self.live.revision())
 
-    def compact_key(self, key: bytes, revision: int, bound: bytes) -> list[RevisionKey]:
-        """Remove revisions that no read can need after a compaction; returns their keys."""
-        history = self.histories.get(key)
-        if history is None:
-            return []
-        dropped = history.removable(revision, bound)
-        del history[: len(dropped)]
-        newest = self.newest.get(key)
-        if not history:
-            del self.histories[key]
-            self.dead.remove(key)
-        elif newest is None or len(history) > 1:
-            self.removable[key] = None
-        elif history.version == 1:
-            del self.histories[key]
-            self.newest[key] = shortened(history[0])
-        return dropped
+    def _take_dead(self, key: bytes) -> KeyHistory | None:
+        if not self.dead.size or not self.dead.seek(key):
+            return None
+        history = self.dead.history()
+        self.dead.remove()
+        return history
+
+    # Compacting
+
+    def compactable(
+        self, key: bytes, limit: int
+    ) -> tuple[list[tuple[bytes, KeyHistory]], bytes | None]:
+        """Look at `limit` live and as many dead keys from `key` on. Returns those that have
+        superseded revisions or a tombstone, ascending, and the key to go on from."""
+        stop = self._skip(key, None, limit)
+        found = []
+        for tree, kept in ((self.live, 1), (self.dead, 0)):
+            histories = tree.histories(key, stop)
+            if any(histories):
+                for position, each in enumerate(tree.keys(key, stop)):
+                    history = histories[position]
+                    if history is not None and key_history.length(history) > kept:
+                        found.append((each, history))
+        found.sort()
+        return found, stop
+
+    def remove_oldest(self, key: bytes, history: KeyHistory, count: int) -> None:
+        """Remove `count` revisions from the key's history."""
+        key_history.remove_oldest(history, count)
+        left = key_history.length(history)
+        if not left:
+            self._take_dead(key)
+        elif left == 1 and key_history.generation(history)[1] == 1 and self.live.seek(key):
+            self.live.replace(self.live.revision(), None)
 
     def discard_some(self, count: int) -> bool:
         """Free about `count` keys of an index that is no longer used; True when it is empty.
-        Freeing a million at once would block the loop for 0.2 s."""
-        tables: tuple[dict[bytes, Any], ...] = (self.newest, self.histories, self.removable)
-        for table in tables:
-            for _ in range(min(count, len(table))):
-                table.popitem()
-        for keys in (self.live, self.dead):
-            for _ in range(min(count, len(keys))):
-                keys.pop()
+        Freeing a million at once would block the event loop."""
+        self.live.discard_some(count)
+        self.dead.discard_some(count)
         self.changes.clear()
-        return not (any(tables) or self.live or self.dead)
+        return not (self.live.size or self.dead.size)
 
     # Looking up one key
 
+    def is_live(self, key: bytes) -> bool:
+        return self.live.seek(key)
+
     def revision(self, key: bytes) -> RevisionKey | None:
         """Of its newest put; None if the key isn't live."""
-        newest = self.newest.get(key)
-        return None if newest is None else revision_key_of(newest)
+        return self.live.revision() if self.live.seek(key) else None
 
     def mod_revision(self, key: bytes) -> int:
         """0 if the key isn't live."""
-        newest = self.newest.get(key)
-        return 0 if newest is None else number_of(newest)
+        return main_of(self.live.revision()) if self.live.seek(key) else 0
 
-    def create_revision(self, key: bytes) -> int:
-        """Of a live key."""
-        history = self.histories.get(key)
-        return self.mod_revision(key) if history is None else history.create_revision
-
-    def version(self, key: bytes) -> int:
-        """Of a live key."""
-        history = self.histories.get(key)
-        return 1 if history is None else history.version
+    def generation(self, key: bytes) -> tuple[int, int]:
+        """The create revision and the version; both are 0 if the key isn't live."""
+        return key_history.generation(self._history_at_cursor()) if self.live.seek(key) else (0, 0)
 
     def find(self, key: bytes, bound: bytes) -> RevisionKey | None:
         """The newest put of `key` below `bound`, which is `bound_after` some revision."""
-        newest = self.revision(key)
-        if newest is not None and newest < bound:
-            return newest
-        history = self.histories.get(key)
-        return None if history is None else history.find(bound)
+        if self.live.seek(key):
+            newest = self.live.revision()
+            return newest if newest < bound else _find(self.live.history(), bound)
+        return _find(self.dead.history(), bound) if self.dead.seek(key) else None
 
-    # Looking up several keys. Intervals are [key, end), end None meaning no end.
-
-    def revisions(self, keys: list[bytes]) -> list[Revision]:
-        """Of the newest puts of live keys."""
-        return list(map(self.newest.__getitem__, keys))
-
-    def live_keys(self, key: bytes, end: bytes | None) -> list[bytes]:
-        first, last = self.live_positions(key, end)
-        return list(self.live.islice(first, last))
-
-    def live_positions(self, key: bytes, end: bytes | None) -> tuple[int, int]:
-        """Positions of the first live key of the interval and of the first one after it; the
-        difference is their number."""
-        live = self.live
-        first = live.bisect_left(key)
-        if end is None:
-            return first, len(live)
-        return (first, live.bisect_left(end)) if end > key else (first, first)
+    # Looking up several keys
 
     def page(self, key: bytes, end: bytes | None, limit: int) -> Page:
         """At most `limit` revisions from `key` on, as of now."""
-        keys = list(islice(_within(self.live, key, end), limit))
-        following = keys[-1] + b"\0" if len(keys) == limit else None
-        return self.revisions(keys), following
+        stop = self.live.skip(key, end, limit)
+        return self.live.revisions(key, stop), None if stop == end else stop
 
     def page_at(self, key: bytes, end: bytes | None, limit: int, bound: bytes) -> Page:
-        """The newest revisions below `bound` of at most `limit` keys from `key` on. There may be
-        fewer, because keys that didn't exist at that time are also counted."""
-        keys = list(islice(_within(self.live, key, end), limit))
-        dead = list(islice(_within(self.dead, key, end), limit)) if self.dead else []
-        if dead:
-            keys += dead
-            keys.sort()
-            del keys[limit:]
-        following = keys[-1] + b"\0" if len(keys) == limit else None
-        find = self.find
-        return [found for k in keys if (found := find(k, bound)) is not None], following
+        """The newest revisions below `bound` of at most `limit` live and as many dead keys from
+        `key` on. Keys that didn't exist at that time count towards the limit, too."""
+        stop = self._skip(key, end, limit)
+        following = None if stop == end else stop
+        live, dead = self.live.revisions(key, stop), self.dead.revisions(key, stop)
+        if max(live + dead, default=b"") < bound:  # none of the keys has changed since
+            return live, following
+        rows: list[tuple[bytes, RevisionKey]] = []
+        for tree, revisions in ((self.live, live), (self.dead, dead)):
+            histories = tree.histories(key, stop)
+            for position, each in enumerate(tree.keys(key, stop)):
+                if revisions[position] >= bound:
+                    if found := _find(histories[position], bound):
+                        rows.append((each, found))
+                elif tree is self.live:
+                    rows.append((each, revisions[position]))
+        rows.sort()
+        return [revision for _, revision in rows], following
+
+    def _skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
+        """Shorten the interval to at most `count` live and `count` dead keys; returns its end."""
+        return self.dead.skip(key, self.live.skip(key, end, count), count)
 
     # Counting at a recent revision
 
-    def remembers_changes_since(self, revision: int) -> bool:
-        return revision >= self.changes_floor
+    def count_at(self, revision: int, key: bytes, end: bytes | None) -> int | None:
+        """The number of keys that the interval had at `revision`: the current number, without the
+        changes since then. None if they are no longer remembered."""
+        if revision < self.changes_floor:
+            return None
+        count = self.live.count(key, end)
+        for _, changed, growth in self.changes[bisect_left(self.changes, (revision + 1,)) :]:
+            if key <= changed and (end is None or changed < end):
+                count -= growth
+        return count
 
-    def changed_since(self, revision: int, key: bytes, end: bytes | None) -> list[bytes]:
-        """Keys of the interval that came to life or died after `revision`, which is remembered."""
-        changes = self.changes[bisect_left(self.changes, (revision + 1, b"")) :]
-        if end is None:
-            return list({k for _, k in changes if k >= key})
-        return list({k for _, k in changes if key <= k < end})
-
-    def _note_change(self, main: int, key: bytes) -> None:
+    def _note_change(self, main: int, key: bytes, growth: int) -> None:
         changes = self.changes
-        changes.append((main, key))
+        changes.append((main, key, growth))
         if len(changes) >= CHANGES_MAX:
             forgotten = len(changes) // 2
             self.changes_floor = changes[forgotten - 1][0]
             del changes[:forgotten]
 
 
-def _history_of(only: RevisionKey) -> KeyHistory:
-    """The history of a key that had none: one put, which created it."""
-    history = KeyHistory((only,))
-    history.create_revision = main_of(only)
-    history.version = 1
-    return history
-
-
-def _within(keys: SortedList, key: bytes, end: bytes | None) -> Iterator[bytes]:
-    """The keys of the interval, ascending."""
-    if end is not None and end <= key:
-        return iter(())
-    keys_within: Iterator[bytes] = keys.irange(key, end, (True, False))
-    return keys_within
+def _find(history: KeyHistory | None, bound: bytes) -> RevisionKey | None:
+    return None if history is None else key_history.find(history, bound)

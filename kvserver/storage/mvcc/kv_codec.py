@@ -13,6 +13,7 @@ from typing import Final
 
 from kvserver.platform.varint import SHORT_VARINTS, varint
 from kvserver.proto import kv_pb2
+from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
 
 _KVS_TAG: Final = [b"\x12" + length for length in SHORT_VARINTS]
 """Field 2 and a length: `RangeResponse.kvs`."""
@@ -49,6 +50,11 @@ def encode_kv(
 def encode_tombstone(key: bytes) -> bytes:
     """The record of a deletion, which only contains the key (M7)."""
     return b"\x0a" + varint(len(key)) + key
+
+
+def tombstone_pair(key: bytes, main: int, sub: int) -> tuple[RevisionKey, bytes]:
+    """A deletion as the backend stores it."""
+    return tombstone_key(main, sub), encode_tombstone(key)
 
 
 def tombstone_event_kv(tombstone: bytes, main: int) -> bytes:
@@ -88,18 +94,22 @@ def key_of(record: bytes) -> bytes:
     return record[at : at + size]
 
 
-def first_put_fields(main: int) -> bytes:
-    """What stands behind the key in the record of its first put: the revisions and version 1."""
-    revision = varint(main)
-    return b"\x10" + revision + b"\x18" + revision + b"\x20\x01"
-
-
-def has_lease(record: bytes, at: int) -> bool:
-    """Of a put's record whose version ends before `at`: behind the value there may be a lease."""
-    if at < len(record) and record[at] == 0x2A:
-        size, at = read_varint(record, at + 1)
-        at += size
-    return at < len(record)
+def numbers_of(record: bytes) -> tuple[int, int, int]:
+    """The create revision, the version and the lease of a put's record. Only records with a lease
+    or an unknown field are left to protobuf, which copies the value."""
+    create_revision = version = at = 0
+    while at < len(record) and (tag := record[at]) in (0x0A, 0x10, 0x18, 0x20, 0x2A):
+        number, at = read_varint(record, at + 1)
+        if tag in (0x0A, 0x2A):  # key and value
+            at += number
+        elif tag == 0x10:
+            create_revision = number
+        elif tag == 0x20:
+            version = number
+    if at == len(record):
+        return create_revision, version, 0
+    kv = decode_kv(record)
+    return kv.create_revision, kv.version, kv.lease
 
 
 def create_revision_of(record: bytes) -> int:

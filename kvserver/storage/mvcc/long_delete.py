@@ -7,36 +7,41 @@ have some of them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvserver.platform.varint import varint
 from kvserver.storage.mvcc.event import Event, deletion
-from kvserver.storage.mvcc.kv_codec import prev_kvs
-from kvserver.storage.mvcc.revision import RevisionKey
+from kvserver.storage.mvcc.kv_codec import prev_kvs, tombstone_pair
+from kvserver.storage.mvcc.revision import tombstone_key
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store
 
-LONG_KEYS: Final = 5000
+LONG_KEYS: Final = 2000
 """Fewer are deleted at once."""
-STEP_KEYS: Final = 1000
+STEP_KEYS: Final = 500
 """Deleted in one or two milliseconds."""
 
 
-class Deletions(Sequence[Event]):
-    """The events of one revision that only deletes, made when a watcher wants them."""
+T = TypeVar("T")
 
-    def __init__(self, main: int, keys: list[bytes]) -> None:
-        self._main = main
+
+class _PerKey(Sequence[T]):
+    """`make(key, main, sub)` for each deleted key, called when an item is read. Moving or freeing a
+    list of them all would block the event loop."""
+
+    def __init__(self, make: Callable[[bytes, int, int], T], keys: list[bytes], main: int) -> None:
+        self._make = make
         self._keys = keys
+        self._main = main
 
     def __len__(self) -> int:
         return len(self._keys)
 
     def __getitem__(self, position: Any) -> Any:
         """By number; no slices."""
-        return deletion(self._keys[position], self._main, position)
+        return self._make(self._keys[position], self._main, position % len(self._keys))
 
 
 class LongDelete:
@@ -49,32 +54,25 @@ class LongDelete:
         self._keys = keys
         self._wants_previous = wants_previous
         self._main = store.revision + 1
-        self.events = Deletions(self._main, keys)
+        self.events: Sequence[Event] = _PerKey(deletion, keys, self._main)
         self._deleted = 0
-        self._moved = 0
         self._previous: list[bytes] = []
-        self._records: dict[RevisionKey, bytes] = {}
 
     def step(self) -> bool:
-        """Go on for a few milliseconds. True: no key is left."""
-        if self._moved == len(self._keys):
-            return True
-        store, index = self._store, self._store.index
-        if self._deleted < len(self._keys):
-            keys = self._keys[self._deleted : self._deleted + STEP_KEYS]
-            if self._wants_previous:
-                self._previous.append(prev_kvs(store.records(index.revisions(keys))))
-            self._records.update(store.add_tombstones(keys, self._main, self._deleted))
-            self._deleted += len(keys)
-            return False
-        left = len(self._keys) - self._moved
-        moving = left if index.moves_quickly(left) else min(left, STEP_KEYS)
-        index.move_to_dead(self._keys[self._moved : self._moved + moving], self._main)
-        self._moved += moving
-        return moving == left
+        """Go on for a few milliseconds. True: no key was left."""
+        store, main = self._store, self._main
+        keys = self._keys[self._deleted : self._deleted + STEP_KEYS]
+        if self._wants_previous:
+            self._previous.append(prev_kvs(store.newest_records(keys)))
+        for sub, key in enumerate(keys, self._deleted):
+            store.delete_from_index(key, tombstone_key(main, sub), main)
+        self._deleted += len(keys)
+        return not keys
 
     def finish(self) -> tuple[int, bytes]:
         """The deletion becomes the store's current revision. Returns that and the body of a
         DeleteRangeResponse."""
-        self._store.finish_delete(self._main, self._records, self.events)
+        self._store.finish_delete(
+            self._main, _PerKey(tombstone_pair, self._keys, self._main), self.events
+        )
         return self._main, b"\x10" + varint(len(self._keys)) + b"".join(self._previous)

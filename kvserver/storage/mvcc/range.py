@@ -18,7 +18,7 @@ from kvserver.storage.backend.api import ReaderRequest
 from kvserver.storage.mvcc.kv_codec import create_revision_of
 from kvserver.storage.mvcc.open_reads import OpenRead
 from kvserver.storage.mvcc.range_slices import Answer, slices
-from kvserver.storage.mvcc.revision import Revision, RevisionKey, number_of
+from kvserver.storage.mvcc.revision import RevisionKey, main_of
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store
@@ -128,8 +128,8 @@ class Filters:
         )
         return Filters(*values) if any(values) else None
 
-    def pass_revision(self, revision: Revision) -> bool:
-        main = number_of(revision)
+    def pass_revision(self, revision: RevisionKey) -> bool:
+        main = main_of(revision)
         return (not self.min_mod or main >= self.min_mod) and (
             not self.max_mod or main <= self.max_mod
         )

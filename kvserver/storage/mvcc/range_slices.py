@@ -7,7 +7,7 @@ when to pause.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -15,11 +15,9 @@ from kvserver.storage.backend.api import ReaderRequest
 from kvserver.storage.mvcc.index import Page
 from kvserver.storage.mvcc.kv_codec import decode_kv, range_kvs_parts, without_value
 from kvserver.storage.mvcc.revision import (
-    Revision,
     RevisionKey,
     bound_after,
-    number_of,
-    revision_key_of,
+    main_of,
 )
 
 if TYPE_CHECKING:
@@ -74,7 +72,7 @@ class Answer:
 
 def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     """All steps, from the index to the encoded response."""
-    revisions: list[Revision] = []
+    revisions: list[RevisionKey] = []
     yield from _collect(store, query, revisions, answer)
     if query.count_only:
         return
@@ -86,7 +84,7 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
         return
     if query.target == _MOD:
         # Stable and by main alone: ties stay in key order, descending too (R8).
-        revisions.sort(key=number_of, reverse=query.descends)
+        revisions.sort(key=main_of, reverse=query.descends)
     elif query.descends:
         revisions.reverse()
     if query.limit and len(revisions) > query.limit:
@@ -108,7 +106,7 @@ def count(store: Store, query: RangeQuery) -> int:
 
 
 def _collect(
-    store: Store, query: RangeQuery, revisions: list[Revision], answer: Answer
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
     """Determines the count, and the revisions of as many keys as are needed, in key order."""
     if query.count_only or not query.sees_now(store):
@@ -117,19 +115,23 @@ def _collect(
             yield from _walk(store, query, query.key, revisions)
         return
     index = store.index
-    first, last = index.live_positions(query.key, query.end)
-    answer.count = last - first
-    if query.wants_last:
-        first = max(first, last - query.limit - 1)
-    wanted = last - first if query.wanted is None else min(last - first, query.wanted)
-    keys = list(index.live.islice(first, first + min(wanted, PAGE_KEYS)))
-    revisions += index.revisions(keys)
-    if wanted > PAGE_KEYS:
+    key, end = query.key, query.end
+    wanted = answer.count = index.live.count(key, end)
+    if query.wants_last and wanted > query.limit + 1:
+        key = index.live.skip(key, end, wanted - query.limit - 1) or key
+        wanted = query.limit + 1
+    elif query.wanted is not None:
+        wanted = min(wanted, query.wanted)
+    page, following = index.page(key, end, min(wanted, PAGE_KEYS))
+    revisions += page
+    if following is not None and wanted > PAGE_KEYS:
         yield PAGE_KEYS // 2
-        yield from _walk(store, query, keys[-1] + b"\0", revisions)
+        yield from _walk(store, query, following, revisions)
 
 
-def _walk(store: Store, query: RangeQuery, key: bytes, revisions: list[Revision]) -> Iterator[int]:
+def _walk(
+    store: Store, query: RangeQuery, key: bytes, revisions: list[RevisionKey]
+) -> Iterator[int]:
     """Continue at `key` until the end of the interval, or until enough keys have been found."""
     following: bytes | None = key
     wanted = query.wanted
@@ -145,25 +147,24 @@ def _walk(store: Store, query: RangeQuery, key: bytes, revisions: list[Revision]
 
 
 def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
-    """Up to `limit` keys from `key` on that exist at the query's revision."""
+    """About `limit` keys from `key` on that exist at the query's revision."""
     if query.sees_now(store):
         return store.index.page(key, query.end, limit)
     return store.index.page_at(key, query.end, limit, bound_after(query.revision))
 
 
 def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
-    """R4. O(log n) now; for a recent revision today's count, corrected by the keys that came or
-    went since, because paging readers (Kubernetes, the console) count at the revision of their
-    first page all the time; for an older one key by key."""
+    """Count the keys of the interval (R4). Only those of an old revision are counted one by one:
+    Kubernetes and the console ask for each page at the revision of their first one."""
     index = store.index
     if query.sees_now(store):
-        first, last = index.live_positions(query.key, query.end)
-        answer.count = last - first
+        answer.count = index.live.count(query.key, query.end)
+        return
+    recent = index.count_at(query.revision, query.key, query.end)
+    if recent is not None:
+        answer.count = recent
         return
     bound = bound_after(query.revision)
-    if index.remembers_changes_since(query.revision):
-        yield from _count_by_changes(store, query, bound, answer)
-        return
     key: bytes | None = query.key
     while key is not None:
         page, key = index.page_at(key, query.end, PAGE_KEYS, bound)
@@ -171,32 +172,14 @@ def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
         yield PAGE_KEYS
 
 
-def _count_by_changes(
-    store: Store, query: RangeQuery, bound: bytes, answer: Answer
-) -> Iterator[int]:
-    """Current keys are collected at once; keys of the past don't change."""
-    index = store.index
-    first, last = index.live_positions(query.key, query.end)
-    changed = index.changed_since(query.revision, query.key, query.end)
-    # A long deletion takes its keys out of `newest` first, and out of `live` at the end.
-    current: Container[bytes] = index.newest if store.long_delete is None else index.live
-    answer.count = last - first - sum(map(current.__contains__, changed))
-    yield len(changed) // 8
-    find = index.find
-    for at in range(0, len(changed), PAGE_KEYS):
-        piece = changed[at : at + PAGE_KEYS]
-        answer.count += sum(find(key, bound) is not None for key in piece)
-        yield len(piece)
-
-
-def _fetch(store: Store, revisions: list[Revision], answer: Answer) -> Iterator[list[bytes]]:
+def _fetch(store: Store, revisions: list[RevisionKey], answer: Answer) -> Iterator[list[bytes]]:
     """Yields the records in parts of limited size. An empty part means that the next records may
     come from the disk."""
     backend = store.backend
     at, size, total = 0, FETCH_RECORDS_MIN, len(revisions)
     while at < total:
         if backend.reads_ahead:
-            answer.upcoming = list(map(revision_key_of, revisions[at : at + size]))
+            answer.upcoming = revisions[at : at + size]
             yield []
         records = store.records(revisions[at : at + size])
         yield records
@@ -207,7 +190,7 @@ def _fetch(store: Store, revisions: list[Revision], answer: Answer) -> Iterator[
 
 
 def _encode_by_readers(
-    store: Store, query: RangeQuery, revisions: list[Revision], answer: Answer
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
     """Have reader processes encode records and remove them from `revisions`, until few are left or
     no process is free. Copying large records takes as long as reading them, so these are read
@@ -218,7 +201,7 @@ def _encode_by_readers(
     if not query.keys_only and sum(map(len, sample)) > READER_RECORD_BYTES_MAX * len(sample):
         return
     while len(revisions) >= READER_KEYS_MIN:
-        part = list(map(revision_key_of, revisions[:READER_KEYS_MAX]))
+        part = revisions[:READER_KEYS_MAX]
         request = ReaderRequest(part, query.keys_only, query.target == _VALUE)
         answer.request = request
         yield 0
@@ -230,7 +213,7 @@ def _encode_by_readers(
 
 
 def _encode_by_record(
-    store: Store, query: RangeQuery, revisions: list[Revision], answer: Answer
+    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
     """For filters and sort orders that need fields of the record."""
     filters = query.filters

@@ -22,7 +22,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.kv_codec import decode_kv, length_delimited, range_kvs, without_value
 from kvserver.storage.mvcc.range import RangeQuery, check_range
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, SORT_FIELDS, count, page_of
-from kvserver.storage.mvcc.revision import Revision, RevisionKey, revision_key_of
+from kvserver.storage.mvcc.revision import RevisionKey
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store
@@ -71,7 +71,7 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
     key: bytes | None = query.key
     size = FIRST_CHUNK_KEYS
     pending = b""
-    found: list[Revision] = []
+    found: list[RevisionKey] = []
     if left and query.target != _KEY:
         for _ in _sort(store, query, found):
             yield b""
@@ -82,7 +82,7 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
             page, key = page_of(store, query, key, max(size - len(found), PAGE_KEYS_MIN))
             found += page
         if store.backend.reads_ahead:
-            yield list(map(revision_key_of, found[:size]))
+            yield found[:size]
         records = _records(store, query, found[:size])
         del found[:size]
         left -= size
@@ -104,17 +104,17 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
     yield length_delimited(b"\x0a", body)
 
 
-def _records(store: Store, query: RangeQuery, revisions: list[Revision]) -> list[bytes]:
+def _records(store: Store, query: RangeQuery, revisions: list[RevisionKey]) -> list[bytes]:
     if query.revision < store.compact_revision:
         raise Compacted
     return store.records(revisions)
 
 
-def _sort(store: Store, query: RangeQuery, found: list[Revision]) -> Iterator[None]:
+def _sort(store: Store, query: RangeQuery, found: list[RevisionKey]) -> Iterator[None]:
     """Fill `found` with the range in the order of its target; equal fields stay in key order. With
     a limit, only the first limit + 1 keys are sorted, as for Range (R10)."""
     field = SORT_FIELDS[query.target]
-    rows: list[tuple[int | bytes, Revision]] = []
+    rows: list[tuple[int | bytes, RevisionKey]] = []
     key: bytes | None = query.key
     while key is not None and (query.wanted is None or len(rows) < query.wanted):
         page, key = page_of(store, query, key, PAGE_KEYS_MIN)

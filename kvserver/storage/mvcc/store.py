@@ -16,9 +16,9 @@ from kvserver.errors import Compacted, FatalError, FutureRev, KeyNotFound, Lease
 from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
 from kvserver.proto.plain import PlainPut, PlainTxn
-from kvserver.storage.backend.api import Backend
+from kvserver.storage.backend.api import Backend, Pair
 from kvserver.storage.mvcc import compaction, hash, history, range_stream, restore
-from kvserver.storage.mvcc.event import Event, deletion
+from kvserver.storage.mvcc.event import Event
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.kv_codec import (
     decode_kv,
@@ -26,7 +26,6 @@ from kvserver.storage.mvcc.kv_codec import (
     encode_tombstone,
     length_delimited,
     prev_kvs,
-    range_kvs,
     tombstone_event_kv,
 )
 from kvserver.storage.mvcc.long_delete import LONG_KEYS, LongDelete
@@ -34,13 +33,10 @@ from kvserver.storage.mvcc.range import RangeCursor, RangeQuery, interval_end
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS
 from kvserver.storage.mvcc.revision import (
     SUB_ZERO,
-    Revision,
     RevisionKey,
     bound_after,
     revision_key,
-    revision_key_of,
     tombstone_key,
-    tombstone_keys,
 )
 from kvserver.storage.mvcc.txn import run_plain_txn, run_txn
 
@@ -49,7 +45,6 @@ Result = tuple[int, bytes]
 FIRST_REVISION: Final = 1
 """The revision of an empty store (M2)."""
 NEVER_COMPACTED: Final = -1
-KEYS_AT_ONCE: Final = 64
 
 
 class LeaseBinder(Protocol):
@@ -111,7 +106,7 @@ class Store:
 
     @property
     def live_keys(self) -> int:
-        return len(self.index.live)
+        return self.index.live.size
 
     def take_events(self) -> Sequence[Event]:
         """The changes since the last call, in order. Must be called after each applied request."""
@@ -149,7 +144,7 @@ class Store:
 
     def delete(self, key: bytes) -> bytes:
         """Delete one key. Returns the body of a DeleteRangeResponse."""
-        if key not in self.index.newest:
+        if not self.index.is_live(key):
             return b""
         self.revision += 1
         self.write_delete(key, self.revision, 0)
@@ -168,7 +163,7 @@ class Store:
         """Delete the keys of a revoked lease, given in ascending order, at one revision."""
         if self.long_delete is not None:
             return self.long_delete.finish()[0]
-        live = [key for key in keys if key in self.index.newest]
+        live = [key for key in keys if self.index.is_live(key)]
         if live:
             self.revision += 1
             self._write_deletes(live, self.revision, 0)
@@ -188,9 +183,8 @@ class Store:
         step before `delete_range`."""
         if request.range_end:
             end = interval_end(request.key, request.range_end)
-            first, last = self.index.live_positions(request.key, end)
-            if last - first > LONG_KEYS:
-                keys = list(self.index.live.islice(first, last))
+            if self.index.live.count(request.key, end) > LONG_KEYS:
+                keys = self.index.live.keys(request.key, end)
                 self.long_delete = LongDelete(self, keys, wants_previous=request.prev_kv)
         return self.long_delete
 
@@ -200,12 +194,10 @@ class Store:
             self.long_delete = LongDelete(self, keys)
         return self.long_delete
 
-    def finish_delete(
-        self, main: int, records: dict[RevisionKey, bytes], events: Sequence[Event]
-    ) -> None:
+    def finish_delete(self, main: int, tombstones: Sequence[Pair], events: Sequence[Event]) -> None:
         """All keys of `long_delete` are deleted: `main` is the current revision now."""
         self.long_delete = None
-        self.backend.append_many(records)
+        self.backend.append_tombstones(tombstones)
         self._deletions = events
         self.revision = main
 
@@ -216,9 +208,7 @@ class Store:
         lease = request.lease
         if lease and not self.lessor.exists(lease):
             raise LeaseNotFound
-        if (request.ignore_value or request.ignore_lease) and (
-            request.key not in self.index.newest
-        ):
+        if (request.ignore_value or request.ignore_lease) and not self.index.is_live(request.key):
             raise KeyNotFound
 
     def put_op(self, request: rpc_pb2.PutRequest, main: int, sub: int) -> bytes:
@@ -244,14 +234,14 @@ class Store:
         key = request.key
         index = self.index
         if not request.range_end:
-            keys = [key] if key in index.newest else []
+            keys = [key] if index.is_live(key) else []
         else:
-            keys = index.live_keys(key, interval_end(key, request.range_end))
+            keys = index.live.keys(key, interval_end(key, request.range_end))
         if not keys:
             return 0, b""
         body = b"\x10" + varint(len(keys))
         if request.prev_kv:
-            body += prev_kvs(self.records(index.revisions(keys)))
+            body += prev_kvs(self.newest_records(keys))
         self._write_deletes(keys, main, sub)
         return len(keys), body
 
@@ -260,17 +250,11 @@ class Store:
     def write_put(self, key: bytes, value: bytes, lease: int, main: int, sub: int) -> None:
         # Hot: every put ends here; a budget of 5 us with everything it calls.
         revision = revision_key(main, sub) if sub else main.to_bytes(8, "big") + SUB_ZERO
-        key_history = self.index.put(key, revision, main, sub)
+        created, version = self.index.put(key, revision, main)
+        is_create = created == main
         mod_revision = varint(main)
-        if key_history is None:
-            is_create = True
-            record = encode_kv(key, mod_revision, mod_revision, b"\x01", value, lease)
-        else:
-            created = key_history.create_revision
-            is_create = created == main
-            record = encode_kv(
-                key, varint(created), mod_revision, varint(key_history.version), value, lease
-            )
+        create_revision = mod_revision if is_create else varint(created)
+        record = encode_kv(key, create_revision, mod_revision, varint(version), value, lease)
         if lease or self.leases:
             self._bind_lease(key, lease)
         self.backend.append(revision, record)
@@ -284,33 +268,22 @@ class Store:
         """Write the deletion of a live key."""
         tombstone = tombstone_key(main, sub)
         record = encode_tombstone(key)
-        self.index.delete(key, tombstone, main)
-        if self.leases:
-            self._bind_lease(key, 0)
+        self.delete_from_index(key, tombstone, main)
         self.backend.append(tombstone, record)
-        self.counters.deletes += 1
         shown = tombstone_event_kv(record, main)
         self._events.append(_new_event(Event, (key, shown, True, False, main, sub)))
 
     def _write_deletes(self, keys: list[bytes], main: int, sub: int) -> None:
         """Write the deletion of live keys, given in ascending order."""
-        if len(keys) == 1:
-            self.write_delete(keys[0], main, sub)
-            return
-        self.backend.append_many(self.add_tombstones(keys, main, sub))
-        self.index.move_to_dead(keys, main)
-        self._events += [deletion(key, main, sub + at) for at, key in enumerate(keys)]
+        for position, key in enumerate(keys):
+            self.write_delete(key, main, sub + position)
 
-    def add_tombstones(self, keys: list[bytes], main: int, sub: int) -> dict[RevisionKey, bytes]:
-        """Delete live keys, in ascending order, from everything but the backend and the index's
-        sorted lists. Returns the records for the backend."""
-        tombstones = tombstone_keys(main, sub, len(keys))
-        self.index.add_tombstones(keys, tombstones)
+    def delete_from_index(self, key: bytes, tombstone: RevisionKey, main: int) -> None:
+        """Delete a live key from the index and from its lease, without a record or an event."""
+        self.index.delete(key, tombstone, main)
         if self.leases:
-            for key in keys:
-                self._bind_lease(key, 0)
-        self.counters.deletes += len(keys)
-        return dict(zip(tombstones, map(encode_tombstone, keys), strict=True))
+            self._bind_lease(key, 0)
+        self.counters.deletes += 1
 
     def _bind_lease(self, key: bytes, lease: int) -> None:
         """P6: a key belongs to the lease of its newest put and to no other."""
@@ -337,7 +310,7 @@ class Store:
         record = self.backend.get(revision)
         if record is None:
             raise _missing(revision)
-        return self.revision, range_kvs([record]) + b"\x20\x01"
+        return self.revision, b"\x12%b%b\x20\x01" % (varint(len(record)), record)
 
     def range_(self, request: rpc_pb2.RangeRequest) -> Result:
         """Answer a Range at once: for one key, or if no other request waits."""
@@ -361,10 +334,8 @@ class Store:
         """Whether the Range is answered in slices."""
         if request.count_only or 0 < request.limit <= PAGE_KEYS:
             return False
-        first, last = self.index.live_positions(
-            request.key, interval_end(request.key, request.range_end)
-        )
-        return last - first > PAGE_KEYS
+        end = interval_end(request.key, request.range_end)
+        return self.index.live.count(request.key, end) > PAGE_KEYS
 
     def range_cursor(self, request: rpc_pb2.RangeRequest) -> RangeCursor:
         """A Range to be answered in slices, pinned at the revision it names or at the current one.
@@ -402,15 +373,13 @@ class Store:
             raise _missing(revision)
         return record
 
-    def records(self, revisions: Sequence[Revision]) -> list[bytes]:
+    def records(self, revisions: Sequence[RevisionKey]) -> list[bytes]:
         """The records of these revisions, which exist because the index contains them."""
-        # The revision keys of a few records at a time use the same memory again, which stays in the
-        # processor's cache. All of them together would make a Range of 1000 keys a tenth slower.
-        records: list[bytes] = []
-        for at in range(0, len(revisions), KEYS_AT_ONCE):
-            some = revisions[at : at + KEYS_AT_ONCE]
-            records += self.backend.get_many([revision_key_of(revision) for revision in some])
-        return records
+        return self.backend.get_many(revisions)
+
+    def newest_records(self, keys: list[bytes]) -> list[bytes]:
+        """The records of live keys."""
+        return self.records([found for key in keys if (found := self.index.revision(key))])
 
     def events_between(
         self, first_revision: int, last_revision: int, limit_revisions: int

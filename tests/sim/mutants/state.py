@@ -12,7 +12,8 @@ from kvserver.member.proposals import ProposalQueue
 from kvserver.member.snapshot_install import Installer
 from kvserver.storage.backend import memory
 from kvserver.storage.backend.api import Job
-from kvserver.storage.mvcc.key_index import KeyHistory
+from kvserver.storage.mvcc import key_history
+from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.watch import messages
 from kvserver.watch.stream import WatchStream
@@ -67,12 +68,12 @@ def repeats_proposals_after_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def loses_the_tombstone_at_the_compact_revision(monkeypatch: pytest.MonkeyPatch) -> None:
-    removable = KeyHistory.removable
+    removable = key_history.removable
 
-    def without(self: KeyHistory, revision: int, bound: bytes) -> list[RevisionKey]:
-        return removable(self, revision + 1, bound)
+    def without(history: KeyHistory, revision: int, bound: bytes) -> list[RevisionKey]:
+        return removable(history, revision + 1, bound)
 
-    monkeypatch.setattr(KeyHistory, "removable", without)
+    monkeypatch.setattr(key_history, "removable", without)
 
 
 def sends_progress_before_earlier_events(monkeypatch: pytest.MonkeyPatch) -> None:

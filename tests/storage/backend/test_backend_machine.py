@@ -59,6 +59,14 @@ class BackendMachine(RuleBasedStateMachine):
                 backend.append(key, key * (1 + size // len(key)))
             self.live.append(key)
 
+    @rule(count=st.integers(1, 40))
+    def append_tombstones(self, count: int) -> None:
+        self.main += 1
+        keys = [revision_key(self.main, sub, True) for sub in range(count)]
+        for backend in self.both():
+            backend.append_tombstones([(key, b"deleted") for key in keys])
+        self.live += keys
+
     @precondition(lambda self: self.live)
     @rule(data=st.data())
     def remove(self, data: st.DataObject) -> None:
@@ -161,6 +169,7 @@ class BackendMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def get_many(self, data: st.DataObject) -> None:
         keys = data.draw(st.lists(st.sampled_from(self.live), max_size=30))
+        keys = [key for key in keys if self.memory.get(key) != b"deleted"]
         assert self.lmdb.get_many(keys) == self.memory.get_many(keys)
         assert [self.lmdb.get(key) for key in keys] == self.memory.get_many(keys)
 

@@ -137,7 +137,7 @@ def test_unfinished_compaction_is_repeated_after_a_restart(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Z5; killed after each step of the removal."""
-    monkeypatch.setattr(compaction, "STEP_KEYS", 1)
+    monkeypatch.setattr(compaction, "COMPACTION_BATCH_REVISIONS", 1)
     rig.store.compact(6)
     stored = []
     while job := rig.reopen():

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import random
 
 from kvserver.storage.mvcc import restore
-from kvserver.storage.mvcc.restore import MERGED_KEYS, RUN_KEYS, IndexBuilder
+from kvserver.storage.mvcc.key_tree import KeyTree
+from kvserver.storage.mvcc.restore import IndexBuilder
+from kvserver.storage.mvcc.revision import tombstone_key
 from tests.storage.mvcc.rig import Rig
 
-KEYS = 3 * RUN_KEYS + 17
+KEYS = 12_000
 
 
 def busy_store() -> Rig:
@@ -26,21 +29,18 @@ def busy_store() -> Rig:
     return rig
 
 
-def test_sliced_build_equals_a_complete_one() -> None:
+def test_sliced_build_equals_the_index_of_the_store() -> None:
     rig = busy_store()
-    whole = restore.rebuild(rig.backend)
     built = IndexBuilder()
     for pairs in rig.backend.scan_all():
         for first in range(0, len(pairs), 10):
             built.add(pairs[first : first + 10])
-    slices = sum(1 for _ in built.sort_in_slices())
-    assert slices > KEYS // RUN_KEYS + len(built.index.live) // MERGED_KEYS
-    for name in ("newest", "histories", "removable"):
-        assert getattr(built.index, name) == getattr(whole.index, name), name
-    assert list(built.index.live) == list(whole.index.live)
-    assert list(built.index.dead) == list(whole.index.dead)
-    assert built.leases == whole.leases
-    assert built.newest_revision == whole.newest_revision
+    index = rig.store.index
+    for ours, theirs in ((built.index.live, index.live), (built.index.dead, index.dead)):
+        for column in (KeyTree.keys, KeyTree.revisions, KeyTree.histories):
+            assert column(ours, b"", None) == column(theirs, b"", None)
+    assert built.leases == rig.store.leases
+    assert built.newest_revision == tombstone_key(rig.store.revision, 0)
 
 
 def test_store_adopts_a_prepared_index() -> None:
@@ -61,4 +61,11 @@ def test_old_index_is_freed_in_steps() -> None:
     while not index.discard_some(1000):
         rounds += 1
     assert rounds > KEYS // 2000
-    assert not index.newest and not index.histories and not index.live and not index.dead
+    assert index.live.keys(b"", None) == index.dead.keys(b"", None) == []
+
+
+def test_histories_are_no_work_for_the_garbage_collector() -> None:
+    """Otherwise it would pause the event loop for 0.3 s after a deletion of 400,000 keys."""
+    histories = busy_store().store.index.dead.histories(b"", None)
+    assert len(histories) == KEYS // 4
+    assert not any(map(gc.is_tracked, histories))

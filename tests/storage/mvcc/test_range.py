@@ -267,7 +267,7 @@ def test_removals_wait_for_reads_below_the_compact_revision(many: Rig) -> None:
     response = type(many.all()).FromString(finish(cursor).result()[1])
     assert len(response.kvs) == 5000
     finish(job)
-    assert many.store.index.histories.keys() == {b"k%04d" % number for number in range(5000)}
+    assert many.store.index.dead.keys(b"", None) == [b"k%04d" % number for number in range(5000)]
 
 
 def test_abandoned_read_does_not_delay_removals(many: Rig) -> None:

@@ -15,7 +15,15 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from kvserver.errors import DuplicateKey, RequestError
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.memory import MemoryBackend
-from kvserver.storage.mvcc import compaction, index, long_delete, range, range_slices, store
+from kvserver.storage.mvcc import (
+    compaction,
+    index,
+    key_tree,
+    long_delete,
+    range,
+    range_slices,
+    store,
+)
 from kvserver.storage.mvcc import hash as hash_module
 from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.range import RangeCursor
@@ -117,6 +125,9 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(hash_module, "STEP_RECORDS", 3)
     monkeypatch.setattr(compaction, "STEP_RECORDS", 3)
     monkeypatch.setattr(compaction, "STEP_KEYS", 2)
+    monkeypatch.setattr(compaction, "PAGE_KEYS", 1)
+    monkeypatch.setattr(compaction, "STEP_HISTORIES", 2)
+    monkeypatch.setattr(key_tree, "LEAF_KEYS_MAX", 2)
     monkeypatch.setattr(long_delete, "STEP_KEYS", 2)
     monkeypatch.setattr(store, "LONG_KEYS", 0)
     yield

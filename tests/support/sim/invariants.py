@@ -8,6 +8,7 @@ resulting history of revisions is the reference for watches and linearizability.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from kvserver.app.bootstrap import Recovered
 from kvserver.errors import FatalError
 from kvserver.proto import kv_pb2
 from kvserver.raft import Entry, EntryType, HardState, Message, MessageType, RawNode, Ready, plan
+from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import LEASE
 from kvserver.storage.mvcc.event import Event
 from kvserver.storage.mvcc.history import event_of
@@ -109,8 +111,8 @@ class WatchedBackend:
         self._events.append(event)
         self._invariants.auth.written(self._process, event)
 
-    def append_many(self, records: dict[bytes, bytes]) -> None:
-        for revision_key, record in records.items():
+    def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
+        for revision_key, record in tombstones:
             self.append(revision_key, record)
 
     def delete(self, table: str, key: bytes) -> None:

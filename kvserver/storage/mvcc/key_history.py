@@ -1,0 +1,107 @@
+"""The history of one key: its retained revisions, its create revision and its version.
+
+A key that has been put only once has no history, because the revision key of that put contains
+everything: create_revision = mod_revision = its main, version 1.
+
+A history is a bytearray. A list of revision keys takes three times the memory, and the garbage
+collector would visit all such lists in one pause. The layout:
+
+    create revision and version of the newest generation, 8 bytes each; invalid for a deleted key
+    revision keys, ascending, 18 bytes each: those of puts are padded with a zero byte
+
+A tombstone ends a generation (spec/kv.md M5).
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+from kvserver.storage.mvcc.revision import (
+    PUT_LENGTH,
+    TOMBSTONE_LENGTH,
+    RevisionKey,
+    is_tombstone,
+    main_of,
+)
+
+KeyHistory = bytearray
+
+_HEADER_BYTES: Final = 16
+_ITEM_BYTES: Final = TOMBSTONE_LENGTH
+_FIRST_VERSION: Final = (1).to_bytes(8)
+_read_header: Final = Struct(">qq").unpack_from
+_write_header: Final = Struct(">qq").pack_into
+_read_item: Final = Struct(f"{_ITEM_BYTES}s").unpack_from
+
+
+def empty() -> KeyHistory:
+    return bytearray(_HEADER_BYTES)
+
+
+def created_by(put: RevisionKey) -> KeyHistory:
+    """The history of a key that has been put once."""
+    return bytearray(b"%b%b%b\0" % (put[:8], _FIRST_VERSION, put))
+
+
+def length(history: KeyHistory) -> int:
+    """The number of revisions."""
+    return (len(history) - _HEADER_BYTES) // _ITEM_BYTES
+
+
+def generation(history: KeyHistory) -> tuple[int, int]:
+    """The create revision and the version of a live key."""
+    found: tuple[int, int] = _read_header(history)
+    return found
+
+
+def add_put(history: KeyHistory, put: RevisionKey, create_revision: int, version: int) -> None:
+    history += put + b"\0"
+    _write_header(history, 0, create_revision, version)
+
+
+def add_tombstone(history: KeyHistory, tombstone: RevisionKey) -> None:
+    history += tombstone
+
+
+def find(history: KeyHistory, bound: bytes) -> RevisionKey | None:
+    """The newest put below `bound`; None if there is none or a tombstone follows it."""
+    count = _count_below(history, bound)
+    if not count:
+        return None
+    found = _revision_at(history, count - 1)
+    return None if is_tombstone(found) else found
+
+
+def removable(history: KeyHistory, revision: int, bound: bytes) -> list[RevisionKey]:
+    """The revisions that no read can need after a compaction at `revision` (Z3); always the oldest
+    ones.
+
+    `bound` is `bound_after(revision)`. The newest record up to it stays if the key is live there,
+    or if it is a tombstone at exactly that revision, for watchers that start there.
+    """
+    count = _count_below(history, bound)
+    found = [_revision_at(history, position) for position in range(count)]
+    if found and (not is_tombstone(found[-1]) or main_of(found[-1]) == revision):
+        found.pop()
+    return found
+
+
+def remove_oldest(history: KeyHistory, count: int) -> None:
+    del history[_HEADER_BYTES : _HEADER_BYTES + count * _ITEM_BYTES]
+
+
+def _revision_at(history: KeyHistory, position: int) -> RevisionKey:
+    item: bytes = _read_item(history, _HEADER_BYTES + position * _ITEM_BYTES)[0]
+    return item if item[PUT_LENGTH] else item[:PUT_LENGTH]
+
+
+def _count_below(history: KeyHistory, bound: bytes) -> int:
+    low, high = 0, length(history)
+    while low < high:
+        middle = (low + high) // 2
+        if _revision_at(history, middle) < bound:
+            low = middle + 1
+        else:
+            high = middle
+    return low

@@ -1,0 +1,199 @@
+"""Keys in ascending order, each with its newest revision and its history: a B+ tree of two levels.
+
+A dictionary next to a sorted list takes half as much memory again, needs a look-up for each key of
+a range, and blocks the event loop whenever it grows. Here a change touches one or two leaves.
+
+Intervals are [key, end); an end of None means that there is none.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from struct import Struct
+from typing import Final, final
+
+from kvserver.storage.mvcc.key_history import KeyHistory
+from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey
+
+LEAF_KEYS_MAX: Final = 512
+"""A longer leaf is split. One that has shrunk to a quarter is merged with a neighbour."""
+
+_read_revision: Final = Struct(f"{PUT_LENGTH}s").unpack_from
+_write_revision: Final = Struct(f"{PUT_LENGTH}s").pack_into
+
+
+@final
+class _Leaf:
+    """Three columns. Revision keys are joined: 17 bytes each, instead of 72 as objects."""
+
+    __slots__ = ("histories", "keys", "revisions")
+
+    def __init__(
+        self, keys: list[bytes], revisions: bytearray, histories: list[KeyHistory | None]
+    ) -> None:
+        self.keys = keys
+        self.revisions = revisions
+        self.histories = histories
+
+    def part(self, first: int, last: int) -> _Leaf:
+        revisions = self.revisions[first * PUT_LENGTH : last * PUT_LENGTH]
+        return _Leaf(self.keys[first:last], revisions, self.histories[first:last])
+
+
+@final
+class KeyTree:
+    """Single keys are read and changed at a cursor, which `seek` sets and which is valid until a
+    key is inserted or removed. Owner: the event loop."""
+
+    __slots__ = ("_leaf", "_leaves", "_number", "_position", "_separators", "_sizes", "size")
+
+    def __init__(self) -> None:
+        self.size = 0
+        # The cursor: a leaf, its number, and a position in it.
+        self._leaf = _Leaf([], bytearray(), [])
+        self._number = 0
+        self._position = 0
+        self._leaves = [self._leaf]
+        self._separators: list[bytes] = []
+        """Keys of leaf n are below separator n, those of the next leaf are not."""
+        self._sizes = [0]
+        """Of the leaves, to count keys without reading the leaves."""
+
+    # One key
+
+    def seek(self, key: bytes) -> bool:
+        """Move the cursor to the key, or to where it would be inserted; True if it exists."""
+        if self._is_at(key):  # a transaction usually changes the key that it has compared
+            return True
+        if self._is_just_before(key):  # deletions and many imports go in ascending order
+            self._position += 1
+        else:
+            self._number, self._position = self._locate(key)
+            self._leaf = self._leaves[self._number]
+        return self._is_at(key)
+
+    def revision(self) -> RevisionKey:
+        revision: bytes = _read_revision(self._leaf.revisions, self._position * PUT_LENGTH)[0]
+        return revision
+
+    def history(self) -> KeyHistory | None:
+        return self._leaf.histories[self._position]
+
+    def replace(self, revision: RevisionKey, history: KeyHistory | None) -> None:
+        _write_revision(self._leaf.revisions, self._position * PUT_LENGTH, revision)
+        self._leaf.histories[self._position] = history
+
+    def insert(self, key: bytes, revision: RevisionKey, history: KeyHistory | None) -> None:
+        """Add the key that `seek` hasn't found. `revision` has the length of a put's."""
+        leaf, position = self._leaf, self._position
+        leaf.keys.insert(position, key)
+        leaf.histories.insert(position, history)
+        leaf.revisions[position * PUT_LENGTH : position * PUT_LENGTH] = revision
+        self._sizes[self._number] += 1
+        self.size += 1
+        if len(leaf.keys) > LEAF_KEYS_MAX:
+            self._rebalance(self._number, 1, leaf)
+
+    def remove(self) -> None:
+        leaf, position = self._leaf, self._position
+        del leaf.keys[position]
+        del leaf.histories[position]
+        del leaf.revisions[position * PUT_LENGTH : (position + 1) * PUT_LENGTH]
+        self._sizes[self._number] -= 1
+        self.size -= 1
+        if len(leaf.keys) <= LEAF_KEYS_MAX // 4 and self._separators:
+            number = max(self._number - 1, 0)
+            left, right = self._leaves[number : number + 2]
+            left.keys += right.keys
+            left.revisions += right.revisions
+            left.histories += right.histories
+            self._rebalance(number, 2, left)
+
+    def _is_at(self, key: bytes) -> bool:
+        keys = self._leaf.keys
+        return self._position < len(keys) and keys[self._position] == key
+
+    def _is_just_before(self, key: bytes) -> bool:
+        keys, position = self._leaf.keys, self._position
+        if position >= len(keys) or key < keys[position]:
+            return False
+        if position + 1 < len(keys):
+            return key <= keys[position + 1]
+        return self._number == len(self._separators) or key < self._separators[self._number]
+
+    def _locate(self, key: bytes) -> tuple[int, int]:
+        number = bisect_right(self._separators, key)
+        return number, bisect_left(self._leaves[number].keys, key)
+
+    def _rebalance(self, number: int, count: int, leaf: _Leaf) -> None:
+        """Replace `count` leaves from `number` on by `leaf`, or by its halves if it is too long."""
+        size = len(leaf.keys)
+        leaves = [leaf]
+        if size > LEAF_KEYS_MAX:
+            leaves = [leaf.part(0, size // 2), leaf.part(size // 2, size)]
+        self._leaves[number : number + count] = leaves
+        self._sizes[number : number + count] = [len(each.keys) for each in leaves]
+        self._separators[number : number + count - 1] = [each.keys[0] for each in leaves[1:]]
+        self._number, self._leaf = number, leaves[0]
+
+    # Intervals
+
+    def count(self, key: bytes, end: bytes | None) -> int:
+        """The number of keys in the interval. Takes about 20 µs for a million."""
+        first, before = self._locate(key)
+        if end is None:
+            return sum(self._sizes[first:]) - before
+        last, within = self._locate(max(key, end))
+        return sum(self._sizes[first:last]) - before + within
+
+    def skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
+        """The key that follows the first `count` keys of the interval; `end` if there is none."""
+        first, position = self._locate(key)
+        position += count
+        for number in range(first, len(self._sizes)):
+            if position < self._sizes[number]:
+                found = self._leaves[number].keys[position]
+                return found if end is None or found < end else end
+            position -= self._sizes[number]
+        return end
+
+    def keys(self, key: bytes, end: bytes | None) -> list[bytes]:
+        found: list[bytes] = []
+        for leaf, first, last in self._spans(key, end):
+            found += leaf.keys[first:last]
+        return found
+
+    def revisions(self, key: bytes, end: bytes | None) -> list[RevisionKey]:
+        found: list[RevisionKey] = []
+        for leaf, first, last in self._spans(key, end):
+            joined = bytes(leaf.revisions[first * PUT_LENGTH : last * PUT_LENGTH])
+            found += [joined[n * PUT_LENGTH : (n + 1) * PUT_LENGTH] for n in range(last - first)]
+        return found
+
+    def histories(self, key: bytes, end: bytes | None) -> list[KeyHistory | None]:
+        found: list[KeyHistory | None] = []
+        for leaf, first, last in self._spans(key, end):
+            found += leaf.histories[first:last]
+        return found
+
+    def _spans(self, key: bytes, end: bytes | None) -> list[tuple[_Leaf, int, int]]:
+        """The leaves of the interval, each with the positions where it begins and ends there."""
+        number, first = self._locate(key)
+        left = self.count(key, end)
+        spans = []
+        while left:
+            last = min(self._sizes[number], first + left)
+            spans.append((self._leaves[number], first, last))
+            left -= last - first
+            number, first = number + 1, 0
+        return spans
+
+    def discard_some(self, count: int) -> None:
+        """Remove about `count` of the last keys."""
+        remaining = max(self.size - count, 0)
+        while self.size > remaining:
+            self.size -= self._sizes[-1]
+            if self._separators:
+                self._rebalance(len(self._leaves) - 2, 2, self._leaves[-2])
+            else:
+                self._rebalance(0, 1, _Leaf([], bytearray(), []))
