@@ -14,6 +14,7 @@ from kvserver.apply.alarms import alarm_name
 from kvserver.apply.command import Kind
 from kvserver.member.background import Background
 from kvserver.member.loop import MemberLoop
+from kvserver.member.reads import answer_late
 from kvserver.member.storage import MemberStorage
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
@@ -143,6 +144,9 @@ class MaintenanceService:
 
     def hash(self, call: AnyCall, body: bytes) -> None:
         parse(rpc_pb2.HashRequest, body)
+        if self._background.is_full:  # each hash takes one of LMDB's 126 reader slots
+            self._background.when_free(lambda: answer_late(call, lambda: self.hash(call, body)))
+            return
         member = self._member
         job = BackendHash(self._storage.backend)
         started, stats = self._background.now(), self._background.stats

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -128,3 +129,24 @@ async def test_compaction_and_defragmentation_go_on_meanwhile(tmp_path: Path, di
         for read in reads:
             assert (await read).kvs == expected
         assert disk.jobs
+
+
+async def test_more_gets_than_lmdb_has_reader_slots_wait_for_the_disk(
+    tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delivered, run = threading.Event(), ReadAheadJob.run
+    monkeypatch.setattr(ReadAheadJob, "run", lambda job: delivered.wait(60) and run(job))
+    async with running(tmp_path) as member:
+        await member.kv.Put(rpc_pb2.PutRequest(key=b"cold", value=b"v"))
+        await member.maintenance.Defragment(rpc_pb2.DefragmentRequest())  # flushes everything
+        await disk.read(member)
+        environment = member.server._core.storage.backend._environment
+        count = 2 * environment.lmdb.max_readers()
+        gets = [member.kv.Range(rpc_pb2.RangeRequest(key=b"cold")) for _ in range(count)]
+        try:
+            async with asyncio.timeout(60):
+                while environment.snapshots < count:  # noqa: ASYNC110  # one for each job
+                    await asyncio.sleep(0.01)
+        finally:
+            delivered.set()
+        assert [reply.kvs[0].value for reply in await asyncio.gather(*gets)] == [b"v"] * count

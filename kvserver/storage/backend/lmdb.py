@@ -174,8 +174,7 @@ class LmdbBackend:
             ]
             if not upcoming:
                 return None
-        with lmdb_errors("cannot read the backend"):
-            return ReadAheadJob(self._environment, self._environment.begin_read(), upcoming)
+        return ReadAheadJob(self._environment, upcoming)
 
     def finish_read_ahead(self, job: api.ReadAheadJob) -> None:
         assert isinstance(job, ReadAheadJob)

@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
-import lmdb
-
 from kvserver.storage.backend.api import Span, Upcoming
 from kvserver.storage.backend.environment import Environment, lmdb_errors
 
@@ -29,20 +27,18 @@ def major_faults() -> int:
 class ReadAheadJob:
     """Reads records in any thread and forgets them. The event loop creates and closes it."""
 
-    def __init__(
-        self, environment: Environment, txn: lmdb.Transaction[bytes], upcoming: Upcoming
-    ) -> None:
+    def __init__(self, environment: Environment, upcoming: Upcoming) -> None:
         self.upcoming = upcoming
         self.page_faults = 0
         self._environment = environment
-        self._txn = txn
         environment.snapshots += 1
 
     def run(self) -> None:
         before = major_faults()
         upcoming = self.upcoming
-        with lmdb_errors("cannot read the backend"):
-            cursor = self._txn.cursor()
+        # Only a running job has a transaction: LMDB allows 126, and any number of jobs may wait.
+        with lmdb_errors("cannot read the backend"), self._environment.begin_read() as txn:
+            cursor = txn.cursor()
             if isinstance(upcoming, Span):
                 if cursor.set_range(upcoming.first):
                     for key, _ in islice(cursor.iternext(), upcoming.limit):
@@ -54,7 +50,6 @@ class ReadAheadJob:
         self.page_faults = major_faults() - before
 
     def close(self) -> None:
-        self._txn.abort()
         self._environment.release()
 
 

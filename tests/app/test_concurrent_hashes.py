@@ -1,0 +1,33 @@
+"""Each Hash in progress takes one of LMDB's reader slots, which the member can't run without."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.backend_hash import BackendHash
+from tests.support.in_process import running
+
+REQUESTS = 300
+"""LMDB has 126 slots."""
+
+
+async def test_more_hashes_than_reader_slots_all_succeed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path) as member:
+        step, background = BackendHash.step, member.server._core.member.background
+
+        def step_once_all_have_arrived(job: BackendHash) -> bool:
+            if background._under_way + len(background._waiting) >= REQUESTS:
+                monkeypatch.setattr(BackendHash, "step", step)
+            return False
+
+        monkeypatch.setattr(BackendHash, "step", step_once_all_have_arrived)
+        calls = [
+            member.maintenance.Hash(rpc_pb2.HashRequest(), timeout=60) for _ in range(REQUESTS)
+        ]
+        assert all(reply.hash for reply in await asyncio.gather(*calls))
