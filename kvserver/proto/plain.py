@@ -1,4 +1,4 @@
-"""Plain requests: puts and gets of a key without options, and Kubernetes' transactions of them.
+"""Plain requests: puts and gets without options, Kubernetes' transactions of them, keep-alives.
 
 Nearly all requests are plain. They are read from their bytes, because a protobuf object costs a
 tenth of a put's processor time, a quarter of a get's or a transaction's, and more on a follower.
@@ -17,6 +17,8 @@ VALUE_TAG: Final = 0x12
 LEASE_TAG: Final = 0x18
 SERIALIZABLE: Final = b"\x38\x01"
 """The field `serializable` of a RangeRequest, set."""
+ID_TAG: Final = 0x08
+"""Of field 1 of a LeaseKeepAliveRequest."""
 
 COMPARE_TAG: Final = 0x0A
 """Of field 1 of a TxnRequest; the next two are of its branches."""
@@ -118,6 +120,13 @@ def plain_get(body: bytes) -> tuple[bytes, bool]:
     return b"", False
 
 
+def plain_keep_alive(body: bytes) -> int:
+    """The positive lease ID in `body`, an encoded `LeaseKeepAliveRequest`; 0 if it isn't plain."""
+    if len(body) < 2 or body[0] != ID_TAG:
+        return 0
+    return max(_last_number(body, 1, len(body)), 0)
+
+
 def plain_txn(body: bytes) -> PlainTxn | None:
     """The request in `body`, an encoded `TxnRequest`; None if it isn't plain."""
     try:
@@ -176,6 +185,8 @@ def _only_key(body: bytes) -> bytes:
 def _last_number(body: bytes, position: int, end: int) -> int:
     """The number from `position` to exactly `end`, at least one byte; -1 if it ends elsewhere or
     may be negative."""
+    if end - position > 9:
+        return -1
     number = shift = 0
     while position < end - 1:
         if body[position] < 0x80:
@@ -183,7 +194,7 @@ def _last_number(body: bytes, position: int, end: int) -> int:
         number |= (body[position] & 0x7F) << shift
         shift += 7
         position += 1
-    return number | body[position] << shift if shift <= 56 and body[position] < 0x80 else -1
+    return number | body[position] << shift if body[position] < 0x80 else -1
 
 
 def extent(data: bytes, position: int) -> tuple[int, int]:

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainPut, plain_get, plain_put, plain_txn
+from kvserver.proto.plain import PlainPut, plain_get, plain_keep_alive, plain_put, plain_txn
 
 KEYS = st.binary(min_size=1, max_size=300)
 LEASES = st.one_of(st.just(0), st.integers(1, 2**63 - 1))
@@ -174,3 +174,29 @@ def test_damaged_transactions_are_never_misread(data: st.DataObject) -> None:
     changed = body[:at] + data.draw(st.binary(max_size=2)) + body[end:]
     plain = plain_txn(changed)
     assert plain is None or plain.message() == rpc_pb2.TxnRequest.FromString(changed)
+
+
+def test_overlong_number_is_left_to_protobuf_unread() -> None:
+    """Decoding it takes quadratic time: minutes for one request of the maximum size."""
+    positions = []
+
+    class Observed(bytes):
+        def __getitem__(self, position: Any) -> Any:
+            positions.append(position)
+            return super().__getitem__(position)
+
+    assert plain_put(Observed(b"\x0a\x01k\x12\x01v\x18" + b"\xff" * 1000)) is None
+    assert len(positions) < 20
+
+
+@given(st.integers(-(2**63), 2**63 - 1))
+def test_keep_alive_with_a_positive_id_is_plain(lease: int) -> None:
+    body = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
+    assert plain_keep_alive(body) == max(lease, 0)
+
+
+@given(st.binary(max_size=12))
+@example(b"\x01\x08\x02")
+def test_plain_keep_alive_agrees_with_protobuf(rest: bytes) -> None:
+    if lease := plain_keep_alive(b"\x08" + rest):
+        assert lease == rpc_pb2.LeaseKeepAliveRequest.FromString(b"\x08" + rest).ID
