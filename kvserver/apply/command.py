@@ -86,7 +86,7 @@ class HeaderEncoder:
             self._high = high
             self._tail = varint(high)
         body = low_bits(request_id) + self._tail
-        return b"%b%c\x08%b" % (_HEADER_TAG, len(body) + 1, body)
+        return b"%b%b\x08%b" % (_HEADER_TAG, varint(len(body) + 1), body)
 
     def encode_with(self, request_id: int, identity: Identity) -> bytes:
         """The same with `username` and `auth_revision`: who proposes it (spec/auth.md §2)."""

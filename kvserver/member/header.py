@@ -35,5 +35,5 @@ class HeaderBytes:
         number = b"\x18" + varint(revision) if revision else b""
         body = b"%b%b%b" % (self._head, number, self._tail)
         self._revision = revision
-        self._encoded = encoded = b"\x0a%c%b" % (len(body), body)
+        self._encoded = encoded = b"\x0a%b%b" % (varint(len(body)), body)
         return encoded

@@ -23,7 +23,7 @@ def varint(number: int) -> bytes:
     if number < 0x4000:
         return SHORT_VARINTS[number]
     if number < 0x20_0000:
-        return (spread(number) | 0x8080).to_bytes(3, "little")
+        return low_bits(number) + _LAST[number >> 14]
     if number < 0x1000_0000:
         return (spread(number) | 0x80_8080).to_bytes(4, "little")
     return (spread(number) | 0x8080_8080).to_bytes(4, "little") + varint(number >> 28)
@@ -41,4 +41,4 @@ def spread(number: int) -> int:
 
 def low_bits(number: int) -> bytes:
     """The lowest 14 bits: the first two bytes of a longer varint."""
-    return (number & 0x7F | (number & 0x3F80) << 1 | 0x8080).to_bytes(2, "little")
+    return _MORE[number & 0x7F] + _MORE[number >> 7 & 0x7F]

@@ -20,14 +20,17 @@ from kvserver.member.loop import MemberLoop
 from kvserver.platform import failpoints
 from kvserver.platform.varint import varint
 from kvserver.proto import internal_pb2, rpc_pb2
+from kvserver.proto.plain import plain_keep_alive
 from kvserver.rpc.in_process import AnyCall, AnyStream
 from kvserver.rpc.interceptors import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
-from kvserver.transport import Method
+from kvserver.transport import Method, Stream
 
 PREFIX: Final = "/etcdserverpb.Lease/"
 APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 """How long a lease request at the leader waits until committed entries are applied (K7, T3)."""
+RENEWALS_PER_BATCH_MAX: Final = 128
+"""Keep-alives of one stream that share their checks and one DATA frame."""
 
 Authorize = Callable[[AnyCall | AnyStream, str, Iterable[bytes]], None]
 """(call, "read" or "write", keys of the lease): raises `RequestError` when the caller may not.
@@ -165,28 +168,48 @@ class LeaseService:
         if stream.metadata.get("hasleader") == "true":
             self._guard.add(stream)
         member = self._member
-        lessor = member.lessor
         try:
-            async for body in stream:
-                lease_id = parse(rpc_pb2.LeaseKeepAliveRequest, body).ID
-                header = member.header(member.store.revision)  # before the renewal (K5)
-                ttl: int | None = None
-                if lessor.is_primary and (self._authorize is None or gate.is_open):
-                    # Hot: nearly every renewal is an addition to a deadline.
-                    now = member.clock.monotonic()
-                    if (
-                        member.is_active_leader(now)
-                        and not self._has_promised()
-                        and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
-                    ):
-                        ttl = lessor.renew(lease_id, now)
-                if not ttl:
+            async for first in stream:
+                bodies = [first]
+                if isinstance(stream, Stream) and self._may_renew_at_once(member.clock.monotonic()):
+                    bodies += stream.take_received(RENEWALS_PER_BATCH_MAX - 1)
+                for body in self._renew_at_once(stream, bodies):
+                    lease_id = parse(rpc_pb2.LeaseKeepAliveRequest, body).ID
+                    header = member.header(member.store.revision)  # before the renewal (K5)
                     ttl = await self._renew(stream, lease_id)
-                stream.send(header + _keep_alive_answer(lease_id, ttl))
+                    stream.send(header + _keep_alive_answer(lease_id, ttl))
                 if not stream.writable:
                     await stream.drain()
         finally:
             self._guard.discard(stream)
+
+    def _may_renew_at_once(self, now: float) -> bool:
+        """Whether a renewal needs neither a permission nor another member."""
+        return (
+            self._member.lessor.is_primary
+            and (self._authorize is None or self._gate.is_open)
+            and self._member.is_active_leader(now)
+            and not self._may_lack_commit()
+            and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
+        )
+
+    def _renew_at_once(self, stream: AnyStream, bodies: list[bytes]) -> list[bytes]:
+        """Answer requests until one may have to wait or fail; returns the rest. Hot."""
+        member = self._member
+        now = member.clock.monotonic()
+        if not self._may_renew_at_once(now):
+            return bodies
+        header = member.header(member.store.revision)
+        answers = []
+        for body in bodies:
+            lease_id = plain_keep_alive(body)
+            ttl = member.lessor.renew(lease_id, now) if lease_id else None
+            if not ttl:
+                break
+            answers.append(b"%b\x10%b\x18%b" % (header, body[1:], varint(ttl)))
+        if answers:
+            stream.send_many(answers)
+        return bodies[len(answers) :]
 
     async def _renew(self, stream: AnyStream, lease_id: int) -> int:
         """The granted TTL, or 0 for a lease that is not there (any more)."""
@@ -209,7 +232,7 @@ class LeaseService:
         """The same at the primary; None when this member's lessor is not it."""
         member = self._member
         lessor = member.lessor
-        if self._has_promised():  # another member may have seen the lease's end
+        if self._may_lack_commit():  # another member may have seen the lease's end
             with suppress(errors.RequestError):
                 await self._applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
@@ -275,7 +298,7 @@ class LeaseService:
         only another member knows to be committed."""
         return bool(self._member.node.observable_commit_index > self._member.applied_index)
 
-    def _has_promised(self) -> bool:
+    def _may_lack_commit(self) -> bool:
         """Whether another member may know of a commit that this leader doesn't know yet."""
         node = self._member.node
         return bool(node.observable_commit_index > node.committed)

@@ -30,7 +30,6 @@ from kvserver.transport.grpc import message_length
 from kvserver.transport.peer import Peer
 from kvserver.transport.turns import LOOK_BYTES, SLICE_BYTES
 
-_unpack_header: Final = frames.FRAME_HEADER.unpack_from
 _ID: Final = frames.STREAM_ID_MAX  # without the reserved bit
 
 
@@ -138,9 +137,9 @@ class Http2Connection(ConnectionControl, asyncio.Protocol):
         look_at = position + LOOK_BYTES
         streams = self.streams
         while size - position >= 9:
-            header: tuple[int, int, int, int, int] = _unpack_header(data, position)
-            high, low, kind, flags, stream_id = header
-            length = (high << 8) | low
+            length = data[position] << 16 | data[position + 1] << 8 | data[position + 2]
+            kind, flags = data[position + 3], data[position + 4]
+            stream_id = frames.uint32_at(data, position + 5)
             start = position + 9
             end = start + length
             if length > frames.FRAME_BYTES_DEFAULT:

@@ -53,6 +53,11 @@ def header(kind: int, flags: int, stream_id: int, length: int) -> bytes:
     return FRAME_HEADER.pack(length >> 8, length & 0xFF, kind, flags, stream_id)
 
 
+def uint32_at(data: bytes, at: int) -> int:
+    """A big-endian number. When compiled, this creates no objects, unlike `struct`."""
+    return data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
+
+
 def settings(values: Iterable[tuple[int, int]]) -> bytes:
     return frame(SETTINGS, 0, 0, b"".join(_SETTING.pack(*pair) for pair in values))
 

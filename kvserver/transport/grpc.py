@@ -6,6 +6,7 @@ import zlib
 from typing import Final
 
 from kvserver.transport.errors import INTERNAL, RESOURCE_EXHAUSTED, RpcError
+from kvserver.transport.frames import uint32_at
 
 PREFIX_BYTES: Final = 5
 MALFORMED_TIMEOUT: Final = -1.0
@@ -42,8 +43,7 @@ def message_head(size: int) -> bytes:
 
 def message_length(data: bytes, position: int) -> int:
     """Of the message whose head begins at `position`."""
-    start = position + 1
-    return data[start] << 24 | data[start + 1] << 16 | data[start + 2] << 8 | data[start + 3]
+    return uint32_at(data, position + 1)
 
 
 def message(body: bytes) -> bytes:
@@ -95,32 +95,29 @@ class MessageReader:
     def feed(self, data: bytes) -> list[bytes]:
         """Messages completed by `data`. Raises RpcError; the reader is of no use after that."""
         buffer = self._buffer
-        size = len(data) - PREFIX_BYTES
-        is_plain = not buffer and 0 <= size <= self._size_max and not data[0]
-        if is_plain and message_length(data, 0) == size:  # hot: one whole message
-            return [data[PREFIX_BYTES:]]
-        buffer += data
-        if len(buffer) < self._need:
-            return []
+        if buffer:
+            buffer += data
+            if len(buffer) < self._need:
+                return []
+            data = bytes(buffer)
+            buffer.clear()
         messages = []
         position = 0
-        while True:
-            available = len(buffer) - position
-            if available < PREFIX_BYTES:
-                self._need = PREFIX_BYTES
-                break
-            size = int.from_bytes(buffer[position + 1 : position + 5], "big")
+        self._need = PREFIX_BYTES
+        while position + PREFIX_BYTES <= len(data):
+            size = message_length(data, position)
             if size > self._size_max:
                 raise too_large(size, self._size_max)
-            if buffer[position] > 1:
-                raise RpcError(INTERNAL, f"grpc: unexpected payload format {buffer[position]}")
-            if available < PREFIX_BYTES + size:
-                self._need = PREFIX_BYTES + size
+            if data[position] > 1:
+                raise RpcError(INTERNAL, f"grpc: unexpected payload format {data[position]}")
+            end = position + PREFIX_BYTES + size
+            if end > len(data):
+                self._need += size
                 break
-            body = bytes(buffer[position + PREFIX_BYTES : position + PREFIX_BYTES + size])
-            if buffer[position]:
+            body = data[position + PREFIX_BYTES : end]
+            if data[position]:
                 body = decompress(body, self._encoding, self._size_max)
             messages.append(body)
-            position += PREFIX_BYTES + size
-        del buffer[:position]
+            position = end
+        buffer += data[position:]
         return messages

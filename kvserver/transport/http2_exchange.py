@@ -64,7 +64,7 @@ class HttpExchange(Http2Stream):
         if self._task is not None:
             self._task.cancel()
 
-    def take(self, size: int) -> list[memoryview]:
+    def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
         if self.queued_bytes <= self.connection.limits.stream_low_water_bytes:
             self._release_drain()

@@ -32,8 +32,7 @@ class Http2Stream:
     """DATA bytes since the last stream WINDOW_UPDATE."""
     body_bytes = 0
     """All DATA so far, counted only where content-length was given."""
-    _queue: deque[bytes] | None = None
-    _offset = 0
+    _queue: deque[bytes | memoryview] | None = None
     _trailers: bytes | None = None
 
     def __init__(self, connection: StreamManager, stream_id: int, head: RequestHead) -> None:
@@ -65,21 +64,20 @@ class Http2Stream:
         or received."""
         raise NotImplementedError
 
-    def take(self, size: int) -> list[memoryview]:
+    def take(self, size: int) -> list[bytes | memoryview]:
         """The next `size` queued bytes, at most `queued_bytes`."""
         queue = self._queue
         assert queue is not None
         self.queued_bytes -= size
         parts = []
         while size:
-            first = queue[0]
-            part = memoryview(first)[self._offset : self._offset + size]
+            part = queue.popleft()
+            if len(part) > size:
+                view = part if isinstance(part, memoryview) else memoryview(part)
+                queue.appendleft(view[size:])
+                part = view[:size]
             size -= len(part)
             parts.append(part)
-            self._offset += len(part)
-            if self._offset == len(first):
-                queue.popleft()
-                self._offset = 0
         return parts
 
     def drained(self) -> None:
@@ -105,7 +103,6 @@ class Http2Stream:
     def _discard_queue(self) -> None:
         self.connection.forget_output(self)
         self._queue = None
-        self._offset = 0
         self.queued_bytes = 0
 
     def _finish(self, trailers: bytes) -> None:

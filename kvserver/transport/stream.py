@@ -56,12 +56,24 @@ class Stream(GrpcStream):
             self._waiter = self.connection.endpoint.loop.create_future()
             await self._waiter
         body = self._messages.popleft()
-        self._hold(-len(body))
+        self._release(1, len(body))
+        return body
+
+    def take_received(self, count_max: int) -> list[bytes]:
+        """Further messages that have arrived already, for a handler that works in batches."""
+        take = self._messages.popleft
+        bodies = [take() for _ in range(min(count_max, len(self._messages)))]
+        self._taken += len(bodies)
+        self._release(len(bodies), sum(map(len, bodies)))
+        return bodies
+
+    def _release(self, count: int, size: int) -> None:
+        """The handler has taken `count` messages of `size` bytes in total."""
+        self._hold(-size)
         credit = self._uncredited
         if self._messages:
-            credit = min(credit, len(body) + PREFIX_BYTES)
+            credit = min(credit, size + count * PREFIX_BYTES)
         self._credit(credit)
-        return body
 
     def data(self, payload: bytes, ended: bool) -> None:
         reader = self._reader
@@ -152,7 +164,7 @@ class Stream(GrpcStream):
             self._drained = self.connection.endpoint.loop.create_future()
         await asyncio.shield(self._drained)
 
-    def take(self, size: int) -> list[memoryview]:
+    def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
         if self._full and self.queued_bytes <= self.connection.limits.stream_low_water_bytes:
             self._full = False
