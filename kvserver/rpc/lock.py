@@ -57,7 +57,7 @@ class LockService:
         holders = taken.responses[1].response_range.kvs
         if not holders or holders[0].create_revision == ticket.revision:
             return lock_pb2.LockResponse(header=taken.header, key=key)
-        await self._queues.wait(call, ticket)
+        await self._queues.wait(call, ticket, serializable=True)
         return lock_pb2.LockResponse(header=await self._still_there(call, ticket), key=key)
 
     async def _still_there(self, call: AnyCall, ticket: LockWaiter) -> rpc_pb2.ResponseHeader:

@@ -128,13 +128,19 @@ class LockQueue:
             revision = response.header.revision
             self.leave(call, LockWaiter(ticket.prefix, ticket.key, revision))
 
-    async def wait(self, call: AnyCall, ticket: LockWaiter) -> None:
+    async def wait(self, call: AnyCall, ticket: LockWaiter, *, serializable: bool = False) -> None:
         """Return when no participant is before `ticket`. Each waits for its direct predecessor
-        only, and checks again when that one has left (B3)."""
+        only, and checks again when that one has left (B3).
+
+        `serializable` saves the ReadIndex rounds for a caller that makes a linearizable read
+        afterwards. This member has applied the creation of `ticket`, so it knows all predecessors;
+        if it lags, it only sees them leave later.
+        """
         try:
             while True:
                 bound = ticket.revision - 1
                 request = _ranked(ticket.prefix, _Range.DESCEND, max_create_revision=bound)
+                request.serializable = serializable
                 response = await self.client.range_(call, request)
                 if not response.kvs:
                     return

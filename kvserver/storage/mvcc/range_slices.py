@@ -10,10 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import ReaderRequest
 from kvserver.storage.mvcc.index import Page
-from kvserver.storage.mvcc.kv_codec import decode_kv, range_kvs_parts, without_value
+from kvserver.storage.mvcc.kv_codec import (
+    create_revision_of,
+    decode_kv,
+    range_kvs_parts,
+    without_value,
+)
 from kvserver.storage.mvcc.revision import (
     RevisionKey,
     bound_after,
@@ -43,13 +48,13 @@ FETCH_COST_MIN: Final = 250
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _MOD: Final = rpc_pb2.RangeRequest.MOD
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE
-SORT_FIELDS: Final[dict[int, Callable[[kv_pb2.KeyValue], int | bytes]]] = {
-    rpc_pb2.RangeRequest.VERSION: lambda kv: kv.version,
-    rpc_pb2.RangeRequest.CREATE: lambda kv: kv.create_revision,
-    rpc_pb2.RangeRequest.MOD: lambda kv: kv.mod_revision,
-    rpc_pb2.RangeRequest.VALUE: lambda kv: kv.value,
+SORT_FIELDS: Final[dict[int, Callable[[bytes], int | bytes]]] = {
+    rpc_pb2.RangeRequest.VERSION: lambda record: decode_kv(record).version,
+    rpc_pb2.RangeRequest.CREATE: create_revision_of,
+    rpc_pb2.RangeRequest.MOD: lambda record: decode_kv(record).mod_revision,
+    rpc_pb2.RangeRequest.VALUE: lambda record: decode_kv(record).value,
 }
-"""The fields that the sort targets stand for, except the key."""
+"""The fields of a record that the sort targets stand for, except the key."""
 _BY_REVISION_KEY: Final = frozenset({_KEY, _MOD})
 """Orders that need no record: the revision key is enough."""
 
@@ -223,7 +228,7 @@ def _encode_by_record(
         yield max(2 * len(piece), FETCH_COST_MIN)
     field = SORT_FIELDS.get(query.target)
     if field is not None:
-        records.sort(key=lambda record: field(decode_kv(record)), reverse=query.descends)
+        records.sort(key=field, reverse=query.descends)
     elif query.descends:
         records.reverse()
     if query.limit and len(records) > query.limit:

@@ -19,7 +19,7 @@ from kvserver.errors import Code, Compacted, RequestError
 from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.kv_codec import decode_kv, length_delimited, range_kvs, without_value
+from kvserver.storage.mvcc.kv_codec import length_delimited, range_kvs, without_value
 from kvserver.storage.mvcc.range import RangeQuery, check_range
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, SORT_FIELDS, count, page_of
 from kvserver.storage.mvcc.revision import RevisionKey
@@ -119,6 +119,6 @@ def _sort(store: Store, query: RangeQuery, found: list[RevisionKey]) -> Iterator
     while key is not None and (query.wanted is None or len(rows) < query.wanted):
         page, key = page_of(store, query, key, PAGE_KEYS_MIN)
         records = _records(store, query, page)
-        rows += zip((field(decode_kv(record)) for record in records), page, strict=True)
+        rows += zip(map(field, records), page, strict=True)
         yield
     found += (revision for _, revision in sorted(rows[: query.wanted], key=itemgetter(0)))
