@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Protocol
 
 from kvserver import errors
@@ -130,7 +131,7 @@ class Applier:
             if kind is Kind.DELETE_RANGE:
                 long_delete = store.begin_delete(request)
             elif kind is Kind.LEASE_REVOKE:
-                long_delete = store.begin_lease_revoke(self.lessor.keys(request.ID))
+                long_delete = store.begin_lease_revoke(partial(self.lessor.keys, request.ID))
             if long_delete is None:
                 return True
             try:

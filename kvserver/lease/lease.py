@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from math import inf
 
 from sortedcontainers import SortedList
@@ -43,11 +44,11 @@ class Lease:
         elif keys == key:
             self._keys = None
 
-    def keys(self) -> list[bytes]:
-        """The attached keys in ascending order (spec/lease.md V2)."""
+    def keys(self, limit: int | None = None) -> list[bytes]:
+        """The attached keys in ascending order, or the first `limit` of them (spec/lease.md V2)."""
         if self._keys is None:
             return []
-        return list(self._keys) if isinstance(self._keys, SortedList) else [self._keys]
+        return list(islice([self._keys] if isinstance(self._keys, bytes) else self._keys, limit))
 
     def life_seconds(self) -> int:
         """Its remaining time under a new primary: from the checkpoint if there is one, else the

@@ -137,10 +137,10 @@ class Lessor:
         if lease is not None:
             lease.detach(key)
 
-    def keys(self, lease_id: int) -> list[bytes]:
+    def keys(self, lease_id: int, limit: int | None = None) -> list[bytes]:
         """The keys of a lease, in ascending order; none of an unknown one."""
         lease = self._leases.get(lease_id)
-        return [] if lease is None else lease.keys()
+        return [] if lease is None else lease.keys(limit)
 
     # -- the primary's side
 

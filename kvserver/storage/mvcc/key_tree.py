@@ -15,7 +15,7 @@ from typing import Final, final
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey
 
-LEAF_KEYS_MAX: Final = 512
+LEAF_KEYS_MAX: Final = 256
 """A longer leaf is split. One that has shrunk to a quarter is merged with a neighbour."""
 
 _read_revision: Final = Struct(f"{PUT_LENGTH}s").unpack_from
@@ -139,7 +139,7 @@ class KeyTree:
     # Intervals
 
     def count(self, key: bytes, end: bytes | None) -> int:
-        """The number of keys in the interval. Takes about 20 µs for a million."""
+        """The number of keys in the interval. Takes about 50 µs for a million."""
         first, before = self._locate(key)
         if end is None:
             return sum(self._sizes[first:]) - before
@@ -162,6 +162,9 @@ class KeyTree:
         for leaf, first, last in self._spans(key, end):
             found += leaf.keys[first:last]
         return found
+
+    def first_keys(self, key: bytes, end: bytes | None, count: int) -> list[bytes]:
+        return self.keys(key, self.skip(key, end, count))
 
     def revisions(self, key: bytes, end: bytes | None) -> list[RevisionKey]:
         found: list[RevisionKey] = []

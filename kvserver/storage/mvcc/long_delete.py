@@ -7,7 +7,8 @@ have some of them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count, repeat
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvserver.platform.varint import varint
@@ -18,12 +19,13 @@ from kvserver.storage.mvcc.revision import tombstone_key
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store
 
-LONG_KEYS: Final = 2000
+LONG_KEYS: Final = 1000
 """Fewer are deleted at once."""
-STEP_KEYS: Final = 500
+STEP_KEYS: Final = 300
 """Deleted in one or two milliseconds."""
 
-
+FirstKeys = Callable[[int], list[bytes]]
+"""Returns up to so many of the lowest keys that are still to be deleted, ascending."""
 T = TypeVar("T")
 
 
@@ -39,6 +41,9 @@ class _PerKey(Sequence[T]):
     def __len__(self) -> int:
         return len(self._keys)
 
+    def __iter__(self) -> Iterator[T]:
+        return map(self._make, self._keys, repeat(self._main), count())
+
     def __getitem__(self, position: Any) -> Any:
         """By number; no slices."""
         return self._make(self._keys[position], self._main, position % len(self._keys))
@@ -47,26 +52,28 @@ class _PerKey(Sequence[T]):
 class LongDelete:
     """One deletion. `step` until it is True, then `finish`."""
 
-    def __init__(self, store: Store, keys: list[bytes], *, wants_previous: bool = False) -> None:
-        """`keys` are live and in ascending order. `wants_previous`: the response has their last
-        records."""
+    def __init__(
+        self, store: Store, first_keys: FirstKeys, *, wants_previous: bool = False
+    ) -> None:
+        """`wants_previous`: the response has the last records of the keys."""
         self._store = store
-        self._keys = keys
+        self._first_keys = first_keys
+        self._keys: list[bytes] = []
+        """Deleted so far."""
         self._wants_previous = wants_previous
         self._main = store.revision + 1
-        self.events: Sequence[Event] = _PerKey(deletion, keys, self._main)
-        self._deleted = 0
+        self.events: Sequence[Event] = _PerKey(deletion, self._keys, self._main)
         self._previous: list[bytes] = []
 
     def step(self) -> bool:
         """Go on for a few milliseconds. True: no key was left."""
         store, main = self._store, self._main
-        keys = self._keys[self._deleted : self._deleted + STEP_KEYS]
+        keys = self._first_keys(STEP_KEYS)
         if self._wants_previous:
             self._previous.append(prev_kvs(store.newest_records(keys)))
-        for sub, key in enumerate(keys, self._deleted):
+        for sub, key in enumerate(keys, len(self._keys)):
             store.delete_from_index(key, tombstone_key(main, sub), main)
-        self._deleted += len(keys)
+        self._keys += keys
         return not keys
 
     def finish(self) -> tuple[int, bytes]:

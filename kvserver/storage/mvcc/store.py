@@ -10,6 +10,7 @@ Results are `(revision for the header, response body without its header)`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 from kvserver.errors import Compacted, FatalError, FutureRev, KeyNotFound, LeaseNotFound
@@ -28,7 +29,7 @@ from kvserver.storage.mvcc.kv_codec import (
     prev_kvs,
     tombstone_event_kv,
 )
-from kvserver.storage.mvcc.long_delete import LONG_KEYS, LongDelete
+from kvserver.storage.mvcc.long_delete import LONG_KEYS, FirstKeys, LongDelete
 from kvserver.storage.mvcc.range import RangeCursor, RangeQuery, interval_end
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS
 from kvserver.storage.mvcc.revision import (
@@ -184,13 +185,13 @@ class Store:
         if request.range_end:
             end = interval_end(request.key, request.range_end)
             if self.index.live.count(request.key, end) > LONG_KEYS:
-                keys = self.index.live.keys(request.key, end)
+                keys = partial(self.index.live.first_keys, request.key, end)
                 self.long_delete = LongDelete(self, keys, wants_previous=request.prev_kv)
         return self.long_delete
 
-    def begin_lease_revoke(self, keys: list[bytes]) -> LongDelete | None:
+    def begin_lease_revoke(self, keys: FirstKeys) -> LongDelete | None:
         """As `begin_delete`, before `lease_revoke_keys`."""
-        if len(keys) > LONG_KEYS:
+        if len(keys(LONG_KEYS + 1)) > LONG_KEYS:
             self.long_delete = LongDelete(self, keys)
         return self.long_delete
 

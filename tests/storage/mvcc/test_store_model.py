@@ -229,7 +229,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(lease=st.sampled_from(LEASES), reads=st.lists(ranges, min_size=1, max_size=3), back=SMALL)
     def revoke_in_steps(self, lease: int, reads: list[Range], back: int) -> None:
-        self.store.begin_lease_revoke(sorted(self.leases.keys.get(lease, ())))
+        self.store.begin_lease_revoke(lambda count: sorted(self.leases.keys.get(lease, ()))[:count])
         if self.store.long_delete is not None:
             self._read_between_steps(reads, back)
             self.model.revoke(lease)
