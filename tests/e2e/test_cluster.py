@@ -16,8 +16,10 @@ from typing import Any
 import grpc
 import pytest
 
+from kvserver.proto import lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.proto.lock_pb2_grpc import LockStub
 from tests.support.cluster_proc import (
     CALM,
     CALM_ELECTION_SECONDS,
@@ -569,3 +571,20 @@ def test_paused_leader_steps_down_and_discards_uncommitted_writes(cluster: Clust
     assert leader.get(b"k") == b"new"
     revision = max(revision, leader.put(b"end", b""))
     assert len(cluster.wait_equal(revision)) == 1
+
+
+def test_lock_has_one_holder_at_a_time_among_clients_of_all_members(calm: Cluster) -> None:
+    """Otherwise increments of the counter would be lost."""
+
+    def increment_ten_times(member: ClusterMember) -> None:
+        with member.process.channel() as channel:
+            locks = LockStub(channel)
+            for _ in range(10):
+                key = locks.Lock(lock_pb2.LockRequest(name=b"mutex"), timeout=SECONDS_MAX).key
+                member.put(b"counter", b"%d" % (int(member.get(b"counter") or 0) + 1))
+                locks.Unlock(lock_pb2.UnlockRequest(key=key), timeout=SECONDS_MAX)
+
+    assert [member.get(b"counter") for member in calm.members] == [None] * 3
+    with ThreadPoolExecutor(9) as clients:
+        list(clients.map(increment_ten_times, calm.members * 3))
+    assert calm[0].get(b"counter") == b"90"
