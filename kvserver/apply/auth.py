@@ -152,7 +152,7 @@ class AuthApplier:
         try:
             return base64.b64decode(hashed)
         except binascii.Error:
-            return b""  # nobody can log in with it
+            return b""  # matches no password
 
     # -- roles
 

@@ -28,7 +28,7 @@ class Output:
     format: str
     is_hex: bool = False
     is_for_people: bool = False
-    """Nobody has chosen a format and the output is a terminal: tables are aligned."""
+    """No format was chosen and the output is a terminal: tables are aligned."""
 
     def __post_init__(self) -> None:
         if self.format not in FORMATS:

@@ -168,7 +168,7 @@ class Client:
         except CallFailed as error:
             if error.code not in TRY_ANOTHER_MEMBER:
                 return [Answer(endpoint, None, error, 0.0) for endpoint in endpoints]
-            metadata = ()  # nobody gave a token: each member says for itself what is wrong
+            metadata = ()  # no token: each member returns its own error
         pending = []
         for endpoint in endpoints:
             clock = Timer()

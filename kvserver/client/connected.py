@@ -52,7 +52,7 @@ def traffic_bytes(client: clients_pb2.ConnectedClient) -> int:
 
 
 def disconnect(client: Client, seconds: float, address: str) -> None:
-    """Raises `CallFailed`: NOT_FOUND if nobody is connected from there."""
+    """Raises `CallFailed`: NOT_FOUND if no client is connected from there."""
     request = clients_pb2.DisconnectRequest(address=address)
     _ask(client, lambda stubs: stubs.clients.Disconnect, request, seconds)
 

@@ -78,7 +78,7 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.received_bytes += len(data)
-        if self.is_ended_well:  # nobody has asked for anything
+        if self.is_ended_well:  # no request is open
             self.is_ended_well = False
             if self.transport is not None:
                 self.transport.abort()

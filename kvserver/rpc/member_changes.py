@@ -67,7 +67,7 @@ class MemberChanges:
                     self._network.active_since(number) is not None,
                 )
             elif [voter.id for voter in self._membership.voters()] == [number]:
-                raise errors.MemberNotEnoughStarted  # nobody would be left to decide anything
+                raise errors.MemberNotEnoughStarted  # no voter would be left
             await self._propose(ConfChangeType.REMOVE_NODE, number, b"")
 
     async def update(self, number: int, peer_urls: Sequence[str]) -> None:

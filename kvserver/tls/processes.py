@@ -104,7 +104,7 @@ class _Process:
             self._warn(told["warning"], **told["fields"])
             return
         future = self._waiting.pop(told["id"])
-        if future.done():  # nobody waits any more
+        if future.done():  # the caller no longer waits
             for descriptor in descriptors:
                 os.close(descriptor)
         elif "error" in told:
