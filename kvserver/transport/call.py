@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from kvserver.transport import header_blocks
-from kvserver.transport.errors import INTERNAL, REFUSED_STREAM, RpcError
+from kvserver.transport.errors import INTERNAL, OK, REFUSED_STREAM, RpcError
 from kvserver.transport.grpc import MessageReader, message_head
 from kvserver.transport.grpc_stream import GrpcStream
 
@@ -43,17 +43,10 @@ class Call(GrpcStream):
         needn't be joined. Nothing happens if the call has already ended."""
         if self.done:
             return
-        # `_settle` written out: this runs once per call.
-        self.done = True
-        self.on_cancel = None
-        if self._slot is not None:
-            self._slot.discard(self)
-            self._slot = None
-        counters = self.method.counters
-        counters.ok += 1
-        counters.messages_sent += 1
+        super()._settle(OK)
+        self.method.counters.messages_sent += 1
         if self.on_end is not None:
-            self.on_end(0, b"".join((body, *more)))
+            self.on_end(OK, b"".join((body, *more)))
         connection = self.connection
         if not more and connection.emit_reply(self, body):
             connection.release(self)
