@@ -62,7 +62,11 @@ class LockService:
 
     async def _still_there(self, call: AnyCall, ticket: LockWaiter) -> rpc_pb2.ResponseHeader:
         """If the lease has ended while its owner waited, the lock is lost too (L4)."""
-        own = await self._client.range_(call, rpc_pb2.RangeRequest(key=ticket.key))
+        try:
+            own = await self._client.range_(call, rpc_pb2.RangeRequest(key=ticket.key))
+        except BaseException:
+            self._queues.leave(call, ticket)  # the caller won't unlock it (B5)
+            raise
         if not own.kvs:
             raise errors.RequestError(SESSION_EXPIRED)
         return own.header
