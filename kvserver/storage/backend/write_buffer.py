@@ -66,10 +66,11 @@ class WriteBuffer:
         keys = self.sorted_keys()
         begin = bisect_left(keys, first)
         end = bisect_left(keys, last, begin)
-        within = keys[begin:end]
-        runs: list[Iterator[Pair]] = [
-            zip(within, map(self.records.__getitem__, within), strict=True)
-        ]
+
+        def pair_at(position: int) -> Pair:
+            return keys[position], self.records[keys[position]]
+
+        runs = [map(pair_at, range(begin, end))]
         for run in self.tombstones:
             positions = range(bisect_left(run, (first,)), bisect_left(run, (last,)))
             runs.append(map(run.__getitem__, positions))

@@ -4,8 +4,8 @@
 After `Store.compact`, reads below the revision fail, and the compaction is recorded as scheduled.
 Its job computes the hash up to that revision (X5), removes superseded records, and records the
 compaction as finished. If the process is killed in between, the next start repeats the job;
-removing a record twice does nothing. All records that a key loses are removed in one backend
-transaction, so a partial removal can't make a deleted key reappear.
+removing a record twice does nothing. A key loses its oldest records first, so a partial removal
+can't make a deleted key reappear.
 
 Jobs run in the order of their compactions. Before its first removal, a job waits for reads below
 its revision.
@@ -163,6 +163,7 @@ class CompactionJob:
     __slots__ = (
         "_archived",
         "_bound",
+        "_collected",
         "_compaction",
         "_hash",
         "_is_collecting",
@@ -182,6 +183,8 @@ class CompactionJob:
         self._bound = bound_after(revision)
         self._next_key: bytes | None = b""
         """Where the pass over the keys continues; None at its end."""
+        self._collected = 0
+        """Revisions of that key which the first pass has seen already."""
         self._is_collecting = hashes
         """Whether the first pass is under way."""
         self._removable = _RevisionSet()
@@ -229,18 +232,22 @@ class CompactionJob:
     def _next_batch(self, revisions_max: int) -> list[tuple[bytes, KeyHistory, list[RevisionKey]]]:
         """The next keys that lose revisions, with their histories and these revisions."""
         batch: list[tuple[bytes, KeyHistory, list[RevisionKey]]] = []
-        keys = histories = revisions = 0
+        keys = histories = 0
+        room = max(revisions_max, 1)
         while self._next_key is not None and keys < STEP_KEYS:
             page, self._next_key = self._store.index.compactable(self._next_key, PAGE_KEYS)
             keys += PAGE_KEYS
             for key, history in page:
-                if histories >= STEP_HISTORIES or (batch and revisions >= revisions_max):
-                    self._next_key = key
-                    return batch
+                count = key_history.removable(history, self.revision, self._bound)
+                first, last = self._collected, min(count, self._collected + room)
+                if first < last:
+                    batch.append((key, history, key_history.revisions(history, first, last)))
+                    room -= last - first
+                self._collected = last if last < count and self._is_collecting else 0
                 histories += 1
-                if removable := key_history.removable(history, self.revision, self._bound):
-                    batch.append((key, history, removable))
-                    revisions += len(removable)
+                if last < count or histories >= STEP_HISTORIES:
+                    self._next_key = key if last < count else key + b"\0"
+                    return batch
         return batch
 
     def _collect_removable(self) -> None:

@@ -34,6 +34,7 @@ def events_between(
         if len(pairs) < limit:
             break
         key = pairs[-1][0] + b"\0"
+        limit = min(2 * limit, SCAN_RECORDS)
     return revisions
 
 

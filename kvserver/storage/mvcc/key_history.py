@@ -73,18 +73,22 @@ def find(history: KeyHistory, bound: bytes) -> RevisionKey | None:
     return None if is_tombstone(found) else found
 
 
-def removable(history: KeyHistory, revision: int, bound: bytes) -> list[RevisionKey]:
-    """The revisions that no read can need after a compaction at `revision` (Z3); always the oldest
-    ones.
+def removable(history: KeyHistory, revision: int, bound: bytes) -> int:
+    """How many of the oldest revisions no read can need after a compaction at `revision` (Z3).
 
     `bound` is `bound_after(revision)`. The newest record up to it stays if the key is live there,
     or if it is a tombstone at exactly that revision, for watchers that start there.
     """
     count = _count_below(history, bound)
-    found = [_revision_at(history, position) for position in range(count)]
-    if found and (not is_tombstone(found[-1]) or main_of(found[-1]) == revision):
-        found.pop()
-    return found
+    if not count:
+        return 0
+    newest = _revision_at(history, count - 1)
+    return count if is_tombstone(newest) and main_of(newest) != revision else count - 1
+
+
+def revisions(history: KeyHistory, first: int, last: int) -> list[RevisionKey]:
+    """The revisions at the positions [first, last); the oldest is at 0."""
+    return [_revision_at(history, position) for position in range(first, last)]
 
 
 def remove_oldest(history: KeyHistory, count: int) -> None:

@@ -14,7 +14,6 @@ from kvserver.storage.backend import memory
 from kvserver.storage.backend.api import Job
 from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
-from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.watch import messages
 from kvserver.watch.stream import WatchStream
 from tests.sim import schedules
@@ -70,7 +69,7 @@ def repeats_proposals_after_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> 
 def loses_the_tombstone_at_the_compact_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     removable = key_history.removable
 
-    def without(history: KeyHistory, revision: int, bound: bytes) -> list[RevisionKey]:
+    def without(history: KeyHistory, revision: int, bound: bytes) -> int:
         return removable(history, revision + 1, bound)
 
     monkeypatch.setattr(key_history, "removable", without)

@@ -144,8 +144,7 @@ def test_unfinished_compaction_is_repeated_after_a_restart(
         assert (rig.store.compact_revision, rig.store.revision) == (6, 7)
         job.step()
         stored.append(len(rig.records()))
-    assert len(stored) == 2
-    assert 2 < stored[0] < 6
+    assert stored == [5, 4, 3, 2]
     assert mains(rig) == ["6", "7"]
     assert rig.store.compact_revision == 6
 
@@ -224,3 +223,44 @@ def test_key_recreated_before_its_removal_is_kept(rig: Rig) -> None:
     assert mains(rig) == ["6", "7", "8"]
     (a, *_) = rig.all().kvs
     assert (a.create_revision, a.version) == (8, 1)
+
+
+def frequently_written() -> Rig:
+    """Two keys with 50 puts each. The first is deleted."""
+    rig = Rig()
+    for _ in range(50):
+        rig.put(b"a")
+        rig.put(b"b")
+    rig.delete(b"a")
+    rig.put(b"c")
+    return rig
+
+
+def test_long_history_is_removed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The hash, which needs all removable revisions first, doesn't depend on the batches."""
+    at_once, rig = frequently_written(), frequently_written()
+    for each in (at_once, rig):
+        finish(each.store.compact(3))
+    finish(at_once.store.compact(103))
+    monkeypatch.setattr(compaction, "STEP_RECORDS", 7)
+    rig.store.compactions.batch_revisions = 7
+    job = rig.store.compact(103)
+    while not job.is_finished:
+        before = len(rig.records())
+        job.step()
+        assert before - len(rig.records()) <= 7
+    assert rig.records() == at_once.records()
+    assert rig.store.compactions.hashes == at_once.store.compactions.hashes
+
+
+def test_partly_removed_history_changes_no_key_after_a_restart(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(compaction, "COMPACTION_BATCH_REVISIONS", 1)
+    rig = frequently_written()
+    rig.store.compact(103)
+    expected = rig.all(), rig.hash_kv()
+    while job := rig.reopen():
+        assert (rig.all(), rig.hash_kv()) == expected
+        job.step()
+    assert mains(rig) == ["101", "103"]

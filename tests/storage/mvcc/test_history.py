@@ -75,3 +75,13 @@ def test_previous_value_is_that_of_one_revision_earlier(rig: Rig) -> None:
     first = rig.store.kv_at(b"a", 2)
     assert first is not None
     assert kv_pb2.KeyValue.FromString(first).lease == 5
+
+
+def test_large_revision_is_read_in_few_scans(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = Rig()
+    rig.store.txn(txn(*(Put(key=b"%d" % number) for number in range(1000))))
+    scans: list[object] = []
+    scan = rig.backend.scan
+    monkeypatch.setattr(rig.backend, "scan", lambda *bounds: scans.append(bounds) or scan(*bounds))
+    assert list(map(len, rig.store.events_between(1, 2, 1))) == [1000]
+    assert len(scans) < 12
