@@ -54,7 +54,7 @@ class Sample:
     values: dict[str, float]
     generator_share: float = 0.0
     cpu_per_call: Cpu | None = None
-    """Of the server; a busy machine hardly changes it. None if calls differ."""
+    """Of the server, for the last of `values`. None if calls differ."""
 
 
 @dataclass

@@ -95,10 +95,10 @@ class Samples:
     def add(self, side: int, sample: Sample) -> None:
         for name, value in sample.values.items():
             self.values.setdefault(name, ([], []))[side].append(value)
-            if sample.cpu_per_call is not None:
-                self.cpu.setdefault(name, ([], []))[side].append(sample.cpu_per_call)
             share = max(self.generator_share.get(name, 0.0), sample.generator_share)
             self.generator_share[name] = share
+        if sample.cpu_per_call is not None:
+            self.cpu.setdefault(list(sample.values)[-1], ([], []))[side].append(sample.cpu_per_call)
 
     def ratio(self, name: str) -> float | None:
         reference, subject = self.values[name]
