@@ -82,8 +82,9 @@ class Node:
         self._directory.mkdir(parents=True)
         self._hosts.write_text("127.0.0.1 localhost\n")
         _ip(f"link add {self._bridge} type bridge forward_delay 0")
-        _ip(f"addr add {self._subnet}.1/24 dev {self._bridge}")
-        _ip(f"link set {self._bridge} up")
+        _enable_without_address(self._bridge)
+        _ip(f"route add local {self._subnet}.1 dev {self._bridge}")
+        _ip(f"route add {self._subnet}.0/24 dev {self._bridge} src {self._subnet}.1")
         self._thread.start()
 
     def stop(self) -> None:
@@ -158,7 +159,8 @@ class Node:
         _ip(f"netns add {namespace}")
         link = f"{self._bridge}v{self._last_address}"[-15:]
         _ip(f"link add {link} type veth peer name eth0 netns {namespace}")
-        _ip(f"link set {link} master {self._bridge} up")
+        _ip(f"link set {link} master {self._bridge}")
+        _enable_without_address(link)
         _ip(f"-n {namespace} addr add {address}/24 dev eth0")
         _ip(f"-n {namespace} link set lo up")
         _ip(f"-n {namespace} link set eth0 up")
@@ -376,6 +378,14 @@ def _answers(running: RunningPod) -> bool:
             return bool(answer.status == 200)
     except (OSError, urllib.error.URLError):
         return False
+
+
+def _enable_without_address(link: str) -> None:
+    """Whenever an address of the machine changes, even a link-local one, Chromium aborts its
+    requests with ERR_NETWORK_CHANGED. Browser tests run at the same time."""
+    if Path("/proc/sys/net/ipv6").exists():
+        _ip(f"link set {link} addrgenmode none")
+    _ip(f"link set {link} up")
 
 
 def _remove_namespace(name: str) -> None:
