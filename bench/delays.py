@@ -105,19 +105,19 @@ def long_operations(run: Run, target: Target) -> Sample:
     """The duration of operations on very many keys, and the slowest serializable get meanwhile."""
     lease = target.lease.LeaseGrant(rpc.LeaseGrantRequest(TTL=600), timeout=30).ID
     with ConnectionGroup(target.address, requests.PUT, 100) as group:
-        for prefix, lease_id in ((b"/bench/d/", 0), (b"/bench/l/", lease)):
+        for prefix, lease_id in ((b"/bench/d/r/", 0), (b"/bench/d/l/", lease)):
             field = rpc.PutRequest(lease=lease_id).SerializeToString()
             bodies = requests.put_bodies(0, run.scale.deleted_keys, prefix)
             group.prepare([body + field for body in bodies])
             group.run(10)
-    delete = rpc.DeleteRangeRequest(key=b"/bench/d/", range_end=b"/bench/d0")
+    delete = rpc.DeleteRangeRequest(key=b"/bench/d/r/", range_end=b"/bench/d/r0")
     revoke = rpc.LeaseRevokeRequest(ID=lease)
     values = {
         **_timed(target, "DeleteRange", lambda: target.kv.DeleteRange(delete, CALL_SECONDS_MAX)),
         **_timed(target, "LeaseRevoke", lambda: target.lease.LeaseRevoke(revoke, CALL_SECONDS_MAX)),
         **_timed(target, "Compact", lambda: target.compact(target.revision())),
     }
-    left = rpc.RangeRequest(key=b"/bench/d/", range_end=b"/bench/l0", count_only=True)
+    left = rpc.RangeRequest(key=b"/bench/d/", range_end=b"/bench/d0", count_only=True)
     if target.kv.Range(left, timeout=30).count:
         raise WrongResult(f"{target.label}: not all keys were deleted")
     if not target.token:
