@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from kvserver import errors
@@ -41,7 +42,7 @@ class Checker:
         if is_revocation and store.is_admin(identity.username):
             return
         rights = None
-        for is_write, key, range_end in demands(request, self._lease_keys):
+        for is_write, key, range_end in demands(request, partial(self._keys_to_check, identity)):
             if rights is None:
                 rights = store.rights(identity)
                 if rights.is_root:
@@ -51,6 +52,14 @@ class Checker:
         if rights is None and not is_revocation:
             store.check_revision(identity)
 
+    def _keys_to_check(self, identity: Identity, lease_id: int) -> list[bytes]:
+        """At most two keys of a lease. A user who may read or write them may do so with all."""
+        keys = self._lease_keys(lease_id)
+        if len(keys) <= 2:
+            return keys
+        rights = self.store.rights(identity)
+        return [granted.first_missing(keys) or keys[0] for granted in (rights.read, rights.write)]
+
     def permit_keys(self, identity: Identity, is_write: bool, keys: Iterable[bytes]) -> None:
         """Raise unless the identity is a user that may read or write each of these keys."""
         if not self.store.is_enabled:
@@ -58,9 +67,8 @@ class Checker:
         rights = self.store.rights(identity)
         if rights.is_root:
             return
-        for key in keys:
-            if not rights.allow(is_write, key, b""):
-                raise errors.PermissionDenied
+        if (rights.write if is_write else rights.read).first_missing(sorted(keys)) is not None:
+            raise errors.PermissionDenied
 
     def permit_user(self, identity: Identity) -> None:
         """Raise unless the identity is a user."""

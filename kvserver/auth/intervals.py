@@ -6,7 +6,7 @@ whichever permissions it came from (§4).
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 
 OPEN_END = b"\x00"
@@ -56,6 +56,19 @@ class Intervals:
             return False
         at = bisect_right(self._firsts, key) - 1
         return at >= 0 and key < self._ends[at] and range_end <= self._ends[at]
+
+    def first_missing(self, keys: list[bytes]) -> bytes | None:
+        """The first of the ascending `keys` that isn't in the set. Checks one key per interval."""
+        position = 0
+        while position < len(keys):
+            key = keys[position]
+            if self._open_from is not None and key >= self._open_from:
+                break
+            at = bisect_right(self._firsts, key) - 1
+            if at < 0 or key >= self._ends[at]:
+                return key
+            position = bisect_left(keys, self._ends[at], position)
+        return None
 
 
 def is_valid_grant(key: bytes, range_end: bytes) -> bool:

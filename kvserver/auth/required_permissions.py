@@ -17,7 +17,7 @@ READ, WRITE = False, True
 Demand = tuple[bool, bytes, bytes]
 """(is a write, key, range_end)."""
 LeaseKeys = Callable[[int], list[bytes]]
-"""The keys attached to a lease; none of an unknown one."""
+"""The keys attached to a lease, ascending; none of an unknown one."""
 
 
 def demands(request: Any, lease_keys: LeaseKeys) -> Iterator[Demand]:

@@ -54,7 +54,7 @@ class Rig:
     def __init__(self, grants: Iterable[auth_pb2.Permission] = ()) -> None:
         self.leases: dict[int, list[bytes]] = {}
         self.store = store = make_store()
-        self.checker = Checker(store, lambda lease: self.leases.get(lease, []))
+        self.checker = Checker(store, lambda lease: sorted(self.leases.get(lease, [])))
         store.add_user("root", b"", False)
         store.grant_role("root", "root")
         store.add_user("u", b"", False)

@@ -169,7 +169,7 @@ def test_case_9_nested_transactions() -> None:
 
 def test_case_10_a_lease_is_protected_by_its_keys() -> None:
     rig = Rig()
-    rig.leases = {7: [b"a1", b"zz"], 8: [b"a1"], 9: []}
+    rig.leases = {7: [b"a1", b"a3", b"zz"], 8: [b"a1", b"a3", b"a4"], 9: []}
     revoke = rpc_pb2.LeaseRevokeRequest
     assert not allows(rig, Put(key=b"a2", lease=7)) and not allows(rig, revoke(ID=7))
     assert not allows(rig, txn(txn(Put(key=b"a2", lease=7))))
@@ -240,7 +240,7 @@ leaves = st.one_of(
     st.builds(Delete, key=keys, range_end=ends, prev_kv=st.booleans()),
 )
 compares = st.builds(rpc_pb2.Compare, key=keys, range_end=ends)
-LEASES = {1: [b"a", b"d"], 2: []}
+LEASES = {1: [b"a", b"b", b"d"], 2: []}
 
 
 def _txns(children: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:

@@ -95,3 +95,10 @@ def test_range_is_allowed_only_if_all_its_keys_are(grants: list[Place], asked: P
 def test_invalid_ranges_cannot_be_granted(key: bytes, end: bytes, is_valid: bool) -> None:
     """§4, "Invalid range at grant"; case 23."""
     assert is_valid_grant(key, end) is is_valid
+
+
+@given(st.lists(places, max_size=4), st.sets(keys).map(sorted))
+def test_first_missing_key_is_found(grants: list[Place], asked: list[bytes]) -> None:
+    granted = Intervals(grants)
+    missing = (key for key in asked if not granted.covers(key, POINT))
+    assert granted.first_missing(asked) == next(missing, None)
