@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from timeit import timeit
 
 from bench import requests
 from bench.channel import Channel, run_for, run_until
@@ -21,6 +22,7 @@ from kvserver.proto.rpc_pb2_grpc import AuthStub
 LOCK, UNLOCK = "/v3lockpb.Lock/Lock", "/v3lockpb.Lock/Unlock"
 WATCHED_KEY = b"/bench/delayed"
 WRITE_PAUSE_SECONDS = 0.01
+AFTER_OPERATION_SECONDS = 3.0
 
 
 @contextmanager
@@ -102,7 +104,7 @@ def lock_handovers(count: int, members: Sequence[Target]) -> float:
 
 
 def long_operations(run: Run, target: Target) -> Sample:
-    """The duration of operations on very many keys, and the slowest serializable get meanwhile."""
+    """The duration of operations on very many keys, and the slowest get and put meanwhile."""
     lease = target.lease.LeaseGrant(rpc.LeaseGrantRequest(TTL=600), timeout=30).ID
     with ConnectionGroup(target.address, requests.PUT, 100) as group:
         for prefix, lease_id in ((b"/bench/d/r/", 0), (b"/bench/d/l/", lease)):
@@ -128,19 +130,25 @@ def long_operations(run: Run, target: Target) -> Sample:
 
 
 def _timed(target: Target, name: str, operation: Callable[[], object]) -> dict[str, float]:
-    get = rpc.RangeRequest(key=WATCHED_KEY, serializable=True)
-    responses: list[bytes] = []
-    longest = 0.0
+    """Gets and puts continue after the response, because a server may leave work for later."""
+    calls = {
+        "get": (requests.RANGE, rpc.RangeRequest(key=WATCHED_KEY)),
+        "put": (requests.PUT, rpc.PutRequest(key=WATCHED_KEY)),
+    }
+    longest = dict.fromkeys(calls, 0.0)
+    sent: dict[str, float] = {}
+
+    def on_end(kind: str) -> None:
+        longest[kind] = max(longest[kind], time.perf_counter() - sent.pop(kind))
+
     with connected([target]) as channels, ThreadPoolExecutor(1) as thread:
-        began = time.perf_counter()
-        result = thread.submit(operation)
-        while not result.done():
-            run_for(channels, 0.001)
-            responses.clear()
-            sent = time.perf_counter()
-            channels[0].call(requests.RANGE, get, responses.append)
-            run_until(channels, lambda: responses)
-            longest = max(longest, time.perf_counter() - sent)
-        seconds = time.perf_counter() - began
-        result.result()
-    return {f"{name}, duration": seconds, f"{name}, slowest get meanwhile": longest}
+        duration = thread.submit(timeit, operation, number=1)
+        end = thread.submit(time.sleep, AFTER_OPERATION_SECONDS)
+        while not end.done():
+            for kind in calls.keys() - sent.keys():
+                sent[kind] = time.perf_counter()
+                channels[0].call(*calls[kind], on_end=partial(on_end, kind))
+            run_for(channels, 0.002)
+        run_until(channels, lambda: not sent)
+    slowest = {f"{name}, slowest {kind} meanwhile": seconds for kind, seconds in longest.items()}
+    return {f"{name}, duration": duration.result(), **slowest}

@@ -61,7 +61,11 @@ ROWS = {
 ROWS |= {
     f"{operation}, {what}": Row(unit, False)
     for operation in ("DeleteRange", "LeaseRevoke", "Compact", "10 logins")
-    for what, unit in (("duration", "s"), ("slowest get meanwhile", "ms"))
+    for what, unit in (
+        ("duration", "s"),
+        ("slowest get meanwhile", "ms"),
+        ("slowest put meanwhile", "ms"),
+    )
 }
 _CLUSTER_BUDGETS = {"/s": "≥ 1", "ms": "≤ 1", "µs": ""}
 ROWS |= {

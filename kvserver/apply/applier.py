@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, Protocol
 
 from kvserver import errors
@@ -116,36 +115,14 @@ class Applier:
     ) -> Result:
         """Apply one command, proposed by `identity`, of the entry at `index`. The monotonic time
         `now` is used for lease deadlines only."""
-        self._check(kind, request, identity)
-        handler = self._handlers.get(kind)
-        if handler is None:
-            return self.store.revision, self.auth.apply(kind, request, index)
-        return handler(request, now)
-
-    def prepare(self, kind: Kind, request: Any, identity: Identity) -> bool:
-        """Do a part of a command that deletes very many keys. True: nothing is left to do before
-        `apply`, as with all other commands."""
-        store = self.store
-        long_delete = store.long_delete
-        if long_delete is None:
-            if kind is Kind.DELETE_RANGE:
-                long_delete = store.begin_delete(request)
-            elif kind is Kind.LEASE_REVOKE:
-                long_delete = store.begin_lease_revoke(partial(self.lessor.keys, request.ID))
-            if long_delete is None:
-                return True
-            try:
-                self._check(kind, request, identity)
-            except errors.RequestError:
-                store.long_delete = None  # no key is deleted yet
-                raise
-        return long_delete.step()
-
-    def _check(self, kind: Kind, request: Any, identity: Identity) -> None:
         if self.alarms.has_corrupt and kind in REFUSED_WHEN_CORRUPT:
             raise errors.Corrupt
         if self._auth_store.is_enabled:
             self._refuse_by_alarm_or_permission(kind, request, identity)
+        handler = self._handlers.get(kind)
+        if handler is None:
+            return self.store.revision, self.auth.apply(kind, request, index)
+        return handler(request, now)
 
     def _refuse_by_alarm_or_permission(self, kind: Kind, request: Any, identity: Identity) -> None:
         """A client without permission to write still gets the error for a full backend first

@@ -127,7 +127,7 @@ class PeerApi:
         found.header.SetInParent()
         found.ID, found.TTL, found.grantedTTL = asked.ID, ttl, granted
         if asked.keys:
-            found.keys.extend(lessor.keys(asked.ID))
+            found.keys.extend(self._member.lease_keys(asked.ID))
         return HttpResponse(200, PROTOBUF, answer.SerializeToString())
 
     async def _wait_applied(self) -> HttpResponse | None:

@@ -137,10 +137,11 @@ class Lessor:
         if lease is not None:
             lease.detach(key)
 
-    def keys(self, lease_id: int, limit: int | None = None) -> list[bytes]:
-        """The keys of a lease, in ascending order; none of an unknown one."""
+    def keys(self, lease_id: int) -> list[bytes]:
+        """The keys of a lease, in ascending order; none of an unknown one. Those of a long deletion
+        may not be detached yet: requests use `MemberLoop.lease_keys`."""
         lease = self._leases.get(lease_id)
-        return [] if lease is None else lease.keys(limit)
+        return [] if lease is None else lease.keys()
 
     # -- the primary's side
 

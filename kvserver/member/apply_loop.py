@@ -2,21 +2,21 @@
 
 Each entry is applied, its client answered and its events sent to watchers before the next one.
 Entries are applied in slices, so that they don't hold the event loop for long. One that deletes
-very many keys takes several slices.
+very many keys leaves most of its work for later (storage/mvcc/long_delete.py).
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind, decode_command
-from kvserver.auth.identity import Identity
 from kvserver.limits import SLICE_SECONDS_MAX, UNAPPLIED_ENTRIES_MAX
 from kvserver.member.apply_times import BATCH_SIZE, ApplyTimes
+from kvserver.member.background import Background, Caller
 from kvserver.member.conf_changes import apply_conf_change
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.header import HeaderBytes
@@ -26,9 +26,14 @@ from kvserver.member.storage import MemberStorage
 from kvserver.platform import failpoints
 from kvserver.proto.plain import PlainTxn
 from kvserver.raft import Entry, EntryType, RawNode
+from kvserver.storage.mvcc.long_delete import LongDelete, PreviousRecords
 from kvserver.watch import WatchHub
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
+LONG_DELETES_MAX: Final = 64
+"""With pending keys. Each adds about a microsecond to every access to a key."""
+DELETION_PAUSE_SECONDS: Final = 0.001
+"""Between two steps, so that a write, which takes several iterations, doesn't wait for several."""
 
 
 class ApplyResult(NamedTuple):
@@ -47,8 +52,8 @@ class ApplyResult(NamedTuple):
 
 
 NO_CHANGE: Final = ApplyResult()
-UNFINISHED: Final = ApplyResult()
-"""The entry has to be continued in the next slice."""
+POSTPONED: Final = ApplyResult()
+"""The entry is tried again in the next slice."""
 
 
 class ApplyLoop:
@@ -63,6 +68,7 @@ class ApplyLoop:
         proposals: ProposalQueue,
         header: HeaderBytes,
         hub: WatchHub,
+        background: Background,
     ) -> None:
         self.queue: deque[Entry] = deque()
         """The next `run` begins with the first of them."""
@@ -78,7 +84,9 @@ class ApplyLoop:
         self._header = header
         self._hub = hub
         self._times = ApplyTimes(runtime)
-        self._unfinished_since: float | None = None
+        self._background = background
+        self._loop = runtime.loop
+        self._is_deletion_scheduled = False
 
     def add(self, entries: Iterable[Entry]) -> None:
         """Add entries that are committed now."""
@@ -89,7 +97,6 @@ class ApplyLoop:
     def installed(self, index: int, term: int) -> None:
         """The state machines have been replaced by those of a snapshot."""
         self.applied_index, self.applied_term = index, term
-        self._unfinished_since = None
         self._node.applied(index)
         self._applier.refresh_quota()
 
@@ -107,7 +114,7 @@ class ApplyLoop:
             if is_armed and self._is_delayed(queue[0], may_wait=may_wait):
                 break
             result = self._apply_entry(queue[0], now)
-            if result is UNFINISHED:
+            if result is POSTPONED:
                 result = NO_CHANGE
                 break
             queue.popleft()
@@ -150,18 +157,21 @@ class ApplyLoop:
         elif not self._apply_command(index, data, proposal, now):
             if proposal is not None:
                 self._proposals.put_back(index, term, proposal)
-            return UNFINISHED
+            return POSTPONED
         self.applied_index = index
         self.applied_term = term
         return result
 
-    def _is_prepared(self, kind: Kind, request: Any, identity: Identity) -> bool:
-        """False if the command deletes very many keys and needs more slices before it is
-        applied."""
-        if not self._applier.prepare(kind, request, identity):
+    def _must_wait(self, kind: Kind) -> bool:
+        """Whether the command has to wait for work that long deletions have left. If so, a step of
+        that work is done."""
+        if len(self._store.index.deletions) >= LONG_DELETES_MAX:
+            self._store.index.step_deletions()
+        elif kind is Kind.COMPACTION and self._hub.is_sending_deletion:
+            self._hub.step()  # the compaction would cancel watchers that are not slow
+        else:
             return False
-        long_delete = self._store.long_delete
-        return long_delete is None or self._hub.prepare(long_delete.events)
+        return True
 
     def _apply_conf_change(self, entry: Entry) -> None:
         failpoints.hit("beforeApplyOneConfChange")
@@ -177,7 +187,7 @@ class ApplyLoop:
     def _apply_command(
         self, index: int, data: bytes, proposal: Proposal | None, now: float
     ) -> bool:
-        """False if only a part of the command is done."""
+        """False if the command has to wait."""
         if proposal is not None:
             kind, request, waiter = proposal.kind, proposal.request, proposal.waiter
             identity = proposal.identity
@@ -188,32 +198,59 @@ class ApplyLoop:
         times = self._times
         if times.batch and not (is_short and kind is times.batch_kind):
             times.note_batch()
+        if not is_short and self._must_wait(kind):
+            return False
         failure: errors.RequestError | None = None
         try:
-            if not is_short and not self._is_prepared(kind, request, identity):
-                if self._unfinished_since is None:
-                    self._unfinished_since = now
-                return False
             revision, body = self._applier.apply(kind, request, now, identity, index)
         except errors.RequestError as error:
             failure = error
-            if waiter is not None:
-                waiter.fail(error.code, error.message)
-        else:
-            if waiter is not None:
-                header = self._header(0 if kind >= Kind.CLUSTER_VERSION_SET else revision)
-                waiter.reply(header + body)
-        events = self._store.take_events()
-        if events:
-            self._hub.notify(events[0].main, events)
-            if self._authors.is_enabled:
-                peer = None if waiter is None else getattr(waiter, "peer", None)
-                self._authors.note(events[0].main, peer, identity.username, kind)
+        deletion = self._store.take_long_delete()
+        if waiter is not None and failure is not None:
+            waiter.fail(failure.code, failure.message)
+        elif waiter is not None:
+            response = self._header(0 if kind >= Kind.CLUSTER_VERSION_SET else revision) + body
+            if deletion is not None and kind is Kind.DELETE_RANGE and request.prev_kv:
+                self._reply_with_previous(cast(Caller, waiter), response, deletion)
+            else:
+                waiter.reply(response)
+        if self._notify(deletion) and self._authors.is_enabled:
+            peer = None if waiter is None else getattr(waiter, "peer", None)
+            self._authors.note(self._store.revision, peer, identity.username, kind)
         if is_short and failure is None:
             times.batch_kind = kind
             times.batch.append((request, proposal))
         else:
-            if self._unfinished_since is not None:
-                times.clock_read_at, self._unfinished_since = self._unfinished_since, None
             times.note(kind, request, proposal, failure)
         return True
+
+    def _notify(self, deletion: LongDelete | None) -> bool:
+        """Pass the command's revision to the watchers. False if it has changed no key."""
+        events = self._store.take_events()
+        if events:
+            self._hub.notify(events[0].main, events)
+        elif deletion is not None:
+            self._hub.notify_deletion(deletion.main, deletion.keys)
+            self._schedule_deletions()
+        else:
+            return False
+        return True
+
+    # -- long deletions
+
+    def _reply_with_previous(self, call: Caller, response: bytes, deletion: LongDelete) -> None:
+        previous = PreviousRecords(self._store, deletion)
+        self._background.run(
+            previous, call, lambda: b"".join([response, *previous.parts]), is_write=True
+        )
+
+    def _schedule_deletions(self) -> None:
+        if self._store.index.deletions and not self._is_deletion_scheduled:
+            self._is_deletion_scheduled = True
+            self._loop.call_later(DELETION_PAUSE_SECONDS, self._step_deletions)
+
+    def _step_deletions(self) -> None:
+        self._is_deletion_scheduled = False
+        if not self._background.is_stopped:
+            self._store.index.step_deletions()
+            self._schedule_deletions()

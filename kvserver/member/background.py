@@ -81,12 +81,14 @@ class Background:
         abandon: Callable[[], None] = lambda: None,
         *,
         is_long: bool = True,
+        is_write: bool = False,
     ) -> None:
         """Step `job` until it is done, then answer `call` with `reply()`, unless that has done so
         itself and returns None. If the client cancels, `abandon` releases what the job has pinned.
-        Only long jobs count for `is_full`."""
+        Only long jobs count for `is_full`. `is_write`: the call has changed something already, so
+        its client must not get an error that invites a retry."""
         self._under_way += is_long
-        self._add(_SlicedRun(self, job, call, reply, abandon, is_long))
+        self._add(_SlicedRun(self, job, call, reply, abandon, is_long, is_write))
 
     @property
     def is_full(self) -> bool:
@@ -163,6 +165,7 @@ class _SlicedRun:
         "_background",
         "_call",
         "_history",
+        "_is_write",
         "_job",
         "_reply",
         "is_long",
@@ -177,7 +180,9 @@ class _SlicedRun:
         reply: Callable[[], bytes | None],
         abandon: Callable[[], None],
         is_long: bool,
+        is_write: bool,
     ) -> None:
+        self._is_write = is_write
         self.is_long = is_long
         self._background = background
         self._history = background.history
@@ -200,7 +205,8 @@ class _SlicedRun:
             return True
         if self._history != self._background.history:
             self._abandon()
-            call.fail(errors.LeaderChanged.code, errors.LeaderChanged.message)
+            failure = errors.Timeout if self._is_write else errors.LeaderChanged
+            call.fail(failure.code, failure.message)
             return True
         try:
             if not self._job.step():

@@ -106,7 +106,7 @@ class MemberLoop:
             lessor=state.lessor,
             alarms=state.alarms,
             membership=state.membership,
-            auth=AuthApplier(state.auth, Checker(state.auth, state.lessor.keys)),
+            auth=AuthApplier(state.auth, Checker(state.auth, self.lease_keys)),
             space=storage.backend,
             quota_bytes=config.quota_bytes,
             on_compaction=self.compactions.add,
@@ -116,7 +116,14 @@ class MemberLoop:
         self.inbox = inbox
         self.messages = RaftMessageQueue(runtime, node, inbox, network)
         self.apply_loop = ApplyLoop(
-            runtime, node, self.applier, storage, self.proposals, self.header, self.hub
+            runtime,
+            node,
+            self.applier,
+            storage,
+            self.proposals,
+            self.header,
+            self.hub,
+            self.background,
         )
         self.inline_append = InlineAppendPolicy(
             self.proposals, self.reads, self.messages, self.hub, storage, clients.counters
@@ -296,6 +303,8 @@ class MemberLoop:
     def _apply_slice(self, *, may_wait: bool = True) -> bool:
         """Whether the slice ended early, and the next one is to follow at once."""
         result = self.apply_loop.run(may_wait=may_wait)
+        if self.hub.has_work:
+            self.schedule_hub()
         if result is NO_CHANGE:
             return False
         if result.is_conf_changed:
@@ -329,6 +338,10 @@ class MemberLoop:
     def applied_index(self) -> int:
         """The last entry whose effects are in the state machines."""
         return self.apply_loop.applied_index
+
+    def lease_keys(self, lease_id: int) -> list[bytes]:
+        """The keys of a lease, in ascending order; none of an unknown one."""
+        return self.store.still_attached(self.lessor.keys(lease_id))
 
     # -- leadership
 

@@ -76,10 +76,6 @@ class ReadIndexQueue:
         self._add(_answers(call, answer))
         return None
 
-    def read_after_entry(self, call: Any, answer: Callable[[], bytes | None]) -> None:
-        """`call` gets the answer once the entry that is being applied has been applied."""
-        self._wait_for(self._node.applied_index + 1, _answers(call, answer))
-
     async def readable(self) -> None:
         """Wait until a linearizable read may run here. Raises `RequestError`."""
         if not self.is_immediate:
@@ -94,15 +90,10 @@ class ReadIndexQueue:
         index = self._node.observable_commit_index
         if index > self._node.applied_index:
             future = self._loop.create_future()
-            self._wait_for(index, _settles(future))
+            now, context = self._clock.monotonic(), self._context()
+            self.rounds[context] = ReadRound(context, [_settles(future)], now, now)
+            self.confirm(context, index)
             await future
-
-    def _wait_for(self, index: int, reader: Reader) -> None:
-        """Run `reader` once the entry at `index` is applied."""
-        now = self._clock.monotonic()
-        context = self._context()
-        found = self.rounds[context] = ReadRound(context, [reader], now, now)
-        found.index = index
 
     def _add(self, reader: Reader) -> None:
         if not self.waiting:

@@ -48,8 +48,8 @@ MODULES = {
     "storage": "author_log",
     "storage/backend": "flush lmdb write_buffer",
     "storage/mvcc": """
-        compaction compare event index key_history key_tree kv_codec range range_slices
-        restore revision store txn txn_check
+        compaction compare event index key_history key_tree kv_codec long_delete range
+        range_slices restore revision store txn txn_check
     """,
     "storage/wal": "encoder frame payload wal writer",
     "transport": """
@@ -58,7 +58,7 @@ MODULES = {
         http2_stream huffman keepalive limits method outbox output paced_input stream
         stream_layer timed_call traffic turns
     """,
-    "watch": "encoded hub messages prepared ranges slice stream synced unsynced watcher",
+    "watch": "encoded hub long_revision messages ranges slice stream synced unsynced watcher",
 }
 """Names of the modules to compile, by package. Exceptions are not defined in them: a compiled class
 doesn't inherit class attributes of one that isn't compiled."""

@@ -132,11 +132,6 @@ class KVService:
         return None
 
     def _read_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest, arrived: float) -> bytes | None:
-        if self._store.long_delete is not None:  # transactions read the newest state only
-            self._member.reads.read_after_entry(
-                call, lambda: self._read_txn(call, request, arrived)
-            )
-            return None
         try:
             self._access.permit(call, request)
             revision, body = self._member.store.txn(request)
@@ -159,7 +154,6 @@ class KVService:
             and (is_serializable or member.reads.is_immediate)
             and not self._auth.is_enabled
             and not self._read_ahead.is_active
-            and self._store.long_delete is None
         ):
             return self._get(key, body, arrived)
         request = parse(rpc_pb2.RangeRequest, body)

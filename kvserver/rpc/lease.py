@@ -108,7 +108,7 @@ class LeaseService:
         ids = member.lessor.leases()
         if self._authorize is not None:
             for lease_id in ids:
-                self._authorize(call, "read", member.lessor.keys(lease_id))
+                self._authorize(call, "read", member.lease_keys(lease_id))
         response = rpc_pb2.LeaseLeasesResponse(
             leases=[rpc_pb2.LeaseStatus(ID=lease_id) for lease_id in ids]
         )
@@ -130,7 +130,7 @@ class LeaseService:
         ttl, granted = member.lessor.time_to_live(lease_id, member.clock.monotonic())
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=lease_id, TTL=ttl, grantedTTL=granted)
         if request.keys:
-            keys = member.lessor.keys(lease_id)
+            keys = member.lease_keys(lease_id)
             self._permit(call, "read", keys)
             response.keys.extend(keys)
         return member.header(member.store.revision) + response.SerializeToString()
@@ -217,7 +217,7 @@ class LeaseService:
         lessor = member.lessor
         if self._authorize is not None:
             await self._gate.settle(stream)
-            self._authorize(stream, "write", lessor.keys(lease_id))
+            self._authorize(stream, "write", member.lease_keys(lease_id))
         while True:
             if lessor.is_primary:
                 ttl = await self.renew_here(lease_id)

@@ -113,10 +113,11 @@ class PrefixRules:
 
     def load(self) -> None:
         """Read the rules that have changed from the store."""
-        live = self._store.index.live
-        end = live.skip(RULES_PREFIX, RULES_END, RULES_MAX)
-        keys, revisions = live.keys(RULES_PREFIX, end), live.revisions(RULES_PREFIX, end)
-        found = dict(zip(keys, revisions, strict=True))
+        index = self._store.index
+        limit = RULES_MAX + index.pending_count(RULES_PREFIX, RULES_END)
+        revisions, following = index.page(RULES_PREFIX, RULES_END, limit)
+        keys = index.keys(RULES_PREFIX, following or RULES_END)
+        found = dict(zip(keys[:RULES_MAX], revisions, strict=False))
         if found != self._revisions:
             for key in self._revisions.keys() - found.keys():
                 self._rules.pop(key, None)
@@ -230,7 +231,7 @@ class PrefixRules:
             if rule.max_keys is not None and not index.is_live(put.key):
                 new_keys.add(put.key)
         if rule.max_keys is not None and new_keys:
-            count = index.live.count(start, _end(start))
+            count = index.count(start, _end(start))
             if count + len(new_keys) > rule.max_keys:
                 raise rule.refuse(
                     f"{rule.prefix or 'the cluster'} may hold {rule.max_keys} keys and has {count}"
@@ -246,7 +247,7 @@ class PrefixRules:
                 each_end = interval_end(each.key, each.range_end)
                 low = max(start, each.key)
                 high = min(end, each_end) if end and each_end else end or each_end
-                count += self._store.index.live.count(low, high)
+                count += self._store.index.count(low, high)
         if count > rule.max_deletes:
             raise rule.refuse(
                 f"{count} keys under {rule.prefix or 'the cluster'} would be deleted at once, more "

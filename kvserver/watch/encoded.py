@@ -21,9 +21,9 @@ class History(Protocol):
     @property
     def compact_revision(self) -> int: ...
 
-    def events_between(
-        self, first_revision: int, last_revision: int, limit_revisions: int
-    ) -> Sequence[Sequence[Event]]: ...
+    def events_from(
+        self, main: int, sub: int, last_revision: int, limit: int
+    ) -> Sequence[Event]: ...
 
     def kv_at(self, key: bytes, revision: int) -> bytes | None: ...
 
@@ -110,7 +110,7 @@ def _deliver(
 ) -> list[Watcher] | None:
     events = entries[0] if len(entries) == 1 else b"".join(entries)
     if len(entries) > 1 and len(events) + len(header) + _ID_BYTES_MAX >= limit_bytes:
-        return _deliver_large(watchers, entries, header, limit_bytes)
+        return _deliver_large(watchers, entries, events, header, limit_bytes)
     slow: list[Watcher] | None = None
     # Neighbours of one stream, which were often created one after the other, go out together.
     together: list[bytes] = []
@@ -154,11 +154,14 @@ _ID_BYTES_MAX: Final = 11
 
 
 def _deliver_large(
-    watchers: Iterable[Watcher], entries: Sequence[bytes], header: bytes, limit_bytes: int
+    watchers: Iterable[Watcher],
+    entries: Sequence[bytes],
+    events: bytes,
+    header: bytes,
+    limit_bytes: int,
 ) -> list[Watcher]:
-    """Responses near the fragment limit F or above it (D6, D7)."""
+    """Responses near the fragment limit F or above it (D6, D7). `events`: the joined entries."""
     slow = []
-    events = b"".join(entries)
     for watcher in watchers:
         if not watcher.sink.writable:
             slow.append(watcher)

@@ -18,9 +18,8 @@ from kvserver.limits import GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX
 from kvserver.watch import messages
 from kvserver.watch.encoded import EncodedEvents, History, deliver, is_filtered, prev_kv_of
 from kvserver.watch.messages import Event, event_entry
-from kvserver.watch.prepared import PreparedRevision
 from kvserver.watch.stream import Authorize, ResumeLater, WatchStream, allow_all, no_delay
-from kvserver.watch.synced import Group, LiveIndex
+from kvserver.watch.synced import LiveIndex
 from kvserver.watch.unsynced import STEP_WORK_MAX, CatchUp
 from kvserver.watch.watcher import PREV_KV, NoTimer, Phase, Sink, Timer, Watcher
 
@@ -56,7 +55,6 @@ class WatchHub:
         self._future: list[tuple[int, int, Watcher]] = []
         self._sequence = 0
         self._lagging = 0
-        self._prepared: PreparedRevision | None = None
 
     # -- what the runtime calls
 
@@ -70,15 +68,6 @@ class WatchHub:
         self.streams[stream] = None
         return stream
 
-    def prepare(self, events: Sequence[Event]) -> bool:
-        """Do a part of the work of `notify`, for a revision with very many events. True: nothing is
-        left to prepare."""
-        if self._prepared is None:
-            if not self._live.size:
-                return True
-            self._prepared = PreparedRevision(events, self._live, self._history)
-        return self._prepared.step()
-
     def notify(self, revision: int, events: Sequence[Event]) -> None:
         """One revision was applied. Must be called for every revision, in order."""
         assert revision == self.revision + 1, "the hub is told every revision once, in order"
@@ -86,15 +75,24 @@ class WatchHub:
         if self._future:
             for _, watcher in self._take_due():
                 self._go_live(watcher)
-        if self._prepared is not None:
-            prepared, self._prepared = self._prepared, None
-            slow = self._show_prepared(prepared)
-        elif self._live.size:
+        if self._live.size:
             slow = self._show_one(events[0]) if len(events) == 1 else self._show_many(events)
-        else:
-            return
-        for watcher in slow:
-            self._park(watcher, revision)
+            for watcher in slow:
+                self._park(watcher, revision)
+
+    def notify_deletion(self, revision: int, keys: list[bytes]) -> None:
+        """Instead of `notify`, for a revision that has deleted very many keys, given in ascending
+        order. Their watchers read the events from the store, in `step`; the others stay synced."""
+        self.notify(revision, ())
+        for watcher in self._live.watching_any(keys):
+            self._live.remove(watcher)
+            self._fall_behind(watcher, revision)
+            watcher.is_delayed_by_deletion = True
+
+    @property
+    def is_sending_deletion(self) -> bool:
+        """Whether `step` has work for watchers that `notify_deletion` has made unsynced."""
+        return any(watcher.is_delayed_by_deletion for watcher in self._catch_up.ready)
 
     def step(self) -> bool:
         """Do a slice of catching up; True when more can be done at once."""
@@ -127,7 +125,6 @@ class WatchHub:
         next_revision = self.revision + 1
         assert self._history.revision >= self.revision, "a snapshot never takes revisions back"
         self.revision = self._history.revision
-        self._prepared = None
         self._catch_up.forget_slice()
         for stream in self.streams:
             for watcher in stream.watchers.values():
@@ -202,6 +199,7 @@ class WatchHub:
     def _go_live(self, watcher: Watcher) -> None:
         self._enter(watcher, Phase.LIVE)
         self._live.add(watcher)
+        watcher.is_delayed_by_deletion = False
 
     def _fall_behind(self, watcher: Watcher, next_revision: int) -> None:
         self._enter(watcher, Phase.UNSYNCED)
@@ -273,10 +271,7 @@ class WatchHub:
     def _show_many(self, events: Sequence[Event]) -> list[Watcher]:
         """A revision of several events: each watcher gets all it wants in one response (V4)."""
         slow: list[Watcher] = []
-        wanted: dict[Group, list[int]] = {}
-        for position, event in enumerate(events):
-            for group in self._live.find(event.key):
-                wanted.setdefault(group, []).append(position)
+        wanted = self._live.match(events)
         if not wanted:
             return slow
         began, sent_before, responses = self.timer.now(), self.events_sent, 0
@@ -289,20 +284,6 @@ class WatchHub:
                     responses += len(watchers)
                     self.events_sent += len(entries) * len(watchers)
                     slow += deliver(watchers, entries, header, self._fragment_bytes, {}) or ()
-        self.timer.sent(began, responses, self.events_sent - sent_before)
-        return slow
-
-    def _show_prepared(self, prepared: PreparedRevision) -> list[Watcher]:
-        prepared.complete()
-        slow: list[Watcher] = []
-        began, sent_before, responses = self.timer.now(), self.events_sent, 0
-        header = self._header(self.revision)
-        for (group, kind), entries in prepared.entries.items():
-            watchers = group.by_kind.get(kind)
-            if entries and watchers:
-                responses += len(watchers)
-                self.events_sent += len(entries) * len(watchers)
-                slow += deliver(watchers, entries, header, self._fragment_bytes, {}) or ()
         self.timer.sent(began, responses, self.events_sent - sent_before)
         return slow
 
@@ -331,6 +312,7 @@ class WatchHub:
         began = self.timer.now()
         work, is_sent, events = self._catch_up.serve(watcher, lambda: self._header(self.revision))
         if events:
+            self.events_sent += events
             self.timer.sent(began, 1, events)
         if not is_sent:
             del self._catch_up.ready[watcher]

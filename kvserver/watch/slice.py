@@ -9,23 +9,27 @@ from typing import Final
 from kvserver.limits import WATCH_CATCH_UP_REVISIONS_MAX
 from kvserver.watch.encoded import EncodedEvents, History
 from kvserver.watch.messages import Event
-from kvserver.watch.watcher import NUL
+from kvserver.watch.watcher import NUL, Watcher
 
-SLICE_REVISIONS_MAX: Final = 10_000
 SLICE_EVENTS_MAX: Final = 10_000
-"""A slice ends early when its revisions have many events, because its keys are sorted at once."""
+"""Its keys are sorted at once."""
 SLICE_BYTES_MAX: Final = 8 * 1024 * 1024
 """A slice ends early when its records are long."""
-READ_REVISIONS_MAX: Final = 250
-"""Revisions asked of the store at a time: a part of a slice, for a millisecond or less."""
-READ_REVISIONS_FIRST: Final = 8
+REVISION_EVENTS_MAX: Final = 500
+"""A slice ends before a revision of which it has read more, because `batch` encodes it at once."""
+READ_EVENTS_MAX: Final = 250
+"""Events asked of the store at a time: a part of a slice, for a millisecond or less."""
+READ_EVENTS_FIRST: Final = 8
 """Asked first, to learn how long the records are."""
 READ_BYTES: Final = 192 * 1024
-"""Size of one read from the store; a single revision may be larger."""
+"""Size of one read from the store; a single event may be larger."""
 
 
 class Slice:
-    """Whole revisions from `first` to `last`, in order. Grows by `read` until `is_whole`."""
+    """Whole revisions from `first` to `last`, in order. Grows by `read` until `is_whole`.
+
+    If not all of them fit, `last` is lowered: below `first` if that is a `LongRevision`.
+    """
 
     def __init__(self, history: History, first: int, last: int) -> None:
         self.first = first
@@ -35,8 +39,7 @@ class Slice:
         self.is_whole = False
         self._history = history
         self._bytes = 0
-        self._revisions_left = SLICE_REVISIONS_MAX
-        self._next_read = READ_REVISIONS_FIRST
+        self._next_read = READ_EVENTS_FIRST
         self._events: list[Event] = []
         self._revisions: list[int] = []
         self._positions: dict[bytes, list[int]] = {}
@@ -45,26 +48,25 @@ class Slice:
         self._found: dict[tuple[bytes, bytes], list[int]] = {}
 
     def read(self) -> int:
-        """Read some more revisions. Returns the number of events."""
-        begin = self._revisions[-1] + 1 if self._revisions else self.first
-        asked = min(self._next_read, self._revisions_left)
-        revisions = self._history.events_between(begin, self.last, asked)
-        events_before, bytes_before = len(self._events), self._bytes
-        for events in revisions:
-            self._add(events)
-        self._revisions_left -= len(revisions)
-        if len(revisions) < asked or self._revisions[-1] == self.last:
+        """Read some more events. Returns their number."""
+        main, sub = self.first, 0
+        if self._events:
+            main, sub = self._events[-1].main, self._events[-1].sub + 1
+        events = self._history.events_from(main, sub, self.last, self._next_read)
+        bytes_before = self._bytes
+        self._add(events)
+        if len(events) < self._next_read:
             self._complete(self.last)  # nothing more up to `last`
         elif (
-            not self._revisions_left
-            or self._bytes >= SLICE_BYTES_MAX
+            self._bytes >= SLICE_BYTES_MAX
             or len(self._events) >= SLICE_EVENTS_MAX
+            or events[-1].sub >= REVISION_EVENTS_MAX
         ):
-            self._complete(self._revisions[-1])
+            self._complete(events[-1].main - 1)  # the newest revision may have more events
         else:
-            bytes_each = (self._bytes - bytes_before) // len(revisions)
-            self._next_read = max(1, min(READ_REVISIONS_MAX, READ_BYTES // (bytes_each + 1)))
-        return len(self._events) - events_before
+            bytes_each = (self._bytes - bytes_before) // len(events)
+            self._next_read = max(1, min(READ_EVENTS_MAX, READ_BYTES // (bytes_each + 1)))
+        return len(events)
 
     def _add(self, events: Sequence[Event]) -> None:
         for event in events:
@@ -78,20 +80,19 @@ class Slice:
         self.is_whole = True
         self._keys = sorted(self._positions)
 
-    def holds(self, revision: int) -> bool:
-        return self.is_whole and self.first <= revision <= self.last
+    def can_serve(self, watcher: Watcher) -> bool:
+        return self.is_whole and self.first <= watcher.next_revision <= self.last
 
-    def batch(
-        self, key: bytes, end: bytes, kind: int, from_revision: int
-    ) -> tuple[list[bytes], int]:
-        """Entries of the next response for an interval, and the first revision it leaves out.
+    def batch(self, watcher: Watcher) -> tuple[list[bytes], int]:
+        """Entries of the watcher's next response, and the first revision it leaves out.
 
         A response holds at most 1000 revisions of the interval and never part of one (V5).
         """
-        found = self._positions_of(key, end)
+        found = self._positions_of(watcher.key, watcher.end)
         revisions = self._revisions
-        begin = bisect_left(found, bisect_left(revisions, from_revision))
-        stop, next_revision = len(found), self.last + 1
+        begin = bisect_left(found, bisect_left(revisions, watcher.next_revision))
+        next_revision = self.last + 1
+        stop = bisect_left(found, bisect_left(revisions, next_revision))
         if stop - begin > WATCH_CATCH_UP_REVISIONS_MAX:
             count = previous = 0
             for index in range(begin, stop):
@@ -102,7 +103,7 @@ class Slice:
                     if count > WATCH_CATCH_UP_REVISIONS_MAX:
                         stop, next_revision = index, main
                         break
-        return self._encoded.select(found[begin:stop], kind), next_revision
+        return self._encoded.select(found[begin:stop], watcher.kind), next_revision
 
     def _positions_of(self, key: bytes, end: bytes) -> list[int]:
         """Positions of the events of an interval, in their order."""

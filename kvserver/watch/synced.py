@@ -7,8 +7,11 @@ interval tree.
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Sequence
 from typing import Final
 
+from kvserver.watch.messages import Event
 from kvserver.watch.ranges import IntervalTree
 from kvserver.watch.watcher import NUL, Watcher
 
@@ -69,8 +72,23 @@ class LiveIndex:
         else:
             del self._keys[key]
 
-    def groups(self) -> list[Group]:
-        return [*self._keys.values(), *self._ranges.values()]
+    def watching_any(self, keys: list[bytes]) -> list[Watcher]:
+        """The watchers of at least one of the ascending `keys`."""
+        found: list[Watcher] = []
+        for group in [*self._keys.values(), *self._ranges.values()]:
+            at = bisect_left(keys, group.key)
+            if at < len(keys) and (group.end == NUL or keys[at] < (group.end or group.key + NUL)):
+                for watchers in group.by_kind.values():
+                    found += watchers
+        return found
+
+    def match(self, events: Sequence[Event]) -> dict[Group, list[int]]:
+        """The groups that watch some of the events, each with the positions of those."""
+        matched: dict[Group, list[int]] = {}
+        for position, event in enumerate(events):
+            for group in self.find(event.key):
+                matched.setdefault(group, []).append(position)
+        return matched
 
     def find(self, key: bytes) -> list[Group]:
         """Groups whose interval holds the key. Hot path: once per event."""

@@ -14,6 +14,7 @@ from typing import Final
 
 from kvserver.platform import failpoints
 from kvserver.watch.encoded import History, deliver
+from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.slice import Slice
 from kvserver.watch.watcher import Watcher
 
@@ -59,35 +60,37 @@ class CatchUp:
         self._history = history
         self._fragment_bytes = fragment_bytes
         self._served = served
-        self._slice: Slice | None = None
+        self._slice: Slice | LongRevision | None = None
         self._pending: deque[Watcher] = deque()
-        self._parcels: dict[tuple[bytes, bytes, int, int], CachedResponse] = {}
+        self._responses: dict[tuple[bytes, bytes, int, int], CachedResponse] = {}
 
     def forget_slice(self) -> None:
         """Drop the cached history, because the store was replaced (M4) or no watcher is
         unsynced."""
         self._slice = None
         self._pending.clear()
-        self._parcels.clear()
+        self._responses.clear()
 
     def read(self, revision: int) -> int:
         """Do one part of the reading, up to `revision` at most; returns the work it took.
 
         Needs at least one ready watcher, whose cursor is neither compacted nor past `revision`.
         """
-        head = next(iter(self.ready)).next_revision
+        head = next(iter(self.ready))
         current = self._slice
         if current is None or current.compact_revision != self._history.compact_revision:
             current = None  # after a compaction what is left to read may be gone
-        elif current.is_whole and not current.holds(head):
+        elif current.is_whole and not current.can_serve(head):
             current = None
         if current is None:
-            current = self._slice = Slice(self._history, head, revision)
+            current = self._slice = Slice(self._history, head.next_revision, revision)
         count = 0
         if not current.is_whole:
             failpoints.hit("beforeSyncWatchers")
             count = current.read()
-        if current.is_whole:
+        if isinstance(current, Slice) and current.last < current.first:
+            self._slice = LongRevision(self._history, current.first, self.ready)
+        elif current.is_whole:
             self._pending.extend(self.ready)
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
 
@@ -96,35 +99,28 @@ class CatchUp:
         current = self._slice
         while self._pending:
             watcher = self._pending.popleft()
-            if (
-                current is not None
-                and watcher in self.ready
-                and current.holds(watcher.next_revision)
-            ):
+            if current is not None and watcher in self.ready and current.can_serve(watcher):
                 return watcher
-        self._parcels.clear()
+        self._responses.clear()
         return None
 
     def serve(self, watcher: Watcher, header: Callable[[], bytes]) -> tuple[int, bool, int]:
         """Send a watcher its next response; returns the work, whether the sink took it, and the
         number of events in it."""
         current = self._slice
-        assert current is not None and current.holds(watcher.next_revision)
-        parcel = self._parcel(watcher, current)
-        work = SERVE_WORK + len(parcel.entries)
-        if parcel.entries and not parcel.send(watcher, header(), self._fragment_bytes):
+        assert current is not None and current.can_serve(watcher)
+        response = self._response(watcher, current)
+        work = SERVE_WORK + len(response.entries)
+        if response.entries and not response.send(watcher, header(), self._fragment_bytes):
             return work, False, 0
         del self.ready[watcher]
-        self._served(watcher, parcel.next_revision)
-        if watcher in self.ready and current.holds(watcher.next_revision):
+        self._served(watcher, response.next_revision)
+        if watcher in self.ready and current.can_serve(watcher):
             self._pending.append(watcher)
-        return work, True, len(parcel.entries)
+        return work, True, len(response.entries)
 
-    def _parcel(self, watcher: Watcher, current: Slice) -> CachedResponse:
-        key, end, kind = watcher.key, watcher.end, watcher.kind
-        start = watcher.next_revision
-        parcel = self._parcels.get((key, end, kind, start))
-        if parcel is None:
-            parcel = CachedResponse(*current.batch(key, end, kind, start))
-            self._parcels[key, end, kind, start] = parcel
-        return parcel
+    def _response(self, watcher: Watcher, current: Slice | LongRevision) -> CachedResponse:
+        shared_by = watcher.key, watcher.end, watcher.kind, watcher.next_revision
+        if shared_by not in self._responses:
+            self._responses[shared_by] = CachedResponse(*current.batch(watcher))
+        return self._responses[shared_by]

@@ -1,66 +1,94 @@
 """While very many keys are deleted, the member answers other requests."""
 
-import asyncio
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvserver.member import apply_loop
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc import long_delete, store
-from kvserver.watch import prepared
+from kvserver.watch import hub, long_revision
+from tests.support.fake_member import until
 from tests.support.in_process import Member, running
 
 KEYS = [b"k%04d" % number for number in range(2000)]
 ALL = {"key": b"k", "range_end": b"l"}
-COUNT = rpc_pb2.RangeRequest(**ALL, count_only=True, serializable=True)
+DELETE = rpc_pb2.DeleteRangeRequest(**ALL)
+LEASE = 5
+GRANT = rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=600)
 
 
 @pytest.fixture(autouse=True)
-def one_key_per_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "LONG_KEYS", 100)
-    monkeypatch.setattr(long_delete, "STEP_KEYS", 1)
-    monkeypatch.setattr(prepared, "STEP_EVENTS", 1)
+def keys_stay_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(apply_loop, "DELETION_PAUSE_SECONDS", 3600)
+    monkeypatch.setattr(long_revision, "STEP_EVENTS", 1)
+    monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
 
 
 async def put_keys(member: Member) -> None:
-    """At one revision."""
-    puts = [rpc_pb2.PutRequest(key=key, value=b"v") for key in KEYS]
+    """At revision 2, with LEASE."""
+    await member.lease.LeaseGrant(GRANT)
+    puts = [rpc_pb2.PutRequest(key=key, value=b"v", lease=LEASE) for key in KEYS]
     ops = [rpc_pb2.RequestOp(request_put=put) for put in puts]
     await member.kv.Txn(rpc_pb2.TxnRequest(success=ops))
 
 
-async def test_reads_see_all_keys_until_the_deletion_is_complete(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_revoke", [False, True])
+async def test_requests_are_answered_while_keys_are_pending(
+    tmp_path: Path, is_revoke: bool
+) -> None:
     async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
-        request = rpc_pb2.DeleteRangeRequest(**ALL, prev_kv=True)
-        deletion = asyncio.ensure_future(member.kv.DeleteRange(request))
-        counts = []
-        while not deletion.done():
-            counts.append((await member.kv.Range(COUNT)).count)
-            one = await member.kv.Range(rpc_pb2.RangeRequest(key=KEYS[0], serializable=True))
-            counts.append(len(one.kvs) * len(KEYS))
-        deleted = await deletion
-        assert deleted.deleted == len(KEYS)
-        assert [kv.key for kv in deleted.prev_kvs] == KEYS
-        assert deleted.header.revision == 3
-        assert set(counts) <= {0, len(KEYS)}
-        assert counts == sorted(counts, reverse=True)
+        if is_revoke:
+            await member.lease.LeaseRevoke(rpc_pb2.LeaseRevokeRequest(ID=LEASE))
+            await member.lease.LeaseGrant(GRANT)
+        else:
+            assert (await member.kv.DeleteRange(DELETE)).deleted == len(KEYS)
+        await member.kv.Put(rpc_pb2.PutRequest(key=KEYS[9], lease=LEASE))
+        has_no_lease = rpc_pb2.Compare(key=KEYS[8], target=rpc_pb2.Compare.LEASE, lease=0)
+        read = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(**ALL))
+        found = await member.kv.Txn(rpc_pb2.TxnRequest(compare=[has_no_lease], success=[read]))
+        kvs = found.responses[0].response_range.kvs
+        assert [(kv.key, kv.create_revision, kv.version) for kv in kvs] == [(KEYS[9], 4, 1)]
+        assert (await member.kv.Range(rpc_pb2.RangeRequest(**ALL, revision=2))).count == len(KEYS)
+        attached = rpc_pb2.LeaseTimeToLiveRequest(ID=LEASE, keys=True)
+        assert (await member.lease.LeaseTimeToLive(attached)).keys == [KEYS[9]]
+        assert pending(member) == len(KEYS) - 2
 
 
-async def test_transactions_see_all_keys_or_none(tmp_path: Path) -> None:
-    read = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=COUNT)])
+def pending(member: Member) -> int:
+    return member.server._core.member.store.index.pending_count(b"", None)
+
+
+async def test_pending_keys_are_removed_without_further_requests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.undo()
     async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
-        deletion = asyncio.ensure_future(member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL)))
-        counts = []
-        while not deletion.done():
-            counts.append((await member.kv.Txn(read)).responses[0].response_range.count)
-        assert set(counts) <= {0, len(KEYS)}
+        await member.kv.DeleteRange(DELETE)
+        await until(lambda: not pending(member))
 
 
-async def test_each_watcher_gets_every_deletion_once(tmp_path: Path) -> None:
-    """Also one that begins while the keys are being deleted."""
+async def test_deletion_waits_while_too_many_are_pending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(apply_loop, "LONG_DELETES_MAX", 1)
+    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+        await put_keys(member)
+        await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"k", range_end=KEYS[800]))
+        assert (await member.kv.DeleteRange(DELETE)).deleted == pending(member) == 1200
+
+
+async def test_response_has_all_previous_values(tmp_path: Path) -> None:
+    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+        await put_keys(member)
+        deleted = await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL, prev_kv=True))
+        assert (deleted.header.revision, deleted.deleted) == (3, len(KEYS))
+        assert [(kv.key, kv.value) for kv in deleted.prev_kvs] == [(key, b"v") for key in KEYS]
+
+
+async def test_watchers_get_the_deletion_although_it_is_compacted_at_once(tmp_path: Path) -> None:
     some = {"key": KEYS[50], "range_end": KEYS[60]}
     wanted = [
         (rpc_pb2.WatchCreateRequest(**ALL), KEYS),
@@ -80,12 +108,9 @@ async def test_each_watcher_gets_every_deletion_once(tmp_path: Path) -> None:
             return stream
 
         streams = [await begin(request) for request, _ in wanted]
-        deletion = asyncio.ensure_future(member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL)))
-        while not deletion.done():
-            late = rpc_pb2.WatchCreateRequest(**some, start_revision=revision)
-            streams.append(await begin(late))
-            wanted.append((late, KEYS[50:60]))
-        await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
+        await member.kv.DeleteRange(DELETE)
+        await member.kv.Put(rpc_pb2.PutRequest(key=b"z"))
+        await member.kv.Compact(rpc_pb2.CompactionRequest(revision=revision + 1))
         for stream, (request, keys) in zip(streams, wanted, strict=True):
             if keys:
                 response = await stream.read()

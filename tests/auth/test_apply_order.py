@@ -17,7 +17,6 @@ from kvserver.auth import NOBODY
 from kvserver.lease import Lessor
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.memory import MemoryBackend
-from kvserver.storage.mvcc import store
 from kvserver.storage.mvcc.store import Store
 from tests.auth.rig import DictTables, Rig
 
@@ -101,19 +100,3 @@ def test_rejected_request_changes_no_key(name: str) -> None:
     for kind, request in ((Kind.PUT, PUT), (Kind.TXN, PUTTING), (Kind.DELETE_RANGE, DELETE)):
         assert member.refused(kind, request, name)
     assert member.store.revision == 1 and member.store.take_events() == []
-
-
-def test_rejected_deletion_in_steps_deletes_no_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "LONG_KEYS", 0)
-    member = Member()
-    for key in (b"zx", b"zy"):
-        member.store.put(rpc.PutRequest(key=key))
-    request = rpc.DeleteRangeRequest(key=b"z", range_end=b"zz")
-    with pytest.raises(errors.PermissionDenied):
-        member.applier.prepare(Kind.DELETE_RANGE, request, member.rig.who("u"))
-    assert member.store.long_delete is None
-    assert member.store.live_keys == 2
-    while not member.applier.prepare(Kind.DELETE_RANGE, request, member.rig.who("root")):
-        pass
-    assert member.refused(Kind.DELETE_RANGE, request, "root") is None
-    assert member.store.live_keys == 0

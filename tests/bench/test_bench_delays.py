@@ -28,8 +28,9 @@ def target(tmp_path: Path) -> Iterator[Target]:
     member.stop()
 
 
-def test_every_delay_has_a_row(target: Target) -> None:
+def test_every_delay_has_a_row(target: Target, monkeypatch: pytest.MonkeyPatch) -> None:
     """The measures also check the events and deletions that they cause."""
+    monkeypatch.setattr("bench.delays.AFTER_OPERATION_SECONDS", 0.1)
     run = Run(replace(QUICK, watch_puts=3, deleted_keys=6000))
     for measure in (watch_during_large_responses, long_operations):
         assert measure(run, target).values.keys() <= ROWS.keys()

@@ -12,8 +12,10 @@ import sys
 
 import pytest
 
+from kvserver.member import apply_loop
 from kvserver.storage.mvcc import long_delete, store
-from kvserver.watch import prepared
+from kvserver.watch import long_revision
+from kvserver.watch import slice as slice_module
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.hunt import explain, run_seed
@@ -44,7 +46,11 @@ def test_random_run_with_deletions_in_steps_has_no_violation(
 ) -> None:
     monkeypatch.setattr(store, "LONG_KEYS", 0)
     monkeypatch.setattr(long_delete, "STEP_KEYS", 1)
-    monkeypatch.setattr(prepared, "STEP_EVENTS", 1)
+    monkeypatch.setattr(long_revision, "STEP_EVENTS", 1)
+    monkeypatch.setattr(slice_module, "READ_EVENTS_FIRST", 2)
+    monkeypatch.setattr(slice_module, "REVISION_EVENTS_MAX", 1)
+    monkeypatch.setattr(apply_loop, "LONG_DELETES_MAX", 3)
+    monkeypatch.setattr(apply_loop, "DELETION_PAUSE_SECONDS", 0.5)
     for seed in SEEDS[:GROUP]:
         outcome = run_seed(seed, SECONDS)
         assert not outcome.failure, explain(seed, SECONDS, outcome.failure)

@@ -69,6 +69,9 @@ class FakeMember:
         self.late: list[Callable[[], None]] = []
         """Applied when a reader waits for all committed entries."""
 
+    def lease_keys(self, lease_id: int) -> list[bytes]:
+        return self.lessor.keys(lease_id)
+
     def check_quota(self, cost: int) -> None:
         if not self.has_room:
             raise errors.NoSpace

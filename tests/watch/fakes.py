@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from itertools import islice
 from typing import NamedTuple
 
 from kvserver.platform.varint import varint
@@ -67,15 +68,12 @@ class FakeHistory:
         assert self.compact_revision < revision <= self.revision
         self.compact_revision = revision
 
-    def events_between(
-        self, first_revision: int, last_revision: int, limit_revisions: int
-    ) -> list[list[FakeEvent]]:
-        assert first_revision >= self.compact_revision, "compacted history is never asked for"
+    def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[FakeEvent]:
+        assert main >= self.compact_revision, "compacted history is never asked for"
         assert last_revision <= self.revision
-        self.asked.append(limit_revisions)
-        first = max(first_revision, 2)
-        last = min(last_revision, first + limit_revisions - 1)
-        return [self._events[r] for r in range(first, last + 1)]
+        self.asked.append(limit)
+        events = (e for r in range(max(main, 2), last_revision + 1) for e in self._events[r])
+        return list(islice(events, sub, sub + limit))
 
     def kv_at(self, key: bytes, revision: int) -> bytes | None:
         assert revision >= self.compact_revision, "compacted history is never asked for"

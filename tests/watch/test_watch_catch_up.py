@@ -58,12 +58,12 @@ def test_batches_count_the_revisions_of_the_interval(bench: Bench) -> None:  # V
 
 
 def test_history_longer_than_a_slice(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slice_module, "SLICE_REVISIONS_MAX", 1500)
+    monkeypatch.setattr(slice_module, "SLICE_EVENTS_MAX", 1500)
     for _ in range(4000):
         bench.put(b"a")
     bench.create(b"a", start_revision=1)
     _, *batches = bench.take()
-    assert [len(r.events) for r in batches] == [1000, 500, 1000, 500, 1000]
+    assert [len(r.events) for r in batches] == [1000, 507, 1000, 507, 986]
     assert revisions(batches) == list(range(2, 4002))
 
 
@@ -73,7 +73,32 @@ def test_long_records_end_a_slice_early(bench: Bench, monkeypatch: pytest.Monkey
         bench.put(b"a", value=b"x" * 100)
     bench.create(b"a", start_revision=1)
     _, *batches = bench.take()
-    assert [len(r.events) for r in batches] == [258, 258, 84]
+    assert [len(r.events) for r in batches] == [257, 257, 86]
+
+
+def test_long_revision_is_read_in_steps_and_sent_in_one_response(bench: Bench) -> None:  # V4
+    keys = [b"k%04d" % number for number in range(5000)]
+    bench.put(b"k")
+    bench.put(*keys)
+    bench.put(b"k")
+    bench.create(b"k", b"l", start_revision=1)
+    while bench.hub.step():
+        assert sum(bench.history.asked) < 1000
+        bench.history.asked.clear()
+    assert [found for _, _, found in bench.taken()] == [[], [b"k"], keys, [b"k"]]
+    assert bench.hub.events_sent == 5002
+
+
+def test_long_deletion_delays_only_watchers_of_its_keys(bench: Bench) -> None:
+    bench.put(b"a", b"c")
+    bench.create(b"a", b"c")
+    bench.create(b"b", b"c")
+    bench.take()
+    bench.history.commit((b"a", None), (b"c", None))
+    bench.hub.notify_deletion(3, [b"a", b"c"])
+    bench.put(b"b")
+    assert [response.watch_id for response in bench.sink.read()] == [1]
+    assert bench.taken() == [(0, 4, [b"a", b"b"])]
 
 
 def test_slow_watcher_does_not_repeat_reads(bench: Bench) -> None:

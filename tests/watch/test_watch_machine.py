@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvserver.proto import rpc_pb2
-from kvserver.watch import WatchHub, hub
+from kvserver.watch import WatchHub, hub, long_revision
+from kvserver.watch import slice as slice_module
 from tests.support.watch_checks import StreamLog
 from tests.watch.fakes import FakeHistory, FakeSink, encode_header
 
@@ -16,6 +18,15 @@ keys = st.sampled_from(KEYS)
 ends = st.sampled_from([b"", b"", b"\x00", b"b", b"c", b"ac"])
 streams = st.integers(0, 2)
 values = st.one_of(st.none(), st.binary(max_size=30))
+
+
+@pytest.fixture(autouse=True)
+def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reads end within revisions, and some revisions count as long."""
+    monkeypatch.setattr(slice_module, "READ_EVENTS_FIRST", 2)
+    monkeypatch.setattr(slice_module, "READ_EVENTS_MAX", 5)
+    monkeypatch.setattr(slice_module, "REVISION_EVENTS_MAX", 1)
+    monkeypatch.setattr(long_revision, "STEP_EVENTS", 2)
 
 
 class WatchMachine(RuleBasedStateMachine):
@@ -52,6 +63,12 @@ class WatchMachine(RuleBasedStateMachine):
         for count in range(number):
             events = self.history.commit((KEYS[count % 5], b"%d" % count))
             self.hub.notify(self.history.revision, events)
+
+    @rule(kept=st.sets(keys))
+    def long_delete(self, kept: set[bytes]) -> None:
+        if deleted := sorted(set(self.history.keys()) - kept):
+            self.history.commit(*((key, None) for key in deleted))
+            self.hub.notify_deletion(self.history.revision, deleted)
 
     @rule(back=st.integers(0, 20))
     def compact(self, back: int) -> None:

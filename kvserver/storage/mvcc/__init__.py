@@ -9,7 +9,7 @@
     index.py         all keys: live ones, deleted ones, counting
     range.py         Range; range_slices.py does the work, range_stream.py is RangeStream
     txn.py           transactions; compare.py their compares, txn_check.py checks before proposing
-    history.py       past revisions as events
+    long_delete.py   deletions of very many keys, which update the index afterwards
     compaction.py    removes superseded records; open_reads.py the reads that delay it
     hash.py          HashKV
     restore.py       builds the index at start

@@ -205,7 +205,10 @@ class CompactionJob:
         if first is not self:
             first.step()
             return False
-        if self._is_collecting:
+        index = self._store.index
+        if index.deletions and index.deletions[0].main <= self.revision:
+            index.step_deletions()  # the passes need these tombstones in the histories
+        elif self._is_collecting:
             self._collect_removable()
         elif self._scan is not None:
             if self._scan.step():

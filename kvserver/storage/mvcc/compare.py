@@ -33,7 +33,7 @@ def compare_holds(store: Store, compare: rpc_pb2.Compare) -> bool:
     range_end = compare.range_end
     if not range_end:
         return _holds(store, compare, key)
-    keys = store.index.live.keys(key, interval_end(key, range_end))
+    keys = store.index.keys(key, interval_end(key, range_end))
     if not keys:
         return compare.target != _VALUE and _number_relates(store, compare, b"")
     return all(_holds(store, compare, k) for k in keys)
@@ -66,7 +66,7 @@ def _numbers(store: Store, compare: rpc_pb2.Compare, key: bytes) -> tuple[int, i
     if target == _VERSION:
         return index.generation(key)[1], compare.version
     if target == _LEASE:
-        return store.leases.get(key, 0), compare.lease
+        return store.lease_of(key), compare.lease
     return 0, 0
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvserver.storage.mvcc.kv_codec import encode_tombstone, tombstone_event_kv
+from kvserver.storage.mvcc.kv_codec import create_revision_of, key_of, tombstone_event_kv
+from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone, main_of, sub_of
 
 
 class Event(NamedTuple):
@@ -21,5 +22,11 @@ class Event(NamedTuple):
     sub: int
 
 
-def deletion(key: bytes, main: int, sub: int) -> Event:
-    return Event(key, tombstone_event_kv(encode_tombstone(key), main), True, False, main, sub)
+def event_of(revision: RevisionKey, record: bytes) -> Event:
+    """The event that a record was, when it was written."""
+    main = main_of(revision)
+    sub = sub_of(revision)
+    if is_tombstone(revision):
+        return Event(key_of(record), tombstone_event_kv(record, main), True, False, main, sub)
+    is_create = create_revision_of(record) == main
+    return Event(key_of(record), record, False, is_create, main, sub)

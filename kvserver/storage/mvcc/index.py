@@ -1,7 +1,8 @@
 """The key index: which revisions every key has (design D5). Everything here is in memory.
 
 Invariants
-- `live` has the keys that exist now, each with the revision of its newest put.
+- `live` has the keys that exist now, each with the revision of its newest put, and the pending keys
+  of `deletions` (long_delete.py). The methods of `Index` treat those as deleted.
 - `dead` has the deleted keys that still have a history, each with the revision of its deletion.
 - Every revision in the index has a record in the backend.
 
@@ -19,6 +20,7 @@ from typing import Final
 from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.key_tree import KeyTree
+from kvserver.storage.mvcc.long_delete import LongDelete
 from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, main_of
 
 CHANGES_MAX: Final = 32_768
@@ -32,11 +34,13 @@ Page = tuple[list[RevisionKey], bytes | None]
 class Index:
     """All keys and their retained revisions."""
 
-    __slots__ = ("changes", "changes_floor", "dead", "live")
+    __slots__ = ("changes", "changes_floor", "dead", "deletions", "live")
 
     def __init__(self) -> None:
         self.live = KeyTree()
         self.dead = KeyTree()
+        self.deletions: list[LongDelete] = []
+        """Those with pending keys, oldest first. No key is pending in two of them."""
         self.changes: list[tuple[int, bytes, int]] = []
         """(main, key, 1) for each creation and (main, key, -1) for each deletion, oldest first."""
         self.changes_floor = 0
@@ -46,7 +50,7 @@ class Index:
 
     def put(self, key: bytes, revision: RevisionKey, main: int) -> tuple[int, int]:
         """Record a put. Returns the create revision and the version that the key has now."""
-        if not self.live.seek(key):
+        if not self._seek(key):
             self._create(key, revision, main, 1)
             self._note_change(main, key, 1)
             return main, 1
@@ -60,6 +64,16 @@ class Index:
         """Record the deletion of a live key."""
         self.add_tombstone(key, tombstone)
         self._note_change(main, key, -1)
+
+    def begin_deletion(self, deletion: LongDelete) -> None:
+        """Record the deletion of very many live keys."""
+        self.deletions.append(deletion)
+        self.changes_floor = deletion.main
+
+    def step_deletions(self) -> None:
+        """Remove some pending keys, if there are any."""
+        if self.deletions and self.deletions[0].step():
+            del self.deletions[0]
 
     def add_put(
         self, key: bytes, revision: RevisionKey, create_revision: int, version: int
@@ -141,34 +155,62 @@ class Index:
 
     # Looking up one key
 
-    def is_live(self, key: bytes) -> bool:
+    def _seek(self, key: bytes) -> bool:
+        """Move the cursor of `live` to the key; True if the key is live."""
+        for deletion in self.deletions:
+            deletion.remove(key)
         return self.live.seek(key)
+
+    def is_live(self, key: bytes) -> bool:
+        return self._seek(key)
 
     def revision(self, key: bytes) -> RevisionKey | None:
         """Of its newest put; None if the key isn't live."""
-        return self.live.revision() if self.live.seek(key) else None
+        return self.live.revision() if self._seek(key) else None
 
     def mod_revision(self, key: bytes) -> int:
         """0 if the key isn't live."""
-        return main_of(self.live.revision()) if self.live.seek(key) else 0
+        return main_of(self.live.revision()) if self._seek(key) else 0
 
     def generation(self, key: bytes) -> tuple[int, int]:
         """The create revision and the version; both are 0 if the key isn't live."""
-        return key_history.generation(self._history_at_cursor()) if self.live.seek(key) else (0, 0)
+        return key_history.generation(self._history_at_cursor()) if self._seek(key) else (0, 0)
 
     def find(self, key: bytes, bound: bytes) -> RevisionKey | None:
         """The newest put of `key` below `bound`, which is `bound_after` some revision."""
-        if self.live.seek(key):
+        if self._seek(key):
             newest = self.live.revision()
             return newest if newest < bound else _find(self.live.history(), bound)
         return _find(self.dead.history(), bound) if self.dead.seek(key) else None
 
     # Looking up several keys
 
+    def count(self, key: bytes, end: bytes | None) -> int:
+        """The number of live keys."""
+        return self.live.count(key, end) - self.pending_count(key, end)
+
+    def pending_count(self, key: bytes, end: bytes | None) -> int:
+        return sum([deletion.pending_count(key, end) for deletion in self.deletions])
+
+    def keys(self, key: bytes, end: bytes | None) -> list[bytes]:
+        """The live keys, ascending."""
+        keys = self.live.keys(key, end) if self.count(key, end) else []
+        for deletion in self.deletions:
+            keys = deletion.without_pending(keys)
+        return keys
+
     def page(self, key: bytes, end: bytes | None, limit: int) -> Page:
-        """At most `limit` revisions from `key` on, as of now."""
+        """At most `limit` revisions from `key` on, as of now. Pending keys count towards the
+        limit, too."""
         stop = self.live.skip(key, end, limit)
-        return self.live.revisions(key, stop), None if stop == end else stop
+        following = None if stop == end else stop
+        if not self.pending_count(key, stop):
+            return self.live.revisions(key, stop), following
+        if not self.count(key, stop):
+            return [], following
+        pending = self._pending(key, stop)
+        rows = zip(self.live.keys(key, stop), self.live.revisions(key, stop), strict=True)
+        return [revision for each, revision in rows if each not in pending], following
 
     def page_at(self, key: bytes, end: bytes | None, limit: int, bound: bytes) -> Page:
         """The newest revisions below `bound` of at most `limit` live and as many dead keys from
@@ -176,7 +218,8 @@ class Index:
         stop = self._skip(key, end, limit)
         following = None if stop == end else stop
         live, dead = self.live.revisions(key, stop), self.dead.revisions(key, stop)
-        if max(live + dead, default=b"") < bound:  # none of the keys has changed since
+        pending = self._pending(key, stop, main_of(bound))
+        if not pending and max(live + dead, default=b"") < bound:  # no key has changed since
             return live, following
         rows: list[tuple[bytes, RevisionKey]] = []
         for tree, revisions in ((self.live, live), (self.dead, dead)):
@@ -185,10 +228,18 @@ class Index:
                 if revisions[position] >= bound:
                     if found := _find(histories[position], bound):
                         rows.append((each, found))
-                elif tree is self.live:
+                elif tree is self.live and not (pending and each in pending):
                     rows.append((each, revisions[position]))
         rows.sort()
         return [revision for _, revision in rows], following
+
+    def _pending(self, key: bytes, end: bytes | None, before: int | None = None) -> set[bytes]:
+        """The pending keys of the interval: all, or those deleted before a revision."""
+        found: set[bytes] = set()
+        for deletion in self.deletions:
+            if before is None or deletion.main < before:
+                found.update(deletion.pending(key, end))
+        return found
 
     def _skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
         """Shorten the interval to at most `count` live and `count` dead keys; returns its end."""
@@ -201,7 +252,7 @@ class Index:
         changes since then. None if they are no longer remembered."""
         if revision < self.changes_floor:
             return None
-        count = self.live.count(key, end)
+        count = self.count(key, end)
         for _, changed, growth in self.changes[bisect_left(self.changes, (revision + 1,)) :]:
             if key <= changed and (end is None or changed < end):
                 count -= growth
@@ -212,7 +263,7 @@ class Index:
         changes.append((main, key, growth))
         if len(changes) >= CHANGES_MAX:
             forgotten = len(changes) // 2
-            self.changes_floor = changes[forgotten - 1][0]
+            self.changes_floor = max(self.changes_floor, changes[forgotten - 1][0])
             del changes[:forgotten]
 
 

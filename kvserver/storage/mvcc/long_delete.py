@@ -1,85 +1,129 @@
-"""Deletes very many keys in steps, so that the event loop does other work in between.
+"""A deletion of very many keys: it takes effect at once, and the index is updated afterwards.
 
-The store stays at its revision until the last step: reads see the keys as they see those of any
-past revision. The tombstones reach the backend all at once, because a flush or a snapshot must not
-have some of them.
+The store moves to the new revision and the backend gets all tombstones, so flushes, snapshots and
+restarts see a complete deletion. A key is *pending* until it has been removed from the index and
+from its lease. This happens in steps between other requests, or as soon as a request names the key.
+Reads of intervals leave pending keys out (index.py). No response depends on how many are left.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import count, repeat
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import compress, count, repeat
+from typing import TYPE_CHECKING, Any, Final
 
-from kvserver.platform.varint import varint
-from kvserver.storage.mvcc.event import Event, deletion
+from kvserver.storage.backend.api import Pair
 from kvserver.storage.mvcc.kv_codec import prev_kvs, tombstone_pair
-from kvserver.storage.mvcc.revision import tombstone_key
+from kvserver.storage.mvcc.revision import RevisionKey, bound_after, tombstone_key
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store
 
-LONG_KEYS: Final = 1000
-"""Fewer are deleted at once."""
-STEP_KEYS: Final = 300
-"""Deleted in one or two milliseconds."""
-
-FirstKeys = Callable[[int], list[bytes]]
-"""Returns up to so many of the lowest keys that are still to be deleted, ascending."""
-T = TypeVar("T")
+LONG_KEYS: Final = 500
+"""Up to so many keys are removed from the index at once."""
+STEP_KEYS: Final = 200
+"""Removed in about a millisecond."""
 
 
-class _PerKey(Sequence[T]):
-    """`make(key, main, sub)` for each deleted key, called when an item is read. Moving or freeing a
-    list of them all would block the event loop."""
+class Tombstones(Sequence[Pair]):
+    """The records of a deletion, created when they are read. Creating or freeing a list of them all
+    would block the event loop."""
 
-    def __init__(self, make: Callable[[bytes, int, int], T], keys: list[bytes], main: int) -> None:
-        self._make = make
+    def __init__(self, keys: list[bytes], main: int) -> None:
         self._keys = keys
         self._main = main
 
     def __len__(self) -> int:
         return len(self._keys)
 
-    def __iter__(self) -> Iterator[T]:
-        return map(self._make, self._keys, repeat(self._main), count())
+    def __iter__(self) -> Iterator[Pair]:
+        return map(tombstone_pair, self._keys, repeat(self._main), count())
 
     def __getitem__(self, position: Any) -> Any:
         """By number; no slices."""
-        return self._make(self._keys[position], self._main, position % len(self._keys))
+        return tombstone_pair(self._keys[position], self._main, position % len(self._keys))
 
 
 class LongDelete:
-    """One deletion. `step` until it is True, then `finish`."""
+    """One deletion and its pending keys. Owner: the event loop."""
 
-    def __init__(
-        self, store: Store, first_keys: FirstKeys, *, wants_previous: bool = False
-    ) -> None:
-        """`wants_previous`: the response has the last records of the keys."""
+    def __init__(self, store: Store, keys: list[bytes], main: int, *, is_revoke: bool) -> None:
+        self.keys = keys
+        """Ascending, and never changed. The position of a key is the sub of its tombstone."""
+        self.main = main
+        self.is_revoke = is_revoke
         self._store = store
-        self._first_keys = first_keys
-        self._keys: list[bytes] = []
-        """Deleted so far."""
-        self._wants_previous = wants_previous
-        self._main = store.revision + 1
-        self.events: Sequence[Event] = _PerKey(deletion, self._keys, self._main)
-        self._previous: list[bytes] = []
+        self._is_pending = bytearray(b"\1") * len(keys)
+        self._first = 0
+        """No key before this position is pending."""
 
     def step(self) -> bool:
-        """Go on for a few milliseconds. True: no key was left."""
-        store, main = self._store, self._main
-        keys = self._first_keys(STEP_KEYS)
-        if self._wants_previous:
-            self._previous.append(prev_kvs(store.newest_records(keys)))
-        for sub, key in enumerate(keys, len(self._keys)):
-            store.delete_from_index(key, tombstone_key(main, sub), main)
-        self._keys += keys
-        return not keys
+        """Remove the next keys from the index. True: none is pending any more."""
+        last = min(self._first + STEP_KEYS, len(self.keys))
+        for position in range(self._first, last):
+            self._remove_at(position)
+        self._first = last
+        return last == len(self.keys)
 
-    def finish(self) -> tuple[int, bytes]:
-        """The deletion becomes the store's current revision. Returns that and the body of a
-        DeleteRangeResponse."""
-        self._store.finish_delete(
-            self._main, _PerKey(tombstone_pair, self._keys, self._main), self.events
-        )
-        return self._main, b"\x10" + varint(len(self._keys)) + b"".join(self._previous)
+    def remove(self, key: bytes) -> None:
+        """Remove the key from the index now, if it is pending."""
+        position = bisect_left(self.keys, key, self._first)
+        if position < len(self.keys) and self.keys[position] == key:
+            self._remove_at(position)
+
+    def _remove_at(self, position: int) -> None:
+        if self._is_pending[position]:
+            self._is_pending[position] = False
+            self._store.remove_pending(self.keys[position], tombstone_key(self.main, position))
+
+    def pending(self, key: bytes, end: bytes | None) -> Iterator[bytes]:
+        """The pending keys of the interval."""
+        span = self._span(key, end)
+        return compress(self.keys[span], self._is_pending[span])
+
+    def pending_count(self, key: bytes, end: bytes | None) -> int:
+        return self._is_pending[self._span(key, end)].count(True)
+
+    def without_pending(self, keys: list[bytes]) -> list[bytes]:
+        """Those of the ascending `keys` that are not pending."""
+        if not keys or not self.pending_count(keys[0], keys[-1] + b"\0"):
+            return keys
+        deleted, position = self.keys, self._first
+        kept = []
+        for key in keys:
+            if position < len(deleted) and deleted[position] < key:
+                position = bisect_left(deleted, key, position)
+            if position < len(deleted) and deleted[position] == key:
+                position += 1
+                if self._is_pending[position - 1]:
+                    continue
+            kept.append(key)
+        return kept
+
+    def _span(self, key: bytes, end: bytes | None) -> slice:
+        first = bisect_left(self.keys, key, self._first)
+        return slice(first, None if end is None else bisect_left(self.keys, end, first))
+
+
+class PreviousRecords:
+    """Reads the `prev_kvs` of a long deletion in steps. Compactions wait while it is referenced."""
+
+    def __init__(self, store: Store, deletion: LongDelete) -> None:
+        self.parts: list[bytes] = []
+        """Field 3 of the DeleteRangeResponse, one part for each step."""
+        self._store = store
+        self._keys = deletion.keys
+        self._open_read = store.compactions.open_reads.begin(deletion.main - 1)
+
+    def upcoming(self) -> list[RevisionKey]:
+        """The records that the next step reads."""
+        index, bound = self._store.index, bound_after(self._open_read.revision)
+        first = len(self.parts) * STEP_KEYS
+        keys = self._keys[first : first + STEP_KEYS]
+        return [found for key in keys if (found := index.find(key, bound))]
+
+    def step(self) -> bool:
+        """True: all records have been read."""
+        self.parts.append(prev_kvs(self._store.records(self.upcoming())))
+        return len(self.parts) * STEP_KEYS >= len(self._keys)

@@ -104,7 +104,7 @@ class RangeQuery:
         """Whether the query reads the newest revision of every key."""
         if self.revision == NEWEST:
             return True
-        return self.revision == store.revision and not self.is_past and store.long_delete is None
+        return self.revision == store.revision and not self.is_past
 
 
 class Filters:

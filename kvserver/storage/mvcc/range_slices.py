@@ -114,13 +114,13 @@ def _collect(
     store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
     """Determines the count, and the revisions of as many keys as are needed, in key order."""
-    if query.count_only or not query.sees_now(store):
-        yield from _count(store, query, answer)
-        if not query.count_only:
-            yield from _walk(store, query, query.key, revisions)
-        return
     index = store.index
     key, end = query.key, query.end
+    if query.count_only or not query.sees_now(store) or index.pending_count(key, end):
+        yield from _count(store, query, answer)
+        if answer.count and not query.count_only:
+            yield from _walk(store, query, query.key, revisions)
+        return
     wanted = answer.count = index.live.count(key, end)
     if query.wants_last and wanted > query.limit + 1:
         key = index.live.skip(key, end, wanted - query.limit - 1) or key
@@ -163,7 +163,7 @@ def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     Kubernetes and the console ask for each page at the revision of their first one."""
     index = store.index
     if query.sees_now(store):
-        answer.count = index.live.count(query.key, query.end)
+        answer.count = index.count(query.key, query.end)
         return
     recent = index.count_at(query.revision, query.key, query.end)
     if recent is not None:

@@ -10,16 +10,15 @@ Results are `(revision for the header, response body without its header)`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Final, Protocol
 
 from kvserver.errors import Compacted, FatalError, FutureRev, KeyNotFound, LeaseNotFound
 from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
 from kvserver.proto.plain import PlainPut, PlainTxn
-from kvserver.storage.backend.api import Backend, Pair
-from kvserver.storage.mvcc import compaction, hash, history, range_stream, restore
-from kvserver.storage.mvcc.event import Event
+from kvserver.storage.backend.api import Backend
+from kvserver.storage.mvcc import compaction, hash, range_stream, restore
+from kvserver.storage.mvcc.event import Event, event_of
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.kv_codec import (
     decode_kv,
@@ -29,7 +28,7 @@ from kvserver.storage.mvcc.kv_codec import (
     prev_kvs,
     tombstone_event_kv,
 )
-from kvserver.storage.mvcc.long_delete import LONG_KEYS, FirstKeys, LongDelete
+from kvserver.storage.mvcc.long_delete import LONG_KEYS, LongDelete, Tombstones
 from kvserver.storage.mvcc.range import RangeCursor, RangeQuery, interval_end
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS
 from kvserver.storage.mvcc.revision import (
@@ -83,23 +82,19 @@ class Store:
         self.counters = Counters()
         self.index = Index()
         self.leases: dict[bytes, int] = {}
-        """The lease of each live key that has one."""
+        """The lease of each live or pending key that has one."""
         self.revision = FIRST_REVISION
         self.compact_revision = NEVER_COMPACTED
         self.compactions = compaction.Compactions(self)
-        self.long_delete: LongDelete | None = None
-        """The deletion that is being applied in steps; the newest revisions in the index are not
-        the current ones meanwhile."""
         self._events: list[Event] = []
-        self._deletions: Sequence[Event] = ()
-        """Instead of `_events`, after a long deletion."""
+        self._long_delete: LongDelete | None = None
 
     def restore(self, built: restore.IndexBuilder | None = None) -> compaction.CompactionJob | None:
         """Rebuild everything from the backend, `built` being its index if that is at hand. The
         compaction that was under way, if one was."""
         self._events = []
-        self._deletions = ()
-        self.long_delete = None
+        self._long_delete = None
+        self.index.deletions.clear()
         builder = built or restore.rebuild(self.backend)
         self.index, self.leases = builder.index, builder.leases
         restore.attach(self.leases, self.lessor)
@@ -107,17 +102,28 @@ class Store:
 
     @property
     def live_keys(self) -> int:
-        return self.index.live.size
+        return self.index.count(b"", None)
 
     def take_events(self) -> Sequence[Event]:
-        """The changes since the last call, in order. Must be called after each applied request."""
+        """The changes since the last call, in order. Must be called after each applied request,
+        and `take_long_delete` if there are none."""
         events = self._events
         if events:
             self._events = []
-        elif self._deletions:
-            deletions, self._deletions = self._deletions, ()
-            return deletions
         return events
+
+    def take_long_delete(self) -> LongDelete | None:
+        """The last request's deletion of very many keys. Its events are only in the backend, and
+        `PreviousRecords` reads the `prev_kvs` that its response lacks."""
+        deletion, self._long_delete = self._long_delete, None
+        return deletion
+
+    def still_attached(self, keys: list[bytes]) -> list[bytes]:
+        """Those of a lease's keys that are live: the lessor also has pending ones."""
+        for deletion in self.index.deletions:
+            if not deletion.is_revoke:  # or its keys belong to no existing lease
+                keys = deletion.without_pending(keys)
+        return keys
 
     # Writes
 
@@ -135,8 +141,11 @@ class Store:
         return main, body
 
     def delete_range(self, request: rpc_pb2.DeleteRangeRequest) -> Result:
-        if self.long_delete is not None:
-            return self.long_delete.finish()
+        key, end = request.key, interval_end(request.key, request.range_end)
+        if request.range_end and self.index.count(key, end) > LONG_KEYS:
+            keys = self.index.keys(key, end)
+            self._begin_long_delete(keys, is_revoke=False)
+            return self.revision, b"\x10" + varint(len(keys))
         main = self.revision + 1
         deleted, body = self.delete_op(request, main, 0)
         if deleted:
@@ -162,10 +171,10 @@ class Store:
 
     def lease_revoke_keys(self, keys: list[bytes]) -> int:
         """Delete the keys of a revoked lease, given in ascending order, at one revision."""
-        if self.long_delete is not None:
-            return self.long_delete.finish()[0]
-        live = [key for key in keys if self.index.is_live(key)]
-        if live:
+        live = self.still_attached(keys)
+        if len(live) > LONG_KEYS:
+            self._begin_long_delete(live, is_revoke=True)
+        elif live:
             self.revision += 1
             self._write_deletes(live, self.revision, 0)
         return self.revision
@@ -179,28 +188,12 @@ class Store:
             raise FutureRev
         return self.compactions.schedule(revision)
 
-    def begin_delete(self, request: rpc_pb2.DeleteRangeRequest) -> LongDelete | None:
-        """If the request deletes very many keys, the returned `long_delete` has to be done step by
-        step before `delete_range`."""
-        if request.range_end:
-            end = interval_end(request.key, request.range_end)
-            if self.index.live.count(request.key, end) > LONG_KEYS:
-                keys = partial(self.index.live.first_keys, request.key, end)
-                self.long_delete = LongDelete(self, keys, wants_previous=request.prev_kv)
-        return self.long_delete
-
-    def begin_lease_revoke(self, keys: FirstKeys) -> LongDelete | None:
-        """As `begin_delete`, before `lease_revoke_keys`."""
-        if len(keys(LONG_KEYS + 1)) > LONG_KEYS:
-            self.long_delete = LongDelete(self, keys)
-        return self.long_delete
-
-    def finish_delete(self, main: int, tombstones: Sequence[Pair], events: Sequence[Event]) -> None:
-        """All keys of `long_delete` are deleted: `main` is the current revision now."""
-        self.long_delete = None
-        self.backend.append_tombstones(tombstones)
-        self._deletions = events
-        self.revision = main
+    def _begin_long_delete(self, keys: list[bytes], *, is_revoke: bool) -> None:
+        self.revision += 1
+        self._long_delete = LongDelete(self, keys, self.revision, is_revoke=is_revoke)
+        self.index.begin_deletion(self._long_delete)
+        self.backend.append_tombstones(Tombstones(keys, self.revision))
+        self.counters.deletes += len(keys)
 
     # Ops: what a request and a transaction's op have in common
 
@@ -224,7 +217,7 @@ class Store:
         if request.ignore_value and previous:
             value = decode_kv(previous).value
         if request.ignore_lease:
-            lease = self.leases.get(key, 0)
+            lease = self.lease_of(key)
         self.write_put(key, value, lease, main, sub)
         return length_delimited(b"\x12", previous) if previous and request.prev_kv else b""
 
@@ -237,7 +230,7 @@ class Store:
         if not request.range_end:
             keys = [key] if index.is_live(key) else []
         else:
-            keys = index.live.keys(key, interval_end(key, request.range_end))
+            keys = index.keys(key, interval_end(key, request.range_end))
         if not keys:
             return 0, b""
         body = b"\x10" + varint(len(keys))
@@ -269,7 +262,10 @@ class Store:
         """Write the deletion of a live key."""
         tombstone = tombstone_key(main, sub)
         record = encode_tombstone(key)
-        self.delete_from_index(key, tombstone, main)
+        self.index.delete(key, tombstone, main)
+        if self.leases:
+            self._bind_lease(key, 0)
+        self.counters.deletes += 1
         self.backend.append(tombstone, record)
         shown = tombstone_event_kv(record, main)
         self._events.append(_new_event(Event, (key, shown, True, False, main, sub)))
@@ -279,12 +275,11 @@ class Store:
         for position, key in enumerate(keys):
             self.write_delete(key, main, sub + position)
 
-    def delete_from_index(self, key: bytes, tombstone: RevisionKey, main: int) -> None:
-        """Delete a live key from the index and from its lease, without a record or an event."""
-        self.index.delete(key, tombstone, main)
+    def remove_pending(self, key: bytes, tombstone: RevisionKey) -> None:
+        """Remove a key of a long deletion from the index and from its lease."""
+        self.index.add_tombstone(key, tombstone)
         if self.leases:
             self._bind_lease(key, 0)
-        self.counters.deletes += 1
 
     def _bind_lease(self, key: bytes, lease: int) -> None:
         """P6: a key belongs to the lease of its newest put and to no other."""
@@ -302,8 +297,7 @@ class Store:
     # Reads
 
     def get(self, key: bytes) -> Result:
-        """The response to a Range of one key, without other conditions. Not for use during a
-        `long_delete`. Hot."""
+        """The response to a Range of one key, without other conditions. Hot."""
         self.counters.ranges += 1
         revision = self.index.revision(key)
         if revision is None:
@@ -323,7 +317,6 @@ class Store:
             or request.max_mod_revision
             or request.min_create_revision
             or request.max_create_revision
-            or self.long_delete is not None
         ):
             return self.get(request.key)
         cursor = self.range_cursor(request)
@@ -336,7 +329,7 @@ class Store:
         if request.count_only or 0 < request.limit <= PAGE_KEYS:
             return False
         end = interval_end(request.key, request.range_end)
-        return self.index.live.count(request.key, end) > PAGE_KEYS
+        return self.index.count(request.key, end) > PAGE_KEYS
 
     def range_cursor(self, request: rpc_pb2.RangeRequest) -> RangeCursor:
         """A Range to be answered in slices, pinned at the revision it names or at the current one.
@@ -362,6 +355,10 @@ class Store:
             raise Compacted
         return revision
 
+    def lease_of(self, key: bytes) -> int:
+        """0 if the key has no lease or isn't live."""
+        return self.leases.get(key, 0) if self.index.is_live(key) else 0
+
     def kv_at(self, key: bytes, revision: int) -> bytes | None:
         """The record of a key as of an uncompacted revision."""
         found = self.index.find(key, bound_after(revision))
@@ -382,11 +379,11 @@ class Store:
         """The records of live keys."""
         return self.records([found for key in keys if (found := self.index.revision(key))])
 
-    def events_between(
-        self, first_revision: int, last_revision: int, limit_revisions: int
-    ) -> list[list[Event]]:
-        """At most `limit_revisions` complete revisions, each as a list of its events in order."""
-        return history.events_between(self.backend, first_revision, last_revision, limit_revisions)
+    def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
+        """At most `limit` stored events, from the change (main, sub) to the end of `last_revision`,
+        in the order in which they happened (spec/watch.md V3)."""
+        pairs = self.backend.scan(revision_key(main, sub), bound_after(last_revision), limit)
+        return [event_of(revision, record) for revision, record in pairs]
 
     def hash_kv(self, revision: int) -> hash.HashJob:
         """The hash of the store as of a revision, 0 meaning the current one (X1 to X5)."""

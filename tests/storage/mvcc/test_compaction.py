@@ -87,10 +87,10 @@ def test_compaction_keeps_what_reads_may_need(rig: Rig, revision: int, left: lis
 def test_tombstone_at_the_compact_revision_is_removed_by_the_next_compaction(rig: Rig) -> None:
     """Z3; watch.md D5: until then a watcher from there sees it."""
     rig.compact(4)
-    assert [e.is_delete for e in rig.store.events_between(4, 4, 10)[0]] == [True]
+    assert [e.is_delete for e in rig.store.events_from(4, 0, 4, 10)] == [True]
     assert rig.store.kv_at(b"a", 4) is None
     rig.compact(5)
-    assert rig.store.events_between(4, 4, 10) == []
+    assert rig.store.events_from(4, 0, 4, 10) == []
     assert mains(rig) == ["5", "6", "7"]
 
 

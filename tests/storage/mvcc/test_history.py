@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from kvserver.proto import kv_pb2
-from kvserver.storage.mvcc import history
 from tests.storage.mvcc.rig import ALL, Delete, Put, Rig, txn
 
 
@@ -23,44 +22,28 @@ def rig() -> Rig:
 
 def test_history_equals_the_events_of_watchers(rig: Rig) -> None:
     """V1 to V3: replayed events equal the live ones."""
-    told = rig.store.take_events()
-    replayed = rig.store.events_between(1, 6, 100)
-    assert [event for events in replayed for event in events] == told
-    assert [len(events) for events in replayed] == [1, 1, 3, 1, 3]
+    assert rig.store.events_from(1, 0, 6, 100) == rig.store.take_events()
 
 
-@pytest.mark.parametrize("scan_records", [1, 2, 3, 1000])
 @pytest.mark.parametrize(
-    ("first", "last", "limit", "mains"),
+    ("first", "last", "limit", "expected"),
     [
-        (1, 6, 2, [2, 3]),
-        (3, 6, 2, [3, 4]),
-        (4, 4, 9, [4]),
-        (4, 5, 1, [4]),
-        (5, 99, 9, [5, 6]),
-        (7, 99, 9, []),
-        (6, 5, 9, []),
+        ((1, 0), 6, 2, [(2, 0), (3, 0)]),
+        ((4, 0), 4, 9, [(4, 0), (4, 1), (4, 2)]),
+        ((4, 2), 6, 3, [(4, 2), (5, 0), (6, 0)]),
+        ((6, 3), 99, 9, []),
+        ((6, 0), 5, 9, []),
     ],
 )
-def test_history_returns_whole_revisions(
-    rig: Rig,
-    monkeypatch: pytest.MonkeyPatch,
-    scan_records: int,
-    first: int,
-    last: int,
-    limit: int,
-    mains: list[int],
+def test_history_can_be_read_from_within_a_revision(
+    rig: Rig, first: tuple[int, int], last: int, limit: int, expected: list[tuple[int, int]]
 ) -> None:
-    """V4, V5: a limit counts revisions and never splits one."""
-    monkeypatch.setattr(history, "SCAN_RECORDS", scan_records)
-    got = rig.store.events_between(first, last, limit)
-    assert [events[0].main for events in got] == mains
-    assert [len(events) for events in got] == [{4: 3, 6: 3}.get(main, 1) for main in mains]
+    assert [(e.main, e.sub) for e in rig.store.events_from(*first, last, limit)] == expected
 
 
 def test_deletion_event_has_key_and_revision(rig: Rig) -> None:
     """Deletion event has key and revision (spec/watch.md V2)."""
-    (_, _, deleted), *_ = rig.store.events_between(4, 4, 1)
+    (deleted,) = rig.store.events_from(4, 2, 4, 1)
     assert deleted.is_delete
     assert kv_pb2.KeyValue.FromString(deleted.kv) == kv_pb2.KeyValue(key=b"a", mod_revision=4)
 
@@ -75,13 +58,3 @@ def test_previous_value_is_that_of_one_revision_earlier(rig: Rig) -> None:
     first = rig.store.kv_at(b"a", 2)
     assert first is not None
     assert kv_pb2.KeyValue.FromString(first).lease == 5
-
-
-def test_large_revision_is_read_in_few_scans(monkeypatch: pytest.MonkeyPatch) -> None:
-    rig = Rig()
-    rig.store.txn(txn(*(Put(key=b"%d" % number) for number in range(1000))))
-    scans: list[object] = []
-    scan = rig.backend.scan
-    monkeypatch.setattr(rig.backend, "scan", lambda *bounds: scans.append(bounds) or scan(*bounds))
-    assert list(map(len, rig.store.events_between(1, 2, 1))) == [1000]
-    assert len(scans) < 12

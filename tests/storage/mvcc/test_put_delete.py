@@ -202,4 +202,4 @@ def test_revision_can_have_more_than_255_changes(rig: Rig) -> None:
         rig.put(b"k%03d" % number)
     rig.delete(**ALL)
     assert len(rig.records()) == 600
-    assert len(rig.store.events_between(302, 302, 10)[0]) == 300
+    assert len(rig.store.events_from(302, 0, 302, 1000)) == 300

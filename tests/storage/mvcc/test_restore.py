@@ -21,7 +21,7 @@ def everything(rig: Rig) -> list[Any]:
         rig.leases.keys,
         [rig.all(revision=revision) for revision in readable],
         [rig.hash_kv(revision) for revision in range(first + 1, store.revision + 1)],
-        store.events_between(first, store.revision, 1000),
+        store.events_from(first, 0, store.revision, 1000),
     ]
 
 

@@ -27,7 +27,6 @@ from kvserver.storage.mvcc import (
 from kvserver.storage.mvcc import hash as hash_module
 from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.range import RangeCursor
-from kvserver.storage.mvcc.revision import bound_after
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn_check import check_txn
 from tests.storage.mvcc.rig import Compare, Delete, Leases, Put, Range, finish, flush, txn
@@ -130,7 +129,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(compaction, "COMPACTION_BATCH_REVISIONS", 2)
     monkeypatch.setattr(key_tree, "LEAF_KEYS_MAX", 2)
     monkeypatch.setattr(long_delete, "STEP_KEYS", 2)
-    monkeypatch.setattr(store, "LONG_KEYS", 0)
+    monkeypatch.setattr(store, "LONG_KEYS", 1)
     yield
 
 
@@ -193,9 +192,11 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(request=deletes)
     def delete(self, request: Delete) -> None:
-        self.both(
-            lambda: self.store.delete_range(request), lambda: self.model.delete_range(request)
-        )
+        revision, body = self.store.delete_range(request)
+        deletion = self.store.take_long_delete()
+        if deletion is not None and request.prev_kv:
+            body += b"".join(finish(long_delete.PreviousRecords(self.store, deletion)).parts)
+        self.both(lambda: (revision, body), lambda: self.model.delete_range(request))
         self.check_events()
 
     @rule(request=txns)
@@ -217,41 +218,20 @@ class StoreMachine(RuleBasedStateMachine):
             self.model.leases.add(lease)
             return
         keys = sorted(self.leases.keys.pop(lease))
-        assert self.model.revoke(lease) == keys
+        assert self.model.revoke(lease) == self.store.still_attached(keys)
         assert self.store.lease_revoke_keys(keys) == self.model.revision
+        self.store.take_long_delete()
         self.check_events()
 
-    @rule(request=deletes, reads=st.lists(ranges, min_size=1, max_size=3), back=SMALL)
-    def delete_in_steps(self, request: Delete, reads: list[Range], back: int) -> None:
-        self.store.begin_delete(request)
-        if self.store.long_delete is not None:
-            self._read_between_steps(reads, back)
-            self.delete(request)
+    @rule(keys=st.lists(KEYS, min_size=3, max_size=8), lease=st.sampled_from(LEASES))
+    def put_many(self, keys: list[bytes], lease: int) -> None:
+        for key in keys:
+            self.put(Put(key=key, lease=lease))
 
-    @rule(lease=st.sampled_from(LEASES), reads=st.lists(ranges, min_size=1, max_size=3), back=SMALL)
-    def revoke_in_steps(self, lease: int, reads: list[Range], back: int) -> None:
-        self.store.begin_lease_revoke(lambda count: sorted(self.leases.keys.get(lease, ()))[:count])
-        if self.store.long_delete is not None:
-            self._read_between_steps(reads, back)
-            self.model.revoke(lease)
-            del self.leases.keys[lease]
-            assert self.store.lease_revoke_keys([]) == self.model.revision
-            self.check_events()
-
-    def _read_between_steps(self, reads: list[Range], back: int) -> None:
-        """Until the last step everything is as before the deletion, for a crash too."""
-        is_complete = False
-        while not is_complete:
-            is_complete = self.store.long_delete.step()
-            for request in reads:
-                self.range(request, {}, 12)
-                self.range(request, {}, back)
-            self.hash_kv(0)
-            if self.jobs:
-                self.step_compaction()
-            self.flush()
-            stored = [key for pairs in self.backend.scan_all() for key, _ in pairs]
-            assert not stored or stored[-1] < bound_after(self.model.revision)
+    @precondition(lambda self: self.store.index.deletions)
+    @rule()
+    def step_deletions(self) -> None:
+        self.store.index.step_deletions()
 
     @rule(request=ranges, options=filters, back=st.integers(-1, 12))
     def range(self, request: Range, options: dict[str, int], back: int) -> None:
@@ -322,10 +302,10 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(first=st.integers(0, 9), length=st.integers(0, 20), limit=st.integers(1, 4))
     def history(self, first: int, length: int, limit: int) -> None:
         first = max(self.model.compact_revision + 1, self.model.revision - first)
-        got = self.store.events_between(first, first + length, limit)
-        expected = self.model.events(first, first + length)[:limit]
-        assert [[(e.key, e.main, e.sub) for e in events] for events in got] == [
-            [(r.key, r.main, r.sub) for r in records] for records in expected
+        got = self.store.events_from(first, 0, first + length, limit)
+        expected = [r for records in self.model.events(first, first + length) for r in records]
+        assert [(e.key, e.main, e.sub) for e in got] == [
+            (r.key, r.main, r.sub) for r in expected[:limit]
         ]
 
     @rule(key=KEYS, back=st.integers(0, 5))
@@ -363,7 +343,12 @@ class StoreMachine(RuleBasedStateMachine):
         state = self.model.state()
         assert self.store.live_keys == len(state)
         for lease, keys in self.leases.keys.items():
-            assert keys == {key for key, kv in state.items() if kv.lease == lease}
+            attached = sorted(key for key, kv in state.items() if kv.lease == lease)
+            assert self.store.still_attached(sorted(keys)) == attached
+        if self.store.index.deletions:
+            assert self.store.index.keys(b"", None) == sorted(state)
+            for back in (12, 1, 2, 3):
+                self.range(Range(key=b"\0", range_end=b"\0"), {}, back)
 
     def teardown(self) -> None:
         """The stored records match the model's."""

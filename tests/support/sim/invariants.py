@@ -18,8 +18,7 @@ from kvserver.proto import kv_pb2
 from kvserver.raft import Entry, EntryType, HardState, Message, MessageType, RawNode, Ready, plan
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import LEASE
-from kvserver.storage.mvcc.event import Event
-from kvserver.storage.mvcc.history import event_of
+from kvserver.storage.mvcc.event import Event, event_of
 from tests.support.raft_checker import Checker, SafetyViolation
 from tests.support.sim.auth_invariants import AuthInvariants
 from tests.support.sim.transfer_invariants import TransferInvariants
@@ -298,8 +297,6 @@ class Invariants:
         sent = process.core.member.hub.revision
         if sent != store.revision:
             raise Violation(f"{process.name} is at {store.revision}, its watchers at {sent}")
-        if store.long_delete is not None:
-            return  # a part of the next entry is done, too
         digest = (
             store.revision,
             store.compact_revision,
