@@ -271,28 +271,52 @@ class FrameWriter:
             self.pump()
 
     def pump(self) -> None:
-        """Sends what the windows admit, a frame per stream and round."""
+        """Sends what the windows admit, a frame per stream and round. A single stream sends as
+        many as fill the next write."""
         sendable = self._sendable
-        limits = self.limits
+        limits, frame_bytes = self.limits, self.frame_bytes_max
         is_large = self._threads is not None and self.unsent_bytes >= limits.thread_bytes_min
         flush_bytes = limits.thread_bytes_max if is_large else limits.flush_bytes
         while sendable and self.send_window > 0 and not self.write_paused:
             stream_id, stream = sendable.popitem(last=False)
-            size = min(self.send_window, stream.send_window, self.frame_bytes_max)
+            count = 1 if sendable else max(flush_bytes - self._out_bytes, 0) // frame_bytes + 1
+            size = min(self.send_window, stream.send_window, count * frame_bytes)
             size = min(size, stream.queued_bytes)
             self.send_window -= size
             stream.send_window -= size
             self.unsent_bytes -= size
             self.output_seen = True
-            self.emit(frames.header(frames.DATA, 0, stream_id, size))
-            self._out += stream.take(size)
-            self._out_bytes += size
+            self._emit_data(stream_id, stream.take(size), size)
             if not stream.queued_bytes:
                 stream.drained()
             elif stream.send_window > 0:
                 sendable[stream_id] = stream
             if self._out_bytes > flush_bytes:
                 self.flush()
+
+    def _emit_data(self, stream_id: int, parts: list[bytes | memoryview], size: int) -> None:
+        """Emit `parts`, `size` bytes in total, as DATA frames without copying them."""
+        out, frame_bytes = self._out, self.frame_bytes_max
+        room = min(size, frame_bytes)
+        unframed = size - room
+        header = frames.header(frames.DATA, 0, stream_id, room)
+        self.emit(header)
+        self._out_bytes += size
+        for part in parts:
+            at, length = 0, len(part)
+            if length > room:
+                view = memoryview(part)
+                while length - at > room:
+                    out.append(view[at : at + room])
+                    at, room = at + room, min(unframed, frame_bytes)
+                    unframed -= room
+                    if room < frame_bytes:
+                        header = frames.header(frames.DATA, 0, stream_id, room)
+                    out.append(header)
+                out.append(view[at:])
+            else:
+                out.append(part)
+            room -= length - at
 
     def change_initial_window(self, streams: dict[int, Http2Stream], size: int) -> bool:
         """SETTINGS_INITIAL_WINDOW_SIZE moves every open stream's window (RFC 9113 §6.9.2)."""
