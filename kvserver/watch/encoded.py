@@ -10,6 +10,8 @@ from kvserver.watch.messages import Event, event_entry, fragments
 from kvserver.watch.watcher import NO_DELETE, NO_PUT, PREV_KV, Sink, Watcher
 
 BEFORE_SEND: Final = "beforeSendWatchResponse"
+BODIES_MAX: Final = 16
+"""Responses kept for watchers of the same id: enough for many streams of one watcher each."""
 
 
 class History(Protocol):
@@ -174,3 +176,32 @@ def _deliver_large(
         else:
             watcher.sink.send(prefix + events)
     return slow
+
+
+class CachedResponse:
+    """A response for all watchers of one interval, kind and cursor."""
+
+    __slots__ = ("bodies", "entries", "event_count", "header", "next_revision")
+
+    def __init__(self, entries: list[bytes], next_revision: int) -> None:
+        self.entries = entries
+        self.event_count = len(entries)
+        self.next_revision = next_revision
+        self.header = b""
+        self.bodies: dict[int, bytes] = {}
+
+    def add(self, entries: list[bytes], joined_bytes_max: int) -> None:
+        """Add events, joined if they are short: sending and freeing very many separate entries
+        would block the event loop. A fragment never ends within joined ones."""
+        self.event_count += len(entries)
+        if 0 < sum(map(len, entries)) <= joined_bytes_max:
+            self.entries.append(b"".join(entries))
+        else:
+            self.entries += entries
+
+    def send(self, watcher: Watcher, header: bytes, limit_bytes: int) -> bool:
+        """Whether the watcher's stream accepted it."""
+        if header != self.header or len(self.bodies) >= BODIES_MAX:
+            self.header = header
+            self.bodies = {}
+        return not deliver((watcher,), self.entries, header, limit_bytes, self.bodies)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from kvserver.watch.encoded import EncodedEvents, History
+from kvserver.watch.encoded import CachedResponse, EncodedEvents, History
 from kvserver.watch.synced import LiveIndex
 from kvserver.watch.watcher import Watcher
 
@@ -15,19 +15,24 @@ STEP_EVENTS: Final = 100
 class LongRevision:
     """Its responses for those of `watchers` whose next revision it is. Used like a `Slice`."""
 
-    def __init__(self, history: History, revision: int, watchers: Iterable[Watcher]) -> None:
+    def __init__(
+        self, history: History, revision: int, watchers: Iterable[Watcher], fragment_bytes: int
+    ) -> None:
         self.compact_revision = history.compact_revision
         self.is_whole = False
         self._history = history
         self._revision = revision
         self._next_sub = 0
+        self._joined_bytes_max = fragment_bytes // 16
         self._watchers = LiveIndex()
-        self._entries: dict[tuple[bytes, bytes, int], list[bytes]] = {}
+        self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
         """By the interval and kind of watchers."""
         for watcher in watchers:
             if watcher.next_revision == revision:
                 self._watchers.add(watcher)
-                self._entries[watcher.key, watcher.end, watcher.kind] = []
+                self._responses[watcher.key, watcher.end, watcher.kind] = CachedResponse(
+                    [], revision + 1
+                )
 
     def read(self) -> int:
         """Read and encode some more events. Returns their number plus that of new entries."""
@@ -37,7 +42,8 @@ class LongRevision:
         count = len(events)
         for group, positions in self._watchers.match(events).items():
             for kind in group.by_kind:
-                self._entries[group.key, group.end, kind] += encoded.select(positions, kind)
+                response = self._responses[group.key, group.end, kind]
+                response.add(encoded.select(positions, kind), self._joined_bytes_max)
                 count += len(positions)
         if events:
             self._next_sub = events[-1].sub + 1
@@ -49,8 +55,8 @@ class LongRevision:
         return (
             self.is_whole
             and watcher.next_revision == self._revision
-            and (watcher.key, watcher.end, watcher.kind) in self._entries
+            and (watcher.key, watcher.end, watcher.kind) in self._responses
         )
 
-    def batch(self, watcher: Watcher) -> tuple[list[bytes], int]:
-        return self._entries[watcher.key, watcher.end, watcher.kind], self._revision + 1
+    def response(self, watcher: Watcher) -> CachedResponse:
+        return self._responses[watcher.key, watcher.end, watcher.kind]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvserver.limits import WATCH_CATCH_UP_REVISIONS_MAX
-from kvserver.watch.encoded import EncodedEvents, History
+from kvserver.watch.encoded import CachedResponse, EncodedEvents, History
 from kvserver.watch.messages import Event
 from kvserver.watch.watcher import NUL, Watcher
 
@@ -16,7 +16,7 @@ SLICE_EVENTS_MAX: Final = 10_000
 SLICE_BYTES_MAX: Final = 8 * 1024 * 1024
 """A slice ends early when its records are long."""
 REVISION_EVENTS_MAX: Final = 500
-"""A slice ends before a revision of which it has read more, because `batch` encodes it at once."""
+"""A slice ends before a revision of which it has read more, because it encodes each at once."""
 READ_EVENTS_MAX: Final = 250
 """Events asked of the store at a time: a part of a slice, for a millisecond or less."""
 READ_EVENTS_FIRST: Final = 8
@@ -83,8 +83,8 @@ class Slice:
     def can_serve(self, watcher: Watcher) -> bool:
         return self.is_whole and self.first <= watcher.next_revision <= self.last
 
-    def batch(self, watcher: Watcher) -> tuple[list[bytes], int]:
-        """Entries of the watcher's next response, and the first revision it leaves out.
+    def response(self, watcher: Watcher) -> CachedResponse:
+        """The watcher's next response.
 
         A response holds at most 1000 revisions of the interval and never part of one (V5).
         """
@@ -103,7 +103,7 @@ class Slice:
                     if count > WATCH_CATCH_UP_REVISIONS_MAX:
                         stop, next_revision = index, main
                         break
-        return self._encoded.select(found[begin:stop], watcher.kind), next_revision
+        return CachedResponse(self._encoded.select(found[begin:stop], watcher.kind), next_revision)
 
     def _positions_of(self, key: bytes, end: bytes) -> list[int]:
         """Positions of the events of an interval, in their order."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvserver.platform import failpoints
-from kvserver.watch.encoded import History, deliver
+from kvserver.watch.encoded import CachedResponse, History
 from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.slice import Slice
 from kvserver.watch.watcher import Watcher
@@ -24,27 +24,6 @@ READ_WORK: Final = 4
 """Units for one event: the store makes it, the slice files it."""
 SERVE_WORK: Final = 3
 """Units for one watcher, besides one for each event it gets."""
-BODIES_MAX: Final = 16
-"""Responses kept for watchers of the same id: enough for many streams of one watcher each."""
-
-
-class CachedResponse:
-    """A response for all watchers of one interval, kind and cursor."""
-
-    __slots__ = ("bodies", "entries", "header", "next_revision")
-
-    def __init__(self, entries: list[bytes], next_revision: int) -> None:
-        self.entries = entries
-        self.next_revision = next_revision
-        self.header = b""
-        self.bodies: dict[int, bytes] = {}
-
-    def send(self, watcher: Watcher, header: bytes, limit_bytes: int) -> bool:
-        """Whether the watcher's stream accepted it."""
-        if header != self.header or len(self.bodies) >= BODIES_MAX:
-            self.header = header
-            self.bodies = {}
-        return not deliver((watcher,), self.entries, header, limit_bytes, self.bodies)
 
 
 class CatchUp:
@@ -89,7 +68,9 @@ class CatchUp:
             failpoints.hit("beforeSyncWatchers")
             count = current.read()
         if isinstance(current, Slice) and current.last < current.first:
-            self._slice = LongRevision(self._history, current.first, self.ready)
+            self._slice = LongRevision(
+                self._history, current.first, self.ready, self._fragment_bytes
+            )
         elif current.is_whole:
             self._pending.extend(self.ready)
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
@@ -110,17 +91,17 @@ class CatchUp:
         current = self._slice
         assert current is not None and current.can_serve(watcher)
         response = self._response(watcher, current)
-        work = SERVE_WORK + len(response.entries)
+        work = SERVE_WORK + response.event_count
         if response.entries and not response.send(watcher, header(), self._fragment_bytes):
             return work, False, 0
         del self.ready[watcher]
         self._served(watcher, response.next_revision)
         if watcher in self.ready and current.can_serve(watcher):
             self._pending.append(watcher)
-        return work, True, len(response.entries)
+        return work, True, response.event_count
 
     def _response(self, watcher: Watcher, current: Slice | LongRevision) -> CachedResponse:
         shared_by = watcher.key, watcher.end, watcher.kind, watcher.next_revision
         if shared_by not in self._responses:
-            self._responses[shared_by] = CachedResponse(*current.batch(watcher))
+            self._responses[shared_by] = current.response(watcher)
         return self._responses[shared_by]

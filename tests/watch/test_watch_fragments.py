@@ -90,3 +90,14 @@ def test_slow_sink_with_large_responses() -> None:  # D1
         (2, True),
         (1, False),
     ]
+
+
+def test_fragments_of_a_long_revision_stay_below_the_limit() -> None:  # D6
+    bench = Bench(fragment_bytes=50_000)
+    changes = [(b"k%04d" % number, b"v" * (1000 if number < 200 else 1)) for number in range(5000)]
+    bench.commit(*changes)
+    bench.create(b"k", b"l", start_revision=2, fragment=True)
+    _, *responses = bench.take()
+    assert [(e.kv.key, e.kv.value) for r in responses for e in r.events] == changes
+    assert all(r.fragment and 45_000 < r.ByteSize() < 50_000 for r in responses[:-1])
+    assert not responses[-1].fragment and responses[-1].ByteSize() < 50_000
