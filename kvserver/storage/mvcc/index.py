@@ -26,6 +26,8 @@ from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, main_of
 CHANGES_MAX: Final = 32_768
 """Number of recent creations and deletions of keys that are remembered, to count at a recent
 revision; half of them are dropped at a time. Searching all of them takes about 3 ms."""
+SKIPPED_KEYS: Final = 4000
+"""So many keys in a row are skipped at once if all of them are pending."""
 
 Page = tuple[list[RevisionKey], bytes | None]
 """Revisions in key order, and the key to go on from; None at the end of the interval."""
@@ -34,7 +36,7 @@ Page = tuple[list[RevisionKey], bytes | None]
 class Index:
     """All keys and their retained revisions."""
 
-    __slots__ = ("changes", "changes_floor", "dead", "deletions", "live")
+    __slots__ = ("_deleted", "changes", "changes_floor", "dead", "deletions", "live")
 
     def __init__(self) -> None:
         self.live = KeyTree()
@@ -43,8 +45,10 @@ class Index:
         """Those with pending keys, oldest first. No key is pending in two of them."""
         self.changes: list[tuple[int, bytes, int]] = []
         """(main, key, 1) for each creation and (main, key, -1) for each deletion, oldest first."""
+        self._deleted: list[tuple[int, list[bytes]]] = []
+        """(main, keys) of recent long deletions, which are not in `changes`."""
         self.changes_floor = 0
-        """`changes` is complete above this revision."""
+        """These two lists are complete above this revision."""
 
     # Writing
 
@@ -68,7 +72,9 @@ class Index:
     def begin_deletion(self, deletion: LongDelete) -> None:
         """Record the deletion of very many live keys."""
         self.deletions.append(deletion)
-        self.changes_floor = deletion.main
+        self._deleted.append((deletion.main, deletion.keys))
+        while sum([len(keys) for _, keys in self._deleted]) > CHANGES_MAX:
+            self.changes_floor = max(self.changes_floor, self._deleted.pop(0)[0])
 
     def step_deletions(self) -> None:
         """Remove some pending keys, if there are any."""
@@ -194,7 +200,15 @@ class Index:
 
     def keys(self, key: bytes, end: bytes | None) -> list[bytes]:
         """The live keys, ascending."""
-        keys = self.live.keys(key, end) if self.count(key, end) else []
+        if not self.pending_count(key, end):
+            return self.live.keys(key, end)
+        keys: list[bytes] = []
+        first: bytes | None = key
+        while first is not None and first != end:
+            stop = self.live.skip(first, end, SKIPPED_KEYS)
+            if self.count(first, stop):
+                keys += self.live.keys(first, stop)
+            first = stop
         for deletion in self.deletions:
             keys = deletion.without_pending(keys)
         return keys
@@ -256,6 +270,10 @@ class Index:
         for _, changed, growth in self.changes[bisect_left(self.changes, (revision + 1,)) :]:
             if key <= changed and (end is None or changed < end):
                 count -= growth
+        for main, keys in self._deleted:
+            if main > revision:
+                first = bisect_left(keys, key)
+                count += (len(keys) if end is None else bisect_left(keys, end, first)) - first
         return count
 
     def _note_change(self, main: int, key: bytes, growth: int) -> None:

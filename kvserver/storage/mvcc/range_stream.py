@@ -81,6 +81,8 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
         while len(found) < size and key is not None:
             page, key = page_of(store, query, key, max(size - len(found), PAGE_KEYS_MIN))
             found += page
+            if len(found) < size and key is not None:
+                yield b""  # very many deleted keys may lie in between
         if store.backend.reads_ahead:
             yield found[:size]
         records = _records(store, query, found[:size])

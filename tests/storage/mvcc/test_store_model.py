@@ -120,6 +120,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(range_slices, "PAGE_KEYS", 2)
     monkeypatch.setattr(range_slices, "PAGE_KEYS_MIN", 1)
     monkeypatch.setattr(range_slices, "FETCH_RECORDS_MIN", 1)
+    monkeypatch.setattr(index, "SKIPPED_KEYS", 2)
     monkeypatch.setattr(index, "CHANGES_MAX", 6)
     monkeypatch.setattr(hash_module, "STEP_RECORDS", 3)
     monkeypatch.setattr(compaction, "STEP_RECORDS", 2)
