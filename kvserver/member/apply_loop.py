@@ -26,12 +26,12 @@ from kvserver.member.storage import MemberStorage
 from kvserver.platform import failpoints
 from kvserver.proto.plain import PlainTxn
 from kvserver.raft import Entry, EntryType, RawNode
-from kvserver.storage.mvcc.long_delete import LongDelete, PreviousRecords
+from kvserver.storage.mvcc.long_delete import DeletionHistory, LongDelete, PreviousRecords
 from kvserver.watch import WatchHub
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
 LONG_DELETES_MAX: Final = 64
-"""With pending keys. Each adds about a microsecond to every access to a key."""
+"""Entries wait while so many have pending keys: each adds a microsecond to every key's look-up."""
 DELETION_PAUSE_SECONDS: Final = 0.001
 """Between two steps, so that a write, which takes several iterations, doesn't wait for several."""
 
@@ -52,8 +52,6 @@ class ApplyResult(NamedTuple):
 
 
 NO_CHANGE: Final = ApplyResult()
-POSTPONED: Final = ApplyResult()
-"""The entry is tried again in the next slice."""
 
 
 class ApplyLoop:
@@ -113,10 +111,10 @@ class ApplyLoop:
         while queue and result is NO_CHANGE and times.clock_read_at <= end:
             if is_armed and self._is_delayed(queue[0], may_wait=may_wait):
                 break
-            result = self._apply_entry(queue[0], now)
-            if result is POSTPONED:
-                result = NO_CHANGE
+            if len(self._store.index.deletions) >= LONG_DELETES_MAX:
+                self._store.index.step_deletions()
                 break
+            result = self._apply_entry(queue[0], now)
             queue.popleft()
             if len(times.batch) >= BATCH_SIZE:
                 times.note_batch()
@@ -154,24 +152,11 @@ class ApplyLoop:
         elif not data:
             self._proposals.leader_committed(term, now)
             result = ApplyResult(is_term_started=True)
-        elif not self._apply_command(index, data, proposal, now):
-            if proposal is not None:
-                self._proposals.put_back(index, term, proposal)
-            return POSTPONED
+        else:
+            self._apply_command(index, data, proposal, now)
         self.applied_index = index
         self.applied_term = term
         return result
-
-    def _must_wait(self, kind: Kind) -> bool:
-        """Whether the command has to wait for work that long deletions have left. If so, a step of
-        that work is done."""
-        if len(self._store.index.deletions) >= LONG_DELETES_MAX:
-            self._store.index.step_deletions()
-        elif kind is Kind.COMPACTION and self._hub.is_sending_deletion:
-            self._hub.step()  # the compaction would cancel watchers that are not slow
-        else:
-            return False
-        return True
 
     def _apply_conf_change(self, entry: Entry) -> None:
         failpoints.hit("beforeApplyOneConfChange")
@@ -186,8 +171,7 @@ class ApplyLoop:
 
     def _apply_command(
         self, index: int, data: bytes, proposal: Proposal | None, now: float
-    ) -> bool:
-        """False if the command has to wait."""
+    ) -> None:
         if proposal is not None:
             kind, request, waiter = proposal.kind, proposal.request, proposal.waiter
             identity = proposal.identity
@@ -198,8 +182,6 @@ class ApplyLoop:
         times = self._times
         if times.batch and not (is_short and kind is times.batch_kind):
             times.note_batch()
-        if not is_short and self._must_wait(kind):
-            return False
         failure: errors.RequestError | None = None
         try:
             revision, body = self._applier.apply(kind, request, now, identity, index)
@@ -222,7 +204,6 @@ class ApplyLoop:
             times.batch.append((request, proposal))
         else:
             times.note(kind, request, proposal, failure)
-        return True
 
     def _notify(self, deletion: LongDelete | None) -> bool:
         """Pass the command's revision to the watchers. False if it has changed no key."""
@@ -230,7 +211,7 @@ class ApplyLoop:
         if events:
             self._hub.notify(events[0].main, events)
         elif deletion is not None:
-            self._hub.notify_deletion(deletion.main, deletion.keys)
+            self._hub.notify_deletion(deletion.keys, DeletionHistory(self._store, deletion))
             self._schedule_deletions()
         else:
             return False

@@ -258,11 +258,6 @@ class ProposalQueue:
             proposal.fail(errors.TimeoutDueToLeaderFail())
         return self.forwarded.pop(data, None) if self.forwarded else None
 
-    def put_back(self, index: int, term: int, proposal: Proposal) -> None:
-        """The entry is to be taken again, because it isn't applied yet."""
-        proposal.term = term
-        self.appended[index] = proposal
-
     def take_conf_waiter(self, request_id: int) -> Waiter | None:
         """The waiter of the conf change that is being applied."""
         found = self._conf_waiters.pop(request_id, None)

@@ -58,7 +58,9 @@ MODULES = {
         http2_stream huffman keepalive limits method outbox output paced_input stream
         stream_layer timed_call traffic turns
     """,
-    "watch": "encoded hub long_revision messages ranges slice stream synced unsynced watcher",
+    "watch": """
+        encoded held_output hub long_revision messages ranges slice stream synced unsynced watcher
+    """,
 }
 """Names of the modules to compile, by package. Exceptions are not defined in them: a compiled class
 doesn't inherit class attributes of one that isn't compiled."""

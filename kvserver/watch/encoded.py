@@ -112,7 +112,7 @@ def _deliver(
 ) -> list[Watcher] | None:
     events = entries[0] if len(entries) == 1 else b"".join(entries)
     if len(entries) > 1 and len(events) + len(header) + _ID_BYTES_MAX >= limit_bytes:
-        return _deliver_large(watchers, entries, events, header, limit_bytes)
+        return _deliver_large(watchers, entries, header, limit_bytes)
     slow: list[Watcher] | None = None
     # Neighbours of one stream, which were often created one after the other, go out together.
     together: list[bytes] = []
@@ -156,26 +156,28 @@ _ID_BYTES_MAX: Final = 11
 
 
 def _deliver_large(
-    watchers: Iterable[Watcher],
-    entries: Sequence[bytes],
-    events: bytes,
-    header: bytes,
-    limit_bytes: int,
+    watchers: Iterable[Watcher], entries: Sequence[bytes], header: bytes, limit_bytes: int
 ) -> list[Watcher]:
-    """Responses near the fragment limit F or above it (D6, D7). `events`: the joined entries."""
     slow = []
     for watcher in watchers:
-        if not watcher.sink.writable:
-            slow.append(watcher)
-            continue
-        watcher.had_events = True
-        prefix = header + watcher.id_field
-        if watcher.wants_fragments and len(prefix) + len(events) >= limit_bytes:
-            for body in fragments(prefix, entries, limit_bytes):
-                watcher.sink.send(body)
+        if watcher.sink.writable:
+            send_large(watcher.sink, watcher, entries, header, limit_bytes)
         else:
-            watcher.sink.send(prefix + events)
+            slow.append(watcher)
     return slow
+
+
+def send_large(
+    sink: Sink, watcher: Watcher, entries: Sequence[bytes], header: bytes, limit_bytes: int
+) -> None:
+    """Send a response that may reach the fragment limit F (D6, D7)."""
+    watcher.had_events = True
+    prefix = header + watcher.id_field
+    if watcher.wants_fragments and len(prefix) + sum(map(len, entries)) >= limit_bytes:
+        for body in fragments(prefix, entries, limit_bytes):
+            sink.send(body)
+    else:
+        sink.send(b"".join([prefix, *entries]))
 
 
 class CachedResponse:

@@ -10,6 +10,7 @@ Owner: the event loop. Without clock or I/O.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final
@@ -17,12 +18,16 @@ from typing import Final
 from kvserver.limits import GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX
 from kvserver.watch import messages
 from kvserver.watch.encoded import EncodedEvents, History, deliver, is_filtered, prev_kv_of
+from kvserver.watch.held_output import Reservation
+from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.messages import Event, event_entry
 from kvserver.watch.stream import Authorize, ResumeLater, WatchStream, allow_all, no_delay
 from kvserver.watch.synced import LiveIndex
-from kvserver.watch.unsynced import STEP_WORK_MAX, CatchUp
-from kvserver.watch.watcher import PREV_KV, NoTimer, Phase, Sink, Timer, Watcher
+from kvserver.watch.unsynced import READ_WORK, SERVE_WORK, STEP_WORK_MAX, CatchUp
+from kvserver.watch.watcher import NO_DELETE, PREV_KV, NoTimer, Phase, Sink, Timer, Watcher
 
+EXTRA_STEPS_MAX: Final = 10
+"""How much longer a step may be under heavy writes."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
@@ -55,6 +60,11 @@ class WatchHub:
         self._future: list[tuple[int, int, Watcher]] = []
         self._sequence = 0
         self._lagging = 0
+        self._events_since_step = 0
+        self._deletions: deque[LongRevision] = deque()
+        """Long deletions whose responses are being encoded."""
+        self._releasing: deque[WatchStream] = deque()
+        """Streams that may be able to send responses which they hold."""
 
     # -- what the runtime calls
 
@@ -72,6 +82,8 @@ class WatchHub:
         """One revision was applied. Must be called for every revision, in order."""
         assert revision == self.revision + 1, "the hub is told every revision once, in order"
         self.revision = revision
+        if self._lagging:
+            self._events_since_step += len(events)
         if self._future:
             for _, watcher in self._take_due():
                 self._go_live(watcher)
@@ -80,24 +92,38 @@ class WatchHub:
             for watcher in slow:
                 self._park(watcher, revision)
 
-    def notify_deletion(self, revision: int, keys: list[bytes]) -> None:
+    def notify_deletion(self, keys: list[bytes], deletion: History) -> None:
         """Instead of `notify`, for a revision that has deleted very many keys, given in ascending
-        order. Their watchers read the events from the store, in `step`; the others stay synced."""
+        order. `step` reads the events from `deletion`, whatever is compacted meanwhile. The
+        watchers stay synced, and their streams hold later responses back."""
+        revision = deletion.revision
         self.notify(revision, ())
+        watchers = []
         for watcher in self._live.watching_any(keys):
-            self._live.remove(watcher)
-            self._fall_behind(watcher, revision)
-            watcher.is_delayed_by_deletion = True
-
-    @property
-    def is_sending_deletion(self) -> bool:
-        """Whether `step` has work for watchers that `notify_deletion` has made unsynced."""
-        return any(watcher.is_delayed_by_deletion for watcher in self._catch_up.ready)
+            if watcher.kind & NO_DELETE:
+                continue
+            held = watcher.stream.held
+            if watcher.sink.writable and (held is None or held.sink.writable):
+                watchers.append(watcher)
+            else:
+                self._park(watcher, revision)
+        if watchers:
+            encoder = LongRevision(deletion, revision, watchers, self._fragment_bytes)
+            self._deletions.append(encoder)
+            header = self._header(revision)
+            for watcher in watchers:
+                output = watcher.stream.hold(self._fragment_bytes)
+                output.reserve(Reservation(watcher, header, encoder.response(watcher)))
 
     def step(self) -> bool:
-        """Do a slice of catching up; True when more can be done at once."""
+        """Do a slice of catching up; True when more can be done at once. The slice is longer after
+        many writes, or watchers would never catch up with them."""
+        extra = min(2 * READ_WORK * self._events_since_step, EXTRA_STEPS_MAX * STEP_WORK_MAX)
+        work_max, self._events_since_step = STEP_WORK_MAX + extra, 0
         work = 0
-        while work < STEP_WORK_MAX:
+        while (self._releasing or self._deletions) and work < work_max / 2:
+            work += self._send_held() if self._releasing else self._encode_deletion()
+        while work < work_max:
             watcher = self._catch_up.next_served()
             if watcher is not None:
                 work += self._serve(watcher)
@@ -108,13 +134,13 @@ class WatchHub:
             else:
                 if not self._lagging:
                     self._catch_up.forget_slice()
-                return False
+                break
         return self.has_work
 
     @property
     def has_work(self) -> bool:
         """Whether `step` has work to do."""
-        return bool(self._catch_up.ready)
+        return bool(self._catch_up.ready or self._deletions or self._releasing)
 
     def history_replaced(self) -> None:
         """The store was replaced by a snapshot of a later state (M4): no watcher is synced any
@@ -180,8 +206,10 @@ class WatchHub:
             watcher.stream.blocked.pop(watcher, None)
         self._enter(watcher, Phase.CANCELED)  # by which the heap of future watchers skips it
 
-    def resume(self, watchers: Sequence[Watcher]) -> None:
-        """The streams of these watchers accept responses again."""
+    def resume(self, stream: WatchStream, watchers: Sequence[Watcher]) -> None:
+        """The stream, which has blocked these watchers, accepts responses again."""
+        if stream.held is not None:
+            self._releasing.append(stream)
         for watcher in watchers:
             self._catch_up.ready[watcher] = None
 
@@ -199,7 +227,6 @@ class WatchHub:
     def _go_live(self, watcher: Watcher) -> None:
         self._enter(watcher, Phase.LIVE)
         self._live.add(watcher)
-        watcher.is_delayed_by_deletion = False
 
     def _fall_behind(self, watcher: Watcher, next_revision: int) -> None:
         self._enter(watcher, Phase.UNSYNCED)
@@ -286,6 +313,31 @@ class WatchHub:
                     slow += deliver(watchers, entries, header, self._fragment_bytes, {}) or ()
         self.timer.sent(began, responses, self.events_sent - sent_before)
         return slow
+
+    def _encode_deletion(self) -> int:
+        count = self._deletions[0].read()
+        if self._deletions[0].is_whole:
+            self._deletions.popleft()
+            self._releasing.extend(stream for stream in self.streams if stream.held is not None)
+        return READ_WORK * count
+
+    def _send_held(self) -> int:
+        """Send one response that a stream holds. Returns the work."""
+        stream = self._releasing.popleft()
+        held = stream.held
+        if held is None:
+            return SERVE_WORK
+        incomplete = self._deletions[0].revision if self._deletions else self.revision + 1
+        events = held.send_next(incomplete)
+        if events is None:
+            return SERVE_WORK
+        self.events_sent += events
+        if held.queue:
+            self._releasing.append(stream)
+        else:
+            stream.release()
+            stream.resume()
+        return SERVE_WORK + events
 
     def _settle_head(self) -> bool:
         """Remove the watcher that has waited longest if it doesn't need to read the history."""

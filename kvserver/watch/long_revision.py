@@ -13,7 +13,7 @@ STEP_EVENTS: Final = 100
 
 
 class LongRevision:
-    """Its responses for those of `watchers` whose next revision it is. Used like a `Slice`."""
+    """Its responses for the given watchers. Used like a `Slice`."""
 
     def __init__(
         self, history: History, revision: int, watchers: Iterable[Watcher], fragment_bytes: int
@@ -21,22 +21,21 @@ class LongRevision:
         self.compact_revision = history.compact_revision
         self.is_whole = False
         self._history = history
-        self._revision = revision
+        self.revision = revision
         self._next_sub = 0
         self._joined_bytes_max = fragment_bytes // 16
         self._watchers = LiveIndex()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
         """By the interval and kind of watchers."""
         for watcher in watchers:
-            if watcher.next_revision == revision:
-                self._watchers.add(watcher)
-                self._responses[watcher.key, watcher.end, watcher.kind] = CachedResponse(
-                    [], revision + 1
-                )
+            self._watchers.add(watcher)
+            self._responses[watcher.key, watcher.end, watcher.kind] = CachedResponse(
+                [], revision + 1
+            )
 
     def read(self) -> int:
         """Read and encode some more events. Returns their number plus that of new entries."""
-        revision = self._revision
+        revision = self.revision
         events = self._history.events_from(revision, self._next_sub, revision, STEP_EVENTS)
         encoded = EncodedEvents(events, self._history)
         count = len(events)
@@ -54,7 +53,7 @@ class LongRevision:
     def can_serve(self, watcher: Watcher) -> bool:
         return (
             self.is_whole
-            and watcher.next_revision == self._revision
+            and watcher.next_revision == self.revision
             and (watcher.key, watcher.end, watcher.kind) in self._responses
         )
 

@@ -9,6 +9,7 @@ from kvserver.errors import Compacted
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
 from kvserver.watch import messages
+from kvserver.watch.held_output import HeldOutput
 from kvserver.watch.watcher import NO_DELETE, NO_PUT, NUL, PREV_KV, Phase, Sink, Watcher
 
 if TYPE_CHECKING:
@@ -50,6 +51,8 @@ class WatchStream:
         self, hub: WatchHub, sink: Sink, authorize: Authorize, resume_later: ResumeLater
     ) -> None:
         self.sink = sink
+        self.held: HeldOutput | None = None
+        """The `sink` while responses wait behind that for a long deletion."""
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, None] = {}
         """Lagging watchers that wait for the sink; a dict as an ordered set."""
@@ -78,7 +81,25 @@ class WatchStream:
         self._is_past_delay, self._is_delayed = self._is_delayed, False
         blocked = list(self.blocked)
         self.blocked.clear()
-        self._hub.resume(blocked)
+        self._hub.resume(self, blocked)
+
+    def hold(self, fragment_bytes: int) -> HeldOutput:
+        """Queue all responses from now on, until `release`."""
+        if self.held is None:
+            self.held = HeldOutput(self.sink, fragment_bytes)
+            self._set_sink(self.held)
+        return self.held
+
+    def release(self) -> None:
+        """Send responses directly again. Those that are still held are dropped."""
+        if self.held is not None:
+            self._set_sink(self.held.sink)
+            self.held = None
+
+    def _set_sink(self, sink: Sink) -> None:
+        self.sink = sink
+        for watcher in self.watchers.values():
+            watcher.sink = sink
 
     def must_delay(self) -> bool:
         """Whether the armed failpoint delays the next response of this stream. Its watchers are
@@ -110,6 +131,7 @@ class WatchStream:
         for watcher in self.watchers.values():
             self._hub.stop(watcher)
         self.watchers.clear()
+        self.release()
         self._hub.streams.pop(self, None)
 
     def _create(self, request: rpc_pb2.WatchCreateRequest) -> None:

@@ -68,9 +68,8 @@ class CatchUp:
             failpoints.hit("beforeSyncWatchers")
             count = current.read()
         if isinstance(current, Slice) and current.last < current.first:
-            self._slice = LongRevision(
-                self._history, current.first, self.ready, self._fragment_bytes
-            )
+            waiting = [each for each in self.ready if each.next_revision == current.first]
+            self._slice = LongRevision(self._history, current.first, waiting, self._fragment_bytes)
         elif current.is_whole:
             self._pending.extend(self.ready)
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)

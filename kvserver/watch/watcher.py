@@ -76,7 +76,6 @@ class Watcher:
         "had_events",
         "id",
         "id_field",
-        "is_delayed_by_deletion",
         "key",
         "kind",
         "next_revision",
@@ -98,7 +97,5 @@ class Watcher:
         self.wants_fragments = False
         self.wants_progress = False
         self.had_events = False
-        self.is_delayed_by_deletion = False
-        """It was synced until a long deletion, and hasn't caught up yet."""
         self.phase = Phase.CANCELED
         self.next_revision = 0

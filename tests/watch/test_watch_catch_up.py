@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import copy
+
 import pytest
 
 from kvserver.proto import rpc_pb2
@@ -89,16 +91,39 @@ def test_long_revision_is_read_in_steps_and_sent_in_one_response(bench: Bench) -
     assert bench.hub.events_sent == 5002
 
 
-def test_long_deletion_delays_only_watchers_of_its_keys(bench: Bench) -> None:
+def test_long_deletion_delays_only_streams_that_watch_its_keys(bench: Bench) -> None:
     bench.put(b"a", b"c")
-    bench.create(b"a", b"c")
     bench.create(b"b", b"c")
     bench.take()
     bench.history.commit((b"a", None), (b"c", None))
-    bench.hub.notify_deletion(3, [b"a", b"c"])
+    bench.hub.notify_deletion([b"a", b"c"], copy(bench.history))
     bench.put(b"b")
-    assert [response.watch_id for response in bench.sink.read()] == [1]
-    assert bench.taken() == [(0, 4, [b"a", b"b"])]
+    assert revisions(bench.sink.read()) == [4]
+
+
+def test_compaction_after_a_long_deletion_cancels_no_watcher_of_a_full_stream(bench: Bench) -> None:
+    bench.put(b"a", b"b")
+    bench.create(b"a", b"z")
+    bench.take()
+    bench.sink.room = 1
+    bench.history.commit((b"a", None), (b"b", None))
+    bench.hub.notify_deletion([b"a", b"b"], copy(bench.history))
+    bench.put(b"c")
+    bench.put(b"d")
+    bench.history.compact(5)
+    for revision, keys in ((3, [b"a", b"b"]), (4, [b"c"]), (5, [b"d"])):
+        assert bench.taken() == [(0, revision, keys)]
+        bench.stream.resume()
+
+
+def test_watcher_catches_up_under_heavy_writes(bench: Bench) -> None:
+    keys = [b"%d" % number for number in range(100)]
+    bench.create(b"a", start_revision=1)
+    for _ in range(20):
+        for _ in range(10):
+            bench.put(*keys)
+        bench.hub.step()
+    assert bench.hub.slow_watcher_count == 0
 
 
 def test_slow_watcher_does_not_repeat_reads(bench: Bench) -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from copy import copy
+
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvserver.proto import rpc_pb2
-from kvserver.watch import WatchHub, hub, long_revision
+from kvserver.watch import WatchHub, held_output, hub, long_revision
 from kvserver.watch import slice as slice_module
 from tests.support.watch_checks import StreamLog
 from tests.watch.fakes import FakeHistory, FakeSink, encode_header
@@ -22,11 +24,12 @@ values = st.one_of(st.none(), st.binary(max_size=30))
 
 @pytest.fixture(autouse=True)
 def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reads end within revisions, and some revisions count as long."""
+    """Reads end within revisions, some revisions count as long, and held output gets full."""
     monkeypatch.setattr(slice_module, "READ_EVENTS_FIRST", 2)
     monkeypatch.setattr(slice_module, "READ_EVENTS_MAX", 5)
     monkeypatch.setattr(slice_module, "REVISION_EVENTS_MAX", 1)
     monkeypatch.setattr(long_revision, "STEP_EVENTS", 2)
+    monkeypatch.setattr(held_output, "HELD_BYTES_MAX", 300)
 
 
 class WatchMachine(RuleBasedStateMachine):
@@ -68,7 +71,7 @@ class WatchMachine(RuleBasedStateMachine):
     def long_delete(self, kept: set[bytes]) -> None:
         if deleted := sorted(set(self.history.keys()) - kept):
             self.history.commit(*((key, None) for key in deleted))
-            self.hub.notify_deletion(self.history.revision, deleted)
+            self.hub.notify_deletion(deleted, copy(self.history))
 
     @rule(back=st.integers(0, 20))
     def compact(self, back: int) -> None:

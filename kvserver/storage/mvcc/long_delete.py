@@ -14,6 +14,7 @@ from itertools import compress, count, repeat
 from typing import TYPE_CHECKING, Any, Final
 
 from kvserver.storage.backend.api import Pair
+from kvserver.storage.mvcc.event import Event, event_of
 from kvserver.storage.mvcc.kv_codec import prev_kvs, tombstone_pair
 from kvserver.storage.mvcc.revision import RevisionKey, bound_after, tombstone_key
 
@@ -127,3 +128,23 @@ class PreviousRecords:
         """True: all records have been read."""
         self.parts.append(prev_kvs(self._store.records(self.upcoming())))
         return len(self.parts) * STEP_KEYS >= len(self._keys)
+
+
+class DeletionHistory:
+    """The store as watchers of a long deletion read it (`watch.encoded.History`). Later compactions
+    don't show in it, and wait while it is referenced."""
+
+    def __init__(self, store: Store, deletion: LongDelete) -> None:
+        self.revision = deletion.main
+        self.compact_revision = store.compact_revision
+        self._store = store
+        self._keys = deletion.keys
+        self._open_read = store.compactions.open_reads.begin(deletion.main - 1)
+
+    def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
+        assert main == last_revision == self.revision
+        keys = enumerate(self._keys[sub : sub + limit], sub)
+        return [event_of(*tombstone_pair(key, main, position)) for position, key in keys]
+
+    def kv_at(self, key: bytes, revision: int) -> bytes | None:
+        return self._store.kv_at(key, revision)

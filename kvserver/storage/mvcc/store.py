@@ -113,7 +113,7 @@ class Store:
         return events
 
     def take_long_delete(self) -> LongDelete | None:
-        """The last request's deletion of very many keys. Its events are only in the backend, and
+        """The last request's deletion of very many keys. `DeletionHistory` has its events, and
         `PreviousRecords` reads the `prev_kvs` that its response lacks."""
         deletion, self._long_delete = self._long_delete, None
         return deletion
