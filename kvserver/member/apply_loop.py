@@ -31,7 +31,8 @@ from kvserver.watch import WatchHub
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
 LONG_DELETES_MAX: Final = 64
-"""Entries wait while so many have pending keys: each adds a microsecond to every key's look-up."""
+"""Entries wait while so many are unfinished: each slows the look-up of keys, and takes a place in
+the output of its watchers."""
 DELETION_PAUSE_SECONDS: Final = 0.001
 """Between two steps, so that a write, which takes several iterations, doesn't wait for several."""
 
@@ -111,7 +112,8 @@ class ApplyLoop:
         while queue and result is NO_CHANGE and times.clock_read_at <= end:
             if is_armed and self._is_delayed(queue[0], may_wait=may_wait):
                 break
-            if len(self._store.index.deletions) >= LONG_DELETES_MAX:
+            if max(len(self._store.index.deletions), self._hub.deletion_count) >= LONG_DELETES_MAX:
+                self._hub.step()
                 self._store.index.step_deletions()
                 break
             result = self._apply_entry(queue[0], now)

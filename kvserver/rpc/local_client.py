@@ -115,7 +115,7 @@ class InnerWatch:
 
     def send(self, body: bytes) -> None:
         self._responses.append(body)
-        self._is_full = not self.writable
+        self._is_full |= not self.writable
         self._arrived.set()
 
     # -- for the reader

@@ -183,23 +183,16 @@ def send_large(
 class CachedResponse:
     """A response for all watchers of one interval, kind and cursor."""
 
-    __slots__ = ("bodies", "entries", "event_count", "header", "next_revision")
+    __slots__ = ("bodies", "entries", "event_count", "header", "is_complete", "next_revision")
 
     def __init__(self, entries: list[bytes], next_revision: int) -> None:
         self.entries = entries
         self.event_count = len(entries)
+        self.is_complete = True
+        """False while a `LongRevision` adds entries, each of which may be several events."""
         self.next_revision = next_revision
         self.header = b""
         self.bodies: dict[int, bytes] = {}
-
-    def add(self, entries: list[bytes], joined_bytes_max: int) -> None:
-        """Add events, joined if they are short: sending and freeing very many separate entries
-        would block the event loop. A fragment never ends within joined ones."""
-        self.event_count += len(entries)
-        if 0 < sum(map(len, entries)) <= joined_bytes_max:
-            self.entries.append(b"".join(entries))
-        else:
-            self.entries += entries
 
     def send(self, watcher: Watcher, header: bytes, limit_bytes: int) -> bool:
         """Whether the watcher's stream accepted it."""

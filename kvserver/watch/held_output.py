@@ -9,7 +9,7 @@ from kvserver.watch.encoded import CachedResponse, send_large
 from kvserver.watch.watcher import Sink, Watcher
 
 HELD_BYTES_MAX: Final = 16 * 1024 * 1024
-RESERVED_REVISIONS_MAX: Final = 64
+RESERVED_REVISIONS_MAX: Final = 128
 """Above either limit, watchers become unsynced as with any full stream."""
 
 
@@ -38,7 +38,8 @@ class HeldOutput:
     def send(self, body: bytes) -> None:
         """Also passes on two older responses if possible, so the queue shrinks under any load."""
         for _ in range(min(2, len(self.queue))):
-            self.send_next(0)
+            if isinstance(self.queue[0], bytes):
+                self.send_next()
         self.queue.append(body)
         self._bytes += len(body)
 
@@ -50,10 +51,9 @@ class HeldOutput:
         self.queue.append(reservation)
         self._revisions.add(reservation.response.next_revision)
 
-    def send_next(self, incomplete_revision: int) -> int | None:
+    def send_next(self) -> int | None:
         """Pass on the oldest response. Returns the number of its events if it was reserved, else 0.
-        None: it has to wait for the sink, or is reserved for `incomplete_revision` or a later one.
-        """
+        None: it has to wait for the sink, or is incomplete."""
         oldest = self.queue[0]
         if not self.sink.writable:
             return None
@@ -63,7 +63,7 @@ class HeldOutput:
             self.sink.send(oldest)
             return 0
         watcher, header, response = oldest
-        if response.next_revision > incomplete_revision:
+        if not response.is_complete:
             return None
         self.queue.popleft()
         self._revisions.discard(response.next_revision)

@@ -82,7 +82,7 @@ class WatchHub:
         """One revision was applied. Must be called for every revision, in order."""
         assert revision == self.revision + 1, "the hub is told every revision once, in order"
         self.revision = revision
-        if self._lagging:
+        if self._lagging or self._deletions:
             self._events_since_step += len(events)
         if self._future:
             for _, watcher in self._take_due():
@@ -141,6 +141,11 @@ class WatchHub:
     def has_work(self) -> bool:
         """Whether `step` has work to do."""
         return bool(self._catch_up.ready or self._deletions or self._releasing)
+
+    @property
+    def deletion_count(self) -> int:
+        """Number of long deletions that `step` still has to encode."""
+        return len(self._deletions)
 
     def history_replaced(self) -> None:
         """The store was replaced by a snapshot of a later state (M4): no watcher is synced any
@@ -319,6 +324,8 @@ class WatchHub:
         if self._deletions[0].is_whole:
             self._deletions.popleft()
             self._releasing.extend(stream for stream in self.streams if stream.held is not None)
+        else:
+            self._deletions.rotate(-1)  # a short one doesn't wait for a long one
         return READ_WORK * count
 
     def _send_held(self) -> int:
@@ -327,8 +334,7 @@ class WatchHub:
         held = stream.held
         if held is None:
             return SERVE_WORK
-        incomplete = self._deletions[0].revision if self._deletions else self.revision + 1
-        events = held.send_next(incomplete)
+        events = held.send_next()
         if events is None:
             return SERVE_WORK
         self.events_sent += events

@@ -21,39 +21,53 @@ class LongRevision:
         self.compact_revision = history.compact_revision
         self.is_whole = False
         self._history = history
-        self.revision = revision
+        self._revision = revision
         self._next_sub = 0
         self._joined_bytes_max = fragment_bytes // 16
+        """A fragment can't end within joined entries."""
         self._watchers = LiveIndex()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
         """By the interval and kind of watchers."""
         for watcher in watchers:
             self._watchers.add(watcher)
-            self._responses[watcher.key, watcher.end, watcher.kind] = CachedResponse(
-                [], revision + 1
-            )
+            response = CachedResponse([], revision + 1)
+            response.is_complete = False
+            self._responses[watcher.key, watcher.end, watcher.kind] = response
 
     def read(self) -> int:
         """Read and encode some more events. Returns their number plus that of new entries."""
-        revision = self.revision
+        revision = self._revision
         events = self._history.events_from(revision, self._next_sub, revision, STEP_EVENTS)
         encoded = EncodedEvents(events, self._history)
         count = len(events)
+        joined: dict[bytes, bytes] = {}
         for group, positions in self._watchers.match(events).items():
             for kind in group.by_kind:
+                entries = encoded.select(positions, kind)
                 response = self._responses[group.key, group.end, kind]
-                response.add(encoded.select(positions, kind), self._joined_bytes_max)
+                response.event_count += len(entries)
+                response.entries += self._join(entries, joined)
                 count += len(positions)
         if events:
             self._next_sub = events[-1].sub + 1
         else:
             self.is_whole = True
+            for response in self._responses.values():
+                response.is_complete = True
         return count
+
+    def _join(self, entries: list[bytes], known: dict[bytes, bytes]) -> list[bytes]:
+        """Short entries as one, because sending and freeing very many would block the event loop.
+        Overlapping intervals share the result through `known`."""
+        if not 0 < sum(map(len, entries)) <= self._joined_bytes_max:
+            return entries
+        joined = b"".join(entries)
+        return [known.setdefault(joined, joined)]
 
     def can_serve(self, watcher: Watcher) -> bool:
         return (
             self.is_whole
-            and watcher.next_revision == self.revision
+            and watcher.next_revision == self._revision
             and (watcher.key, watcher.end, watcher.kind) in self._responses
         )
 

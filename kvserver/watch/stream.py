@@ -94,6 +94,7 @@ class WatchStream:
         """Send responses directly again. Those that are still held are dropped."""
         if self.held is not None:
             self._set_sink(self.held.sink)
+            self.held.queue.clear()  # reservations and cancelled watchers form a cycle
             self.held = None
 
     def _set_sink(self, sink: Sink) -> None:

@@ -1,5 +1,6 @@
 """While very many keys are deleted, the member answers other requests."""
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -119,3 +120,22 @@ async def test_watchers_get_the_deletion_although_it_is_compacted_at_once(tmp_pa
                 had_values = {event.prev_kv.value for event in response.events}
                 assert had_values == ({b"v"} if request.prev_kv else {b""})
             stream.cancel()
+
+
+async def test_burst_of_deletions_and_a_compaction_cancel_no_watcher(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvserver.storage.mvcc.store.LONG_KEYS", 5)
+    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+        await put_keys(member)
+        stream = member.watch.Watch()
+        await stream.write(rpc_pb2.WatchRequest(create_request=ALL))
+        assert (await stream.read()).created
+        tens = [
+            rpc_pb2.DeleteRangeRequest(key=key, range_end=key[:-1] + b":") for key in KEYS[::10]
+        ]
+        await asyncio.gather(*map(member.kv.DeleteRange, tens))
+        await member.kv.Compact(rpc_pb2.CompactionRequest(revision=2 + len(tens)))
+        for _ in tens:
+            assert len((await stream.read()).events) == 10
+        stream.cancel()

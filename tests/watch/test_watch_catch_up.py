@@ -116,6 +116,24 @@ def test_compaction_after_a_long_deletion_cancels_no_watcher_of_a_full_stream(be
         bench.stream.resume()
 
 
+def test_short_deletion_does_not_wait_for_that_of_another_stream(bench: Bench) -> None:
+    many = [b"k%04d" % number for number in range(5000)]
+    bench.put(b"a", *many)
+    other = bench.hub.open_stream(FakeSink())
+    other.request(rpc_pb2.WatchRequest(create_request={"key": b"k", "range_end": b"l"}))
+    bench.create(b"a")
+    for keys in (many, [b"a"]):
+        bench.history.commit(*((key, None) for key in keys))
+        bench.hub.notify_deletion(keys, copy(bench.history))
+    for _ in range(5):
+        bench.hub.step()
+    assert revisions(bench.sink.read()) == [4]
+    held = other.held
+    assert held is not None
+    other.close()
+    assert not held.queue
+
+
 def test_watcher_catches_up_under_heavy_writes(bench: Bench) -> None:
     keys = [b"%d" % number for number in range(100)]
     bench.create(b"a", start_revision=1)

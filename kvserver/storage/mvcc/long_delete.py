@@ -132,7 +132,8 @@ class PreviousRecords:
 
 class DeletionHistory:
     """The store as watchers of a long deletion read it (`watch.encoded.History`). Later compactions
-    don't show in it, and wait while it is referenced."""
+    don't show in it, and wait while it is referenced. Only a snapshot of the leader may lack
+    previous values (spec/watch.md N3)."""
 
     def __init__(self, store: Store, deletion: LongDelete) -> None:
         self.revision = deletion.main
