@@ -18,10 +18,17 @@ class DialTls:
         place of the URL's host (spec/cluster.md §8.1). Raises `TlsError`."""
         self.server_name = server_name
         self._settings = settings
-        files = (*settings.dialling_pair, settings.trusted_ca_file)
-        self._context = Reloading(files, settings.client_context, warn)
+        self._warn = warn
+        self._context: Reloading[ssl.SSLContext] | None = None
+        # Default settings can't be invalid and are seldom used, and reading the machine's CAs
+        # takes a tenth of a member's start.
+        if settings != TlsSettings():
+            self.context()
 
     def context(self) -> ssl.SSLContext:
+        if self._context is None:
+            files = (*self._settings.dialling_pair, self._settings.trusted_ca_file)
+            self._context = Reloading(files, self._settings.client_context, self._warn)
         return self._context.value()
 
     def is_allowed(self, tls: ssl.SSLObject | ssl.SSLSocket) -> bool:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from kvserver.tls import DialTls, ServerTls, TlsError
+from kvserver.tls import DialTls, ServerTls, TlsError, TlsSettings
 from tests.tls.handshakes import Files, Warnings, admitted, shake
 
 
@@ -114,3 +114,13 @@ def test_at_the_start_every_file_has_to_be_usable(files: Files, tmp_path: Path) 
         with pytest.raises(TlsError) as caught:
             ServerTls(type(files.settings())(**changed), Warnings([]))  # type: ignore[arg-type]
         assert text in str(caught.value)
+
+
+def test_cas_of_the_machine_are_read_for_the_first_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    loaded: list[object] = []
+    monkeypatch.setattr("ssl.SSLContext.load_default_certs", lambda context: loaded.append(context))
+    dialling = DialTls(TlsSettings(), print)
+    assert not loaded
+    assert [dialling.context()] == loaded
