@@ -163,9 +163,6 @@ class KeyTree:
             found += leaf.keys[first:last]
         return found
 
-    def first_keys(self, key: bytes, end: bytes | None, count: int) -> list[bytes]:
-        return self.keys(key, self.skip(key, end, count))
-
     def revisions(self, key: bytes, end: bytes | None) -> list[RevisionKey]:
         found: list[RevisionKey] = []
         for leaf, first, last in self._spans(key, end):
