@@ -7,6 +7,7 @@ queues, and no event can be lost, repeated or reordered.
 
 `hub` changes the watchers' phases, `stream` handles requests, `synced` finds the watchers of a key,
 `unsynced` sends history in slices (`slice`), `encoded` and `messages` create the responses.
+`long_revision` encodes very large revisions in steps; `held_output` queues later responses.
 """
 
 from kvserver.watch.hub import WatchHub

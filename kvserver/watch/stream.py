@@ -52,7 +52,7 @@ class WatchStream:
     ) -> None:
         self.sink = sink
         self.held: HeldOutput | None = None
-        """The `sink` while responses wait behind that for a long deletion."""
+        """Queues the responses that follow a long deletion; it is the `sink` meanwhile."""
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, None] = {}
         """Lagging watchers that wait for the sink; a dict as an ordered set."""
