@@ -41,8 +41,12 @@ FLUSH_SLICE_RECORDS: Final = 1000
 """Records the flush thread writes per turn it is granted (about 0.3 ms)."""
 FLUSH_SLICE_REMOVALS: Final = 200
 """The same for compacted records: each may copy a page that nothing else touches (5 us)."""
+FLUSH_SLICE_TOMBSTONES: Final = 250
+"""The same for the tombstones of a long deletion, which are encoded during the slice."""
 FLUSH_SLICE_BYTES: Final = 1024 * 1024
 """The same for large values: a slice ends with the record that reaches this."""
+FLUSH_PART_BYTES: Final = 512 * 1024
+"""A flush with a long deletion commits after records of this size."""
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
 """Maximum time for which the event loop pauses for the flush thread."""
 COMPACTION_BATCH_REVISIONS: Final = 1000

@@ -9,10 +9,10 @@ that order, so the event loop never waits for a disk.
     memory.py        `MemoryBackend` for tests, which loses exactly what a crash would lose
     tables.py        the tables of the file
     write_buffer.py  changes since the last flush
-    flush.py         writes one buffer in one LMDB transaction
+    flush.py         writes one buffer; partial_flush.py keeps several transactions atomic
     defragment.py    copies the file while requests continue, then replaces it
     snapshot.py      a read-only view of one moment
 
 The most important invariant: `consistent_index` and the changes of all entries up to it are written
-in one LMDB transaction (spec/storage.md §4.2, §7.6). After a crash, the log continues from there.
+atomically (spec/storage.md §4.2, §7.6). After a crash, the log continues from there.
 """

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 import lmdb
 
 from kvserver.errors import FatalError
+from kvserver.storage.backend import partial_flush
 from kvserver.storage.backend.tables import KEY, TABLES
 
 FILE_MODE: Final = 0o600
@@ -74,6 +75,8 @@ class Environment:
             self.page_bytes: int = self.lmdb.stat()["psize"]
             if is_short:
                 self._walk()
+            with self.lmdb.begin(write=True) as txn:
+                partial_flush.roll_back(txn, txn.cursor(self.tables[KEY]))
 
     def _lengthen(self) -> bool:
         """Make the file as long as its last used page. LMDB need not write pages that a
@@ -106,6 +109,9 @@ class Environment:
         """A read transaction whose `get` looks in the key table. Ended ones are pooled: a new one
         costs about 10 us."""
         return self.lmdb.begin(db=self.tables[KEY])
+
+    def partial_flush_marker(self, txn: lmdb.Transaction[bytes]) -> bytes | None:
+        return txn.get(partial_flush.MARKER, db=self._main)
 
     def in_use_bytes(self, txn: lmdb.Transaction[bytes]) -> int:
         """The space in use as `txn` sees it: the pages of all trees and two meta pages. A compact

@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from itertools import dropwhile
 from typing import Any
 
 import lmdb
@@ -13,7 +14,8 @@ import lmdb
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.environment import LOCK, lmdb_errors
 from kvserver.storage.backend.long_names import NAMED_TABLES, whole_names
-from kvserver.storage.backend.tables import TABLES
+from kvserver.storage.backend.partial_flush import MARKER, records_before
+from kvserver.storage.backend.tables import KEY, TABLES
 
 PIECE_PAIRS = 1000
 
@@ -39,16 +41,21 @@ class FileReader:
     def _cursor(self, table: str) -> lmdb.Cursor[bytes]:
         return self._txn.cursor(self._handles[table])
 
+    def _marker(self, table: str) -> bytes | None:
+        return self._txn.get(MARKER) if table == KEY else None
+
     def items(self, table: str) -> Iterator[list[Pair]]:
         """The pairs in ascending order, piece by piece."""
-        pieces = _pieces(self._cursor(table).iternext())
+        pieces = _pieces(records_before(self._marker(table), self._cursor(table).iternext()))
         return whole_names(pieces) if table in NAMED_TABLES else pieces
 
     def descending(self, table: str) -> Iterator[Pair]:
-        return self._cursor(table).iterprev()
+        marker, pairs = self._marker(table), self._cursor(table).iterprev()
+        return pairs if marker is None else dropwhile(lambda pair: pair[0] >= marker, pairs)
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        return self._cursor(table).get(key)
+        marker = self._marker(table)
+        return self._cursor(table).get(key) if marker is None or key < marker else None
 
     def stat(self, table: str) -> Mapping[str, Any]:
         """LMDB's own numbers: `entries`, `depth`, `branch_pages`, `leaf_pages` and

@@ -312,9 +312,10 @@ class LmdbBackend:
     def open_snapshot(self) -> Snapshot:
         with lmdb_errors("cannot read the backend"):
             txn = self._environment.begin_read()
+            marker = self._environment.partial_flush_marker(txn)
         # A flush may have committed and not be finished: its buffer is in what this transaction
         # sees, and must not be laid over it a second time.
-        is_committed = txn.id() != self._reader.id()
+        is_committed = txn.id() != self._reader.id() and marker is None
         layers = [] if is_committed else [self._flushing]
         return LmdbSnapshot(self._environment, txn, [*layers, self._active.copy()], self._marks)
 

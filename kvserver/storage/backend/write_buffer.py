@@ -30,8 +30,9 @@ class WriteBuffer:
         self.record_bytes = 0
         self.tombstones: list[Sequence[Pair]] = []
         """Further records: those of each deletion of very many keys."""
-        self.removed: set[bytes] = set()
-        """Compacted keys that are in an older layer or in `tombstones`."""
+        self.removed: dict[bytes, None] = {}
+        """Compacted keys that are in an older layer or in `tombstones`. They arrive in sorted
+        batches; sorting a set for the flush would hold the GIL for several milliseconds."""
         self.tables: dict[str, dict[bytes, bytes | None]] = {table: {} for table in SMALL_TABLES}
         """None is a deletion. The marks are rows of `meta` like any other."""
         self._sorted_keys: list[bytes] = []
@@ -56,7 +57,7 @@ class WriteBuffer:
         for key in revision_keys:
             record = self.records.pop(key, None)
             if record is None:
-                self.removed.add(key)
+                self.removed[key] = None
             else:
                 self.record_bytes -= len(record)
                 self._sorted_keys = []

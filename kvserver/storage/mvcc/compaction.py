@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
 HASHES_MAX: Final = 10
 """Compaction hashes that are remembered (X5)."""
-STEP_RECORDS: Final = 2000
-"""Records hashed in one step. There is a pause between two steps, so each is as long as allowed."""
+STEP_RECORDS: Final = 1000
+"""Records hashed in one step. A write may have to wait for two or three steps."""
 PAGE_KEYS: Final = 250
 STEP_KEYS: Final = 10_000
 """Keys that one step looks at, a page at a time. Most have nothing to remove."""

@@ -10,6 +10,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -19,6 +20,7 @@ from hypothesis.stateful import (
     rule,
 )
 
+from kvserver.storage.backend import flush
 from kvserver.storage.backend.api import NO_GRANT, Backend, Job, Snapshot
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.memory import MemoryBackend
@@ -27,6 +29,12 @@ from tests.storage.backend.conftest import MAP_SIZE_BYTES, revision_key
 
 small_tables = st.sampled_from(["lease", "alarm", "authUsers", "meta"])
 small_keys = st.sampled_from([b"a", b"b", b"scheduledCompactRev", b"\0\0\0\0\0\0\0\1"])
+
+
+@pytest.fixture(autouse=True)
+def small_flush_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flush, "FLUSH_SLICE_TOMBSTONES", 7)
+    monkeypatch.setattr(flush, "FLUSH_PART_BYTES", 300)
 
 
 class BackendMachine(RuleBasedStateMachine):
