@@ -55,7 +55,7 @@ class Background:
         self._loop = runtime.loop
         self._clock = runtime.clock
         self.read_ahead = storage.read_ahead
-        self._backend = storage.backend
+        self._storage = storage
         self._runs: deque[_SlicedRun] = deque()
         """Jobs that don't wait for pages from the disk."""
         self._under_way = 0
@@ -121,6 +121,7 @@ class Background:
                 break
         self._is_scheduled = False
         if runs or (self._waiting and not self.is_full):
+            self._storage.let_append_run()
             self._schedule()
 
     def _step_one(self, run: _SlicedRun) -> None:
@@ -134,7 +135,7 @@ class Background:
     def _reads_first(self, run: _SlicedRun) -> bool:
         """Whether the job has to wait for pages from the disk or for another process. It continues
         afterwards."""
-        readers = self._backend.readers
+        readers = self._storage.backend.readers
         if run.is_prepared or (readers is None and not self.read_ahead.is_active):
             return False
         upcoming = run.upcoming()

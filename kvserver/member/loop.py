@@ -298,6 +298,7 @@ class MemberLoop:
 
     def _apply_next(self) -> None:
         self._is_apply_scheduled = False
+        self._storage.let_append_run()
         self._apply()
 
     def _apply_slice(self, *, may_wait: bool = True) -> bool:
@@ -462,6 +463,7 @@ class MemberLoop:
     def _step_hub(self) -> None:
         self._is_hub_scheduled = False
         if self.hub.step():
+            self._storage.let_append_run()
             self.schedule_hub()
 
     # -- time

@@ -59,4 +59,5 @@ class Installer:
         for _ in range(min(DISCARDED_KEYS, len(old_leases))):
             old_leases.popitem()
         if not old.discard_some(DISCARDED_KEYS) or old_leases:
+            self._storage.let_append_run()
             self._loop.call_soon(self._discard, old, old_leases)

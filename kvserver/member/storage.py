@@ -143,7 +143,8 @@ class MemberStorage:
         self._append.submit(partial(self._wal.write, batch), finished)
 
     def let_append_run(self) -> None:
-        """Let the WAL's thread go on before this thread continues."""
+        """Let the WAL's thread go on before this thread continues. Called between slices that
+        follow each other without a pause, which would starve it (`WalThread.let_run`)."""
         self._append.let_run()
 
     def append_inline(self, batch: AppendBatch) -> float | None:

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 LONG_KEYS: Final = 500
 """Up to so many keys are removed from the index at once."""
-STEP_KEYS: Final = 200
-"""Removed in about a millisecond."""
+STEP_KEYS: Final = 100
+"""Removed in about half a millisecond."""
 
 
 class Tombstones(Sequence[Pair]):
