@@ -22,7 +22,7 @@ from kvserver.proto.rpc_pb2_grpc import AuthStub
 LOCK, UNLOCK = "/v3lockpb.Lock/Lock", "/v3lockpb.Lock/Unlock"
 WATCHED_KEY = b"/bench/delayed"
 WRITE_PAUSE_SECONDS = 0.01
-AFTER_OPERATION_SECONDS = 3.0
+AFTER_OPERATION_SECONDS = 4.0
 
 
 @contextmanager
@@ -104,7 +104,8 @@ def lock_handovers(count: int, members: Sequence[Target]) -> float:
 
 
 def long_operations(run: Run, target: Target) -> Sample:
-    """The duration of operations on very many keys, and the slowest get and put meanwhile."""
+    """The duration of operations on very many keys, and the slowest get and put meanwhile.
+    Those without an operation show the outliers of the machine and its disk."""
     lease = target.lease.LeaseGrant(rpc.LeaseGrantRequest(TTL=600), timeout=30).ID
     with ConnectionGroup(target.address, requests.PUT, 100) as group:
         for prefix, lease_id in ((b"/bench/d/r/", 0), (b"/bench/d/l/", lease)):
@@ -114,11 +115,14 @@ def long_operations(run: Run, target: Target) -> Sample:
             group.run(10)
     delete = rpc.DeleteRangeRequest(key=b"/bench/d/r/", range_end=b"/bench/d/r0")
     revoke = rpc.LeaseRevokeRequest(ID=lease)
+    time.sleep(AFTER_OPERATION_SECONDS)  # the load is flushed
     values = {
+        **_timed(target, "no operation", partial(time.sleep, AFTER_OPERATION_SECONDS)),
         **_timed(target, "DeleteRange", lambda: target.kv.DeleteRange(delete, CALL_SECONDS_MAX)),
         **_timed(target, "LeaseRevoke", lambda: target.lease.LeaseRevoke(revoke, CALL_SECONDS_MAX)),
         **_timed(target, "Compact", lambda: target.compact(target.revision())),
     }
+    del values["no operation, duration"]
     left = rpc.RangeRequest(key=b"/bench/d/", range_end=b"/bench/d0", count_only=True)
     if target.kv.Range(left, timeout=30).count:
         raise WrongResult(f"{target.label}: not all keys were deleted")

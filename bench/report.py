@@ -60,7 +60,7 @@ ROWS = {
 }
 ROWS |= {
     f"{operation}, {what}": Row(unit, False)
-    for operation in ("DeleteRange", "LeaseRevoke", "Compact", "10 logins")
+    for operation in ("no operation", "DeleteRange", "LeaseRevoke", "Compact", "10 logins")
     for what, unit in (
         ("duration", "s"),
         ("slowest get meanwhile", "ms"),
