@@ -27,6 +27,7 @@ from kvserver.platform import failpoints
 from kvserver.proto.plain import PlainTxn
 from kvserver.raft import Entry, EntryType, RawNode
 from kvserver.storage.mvcc.long_delete import DeletionHistory, LongDelete, PreviousRecords
+from kvserver.transport.call import reply_or_join
 from kvserver.watch import WatchHub
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
@@ -224,7 +225,7 @@ class ApplyLoop:
     def _reply_with_previous(self, call: Caller, response: bytes, deletion: LongDelete) -> None:
         previous = PreviousRecords(self._store, deletion)
         self._background.run(
-            previous, call, lambda: b"".join([response, *previous.parts]), is_write=True
+            previous, call, lambda: reply_or_join(call, [response, *previous.parts]), is_write=True
         )
 
     def _schedule_deletions(self) -> None:

@@ -148,10 +148,6 @@ class LocalStream:
     def writable(self) -> bool:
         return self.queued_bytes < HIGH_WATER_BYTES
 
-    @property
-    def queued_messages(self) -> int:
-        return len(self._replies)
-
     def send(self, body: bytes) -> None:
         if self.done:
             return
@@ -161,6 +157,9 @@ class LocalStream:
         self.queued_bytes += len(body)
         self._is_full = self._is_full or not self.writable
         self._changed.set()
+
+    def send_parts(self, parts: list[bytes]) -> None:
+        self.send(b"".join(parts))
 
     def send_many(self, bodies: list[bytes]) -> None:
         for body in bodies:

@@ -34,7 +34,8 @@ from kvserver.storage.mvcc.txn_check import (
     check_txn,
     txn_is_serializable,
 )
-from kvserver.transport import Call, Method
+from kvserver.transport import Method
+from kvserver.transport.call import reply_or_join
 from kvserver.transport.turns import Turns
 
 PREFIX: Final = "/etcdserverpb.KV/"
@@ -216,11 +217,8 @@ class KVService:
         def answer() -> bytes | None:
             self._check_revision(auth_revision)
             parts = cursor.response(member.header)
-            times.note_range(request, arrived, began, parts)
-            if len(parts) == 1 or not isinstance(call, Call):
-                return b"".join(parts)
-            call.reply(parts[0], parts[1:])
-            return None
+            times.note_range(request, arrived, began, parts, cursor.kv_count)
+            return reply_or_join(call, parts, cursor.kv_count)
 
         is_complete = cursor.step()
         self._turns.look()  # such a read may have taken as long as a hundred others

@@ -109,6 +109,9 @@ class InnerWatch:
     def writable(self) -> bool:
         return len(self._responses) < WATCH_QUEUE_RESPONSES_MAX
 
+    def send_parts(self, parts: list[bytes]) -> None:
+        self.send(b"".join(parts))
+
     def send_many(self, bodies: list[bytes]) -> None:
         for body in bodies:
             self.send(body)

@@ -41,15 +41,19 @@ class ReadTimes:
         arrived: float,
         began: float,
         reply: bytes | list[bytes],
+        kv_count: int = 0,
     ) -> None:
-        """Note a Range that arrived and began to read at these times and is answered now. Hot."""
+        """Note a Range that arrived and began to read at these times and is answered now. A reply
+        in parts comes with its `kv_count`, because it may be too long to decode. Hot."""
         now = self.now()
         self._ranges.observe(now - began)
         self._range_requests.observe(now - arrived)
         if now - arrived > self._warning_seconds:
-            whole = reply if isinstance(reply, bytes) else b"".join(reply)
-            found = len(rpc_pb2.RangeResponse.FromString(whole).kvs)
-            response = f"range_response_count:{found} size:{len(whole)}"
+            if isinstance(reply, bytes):
+                kv_count, size = len(rpc_pb2.RangeResponse.FromString(reply).kvs), len(reply)
+            else:
+                size = sum(map(len, reply))
+            response = f"range_response_count:{kv_count} size:{size}"
             self._warn(request, now - arrived, response=response)
 
     def note_txn(self, request: rpc_pb2.TxnRequest, arrived: float, reply: bytes) -> None:

@@ -111,7 +111,7 @@ class RequestStats:
             request_type, response_type, count = types
             request = parsed(request_type, call.request)
             content = redacted(request)
-            answer = parsed(response_type, call.response or b"")
+            answer = parsed(response_type, call.abridged_response)
             request_count, response_count = count(request, answer)
         began = self._clock.wall() - call.took_seconds
         if is_slow:
@@ -128,7 +128,7 @@ class RequestStats:
                 "request count": request_count,
                 "request size": len(call.request),
                 "response count": response_count,
-                "response size": UNKNOWN if call.response is None else len(call.response),
+                "response size": call.response_bytes if call.response_parts else UNKNOWN,
                 "request content": content,
                 **(self._budget.take_left_out() if is_slow else {}),
             },

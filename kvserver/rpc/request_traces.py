@@ -95,8 +95,10 @@ class RequestTraces:
             return
         operation, request_type, response_type, fields_of = traced
         fields = fields_of(
-            parsed(request_type, call.request), parsed(response_type, call.response or b"")
+            parsed(request_type, call.request), parsed(response_type, call.abridged_response)
         )
+        if call.item_count:
+            fields["response_count"] = call.item_count
         end = self._clock.wall()
         self._number += 1
         self._log.info(

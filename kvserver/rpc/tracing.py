@@ -128,8 +128,8 @@ class Tracing:
 
     def _end(self, span: Any, call: CompletedCall) -> None:
         span.set_attribute("rpc.grpc.status_code", call.code)
-        if call.response is not None:
-            span.set_attribute("rpc.response.size", len(call.response))
+        if call.response_parts:
+            span.set_attribute("rpc.response.size", call.response_bytes)
         if call.code in SERVER_FAULTS:
             span.set_status(self._trace.StatusCode.ERROR)
         span.end()

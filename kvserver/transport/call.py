@@ -19,8 +19,10 @@ class Call(GrpcStream):
     _held_bytes = 0
     is_monitored = False
     """Whether its end will be reported (slow_calls.py)."""
-    on_end: Callable[[int, bytes | None], None] | None = None
-    """Called once with the status code and, for OK, the response (slow_calls.py)."""
+    on_end: Callable[[int, Sequence[bytes]], None] | None = None
+    """Called once with the status code and, for OK, the response's parts (slow_calls.py)."""
+    item_count = 0
+    """Repeated items of a response in several parts, for the log."""
 
     def dispatch(self, body: bytes) -> None:
         """The request is complete: runs the handler."""
@@ -46,7 +48,7 @@ class Call(GrpcStream):
         super()._settle(OK)
         self.method.counters.messages_sent += 1
         if self.on_end is not None:
-            self.on_end(OK, b"".join((body, *more)))
+            self.on_end(OK, (body, *more))
         connection = self.connection
         if not more and connection.emit_reply(self, body):
             connection.release(self)
@@ -102,7 +104,18 @@ class Call(GrpcStream):
         self._reader = None
         self._body = None
         if self.on_end is not None:
-            self.on_end(code, None)
+            self.on_end(code, ())
 
     def _returned(self, result: Any) -> None:
         self.reply(result)
+
+
+def reply_or_join(call: object, parts: list[bytes], item_count: int = 0) -> bytes | None:
+    """Answer an HTTP/2 call with `parts`, without copying them. For another kind of call, or for a
+    single part, returns the response instead. The first and the last part consist of whole fields,
+    and those in between only have repeated items (`slow_calls.CompletedCall`)."""
+    if len(parts) == 1 or not isinstance(call, Call):
+        return b"".join(parts)
+    call.item_count = item_count
+    call.reply(parts[0], parts[1:])
+    return None

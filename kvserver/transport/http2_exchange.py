@@ -105,7 +105,7 @@ class HttpExchange(Http2Stream):
             self._send_head(response)
             async for piece in response.body:
                 if piece:
-                    self._queue_data(piece)
+                    self._queue_parts([piece])
                 if self.queued_bytes > self.connection.limits.stream_high_water_bytes:
                     self._drained = self.connection.loop.create_future()
                     await self._drained
@@ -136,7 +136,7 @@ class HttpExchange(Http2Stream):
         assert isinstance(body, bytes)
         self._send_head(response)
         if body and self._method != "HEAD" and response.status not in BODILESS:
-            self._queue_data(body)
+            self._queue_parts([body])
         self._end()
 
     def _end(self) -> None:

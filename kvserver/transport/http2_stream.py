@@ -49,10 +49,6 @@ class Http2Stream:
     def peer(self) -> Peer:
         return self.connection.peer
 
-    @property
-    def queued_messages(self) -> int:
-        return len(self._queue) if self._queue else 0
-
     # What the connection calls
 
     def data(self, payload: bytes, ended: bool) -> None:
@@ -87,12 +83,8 @@ class Http2Stream:
 
     # What the subclasses call
 
-    def _queue_data(self, payload: bytes, head: bytes = b"") -> None:
-        """Send `head` and `payload`, as far as the windows admit it now."""
-        self._queue_parts([head, payload] if head else [payload])
-
     def _queue_parts(self, parts: Sequence[bytes]) -> None:
-        """The same for several pieces of data."""
+        """Send `parts`, as far as the windows admit it now."""
         if self._queue is None:
             self._queue = deque()
         self._queue.extend(parts)

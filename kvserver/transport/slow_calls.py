@@ -8,7 +8,7 @@ call that ends less than an interval after the threshold may be missed.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -35,8 +35,20 @@ class CompletedCall(NamedTuple):
     request: bytes
     code: int
     """gRPC's."""
-    response: bytes | None
-    """None unless the code is OK."""
+    response_parts: Sequence[bytes]
+    """Empty unless the code is OK."""
+    item_count: int = 0
+    """Repeated items, if the response has several parts."""
+
+    @property
+    def response_bytes(self) -> int:
+        return sum(map(len, self.response_parts))
+
+    @property
+    def abridged_response(self) -> bytes:
+        """Its first and last part. Decoding all of 100 MB would block the event loop."""
+        parts = self.response_parts
+        return parts[0] + parts[-1] if len(parts) > 1 else b"".join(parts)
 
 
 class SlowCall(NamedTuple):
@@ -133,12 +145,14 @@ def observe_completion(call: Call, since: float, tell: Tell) -> None:
     """Report the end of this call, also to earlier observers. `since` is loop time."""
     earlier = call.on_end
 
-    def ended(code: int, response: bytes | None) -> None:
+    def ended(code: int, parts: Sequence[bytes]) -> None:
         call.on_end = None  # the closure and the call refer to each other
         if earlier is not None:
-            earlier(code, response)
+            earlier(code, parts)
         took = call.connection.endpoint.loop.time() - since
         peer = call.peer.address if call.peer is not None else ""
-        tell(CompletedCall(call.method.path, peer, took, call.request, code, response))
+        tell(
+            CompletedCall(call.method.path, peer, took, call.request, code, parts, call.item_count)
+        )
 
     call.on_end = ended

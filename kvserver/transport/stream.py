@@ -14,11 +14,13 @@ from typing import Any, Final
 
 from kvserver.transport import header_blocks
 from kvserver.transport.errors import ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
-from kvserver.transport.grpc import PREFIX_BYTES, MessageReader, message
+from kvserver.transport.grpc import PREFIX_BYTES, MessageReader, message, message_head
 from kvserver.transport.grpc_stream import GrpcStream
 
 MESSAGES_PER_TURN: Final = 32
 """Number of messages that a handler gets without a pause for other connections."""
+UNJOINED_BYTES_MIN: Final = 1024
+"""Parts that are shorter on average take less time to join than to queue."""
 
 
 class Stream(GrpcStream):
@@ -132,11 +134,23 @@ class Stream(GrpcStream):
         self.method.counters.messages_sent += 1
         if not self.headers_sent:
             self.send_headers()
-        connection = self.connection
-        if not connection.emit_message(self, body):
-            self._queue_data(message(body))
-            if self.queued_bytes >= connection.limits.stream_high_water_bytes:
-                self._full = True
+        if not self.connection.emit_message(self, body):
+            self._queue_message([message(body)])
+
+    def send_parts(self, parts: list[bytes]) -> None:
+        """The same as `send` for the joined `parts`, but long ones are not copied."""
+        size = sum(map(len, parts))
+        if size < UNJOINED_BYTES_MIN * len(parts):
+            self.send(b"".join(parts))
+        elif not self.done:
+            self.method.counters.messages_sent += 1
+            self.send_headers()
+            self._queue_message([message_head(size), *filter(None, parts)])
+
+    def _queue_message(self, parts: list[bytes]) -> None:
+        self._queue_parts(parts)
+        if self.queued_bytes >= self.connection.limits.stream_high_water_bytes:
+            self._full = True
 
     def send_many(self, bodies: list[bytes]) -> None:
         """The same as `send` for each, in one DATA frame if it fits."""

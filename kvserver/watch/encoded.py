@@ -174,10 +174,10 @@ def send_large(
     watcher.had_events = True
     prefix = header + watcher.id_field
     if watcher.wants_fragments and len(prefix) + sum(map(len, entries)) >= limit_bytes:
-        for body in fragments(prefix, entries, limit_bytes):
-            sink.send(body)
+        for parts in fragments(prefix, entries, limit_bytes):
+            sink.send_parts(parts)
     else:
-        sink.send(b"".join([prefix, *entries]))
+        sink.send_parts([prefix, *entries])
 
 
 class CachedResponse:

@@ -43,6 +43,9 @@ class HeldOutput:
         self.queue.append(body)
         self._bytes += len(body)
 
+    def send_parts(self, parts: list[bytes]) -> None:
+        self.send(b"".join(parts))
+
     def send_many(self, bodies: list[bytes]) -> None:
         for body in bodies:
             self.send(body)

@@ -98,8 +98,8 @@ def progress(header: bytes, watch_id: int) -> bytes:
     return header + watch_id_field(watch_id)
 
 
-def fragments(prefix: bytes, entries: Sequence[bytes], limit_bytes: int) -> list[bytes]:
-    """Pieces of one response, each below `limit_bytes` or of a single event (D6)."""
+def fragments(prefix: bytes, entries: Sequence[bytes], limit_bytes: int) -> list[list[bytes]]:
+    """The parts of each fragment, which is below `limit_bytes` or has a single event (D6)."""
     pieces: list[list[bytes]] = []
     room = limit_bytes - len(prefix) - len(FRAGMENT)
     size = room
@@ -109,5 +109,5 @@ def fragments(prefix: bytes, entries: Sequence[bytes], limit_bytes: int) -> list
             size = 0
         pieces[-1].append(entry)
         size += len(entry)
-    bodies = [b"".join((prefix, FRAGMENT, *piece)) for piece in pieces[:-1]]
-    return [*bodies, b"".join((prefix, *pieces[-1]))]
+    bodies = [[prefix, FRAGMENT, *piece] for piece in pieces[:-1]]
+    return [*bodies, [prefix, *pieces[-1]]]

@@ -51,6 +51,9 @@ class Sink(Protocol):
 
     def send(self, body: bytes) -> None: ...
 
+    def send_parts(self, parts: list[bytes]) -> None:
+        """The same as `send` for the joined parts; cheaper if they are long."""
+
     def send_many(self, bodies: list[bytes]) -> None:
         """The same as `send` for each, in order; cheaper."""
 

@@ -23,6 +23,8 @@ from tests.auth.test_access import call_of, make_access
 class TwoSteps:
     """A cursor that is not done at once."""
 
+    kv_count = 1
+
     def step(self) -> bool:
         return False
 

@@ -151,11 +151,11 @@ def test_trace_has_etcds_fields(
 ) -> None:
     lines = Lines()
     told = RequestTraces(Clock(), Logger((lines,)))  # type: ignore[arg-type]
-    body = None if response is None else response.SerializeToString()
+    parts = [] if response is None else [response.SerializeToString()]
     asked = request_.SerializeToString()
     for path in (f"/etcdserverpb.KV/{method}", "/etcdserverpb.Maintenance/Defragment"):
-        told.tell(CompletedCall(path, "h:1", 0.5, asked, 0, body))
-    told.tell(CompletedCall(f"/etcdserverpb.KV/{method}", "h:1", 0.05, asked, 0, body))
+        told.tell(CompletedCall(path, "h:1", 0.5, asked, 0, parts))
+    told.tell(CompletedCall(f"/etcdserverpb.KV/{method}", "h:1", 0.05, asked, 0, parts))
     (line,) = lines.lines  # the others took no time, or are not the store's
     assert (line["msg"], line["detail"]) == (f"trace[1] {operation}", detail)
     assert line["duration"] == "500ms"
@@ -176,7 +176,7 @@ def test_number_of_log_lines_is_limited() -> None:
     """Ten lines per second and the number of omitted ones; none for fast calls."""
     clock, lines = Clock(), Lines()
     stats = RequestStats(clock, Logger((lines,)), 0.1, deque())  # type: ignore[arg-type]
-    call = CompletedCall("/etcdserverpb.KV/Put", "h:1", 0.5, b"", 0, b"")
+    call = CompletedCall("/etcdserverpb.KV/Put", "h:1", 0.5, b"", 0, [b""])
     stats.tell(call._replace(took_seconds=0.09))
     for _ in range(LINES_PER_SECOND_MAX + 7):
         stats.tell(call)
@@ -186,3 +186,23 @@ def test_number_of_log_lines_is_limited() -> None:
     stats.tell(call)
     *_, first, second = lines.find("request stats")
     assert first["requests left out"] == 7 and "requests left out" not in second
+
+
+async def test_responses_in_parts_are_logged_with_counts_and_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvserver.rpc.request_traces.TRACE_SECONDS", 0)
+    monkeypatch.setattr("kvserver.rpc.request_stats.LINES_PER_SECOND_MAX", 1000)
+    flags = {"log_level": "debug", "warning_apply_duration": 1e-9, "max_txn_ops": 2000}
+    puts = [{"request_put": {"key": b"k%04d" % number}} for number in range(2000)]
+    async with running(tmp_path, **flags) as member:
+        await member.kv.Txn(rpc_pb2.TxnRequest(success=puts))
+        found = await member.kv.Range(rpc_pb2.RangeRequest(key=b"k", range_end=b"l", limit=1300))
+        warning = member.log.find("apply request took too long")[-1]
+        assert warning["response"] == f"range_response_count:1300 size:{found.ByteSize()}"
+        (trace,) = member.log.find("trace[2] range")
+        assert "response_count:1300; response_revision:2;" in trace["detail"]
+        delete = rpc_pb2.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)
+        deleted = await member.kv.DeleteRange(delete)
+        for line, response in zip((await stats(member, 3))[-2:], (found, deleted), strict=True):
+            assert (line["response count"], line["response size"]) == (2000, response.ByteSize())

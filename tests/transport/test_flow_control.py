@@ -258,11 +258,11 @@ async def test_on_writable_is_called_once_below_the_low_mark() -> None:
         stream.on_writable = lambda: told.append(stream.queued_bytes)
         stream.send_many([b"a" * 495, b"b" * 495])
         assert not stream.writable
-        assert (stream.queued_bytes, stream.queued_messages) == (1000, 2)
+        assert stream.queued_bytes == 1000
         client.send(frames.window_update(1, 800))
         await client.until(lambda _: len(received(client, 1)) == 800)
         assert told == []
-        assert stream.queued_messages == 1
+        assert stream.queued_bytes == 200
         client.send(frames.window_update(1, 150))
         await run.until(lambda: told)
         assert told == [50]
@@ -271,4 +271,23 @@ async def test_on_writable_is_called_once_below_the_low_mark() -> None:
         run.service.release.set()
         await client.answered(1)
         assert told == [50]
+        await client.close()
+
+
+@pytest.mark.parametrize("part_bytes", [400, 20_000])
+async def test_parts_arrive_as_one_message_in_order(part_bytes: int) -> None:
+    parts = [b"a" * part_bytes, b"", b"b" * part_bytes, b"c" * part_bytes, b""]
+    limits = TransportLimits(stream_high_water_bytes=1000, stream_low_water_bytes=100)
+    async with running(limits) as run:
+        client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
+        client.send(opened(1, "Silent"))
+        await wait_for(run.service.arrived)
+        stream = run.service.streams[0]
+        stream.send_parts(parts)
+        assert not stream.writable
+        stream.send(b"next")
+        client.send(frames.window_update(1, 65_000))
+        run.service.release.set()
+        await client.answered(1)
+        assert received(client, 1) == message(b"".join(parts)) + message(b"next")
         await client.close()

@@ -101,6 +101,9 @@ class FakeSink:
         self.was_full = self.was_full or is_full
         return not is_full
 
+    def send_parts(self, parts: list[bytes]) -> None:
+        self.send(b"".join(parts))
+
     def send_many(self, bodies: list[bytes]) -> None:
         for body in bodies:
             self.send(body)

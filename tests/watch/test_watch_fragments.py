@@ -61,15 +61,15 @@ def test_exactly_at_the_limit(limit: int) -> None:  # D6: split when size >= F
 
 def test_fragment_has_at_least_one_event() -> None:
     assert fragments(b"h", [b"e" * 50, b"f" * 50], 10) == [
-        b"h\x38\x01" + b"e" * 50,
-        b"h" + b"f" * 50,
+        [b"h", b"\x38\x01", b"e" * 50],
+        [b"h", b"f" * 50],
     ]
 
 
 @pytest.mark.parametrize("limit", range(20, 40))
 def test_pieces_are_as_full_as_they_may_be(limit: int) -> None:  # D6: below F, never at it
     entries = [b"e" * 5] * 12
-    pieces = fragments(b"head", entries, limit)
+    pieces = [b"".join(parts) for parts in fragments(b"head", entries, limit)]
     sizes = [len(piece) for piece in pieces[:-1]]
     assert len(set(sizes)) <= 1
     assert all(limit - 5 <= size < limit for size in sizes)

@@ -30,9 +30,7 @@ STEP_COST: Final = int(SLICE_SECONDS_MAX * 1_000_000 / 2)
 """Work of one step in units of about a microsecond; half, because machines differ."""
 
 LARGE_BYTES: Final = 512 * 1024
-UNJOINED_PARTS_MAX: Final = 1200
-"""A large response of so few parts is sent without joining them. Joining more takes less time than
-sending them one by one."""
+"""From this size on, a response is sent in its parts."""
 
 _NONE: Final = rpc_pb2.RangeRequest.NONE
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
@@ -178,6 +176,11 @@ class RangeCursor:
         encode before it."""
         return self._answer.request or self._answer.upcoming
 
+    @property
+    def kv_count(self) -> int:
+        """Key-value pairs in the response."""
+        return self._answer.kv_count
+
     def result(self) -> tuple[int, bytes]:
         """The revision for the header (H2) and the body behind it."""
         return self._header_revision, self.body()
@@ -186,7 +189,7 @@ class RangeCursor:
         """The complete response, in parts if it is large. `header` encodes one for a revision."""
         parts = self._parts()
         parts[0] = header(self._header_revision)
-        if len(parts) <= UNJOINED_PARTS_MAX and sum(map(len, parts)) >= LARGE_BYTES:
+        if self._answer.final_parts or sum(map(len, parts)) >= LARGE_BYTES:
             return parts
         return [b"".join(parts)]
 

@@ -44,6 +44,8 @@ READER_RECORD_BYTES_MAX: Final = 2000
 READER_SAMPLE: Final = 8
 FETCH_COST_MIN: Final = 250
 """Cost of copying FETCH_BYTES, whatever the number of records."""
+UNJOINED_PARTS_MAX: Final = 1200
+"""Joining more short parts takes less time than sending them one by one."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _MOD: Final = rpc_pb2.RangeRequest.MOD
@@ -62,12 +64,16 @@ _BY_REVISION_KEY: Final = frozenset({_KEY, _MOD})
 class Answer:
     """The result so far."""
 
-    __slots__ = ("count", "more", "parts", "request", "upcoming")
+    __slots__ = ("count", "final_parts", "kv_count", "more", "parts", "request", "upcoming")
 
     def __init__(self) -> None:
         self.count = 0
         self.parts: list[bytes] = []
         """Field 2 of the encoded response."""
+        self.kv_count = 0
+        """Records in `parts`."""
+        self.final_parts = 0
+        """So many of the first parts are not joined any further."""
         self.more = False
         self.request: ReaderRequest | None = None
         """What a reader process may do before the next step."""
@@ -214,6 +220,8 @@ def _encode_by_readers(
         if not request.count:
             return
         answer.parts += request.parts
+        answer.kv_count += request.count
+        answer.final_parts = len(answer.parts)
         del revisions[: request.count]
 
 
@@ -241,4 +249,11 @@ def _encode(query: RangeQuery, records: list[bytes], answer: Answer) -> None:
     if query.keys_only:
         keeps_lease = query.target == _VALUE  # R11
         records = [without_value(record, keeps_lease) for record in records]
-    answer.parts += range_kvs_parts(records)
+    answer.kv_count += len(records)
+    parts = answer.parts
+    parts += range_kvs_parts(records)
+    # Slice by slice: joining a whole response of 100 MB would block the event loop.
+    if len(parts) - answer.final_parts > UNJOINED_PARTS_MAX:
+        if len(records) >= FETCH_RECORDS_MIN:  # long records are fetched in smaller numbers
+            parts[answer.final_parts :] = [b"".join(parts[answer.final_parts :])]
+        answer.final_parts = len(parts)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from kvserver.errors import Compacted, EmptyKey, FatalError, FutureRev, InvalidSortOption
+from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import range_slices
 from kvserver.storage.mvcc.range import check_range
 from kvserver.storage.mvcc.revision import revision_key
@@ -361,3 +362,18 @@ def test_changes_of_one_revision_are_read_by_their_order() -> None:
     assert [kv.value for kv in rig.all().kvs] == sorted(values)
     rig.reopen()
     assert [kv.value for kv in rig.all().kvs] == sorted(values)
+
+
+@pytest.mark.parametrize(("count", "value_bytes"), [(10_000, 800), (1000, 10_000)])
+def test_large_response_is_never_joined_as_a_whole(count: int, value_bytes: int) -> None:
+    rig = Rig()
+    for number in range(count):
+        rig.put(b"k%05d" % number, bytes(value_bytes))
+    cursor = rig.store.range_cursor(Range(key=b"k", range_end=b"l"))
+    while not cursor.step():
+        pass
+    parts = cursor.response(lambda _: b"")
+    assert max(map(len, parts)) < 2 * range_slices.FETCH_BYTES
+    assert len(parts) < 2 * range_slices.UNJOINED_PARTS_MAX
+    response = rpc_pb2.RangeResponse.FromString(b"".join(parts))
+    assert keys(response) == [b"k%05d" % number for number in range(count)]
