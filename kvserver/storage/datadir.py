@@ -17,7 +17,8 @@ it, so neither server starts on a directory that the other one is using.
 `snap/db` may also be etcd's own database. The server converts it at the start (bbolt/convert.py).
 
 Format numbers: 1 = everything above, the log and snapshot files in etcd's own formats, LMDB
-tables as in spec/storage.md §4.1. A directory without a number but with data was written by
+tables as in spec/storage.md §4.1. 2 = the database may contain a partial flush; a directory of
+format 1 only gets the new number. A directory without a number but with data was written by
 something else and is refused; a higher number was written by a newer Keydeck and is refused.
 
 At start, paths that all users of the machine have access to get these modes. That can fail: a
@@ -35,7 +36,7 @@ from kvserver.errors import FatalError
 from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.storage.filesystem import DIRECTORY_MODE, FILE_MODE, FileSystem
 
-FORMAT = 1
+FORMAT = 2
 LOCK_NAME = "keydeck.lock"
 FORMAT_NAME = "keydeck.format"
 KNOWN_NAMES = frozenset({"member", "fixtures"})
@@ -189,6 +190,8 @@ def _check_format(fs: FileSystem, layout: DataDir) -> None:
             f"the data directory {layout.root!r} has format {text}; this Keydeck knows up to "
             f"{FORMAT}. Start it with the newer Keydeck that wrote it"
         )
+    if int(text) < FORMAT:
+        write_format(fs, layout)
 
 
 def _refuse_foreign(fs: FileSystem, layout: DataDir) -> None:

@@ -154,12 +154,12 @@ class LmdbDatabase:
 
     def stats(self, bucket: str) -> TreeStats:
         stat = self.reader.stat(self._known(bucket))
-        size = sum(len(key) + len(value) for pairs in self.items(bucket) for key, value in pairs)
+        sizes = [len(key) + len(value) for pairs in self.items(bucket) for key, value in pairs]
         return TreeStats(
-            stat["entries"],
+            len(sizes),
             stat["depth"],
             stat["branch_pages"],
             stat["leaf_pages"],
             stat["overflow_pages"],
-            size,
+            sum(sizes),
         )

@@ -205,3 +205,11 @@ def test_directory_that_cannot_be_created_is_explained(tmp_path: Path) -> None:
     blocker.touch()
     with pytest.raises(DataDirError, match="cannot access data directory"):
         prepare(FS, DataDir.at(str(blocker / "data")))
+
+
+def test_older_format_is_raised_so_that_older_versions_refuse_it(layout: DataDir) -> None:
+    again(layout)
+    path = Path(layout.member, "keydeck.format")
+    path.write_text("1\n")
+    again(layout)
+    assert path.read_text() == f"{FORMAT}\n"
