@@ -49,6 +49,9 @@ FLUSH_PART_BYTES: Final = 512 * 1024
 """A flush with a long deletion commits after records of this size."""
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
 """Maximum time for which the event loop pauses for the flush thread."""
+COMPACTION_FLUSH_BYTES: Final = 1024 * 1024
+"""A compaction waits for a flush when it has changed pages of this size, so that the WAL's syncs
+don't wait for a large commit."""
 COMPACTION_BATCH_REVISIONS: Final = 1000
 
 # Loop

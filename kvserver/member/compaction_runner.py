@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 from kvserver import errors
+from kvserver.limits import COMPACTION_FLUSH_BYTES
 from kvserver.member.proposals import Waiter
 from kvserver.member.runtime import Runtime
 from kvserver.member.storage import MemberStorage
@@ -19,7 +20,7 @@ class CompactionStats:
     def __init__(self) -> None:
         self.pause_ms = Histogram(exponential(1, 2, 13))
         self.index_pause_ms = Histogram(exponential(0.5, 2, 14))
-        """The same pauses: one step removes revisions from the index and from the backend."""
+        """The same pauses: the steps of both passes count for both."""
         self.total_ms = Histogram(exponential(100, 2, 14))
         self.last_seconds = 0.0
         """When the last compaction was finished, in Unix time."""
@@ -39,6 +40,8 @@ class CompactionRunner:
         self._jobs: deque[CompactionJob] = deque()
         self._waiters: list[Callable[[], None]] = []
         self._started = 0.0
+        self._dirty_bytes = 0
+        """Of the steps since this runner last waited for a flush."""
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -84,11 +87,21 @@ class CompactionRunner:
         self._storage.flush_soon()
         if is_finished:
             self._finish(now)
+            return
+        # Batches begin at regular times. Others always get half of the time.
+        took = now - began
+        interval = self._pause_seconds * job.last_step.batches
+        next_at = now + max(interval - took, interval / 2, took)
+        self._dirty_bytes += job.last_step.dirty_bytes
+        if self._dirty_bytes < COMPACTION_FLUSH_BYTES:
+            self._step_at(next_at)
         else:
-            # Batches begin at regular times. Others always get half of the time.
-            took = now - began
-            interval = self._pause_seconds if job.is_removing else 0.0
-            self._loop.call_later(max(interval - took, interval / 2, took), self._step)
+            self._dirty_bytes = 0
+            self._storage.when_durable(lambda: self._step_at(next_at))
+
+    def _step_at(self, time: float) -> None:
+        self._storage.let_append_run()  # the loop rounds a short pause to none
+        self._loop.call_later(max(time - self._clock.monotonic(), 0.0), self._step)
 
     def _finish(self, now: float) -> None:
         job = self._jobs.popleft()

@@ -87,7 +87,7 @@ class FlushJob:
     def _write_changes(self, txn: lmdb.Transaction[bytes], grant: Grant) -> None:
         """Removals and small tables; then the sizes, which need as many small calls."""
         tables = self.environment.tables
-        for keys in slices(sorted(self.buffer.removed), FLUSH_SLICE_REMOVALS):
+        for keys in slices(self.buffer.removed, FLUSH_SLICE_REMOVALS):
             if self.reads_ahead:  # without holding the event loop up
                 for key in keys:
                     txn.get(key, db=tables[KEY])

@@ -31,8 +31,7 @@ class WriteBuffer:
         self.tombstones: list[Sequence[Pair]] = []
         """Further records: those of each deletion of very many keys."""
         self.removed: dict[bytes, None] = {}
-        """Compacted keys that are in an older layer or in `tombstones`. They arrive in sorted
-        batches; sorting a set for the flush would hold the GIL for several milliseconds."""
+        """Compacted keys that are in an older layer or in `tombstones`, in the order of removal."""
         self.tables: dict[str, dict[bytes, bytes | None]] = {table: {} for table in SMALL_TABLES}
         """None is a deletion. The marks are rows of `meta` like any other."""
         self._sorted_keys: list[bytes] = []

@@ -43,12 +43,13 @@ if TYPE_CHECKING:
 HASHES_MAX: Final = 10
 """Compaction hashes that are remembered (X5)."""
 STEP_RECORDS: Final = 1000
-"""Records hashed in one step. A write may have to wait for two or three steps."""
+"""Records of one step. A write may have to wait for two or three steps."""
 PAGE_KEYS: Final = 250
 STEP_KEYS: Final = 10_000
 """Keys that one step looks at, a page at a time. Most have nothing to remove."""
-STEP_HISTORIES: Final = 1000
+STEP_HISTORIES: Final = 250
 """Histories that one step searches."""
+BACKEND_PAGE_BYTES: Final = 4096
 
 
 class Removal(NamedTuple):
@@ -88,6 +89,17 @@ class _RevisionSet:
         grow at the same moment."""
         return self._shards[revision[6] ^ revision[15]]
 
+    def others(self, pairs: list[Pair]) -> list[Pair]:
+        """Those of the records that are not in the set."""
+        return [pair for pair in pairs if pair[0] not in self.shard(pair[0])]
+
+    def take(self, pairs: list[Pair]) -> list[RevisionKey]:
+        """Remove the records' revisions from the set. Returns those that were in it."""
+        taken = [revision for revision, _ in pairs if revision in self.shard(revision)]
+        for revision in taken:
+            self.shard(revision).remove(revision)
+        return taken
+
 
 class Compactions:
     """The compactions of a store that are not finished, and the hashes of those that are."""
@@ -105,7 +117,7 @@ class Compactions:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.batch_revisions = COMPACTION_BATCH_REVISIONS
-        """Records removed per step; `--compaction-batch-limit`."""
+        """Records removed per pause; `--compaction-batch-limit`."""
         self.archive: Archive | None = None
         self.jobs: deque[CompactionJob] = deque()
         self.finished_revision = store.compact_revision
@@ -153,25 +165,37 @@ class Compactions:
         failpoints.hit("compactAfterSetFinishedCompact")
 
 
+class Step(NamedTuple):
+    """What a step has done, for the pause after it."""
+
+    batches: float = 0.0
+    """Removed records, in batches."""
+    dirty_bytes: int = 0
+    """Estimated size of the pages that the backend has to write for it."""
+
+
+WAITED: Final = Step(batches=1.0)
+"""A job that has to wait pauses as long as after a batch."""
+
+
 class CompactionJob:
     """The background part of one compaction. `step` until it is True.
 
-    Three passes, each in steps: over the keys, to know which records will go; over the records, for
-    the hash of what stays; over the keys again, to remove. Without a hash only the last.
+    The first pass goes over the keys: it removes revisions from the index and archives them. The
+    second goes over the records, hashes them and removes them from the backend. In this order each
+    page is written once; in the order of the keys, every flush would write most of the file.
     """
 
     __slots__ = (
-        "_archived",
         "_bound",
-        "_collected",
         "_compaction",
-        "_hash",
-        "_is_collecting",
+        "_hashes",
         "_next_key",
         "_removable",
         "_scan",
         "_store",
         "is_finished",
+        "last_step",
         "revision",
     )
 
@@ -179,123 +203,93 @@ class CompactionJob:
         revision = self.revision = compaction.revision
         self._compaction = compaction
         self.is_finished = False
+        self.last_step = Step()
         self._store = store
+        self._hashes = hashes
         self._bound = bound_after(revision)
         self._next_key: bytes | None = b""
         """Where the pass over the keys continues; None at its end."""
-        self._collected = 0
-        """Revisions of that key which the first pass has seen already."""
-        self._is_collecting = hashes
-        """Whether the first pass is under way."""
         self._removable = _RevisionSet()
-        self._scan = (
-            HashScan(store.backend, revision, compaction.previous, self._kept, STEP_RECORDS)
-            if hashes
-            else None
+        """Removed from the index, but not yet from the backend."""
+        step_records = min(STEP_RECORDS, max(store.compactions.batch_revisions, 1))
+        self._scan = HashScan(
+            store.backend, revision, compaction.previous, self._removable.others, step_records
         )
-        self._hash: KVHash | None = None
-        self._archived: list[RevisionKey] | None = None
-        """Records that are removed as soon as they have been archived."""
 
     def step(self) -> bool:
         """Go on for at most limits.SLICE_SECONDS_MAX; True when the compaction is finished."""
         if self.is_finished:
             return True
-        first = self._store.compactions.jobs[0]
-        if first is not self:
-            first.step()
-            return False
-        index = self._store.index
-        if index.deletions and index.deletions[0].main <= self.revision:
-            index.step_deletions()  # the passes need these tombstones in the histories
-        elif self._is_collecting:
-            self._collect_removable()
-        elif self._scan is not None:
-            if self._scan.step():
-                self._hash = self._scan.result()
-                self._scan = None
-        elif self._archived is not None:
-            archive = self._store.compactions.archive
-            if archive is None or not archive.is_writing:
-                archived, self._archived = self._archived, None
-                self._discard(archived)
-        elif not self._store.compactions.open_reads.is_any_below(self.revision):
-            self._remove()
+        compactions, index = self._store.compactions, self._store.index
+        self.last_step = Step()
+        if compactions.jobs[0] is not self:
+            compactions.jobs[0].step()
+        elif index.deletions and index.deletions[0].main <= self.revision:
+            index.step_deletions()  # the first pass needs these tombstones in the histories
+        elif compactions.open_reads.is_any_below(self.revision) or (
+            compactions.archive is not None and compactions.archive.is_writing
+        ):
+            self.last_step = WAITED
+        elif self._next_key is not None:
+            self._remove_from_index()
+        else:
+            self._remove_from_backend()
         return self.is_finished
 
-    @property
-    def is_removing(self) -> bool:
-        """Whether the first two passes are over."""
-        return self._scan is None
-
     def upcoming(self) -> Span | None:
-        """Records that the next step reads: those that are hashed."""
-        return None if self._scan is None or self._is_collecting else self._scan.upcoming()
+        """Records that the next step reads in the second pass."""
+        return self._scan.upcoming() if self._next_key is None else None
 
-    def _next_batch(self, revisions_max: int) -> list[tuple[bytes, KeyHistory, list[RevisionKey]]]:
-        """The next keys that lose revisions, with their histories and these revisions."""
-        batch: list[tuple[bytes, KeyHistory, list[RevisionKey]]] = []
+    def _next_keys(self) -> list[tuple[bytes, KeyHistory, int]]:
+        """The next keys that lose revisions, with their histories and the number of these."""
+        found: list[tuple[bytes, KeyHistory, int]] = []
         keys = histories = 0
-        room = max(revisions_max, 1)
+        room = STEP_RECORDS
         while self._next_key is not None and keys < STEP_KEYS:
             page, self._next_key = self._store.index.compactable(self._next_key, PAGE_KEYS)
             keys += PAGE_KEYS
             for key, history in page:
                 count = key_history.removable(history, self.revision, self._bound)
-                first, last = self._collected, min(count, self._collected + room)
-                if first < last:
-                    batch.append((key, history, key_history.revisions(history, first, last)))
-                    room -= last - first
-                self._collected = last if last < count and self._is_collecting else 0
+                if count and room:
+                    found.append((key, history, min(count, room)))
+                room -= count
                 histories += 1
-                if last < count or histories >= STEP_HISTORIES:
-                    self._next_key = key if last < count else key + b"\0"
-                    return batch
-        return batch
+                if room < 0 or histories >= STEP_HISTORIES:
+                    self._next_key = key if room < 0 else key + b"\0"
+                    return found
+        return found
 
-    def _collect_removable(self) -> None:
-        for _, _, revisions in self._next_batch(STEP_RECORDS):
-            for revision in revisions:
+    def _remove_from_index(self) -> None:
+        keys: dict[RevisionKey, bytes] = {}
+        for key, history, count in self._next_keys():
+            for revision in key_history.revisions(history, 0, count):
                 self._removable.shard(revision).add(revision)
-        if self._next_key is None:
-            self._is_collecting, self._next_key = False, b""
+                keys[revision] = key
+            self._store.index.remove_oldest(key, history, count)
+        archive = self._store.compactions.archive
+        if archive is not None:
+            puts = [revision for revision in keys if not is_tombstone(revision)]
+            records = dict(zip(puts, self._store.records(puts), strict=True))
+            removals = [
+                Removal(key, main_of(revision), records.get(revision))
+                for revision, key in keys.items()
+            ]
+            archive.add(self._compaction, removals)
 
-    def _kept(self, pairs: list[Pair]) -> list[Pair]:
-        return [pair for pair in pairs if pair[0] not in self._removable.shard(pair[0])]
-
-    def _remove(self) -> None:
-        """The next batch: from the index, and from the backend as soon as it is archived."""
-        index, archive = self._store.index, self._store.compactions.archive
-        removed: list[RevisionKey] = []
-        removed_keys: dict[RevisionKey, bytes] = {}
+    def _remove_from_backend(self) -> None:
+        store = self._store
         failpoints.hit("compactAfterAcquiredBatchTxLock")
-        for key, history, revisions in self._next_batch(self._store.compactions.batch_revisions):
-            index.remove_oldest(key, history, len(revisions))
-            removed += revisions
-            if archive is not None:
-                removed_keys.update(dict.fromkeys(revisions, key))
-        for revision in removed:  # frees them batch by batch
-            self._removable.shard(revision).discard(revision)
-        removed.sort()
-        if archive is None:
-            self._discard(removed)
-            return
-        puts = [revision for revision in removed if not is_tombstone(revision)]
-        records = dict(zip(puts, self._store.records(puts), strict=True))
-        removals = [
-            Removal(removed_keys[revision], main_of(revision), records.get(revision))
-            for revision in removed
-        ]
-        archive.add(self._compaction, removals)
-        self._archived = removed
-
-    def _discard(self, revisions: list[RevisionKey]) -> None:
+        self.is_finished = self._scan.step()
+        revisions = self._removable.take(self._scan.last_read)
         if revisions:
             failpoints.hit("compactBeforeCommitBatch")
-            self._store.backend.remove_revisions(revisions)
+            store.backend.remove_revisions(revisions)
             failpoints.hit("compactAfterCommitBatch")
-            self._store.counters.compacted += len(revisions)
-        if self._next_key is None:
-            self.is_finished = True
-            self._removable = _RevisionSet()
-            self._store.compactions.finish(self, self._hash)
+            store.counters.compacted += len(revisions)
+            read_bytes = sum([len(key) + len(record) for key, record in self._scan.last_read])
+            self.last_step = Step(
+                len(revisions) / max(store.compactions.batch_revisions, 1),
+                min(read_bytes, len(revisions) * BACKEND_PAGE_BYTES),
+            )
+        if self.is_finished:
+            store.compactions.finish(self, self._scan.result() if self._hashes else None)

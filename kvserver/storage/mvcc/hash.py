@@ -59,6 +59,7 @@ class HashScan:
         "_revision",
         "_step_records",
         "_survives",
+        "last_read",
     )
 
     def __init__(
@@ -82,6 +83,8 @@ class HashScan:
         self._next = FIRST
         self._step_records = step_records
         self._limit = step_records
+        self.last_read: list[Pair] = []
+        """The records that the last step has read."""
         self._counted = SEED
         self._all: int | None = SEED
         """The hash if no key should turn out to live at `revision`: then every record counts, not
@@ -91,7 +94,7 @@ class HashScan:
         """Go on for at most limits.SLICE_SECONDS_MAX; True at the end."""
         if not self._bound:
             return True  # a negative revision: the bare word (X3)
-        pairs = self._backend.scan(self._next, self._bound, self._limit)
+        pairs = self.last_read = self._backend.scan(self._next, self._bound, self._limit)
         if not pairs:
             return True
         is_last = len(pairs) < self._limit
@@ -141,8 +144,10 @@ class HashJob:
         self.revision = revision
         self.hash = known
         self._store = store
-        self._open_read = store.compactions.open_reads.begin(revision) if known is None else None
         compact_revision = store.compact_revision
+        # All records after the compact revision count, so every later compaction has to wait.
+        open_reads = store.compactions.open_reads
+        self._open_read = open_reads.begin(compact_revision) if known is None else None
         kept = _live_at(store.index, bound_after(revision))
         survives = _live_at(store.index, bound_after(compact_revision))
         self._scan = HashScan(

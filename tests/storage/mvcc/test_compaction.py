@@ -28,6 +28,11 @@ def mains(rig: Rig) -> list[str]:
     return [f"{main_of(key)}{'t' * is_tombstone(key)}" for key in rig.records()]
 
 
+def remove_some(job: compaction.CompactionJob) -> None:
+    while not job.step() and not job.last_step.batches:
+        pass
+
+
 def test_compact_revisions_that_are_refused(rig: Rig) -> None:
     """Case 17, Z1: the compact revision starts at -1."""
     assert rig.store.compact_revision == -1
@@ -142,9 +147,9 @@ def test_unfinished_compaction_is_repeated_after_a_restart(
     stored = []
     while job := rig.reopen():
         assert (rig.store.compact_revision, rig.store.revision) == (6, 7)
-        job.step()
+        remove_some(job)
         stored.append(len(rig.records()))
-    assert stored == [5, 4, 3, 2]
+    assert stored == [5, 4, 3, 2, 2]
     assert mains(rig) == ["6", "7"]
     assert rig.store.compact_revision == 6
 
@@ -192,7 +197,7 @@ def test_records_are_removed_in_batches() -> None:
     left = []
     while not job.step():
         left.append(len(rig.records()))
-    assert set(left) == {4500, 3500, 2500}
+    assert set(left) == {4500, 3500, 2500, 1500}
     assert len(rig.records()) == 1500
     assert rig.store.counters.compacted == 3000
     assert rig.all().count == 1500
@@ -262,5 +267,26 @@ def test_partly_removed_history_changes_no_key_after_a_restart(
     expected = rig.all(), rig.hash_kv()
     while job := rig.reopen():
         assert (rig.all(), rig.hash_kv()) == expected
-        job.step()
+        remove_some(job)
     assert mains(rig) == ["101", "103"]
+
+
+def test_records_are_removed_in_the_order_of_the_file() -> None:
+    rig = frequently_written()
+    rig.store.compactions.batch_revisions = 10
+    before = rig.records()
+    remove_some(rig.store.compact(103))
+    assert rig.records() == before[10:]
+
+
+def test_compaction_waits_for_a_hash_of_a_later_revision(rig: Rig) -> None:
+    expected = rig.hash_kv()
+    hashing = rig.store.hash_kv(0)
+    job = rig.store.compact(6)
+    for _ in range(10):
+        job.step()
+    finish(hashing)
+    assert hashing.hash == expected
+    del hashing
+    finish(job)
+    assert mains(rig) == ["6", "7"]
