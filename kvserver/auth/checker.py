@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -52,7 +52,7 @@ class Checker:
         if rights is None and not is_revocation:
             store.check_revision(identity)
 
-    def _keys_to_check(self, identity: Identity, lease_id: int) -> list[bytes]:
+    def _keys_to_check(self, identity: Identity, lease_id: int) -> Sequence[bytes]:
         """At most two keys of a lease. A user who may read or write them may do so with all."""
         keys = self._lease_keys(lease_id)
         if len(keys) <= 2:
@@ -60,14 +60,14 @@ class Checker:
         rights = self.store.rights(identity)
         return [granted.first_missing(keys) or keys[0] for granted in (rights.read, rights.write)]
 
-    def permit_keys(self, identity: Identity, is_write: bool, keys: Iterable[bytes]) -> None:
-        """Raise unless the identity is a user that may read or write each of these keys."""
+    def permit_keys(self, identity: Identity, is_write: bool, keys: Sequence[bytes]) -> None:
+        """Raise unless the identity is a user that may read or write all these ascending keys."""
         if not self.store.is_enabled:
             return
         rights = self.store.rights(identity)
         if rights.is_root:
             return
-        if (rights.write if is_write else rights.read).first_missing(sorted(keys)) is not None:
+        if (rights.write if is_write else rights.read).first_missing(keys) is not None:
             raise errors.PermissionDenied
 
     def permit_user(self, identity: Identity) -> None:

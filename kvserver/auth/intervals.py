@@ -7,7 +7,7 @@ whichever permissions it came from (§4).
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 OPEN_END = b"\x00"
 """As a range end: all keys from the first one on. It can't be the end of any other range."""
@@ -57,7 +57,7 @@ class Intervals:
         at = bisect_right(self._firsts, key) - 1
         return at >= 0 and key < self._ends[at] and range_end <= self._ends[at]
 
-    def first_missing(self, keys: list[bytes]) -> bytes | None:
+    def first_missing(self, keys: Sequence[bytes]) -> bytes | None:
         """The first of the ascending `keys` that isn't in the set. Checks one key per interval."""
         position = 0
         while position < len(keys):

@@ -7,7 +7,7 @@ can't be forgotten (spec/auth.md §3, traps 1-3, 11).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from kvserver.proto import rpc_pb2
@@ -16,7 +16,7 @@ from kvserver.proto.plain import PlainPut, PlainTxn
 READ, WRITE = False, True
 Demand = tuple[bool, bytes, bytes]
 """(is a write, key, range_end)."""
-LeaseKeys = Callable[[int], list[bytes]]
+LeaseKeys = Callable[[int], Sequence[bytes]]
 """The keys attached to a lease, ascending; none of an unknown one."""
 
 

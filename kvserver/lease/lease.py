@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf
 
 from sortedcontainers import SortedList
@@ -43,12 +44,11 @@ class Lease:
         elif keys == key:
             self._keys = None
 
-    def keys(self) -> list[bytes]:
-        """The attached keys in ascending order (spec/lease.md V2)."""
+    def keys(self) -> Sequence[bytes]:
+        """The attached keys in ascending order (spec/lease.md V2). Not a copy."""
         if self._keys is None:
             return []
-        # A slice copies whole sublists, in a third of the time of iterating.
-        return [self._keys] if isinstance(self._keys, bytes) else self._keys[:]
+        return [self._keys] if isinstance(self._keys, bytes) else self._keys
 
     def life_seconds(self) -> int:
         """Its remaining time under a new primary: from the checkpoint if there is one, else the

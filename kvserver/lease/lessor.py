@@ -10,9 +10,9 @@ Owner: the event loop. Without a clock: `now` is a monotonic time in seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from math import ceil, inf
-from typing import Final
+from typing import Final, cast
 
 from kvserver.errors import LeaseExist, LeaseNotFound, LeaseTTLTooLarge
 from kvserver.lease.checkpoints import Checkpoints
@@ -90,7 +90,8 @@ class Lessor:
             raise LeaseNotFound
         self.revoked_total += 1
         self._wake(lease_id)
-        return lease.keys()
+        # A slice is a list, copied in a third of the time of iterating.
+        return cast(list[bytes], lease.keys()[:])
 
     def checkpoint(self, lease_id: int, remaining_seconds: int, now: float) -> bool:
         """Store the remaining time of a lease. False if there is no such lease (C2)."""
@@ -137,7 +138,7 @@ class Lessor:
         if lease is not None:
             lease.detach(key)
 
-    def keys(self, lease_id: int) -> list[bytes]:
+    def keys(self, lease_id: int) -> Sequence[bytes]:
         """The keys of a lease, in ascending order; none of an unknown one. Those of a long deletion
         may not be detached yet: requests use `MemberLoop.lease_keys`."""
         lease = self._leases.get(lease_id)

@@ -10,7 +10,7 @@ Proposals that arrive while entries are being written are the next batch (group 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -340,9 +340,13 @@ class MemberLoop:
         """The last entry whose effects are in the state machines."""
         return self.apply_loop.applied_index
 
-    def lease_keys(self, lease_id: int) -> list[bytes]:
-        """The keys of a lease, in ascending order; none of an unknown one."""
-        return self.store.still_attached(self.lessor.keys(lease_id))
+    def lease_keys(self, lease_id: int) -> Sequence[bytes]:
+        """The keys of a lease, in ascending order; none of an unknown one. Valid until the next
+        entry is applied: permission checks of every put can't afford a copy."""
+        keys = self.lessor.keys(lease_id)
+        if keys and self.store.index.pending_count(keys[0], keys[-1] + b"\0"):
+            return self.store.still_attached(list(keys))
+        return keys
 
     # -- leadership
 

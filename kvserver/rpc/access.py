@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
@@ -185,10 +185,10 @@ class Access:
         self.permit(stream, rpc_pb2.WatchCreateRequest(key=key, range_end=range_end))
 
     def permit_lease_keys(
-        self, call: AnyCall | AnyStream, access: str, keys: Iterable[bytes]
+        self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]
     ) -> None:
         """Used by the lease service: the caller must be a known user with permission for these keys
-        of the lease."""
+        of the lease, which are ascending."""
         if self.store.is_enabled:
             self.checker.permit_keys(self.identity(call), access == "write", keys)
 

@@ -8,7 +8,7 @@ checkpoint to clear, or there is no primary here.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -32,7 +32,7 @@ APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Keep-alives of one stream that share their checks and one DATA frame."""
 
-Authorize = Callable[[AnyCall | AnyStream, str, Iterable[bytes]], None]
+Authorize = Callable[[AnyCall | AnyStream, str, Sequence[bytes]], None]
 """(call, "read" or "write", keys of the lease): raises `RequestError` when the caller may not.
 With no keys it asks only for a known caller (spec/lease.md G1, K11, T4, L2)."""
 
@@ -144,7 +144,7 @@ class LeaseService:
                 response = await self._leader.time_to_live(request)
                 if response is not None:
                     if request.keys:
-                        self._permit(call, "read", response.keys)
+                        self._permit(call, "read", sorted(response.keys))
                     response.ClearField("header")
                     header = member.header(member.store.revision)
                     call.reply(header + response.SerializeToString())
@@ -303,7 +303,7 @@ class LeaseService:
         node = self._member.node
         return bool(node.observable_commit_index > node.committed)
 
-    def _permit(self, call: AnyCall | AnyStream, access: str, keys: Iterable[bytes]) -> None:
+    def _permit(self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]) -> None:
         if self._authorize is not None:
             self._authorize(call, access, keys)
 

@@ -70,7 +70,7 @@ class FakeMember:
         """Applied when a reader waits for all committed entries."""
 
     def lease_keys(self, lease_id: int) -> list[bytes]:
-        return self.lessor.keys(lease_id)
+        return list(self.lessor.keys(lease_id))
 
     def check_quota(self, cost: int) -> None:
         if not self.has_room:
