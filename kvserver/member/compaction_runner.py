@@ -13,6 +13,8 @@ from kvserver.member.storage import MemberStorage
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.storage.mvcc.compaction import CompactionJob
 
+DIRTY_BYTES_PER_WRITTEN = 4
+
 
 class CompactionStats:
     """Durations of compactions, for the metrics."""
@@ -42,6 +44,8 @@ class CompactionRunner:
         self._started = 0.0
         self._dirty_bytes = 0
         """Of the steps since this runner last waited for a flush."""
+        self._flushed_bytes = 0
+        """`MemberStorage.flushed_bytes` when it began to wait."""
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -55,6 +59,7 @@ class CompactionRunner:
         self._jobs.append(job)
         if len(self._jobs) == 1:
             self._started = self._clock.monotonic()
+            self._flushed_bytes = self._storage.flushed_bytes
             self._loop.call_soon(self._step)
 
     def when_finished(self, callback: Callable[[], None]) -> None:
@@ -93,10 +98,12 @@ class CompactionRunner:
         interval = self._pause_seconds * job.last_step.batches
         next_at = now + max(interval - took, interval / 2, took)
         self._dirty_bytes += job.last_step.dirty_bytes
-        if self._dirty_bytes < COMPACTION_FLUSH_BYTES:
+        # Heavy writes make flushes large anyway, and the compaction has to outpace them.
+        written = self._storage.flushed_bytes - self._flushed_bytes
+        if self._dirty_bytes < COMPACTION_FLUSH_BYTES + DIRTY_BYTES_PER_WRITTEN * written:
             self._step_at(next_at)
         else:
-            self._dirty_bytes = 0
+            self._dirty_bytes, self._flushed_bytes = 0, self._storage.flushed_bytes
             self._storage.when_durable(lambda: self._step_at(next_at))
 
     def _step_at(self, time: float) -> None:

@@ -109,6 +109,8 @@ class MemberStorage:
         self._is_flush_wanted = False
         self._timer: asyncio.TimerHandle | None = None
         self._flush_started = 0.0
+        self.flushed_bytes = 0
+        """Total size of the new records of all flushes that have begun."""
         self._waiters: list[tuple[int, Callable[[], None]]] = []
 
     @property
@@ -198,6 +200,7 @@ class MemberStorage:
         if job is not None:
             self._is_job_under_way = True
             self._flush_started = self._clock.monotonic()
+            self.flushed_bytes += self.backend.pending_bytes
             self._flush.submit(job, self._flushed)
 
     def _flushed(self, job: Job) -> None:

@@ -9,7 +9,6 @@ import pytest
 from kvserver.member import apply_loop
 from kvserver.member.wal_thread import WalThread
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.flush import FlushJob
 from kvserver.watch import hub, long_revision
 from tests.support.fake_member import until
 from tests.support.in_process import Member, running
@@ -157,23 +156,3 @@ async def test_wal_thread_may_run_between_the_steps_for_watchers(
         assert len((await stream.read()).events) == len(KEYS)
         assert len(calls) >= len(KEYS)
         stream.cancel()
-
-
-async def test_compaction_waits_for_its_flushes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.member.compaction_runner.COMPACTION_FLUSH_BYTES", 1)
-    removals: list[int] = []
-    run = FlushJob.run
-
-    def counted(job: FlushJob, grant: Any) -> None:
-        removals.append(len(job.buffer.removed))
-        run(job, grant)
-
-    monkeypatch.setattr(FlushJob, "run", counted)
-    async with running(tmp_path, max_txn_ops=len(KEYS), compaction_batch_limit=100) as member:
-        await put_keys(member)
-        await member.kv.DeleteRange(DELETE)
-        await member.kv.Put(rpc_pb2.PutRequest(key=b"z"))
-        await member.kv.Compact(rpc_pb2.CompactionRequest(revision=4, physical=True))
-    assert 0 < max(removals) <= 200

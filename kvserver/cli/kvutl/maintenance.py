@@ -109,7 +109,8 @@ class Records:
         self._pieces = database.items(KEY)
         self._waiting: list[Pair] = []
 
-    def scan(self, first: bytes, last: bytes, limit: int) -> list[Pair]:
+    def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
+        """Ignores `bytes_max`, which only keeps the steps of a running member short."""
         while len(self._waiting) < limit:
             piece = next(self._pieces, None)
             if piece is None:

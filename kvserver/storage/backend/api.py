@@ -123,8 +123,9 @@ class Backend(Protocol):
         """The records of these keys, in the same order. A missing one is a FatalError, because the
         index contains only keys of existing records."""
 
-    def scan(self, first: bytes, last: bytes, limit: int) -> list[Pair]:
-        """At most `limit` records with first <= key < last, ascending."""
+    def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
+        """At most `limit` records with first <= key < last, ascending. With `bytes_max`, the
+        record that reaches this total size is the last one."""
 
     def scan_all(self) -> Iterator[list[Pair]]:
         """Every record, ascending, in pieces: for the rebuild of the index at start.

@@ -41,7 +41,12 @@ from kvserver.storage.backend.long_names import NAMED_TABLES, stored_key, whole_
 from kvserver.storage.backend.read_ahead import ReadAheadJob, ResidentRecords
 from kvserver.storage.backend.snapshot import LmdbSnapshot
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TERM
-from kvserver.storage.backend.write_buffer import WriteBuffer, merge_rows, record_pieces
+from kvserver.storage.backend.write_buffer import (
+    WriteBuffer,
+    bounded_pieces,
+    merge_rows,
+    record_pieces,
+)
 
 BULK_RECORDS: Final = 100
 """Records per piece of `scan_all`. So few stay in the processor's cache; with 10,000, building the
@@ -140,7 +145,7 @@ class LmdbBackend:
     def file(self) -> DatabaseFile:
         return self._environment.file
 
-    def scan(self, first: bytes, last: bytes, limit: int) -> list[Pair]:
+    def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
         flushing, active = self._flushing.removed, self._active.removed
         with lmdb_errors("cannot read the backend"):
             cursor = self._reader.cursor()
@@ -153,7 +158,8 @@ class LmdbBackend:
             if flushing or active:
                 # mypyc would turn a generator expression into a list of all records.
                 pairs = filter(lambda p: p[0] not in active and p[0] not in flushing, pairs)
-            return list(islice(pairs, limit))
+            pairs = islice(pairs, limit)
+            return next(bounded_pieces(pairs, limit, bytes_max), []) if bytes_max else list(pairs)
 
     def scan_all(self) -> Iterator[list[Pair]]:
         layers = (self._flushing, self._active)

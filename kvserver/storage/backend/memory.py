@@ -177,14 +177,16 @@ class MemoryBackend:
             name = missing.args[0].hex()
             raise FatalError(f"record {name} is in the index but not in the backend") from None
 
-    def scan(self, first: bytes, last: bytes, limit: int) -> list[Pair]:
+    def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
         records = self._now[KEY]
         pairs: list[Pair] = []
+        size = 0
         for position in range(bisect_left(self._keys(), first), len(self._sorted_keys)):
             key = self._sorted_keys[position]
-            if key >= last or len(pairs) >= limit:
+            if key >= last or len(pairs) >= limit or 0 < bytes_max <= size:
                 break
             pairs.append((key, records[key]))
+            size += len(records[key])
         return pairs
 
     def scan_all(self) -> Iterator[list[Pair]]:

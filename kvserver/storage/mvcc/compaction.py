@@ -191,6 +191,7 @@ class CompactionJob:
         "_compaction",
         "_hashes",
         "_next_key",
+        "_oldest",
         "_removable",
         "_scan",
         "_store",
@@ -211,6 +212,8 @@ class CompactionJob:
         """Where the pass over the keys continues; None at its end."""
         self._removable = _RevisionSet()
         """Removed from the index, but not yet from the backend."""
+        self._oldest = self._bound
+        """Of these. Without a hash, the second pass begins there."""
         step_records = min(STEP_RECORDS, max(store.compactions.batch_revisions, 1))
         self._scan = HashScan(
             store.backend, revision, compaction.previous, self._removable.others, step_records
@@ -266,6 +269,9 @@ class CompactionJob:
                 self._removable.shard(revision).add(revision)
                 keys[revision] = key
             self._store.index.remove_oldest(key, history, count)
+        if not self._hashes:
+            self._oldest = min([self._oldest, *keys])
+            self._scan.skip_to(self._oldest)
         archive = self._store.compactions.archive
         if archive is not None:
             puts = [revision for revision in keys if not is_tombstone(revision)]

@@ -29,7 +29,7 @@ SEED = extend_crc(0, b"key")
 """The hash begins with the name of the table."""
 STEP_RECORDS = 500
 """For each record, the key may have to be looked up among a million."""
-STEP_BYTES = 4_000_000
+STEP_BYTES = 2_000_000
 
 Kept = Callable[[list[Pair]], list[Pair]]
 """Those of some records that are what their keys are at the hashed revision (the set L of X2)."""
@@ -94,15 +94,21 @@ class HashScan:
         """Go on for at most limits.SLICE_SECONDS_MAX; True at the end."""
         if not self._bound:
             return True  # a negative revision: the bare word (X3)
-        pairs = self.last_read = self._backend.scan(self._next, self._bound, self._limit)
+        pairs = self.last_read = self._backend.scan(
+            self._next, self._bound, self._limit, STEP_BYTES
+        )
         if not pairs:
             return True
-        is_last = len(pairs) < self._limit
         self._next = pairs[-1][0] + b"\0"
         size = sum(len(record) for _, record in pairs)
+        is_last = len(pairs) < self._limit and size < STEP_BYTES
         self._limit = max(1, min(self._step_records, len(pairs) * STEP_BYTES // (size + 1)))
         self._add(self._without_tombstones_at_compact_revision(pairs))
         return is_last
+
+    def skip_to(self, key: bytes) -> None:
+        """Go on at this revision key, for a caller that only needs `last_read`."""
+        self._next = key
 
     def upcoming(self) -> Span:
         """What the next step reads."""

@@ -184,7 +184,8 @@ class BackendMachine(RuleBasedStateMachine):
     @rule(first=st.integers(0, 60), length=st.integers(0, 60), limit=st.integers(0, 100))
     def scan(self, first: int, length: int, limit: int) -> None:
         bounds = (revision_key(first), revision_key(first + length), limit)
-        assert self.lmdb.scan(*bounds) == self.memory.scan(*bounds)
+        for bytes_max in (0, 5000):
+            assert self.lmdb.scan(*bounds, bytes_max) == self.memory.scan(*bounds, bytes_max)
 
     @rule(table=small_tables, key=small_keys)
     def get_from(self, table: str, key: bytes) -> None:

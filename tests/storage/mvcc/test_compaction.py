@@ -6,6 +6,7 @@ import pytest
 
 from kvserver.errors import Compacted, FutureRev
 from kvserver.storage.mvcc import compaction
+from kvserver.storage.mvcc.hash import STEP_BYTES
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
 from tests.storage.mvcc.rig import ALL, Delete, Put, Range, Rig, Txn, finish, flush, keys, txn
 
@@ -290,3 +291,14 @@ def test_compaction_waits_for_a_hash_of_a_later_revision(rig: Rig) -> None:
     del hashing
     finish(job)
     assert mains(rig) == ["6", "7"]
+
+
+def test_step_ends_after_few_large_records() -> None:
+    rig = Rig()
+    for _ in range(9):
+        rig.put(b"a", bytes(STEP_BYTES // 2))
+    job = rig.store.compact(10)
+    remove_some(job)
+    assert len(rig.records()) == 7
+    finish(job)
+    assert mains(rig) == ["10"]
