@@ -14,6 +14,7 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.storage.mvcc.compaction import CompactionJob
 
 DIRTY_BYTES_PER_WRITTEN = 4
+"""Bytes of pages that a compaction may additionally change for each byte that clients write."""
 
 
 class CompactionStats:
@@ -22,7 +23,7 @@ class CompactionStats:
     def __init__(self) -> None:
         self.pause_ms = Histogram(exponential(1, 2, 13))
         self.index_pause_ms = Histogram(exponential(0.5, 2, 14))
-        """The same pauses: the steps of both passes count for both."""
+        """Has the same values as `pause_ms`."""
         self.total_ms = Histogram(exponential(100, 2, 14))
         self.last_seconds = 0.0
         """When the last compaction was finished, in Unix time."""
@@ -43,9 +44,9 @@ class CompactionRunner:
         self._waiters: list[Callable[[], None]] = []
         self._started = 0.0
         self._dirty_bytes = 0
-        """Of the steps since this runner last waited for a flush."""
+        """Estimated size of the pages changed since the last wait for a flush."""
         self._flushed_bytes = 0
-        """`MemberStorage.flushed_bytes` when it began to wait."""
+        """`MemberStorage.flushed_bytes` at the start of that wait."""
         self._is_stopped = False
 
     def stop(self) -> None:

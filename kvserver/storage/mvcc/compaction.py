@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 HASHES_MAX: Final = 10
 """Compaction hashes that are remembered (X5)."""
 STEP_RECORDS: Final = 1000
-"""Records of one step. A write may have to wait for two or three steps."""
+"""Records handled in one step. A write may have to wait for two or three steps."""
 PAGE_KEYS: Final = 250
 STEP_KEYS: Final = 10_000
 """Keys that one step looks at, a page at a time. Most have nothing to remove."""
@@ -213,7 +213,7 @@ class CompactionJob:
         self._removable = _RevisionSet()
         """Removed from the index, but not yet from the backend."""
         self._oldest = self._bound
-        """Of these. Without a hash, the second pass begins there."""
+        """The oldest removable revision. Without a hash, the second pass begins there."""
         step_records = min(STEP_RECORDS, max(store.compactions.batch_revisions, 1))
         self._scan = HashScan(
             store.backend, revision, compaction.previous, self._removable.others, step_records
@@ -244,7 +244,7 @@ class CompactionJob:
         return self._scan.upcoming() if self._next_key is None else None
 
     def _next_keys(self) -> list[tuple[bytes, KeyHistory, int]]:
-        """The next keys that lose revisions, with their histories and the number of these."""
+        """The next keys to compact, as (key, history, number of revisions to remove)."""
         found: list[tuple[bytes, KeyHistory, int]] = []
         keys = histories = 0
         room = STEP_RECORDS

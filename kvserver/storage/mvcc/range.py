@@ -30,7 +30,7 @@ STEP_COST: Final = int(SLICE_SECONDS_MAX * 1_000_000 / 2)
 """Work of one step in units of about a microsecond; half, because machines differ."""
 
 LARGE_BYTES: Final = 512 * 1024
-"""From this size on, a response is sent in its parts."""
+"""A response of this size, or one with already joined slices, is sent in parts."""
 
 _NONE: Final = rpc_pb2.RangeRequest.NONE
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND

@@ -73,7 +73,7 @@ class Answer:
         self.kv_count = 0
         """Records in `parts`."""
         self.final_parts = 0
-        """So many of the first parts are not joined any further."""
+        """Number of leading parts that will not be joined again."""
         self.more = False
         self.request: ReaderRequest | None = None
         """What a reader process may do before the next step."""
