@@ -27,7 +27,7 @@ from tests.support.etcd_binaries import REPOSITORY, find_etcd37
 from tests.support.kubernetes import ControlPlane, control_plane, find_kubernetes, find_seaweedfs
 from tests.support.servers_proc import free_port, wait_until
 
-KEYDECK, ETCD37 = "keydeck:test", "etcd:v3.7.1"
+KEYDECK, ETCD37 = "keydeck:test", "etcd:v3.7.5"
 SEAWEEDFS = "seaweedfs:test"
 SECONDS_MAX = 100.0
 KINDS: dict[str, Any] = {

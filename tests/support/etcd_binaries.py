@@ -21,9 +21,11 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from tests.support.missing import missing
+
 REPOSITORY = Path(__file__).resolve().parents[2]
 VERSION35 = "3.5.36"
-VERSION37 = "3.7.1"
+VERSION37 = "3.7.5"
 MODULE_COMMANDS = {
     "etcd": "go.etcd.io/etcd/server/v3",
     "etcdctl": "go.etcd.io/etcd/etcdctl/v3",
@@ -89,6 +91,14 @@ def find_etcd35(*, build: bool = True) -> EtcdRelease | None:
 def find_etcd37(*, build: bool = True) -> EtcdRelease | None:
     """See `_find_built`."""
     return _find_built("KEYDECK_ETCD37", VERSION37, build)
+
+
+@cache
+def etcd_release(version: str = "3.7") -> EtcdRelease:
+    """The release of a line, such as "3.5", or an exact one, such as "3.5.16"."""
+    exact = {"3.5": VERSION35, "3.6": "3.6.17", "3.7": VERSION37}.get(version, version)
+    release = find_etcd34() if version == "3.4" else _find_built("KEYDECK_ETCD", exact, True)
+    return release or missing(f"etcd {version}", "run `make tools`")
 
 
 def _find_built(override: str, version: str, build: bool) -> EtcdRelease | None:
