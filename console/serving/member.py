@@ -73,7 +73,7 @@ def command_line(place: Place, cluster: Sequence[Place]) -> list[str]:
     program = os.environ.get("KEYDECK_MEMBER_COMMAND")
     initial = ",".join(f"{other.name}={other.peer_url}" for other in cluster)
     return [
-        *(program.split() if program else [sys.executable, "-m", "kvserver"]),
+        *(program.split() if program else [sys.executable, "-P", "-m", "kvserver"]),
         f"--name={place.name}",
         f"--data-dir={place.data_dir}",
         f"--listen-client-urls={place.client_url}",
@@ -148,7 +148,7 @@ def start_compiler() -> subprocess.Popen[bytes] | None:
         os.nice(19)
 
     return subprocess.Popen(
-        [sys.executable, "-m", "kvserver.cli.compile"],
+        [sys.executable, "-P", "-m", "kvserver.cli.compile"],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,

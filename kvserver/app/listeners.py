@@ -14,9 +14,7 @@ from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.platform.processes import number_of_processes
 from kvserver.tls import DialTls, ServerTls, TlsSettings
-from kvserver.tls.processes import Processes
 from kvserver.transport import Server as Transport
 from kvserver.transport import TlsSource, address_to_listen_at, host_and_port
 
@@ -32,9 +30,7 @@ class Listeners:
         self._config = config
         self._clock = clock
         self._log = log
-        clients = self._client_settings()
-        self._processes = self._tls_processes(clients)
-        self._clients = self._server_tls(clients, is_peer=False, processes=self._processes)
+        self._clients = self._server_tls(self._client_settings(), is_peer=False)
         peers = self._peer_settings()
         self._peers = self._server_tls(peers, is_peer=True)
         # An attacker who answers DNS queries could name their own host, with a certificate that
@@ -54,8 +50,6 @@ class Listeners:
         """Serves gRPC and HTTP on the client URLs, unless HTTP has its own URLs, and `monitoring`
         on the metrics URLs, with the same TLS settings."""
         config, tls = self._config, self._clients
-        if self._processes is not None:
-            self._processes.start()
         apart = config.listen_client_http_urls
         await self._listen(
             transport, config.listen_client_urls, tls, "client", serve_http=not apart
@@ -111,23 +105,9 @@ class Listeners:
                 url=url,
             )
 
-    def stop(self) -> None:
-        """Called after all connections have been closed."""
-        if self._processes is not None:
-            self._processes.stop()
-
     # -- TLS
 
-    def _tls_processes(self, settings: TlsSettings) -> Processes | None:
-        """The processes that encrypt the connections of clients, if there are enough processors."""
-        count = number_of_processes(self._config.tls_processes)
-        if settings.is_empty or not count:
-            return None
-        return Processes(settings, count, self._log.info, self._log.warn)
-
-    def _server_tls(
-        self, settings: TlsSettings, *, is_peer: bool, processes: Processes | None = None
-    ) -> ServerTls | None:
+    def _server_tls(self, settings: TlsSettings, *, is_peer: bool) -> ServerTls | None:
         """None without a certificate. `config/validate.py` ensures that there are no https URLs
         then."""
         if settings.is_empty:
@@ -141,7 +121,6 @@ class Listeners:
             settings,
             self._log.warn,
             checks_origin=is_peer and not self._config.peer_skip_client_san_verification,
-            processes=processes,
         )
 
     def _client_settings(self) -> TlsSettings:

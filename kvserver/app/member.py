@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from kvserver.app.bootstrap import Recovered, make_state
 from kvserver.app.cluster import ClusterMember
@@ -36,9 +36,6 @@ from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.author_log import DISABLED, AuthorLog
 from kvserver.storage.filesystem import FileSystem
 from kvserver.transport.traffic import Traffic
-
-if TYPE_CHECKING:
-    from kvserver.storage.revision_archive import RevisionArchive
 
 
 class MakeNetwork(Protocol):
@@ -74,7 +71,6 @@ class Dependencies(NamedTuple):
     log: Logger
     raft_limits: RaftLimits = RaftLimits()
     authors: AuthorLog = DISABLED
-    archive: RevisionArchive | None = None
     lag_probe_seconds: float = PROBE_SECONDS
     plan: Plan = plan_ready
 
@@ -90,7 +86,6 @@ class Core:
         auth = self._make_auth(deps)
         state = make_state(recovered.backend, auth, config, recovered.known_members)
         interrupted_compaction = state.restore(recovered.backend)
-        self.archive = state.store.compactions.archive = deps.archive
         node = self._make_node(deps)
         disk = Disk(
             recovered.backend,
@@ -159,5 +154,3 @@ class Core:
         self.periodic.stop()
         self.member.stop()
         self.storage.stop()
-        if self.archive is not None:
-            self.archive.stop()

@@ -6,7 +6,7 @@ import asyncio
 import gc
 import os
 import random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvserver.app.bootstrap import Recovered, defragment_if_worth_it, recover
 from kvserver.app.listeners import Listeners
@@ -28,23 +28,17 @@ from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints
 from kvserver.platform.clock import Clock, SystemClock
 from kvserver.platform.compiled import is_compiled
-from kvserver.platform.processes import number_of_processes
 from kvserver.platform.url_resolution import local_host
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_log import AuthorLog
-from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.bbolt.convert import from_etcd
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.transport import Server as Transport
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
-
-if TYPE_CHECKING:
-    from kvserver.member.reader_processes import ReaderProcesses
-    from kvserver.storage.revision_archive import RevisionArchive
 
 MEGABYTE = 1 << 20
 
@@ -123,32 +117,11 @@ class MemberServer:
                 loop.call_later,
                 OPERATIONS,
             ),
-            archive=self._make_archive(),
         )
         self._core = Core(self._config, self._recovered, deps)
         self._cluster = self._core.cluster
         self._removed = self._core.member.inbox.removed
         self._serving = Serving(self._core, deps, self._layout)
-        self._readers = self._make_readers()
-
-    def _make_readers(self) -> ReaderProcesses | None:
-        """The processes that read large ranges, if there are enough processors."""
-        count = number_of_processes(self._config.range_processes)
-        backend = self._recovered.backend
-        if not count or not isinstance(backend, LmdbBackend):
-            return None
-        from kvserver.member.reader_processes import ReaderProcesses  # seldom needed
-
-        readers = backend.readers = ReaderProcesses(self._loop, backend, count, self._log)
-        return readers
-
-    def _make_archive(self) -> RevisionArchive | None:
-        size = self._config.archive_bytes
-        if not size:
-            return None
-        from kvserver.storage.revision_archive import RevisionArchive  # takes a while
-
-        return RevisionArchive(self._layout.archive, size, self._log)
 
     def _make_network(
         self, identity: Identity, membership: Membership, inbox: RaftInbox, storage: MemberStorage
@@ -273,11 +246,8 @@ class MemberServer:
             await asyncio.wait((waiting, self._fatal), return_when=asyncio.FIRST_COMPLETED)
             waiting.cancel()
             await self._flush_thread.close()
-        self._listeners.stop()
         self._wal_thread.stop()
         self._core.storage.read_ahead.stop()
-        if self._readers is not None:
-            self._readers.stop()
         self._recovered.backend.close()
         self._recovered.wal.close()
         self._lock.release()

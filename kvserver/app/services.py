@@ -28,7 +28,7 @@ from kvserver.member.hashing import HashWorker
 from kvserver.observability.logs import Logger
 from kvserver.observability.metrics import Registry
 from kvserver.platform.clock import Clock
-from kvserver.platform.processes import available_cores
+from kvserver.platform.processors import available_cores
 from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rpc.access import Access
@@ -51,7 +51,6 @@ from kvserver.rpc.lock import LockService
 from kvserver.rpc.lock_queue import LockQueue
 from kvserver.rpc.maintenance import MaintenanceService
 from kvserver.rpc.member_changes import MemberChanges
-from kvserver.rpc.past_ranges import PastRanges
 from kvserver.rpc.peer_hashes import PeerHashes
 from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.rpc.read_times import ReadTimes
@@ -115,7 +114,6 @@ class Serving:
         self._network = network
         self._traffic = deps.clients
         self._bcrypt_cost = core.bcrypt_cost
-        self._archive = core.archive
         self._log = log
         self._received = SnapshotReceiver(
             loop=loop,
@@ -268,9 +266,7 @@ class Serving:
         ).methods(size)
         yield from DowngradeService(member, gate).methods(size)
         yield from self._snapshots.methods(size)
-        yield from ChangesService(
-            self._storage.authors, PastRanges(member, self._archive), gate, access, self._loop
-        ).methods(size)
+        yield from ChangesService(self._storage.authors, gate, self._loop).methods(size)
         yield from ClientsService(
             self._traffic, self._busy_keys, member.member_id, member.hub, gate, access, self._log
         ).methods(size)

@@ -75,7 +75,6 @@ RULES: dict[str, Rule] = {
     _ELECTION + "Resign": Rule.INNER,
     "/keydeckpb.Changes/Authors": Rule.ADMIN,
     "/keydeckpb.Changes/RevisionAt": Rule.USER,
-    "/keydeckpb.Changes/RangeAt": Rule.REQUEST,
     "/keydeckpb.Clients/List": Rule.ADMIN,
     "/keydeckpb.Clients/BusyKeys": Rule.ADMIN,
     "/keydeckpb.Clients/Disconnect": Rule.ADMIN,

@@ -33,12 +33,10 @@ class Config(NamedTuple):
     max_wals: int
     author_log_bytes: int
     author_log_retention: float
-    archive_bytes: int
     quota_backend_bytes: int
     backend_bbolt_freelist_type: str
     backend_batch_interval: float
     backend_batch_limit: int
-    range_processes: int
     max_txn_ops: int
     max_request_bytes: int
     max_concurrent_streams: int
@@ -108,7 +106,6 @@ class Config(NamedTuple):
     cipher_suites: tuple[str, ...]
     tls_min_version: str
     tls_max_version: str
-    tls_processes: int
     cors: tuple[str, ...]
     host_whitelist: tuple[str, ...]
 

@@ -105,8 +105,6 @@ _group(
     ("author-log-bytes", UINT, "67108864",
      "Size of the records of who wrote each revision, which kvctl blame reads; 0 keeps none."),
     ("author-log-retention", DURATION, "0s", "Their maximum age; 0 means no limit."),
-    ("archive-bytes", UINT, "0",
-     "Size of an archive of compacted revisions, which kvctl can still read; 0 keeps none."),
     ("quota-backend-bytes", INT, "0",
      "Database size in bytes above which writes fail; 0 means 2 GiB, a negative value no limit."),
     ("backend-bbolt-freelist-type", STRING, "map", "Freelist type of bbolt. (no effect)"),
@@ -114,9 +112,6 @@ _group(
      "Maximum time between two database commits; 0 means 100ms."),
     ("backend-batch-limit", INT, "0",
      "Maximum number of changes between two database commits; 0 means 10000."),
-    ("range-processes", INT, "-1",
-     "Processes that read the records of large ranges; -1 means one for every two processors "
-     "beyond the second, 0 none."),
     ("max-txn-ops", UINT, "128", "Maximum number of operations in a transaction."),
     ("max-request-bytes", UINT, "1572864", "Maximum size of a request in bytes."),
     ("max-concurrent-streams", UINT32, "4294967295",
@@ -241,9 +236,6 @@ _group(
      "TLS 1.2 cipher suites, IANA names; empty means OpenSSL's default."),
     ("tls-min-version", STRING, "TLS1.2", "TLS1.2 or TLS1.3."),
     ("tls-max-version", STRING, "", "TLS1.2 or TLS1.3; empty means the newest."),
-    ("tls-processes", INT, "-1",
-     "Processes that encrypt clients' connections; -1 means one for every two processors beyond "
-     "the second, 0 none."),
     ("cors", ORIGINS, "*", "Web origins that may use the JSON gateway."),
     ("host-whitelist", STRINGS, "*", "Host names accepted in HTTP requests without TLS."),
 )  # fmt: skip

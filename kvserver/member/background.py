@@ -17,7 +17,7 @@ from kvserver.member.proposals import Waiter
 from kvserver.member.runtime import Runtime
 from kvserver.member.storage import MemberStorage
 from kvserver.observability.histogram import Histogram, exponential
-from kvserver.storage.backend.api import ReaderRequest, Upcoming
+from kvserver.storage.backend.api import Upcoming
 
 RUNS_MAX: Final = 8
 
@@ -27,9 +27,8 @@ class Stepper(Protocol):
 
     def step(self) -> bool: ...
 
-    def upcoming(self) -> Upcoming | ReaderRequest | None:
-        """Records that the next step reads, as far as they may have to come from the disk, or those
-        that another process may encode before it."""
+    def upcoming(self) -> Upcoming | None:
+        """Records that the next step reads, as far as they may have to come from the disk."""
 
 
 class Caller(Waiter, Protocol):
@@ -133,17 +132,11 @@ class Background:
             self._runs.append(run)
 
     def _reads_first(self, run: _SlicedRun) -> bool:
-        """Whether the job has to wait for pages from the disk or for another process. It continues
-        afterwards."""
-        readers = self._storage.backend.readers
-        if run.is_prepared or (readers is None and not self.read_ahead.is_active):
+        """Whether the job has to wait for pages from the disk. It continues afterwards."""
+        if run.is_prepared or not self.read_ahead.is_active:
             return False
         upcoming = run.upcoming()
-        if isinstance(upcoming, ReaderRequest):
-            return readers is not None and readers.begin(upcoming, lambda: self._go_on(run))
-        if upcoming is None or not self.read_ahead.is_active:
-            return False
-        return self.read_ahead.begin(upcoming, lambda: self._go_on(run))
+        return upcoming is not None and self.read_ahead.begin(upcoming, lambda: self._go_on(run))
 
     def _go_on(self, run: _SlicedRun) -> None:
         run.is_prepared = True
@@ -194,7 +187,7 @@ class _SlicedRun:
         self.is_prepared = False
         """Whether what the next step reads has been read ahead."""
 
-    def upcoming(self) -> Upcoming | ReaderRequest | None:
+    def upcoming(self) -> Upcoming | None:
         return None if self._call.cancelled else self._job.upcoming()
 
     def step(self) -> bool:

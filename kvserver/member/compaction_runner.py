@@ -52,10 +52,6 @@ class CompactionRunner:
     def stop(self) -> None:
         self._is_stopped = True
 
-    @property
-    def is_active(self) -> bool:
-        return bool(self._jobs)
-
     def add(self, job: CompactionJob) -> None:
         self._jobs.append(job)
         if len(self._jobs) == 1:

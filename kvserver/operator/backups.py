@@ -40,7 +40,7 @@ for endpoint in "$@"; do
     kvutl snapshot status "$file.part" -w json > {RESULT}
     mv "$file.part" "$file"
     if [ -n "$S3_BUCKET" ]; then
-      if ! error=$(python -m kvserver.operator.s3 put "$file" 2>&1); then
+      if ! error=$(python -P -m kvserver.operator.s3 put "$file" 2>&1); then
         echo "$error" | tail -c 1000 > {RESULT}
         exit 1
       fi

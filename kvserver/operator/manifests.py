@@ -171,7 +171,7 @@ def _restore(spec: ClusterSpec, name: str, start: Start) -> Manifest:
         flags += [f"--bump-revision={spec.restore.bump_revision}", "--mark-compacted"]
     script = (
         f"[ -d {DATA}/data ] && exit; rm -rf {DATA}/new\n"
-        'if [ -n "$S3_BUCKET" ]; then python -m kvserver.operator.s3 get "${1##*/}" "$1"; fi\n'
+        'if [ -n "$S3_BUCKET" ]; then python -P -m kvserver.operator.s3 get "${1##*/}" "$1"; fi\n'
         f'kvutl snapshot restore "$@" --data-dir {DATA}/new && mv {DATA}/new {DATA}/data'
     )
     file = f"{BACKUPS}/{spec.restore.file}"

@@ -4,7 +4,6 @@ import grpc
 import warnings
 
 from kvserver.proto import changes_pb2 as kvserver_dot_proto_dot_changes__pb2
-from kvserver.proto import rpc_pb2 as kvserver_dot_proto_dot_rpc__pb2
 
 GRPC_GENERATED_VERSION = '1.86.0'
 GRPC_VERSION = grpc.__version__
@@ -45,11 +44,6 @@ class ChangesStub:
                 request_serializer=kvserver_dot_proto_dot_changes__pb2.RevisionAtRequest.SerializeToString,
                 response_deserializer=kvserver_dot_proto_dot_changes__pb2.RevisionAtResponse.FromString,
                 _registered_method=True)
-        self.RangeAt = channel.unary_stream(
-                '/keydeckpb.Changes/RangeAt',
-                request_serializer=kvserver_dot_proto_dot_rpc__pb2.RangeRequest.SerializeToString,
-                response_deserializer=kvserver_dot_proto_dot_rpc__pb2.RangeResponse.FromString,
-                _registered_method=True)
 
 
 class ChangesServicer:
@@ -67,14 +61,6 @@ class ChangesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RangeAt(self, request, context):
-        """Keys as of a revision, even a compacted one if the member has it in its archive. Uses the key,
-        range_end, revision and keys_only of the request; the response comes in parts, in key order.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_ChangesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -87,11 +73,6 @@ def add_ChangesServicer_to_server(servicer, server):
                     servicer.RevisionAt,
                     request_deserializer=kvserver_dot_proto_dot_changes__pb2.RevisionAtRequest.FromString,
                     response_serializer=kvserver_dot_proto_dot_changes__pb2.RevisionAtResponse.SerializeToString,
-            ),
-            'RangeAt': grpc.unary_stream_rpc_method_handler(
-                    servicer.RangeAt,
-                    request_deserializer=kvserver_dot_proto_dot_rpc__pb2.RangeRequest.FromString,
-                    response_serializer=kvserver_dot_proto_dot_rpc__pb2.RangeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -148,33 +129,6 @@ class Changes:
             '/keydeckpb.Changes/RevisionAt',
             kvserver_dot_proto_dot_changes__pb2.RevisionAtRequest.SerializeToString,
             kvserver_dot_proto_dot_changes__pb2.RevisionAtResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RangeAt(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/keydeckpb.Changes/RangeAt',
-            kvserver_dot_proto_dot_rpc__pb2.RangeRequest.SerializeToString,
-            kvserver_dot_proto_dot_rpc__pb2.RangeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,5 +1,4 @@
-"""The Changes service: who wrote a revision, which revision was the newest at a time, and what the
-keys were then.
+"""The Changes service: who wrote a revision, and which revision was the newest at a time.
 
 It is Keydeck's own. With authentication only users with role root may ask who it was.
 """
@@ -7,40 +6,28 @@ It is Keydeck's own. With authentication only users with role root may ask who i
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable, Iterator
 
 from google.protobuf.message import Message
 
 from kvserver import errors
-from kvserver.proto import changes_pb2, kv_pb2, rpc_pb2
-from kvserver.rpc.access import Access
-from kvserver.rpc.in_process import AnyCall, AnyStream
+from kvserver.proto import changes_pb2
+from kvserver.rpc.in_process import AnyCall
 from kvserver.rpc.interceptors import Interceptor, parse
-from kvserver.rpc.past_ranges import PastRanges
 from kvserver.storage.author_log import AuthorLog
-from kvserver.storage.mvcc.range_stream import check_range_stream
 from kvserver.transport import Method
 
 PREFIX = "/keydeckpb.Changes/"
 REVISIONS_MAX = 10_000
-PART_BYTES = 1 << 20
 
 
 class ChangesService:
     """Handlers of `keydeckpb.Changes`. Files are read in another thread."""
 
     def __init__(
-        self,
-        authors: AuthorLog,
-        past: PastRanges,
-        gate: Interceptor,
-        access: Access,
-        loop: asyncio.AbstractEventLoop,
+        self, authors: AuthorLog, gate: Interceptor, loop: asyncio.AbstractEventLoop
     ) -> None:
         self._authors = authors
-        self._past = past
-        self._access = access
         self._gate = gate
         self._loop = loop
 
@@ -48,7 +35,6 @@ class ChangesService:
         for name, handler in (("Authors", self.authors), ("RevisionAt", self.revision_at)):
             guarded = self._gate.unary(handler, learner_ok=True)
             yield Method(PREFIX + name, "unary", guarded, request_bytes_max)
-        yield Method(PREFIX + "RangeAt", "stream", self.range_at, request_bytes_max)
 
     def authors(self, call: AnyCall, body: bytes) -> None:
         request = parse(changes_pb2.AuthorsRequest, body)
@@ -62,23 +48,6 @@ class ChangesService:
         seconds = parse(changes_pb2.RevisionAtRequest, body).time
         answer = changes_pb2.RevisionAtResponse
         self._reply_later(call, lambda: answer(revision=self._authors.revision_at(seconds)))
-
-    async def range_at(self, stream: AnyStream) -> None:
-        self._gate.open_stream(stream)
-        async for body in stream:
-            request = parse(rpc_pb2.RangeRequest, body)
-            check_range_stream(request)
-            await self._access.settle(stream)
-            self._access.permit(stream, request)
-            left = request.limit or sys.maxsize
-            async for page in self._past.pages(request):
-                for part in _parts(page[:left], request):
-                    stream.send(part.SerializeToString())
-                    await stream.drain()
-                left -= len(page)
-                if left <= 0:
-                    return
-            return
 
     def _reply_later(self, call: AnyCall, read: Callable[[], Message]) -> None:
         self._authors.flush()
@@ -106,22 +75,3 @@ class ChangesService:
                 for one in self._authors.find(revisions)
             ]
         )
-
-
-def _parts(
-    page: list[kv_pb2.KeyValue], request: rpc_pb2.RangeRequest
-) -> Iterator[rpc_pb2.RangeResponse]:
-    """Splits the result into responses that every client accepts."""
-    part, size = rpc_pb2.RangeResponse(), 0
-    for kv in page:
-        if request.keys_only:
-            kv.ClearField("value")
-        part.count += 1
-        if not request.count_only:
-            part.kvs.append(kv)
-            size += kv.ByteSize()
-        if size > PART_BYTES:
-            yield part
-            part, size = rpc_pb2.RangeResponse(), 0
-    if part.count:
-        yield part

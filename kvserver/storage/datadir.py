@@ -8,7 +8,6 @@
                *.snap *.snap.db kvserver/storage/snap
         wal/   *.wal            kvserver/storage/wal; --wal-dir replaces it
         authors/                kvserver/storage/author_log.py
-        archive/                kvserver/storage/revision_archive.py, with --archive-bytes
       fixtures/                 self-signed TLS
 
 Keydeck's own files are inside `member/`, where etcd ignores them; the log is locked as etcd locks
@@ -74,10 +73,6 @@ class DataDir(NamedTuple):
     @property
     def authors(self) -> str:
         return os.path.join(self.member, "authors")
-
-    @property
-    def archive(self) -> str:
-        return os.path.join(self.member, "archive")
 
     @property
     def database(self) -> str:

@@ -63,10 +63,10 @@ def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | 
     return found
 
 
-def presented_serials(tls: Any) -> list[int]:
+def presented_serials(tls: ssl.SSLObject) -> list[int]:
     """The serial numbers of all certificates of the other side, its own first. Raises `TlsRefused`
     for a certificate that OpenSSL accepts but that can't be parsed."""
-    return [_serial(der) for der in presented(tls)]
+    return [_serial(der) for der in _presented(tls)]
 
 
 def _serial(der: bytes) -> int:
@@ -85,7 +85,7 @@ def _serial(der: bytes) -> int:
     return number
 
 
-def presented(tls: Any) -> list[bytes]:
+def _presented(tls: ssl.SSLObject) -> list[bytes]:
     public = getattr(tls, "get_unverified_chain", None)  # from Python 3.13 on
     if public is not None:
         return list(public() or ())

@@ -12,10 +12,9 @@ from kvserver.tls.certificates import (
 )
 from kvserver.tls.error_messages import explain
 from kvserver.tls.origin import Resolver, SystemResolver, check_origin
-from kvserver.tls.processes import Processes
 from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
-from kvserver.transport import TlsRefused, TlsSession
+from kvserver.transport import TlsRefused
 
 NOT_ALLOWED = "client certificate authentication failed"
 
@@ -30,12 +29,10 @@ class ServerTls:
         *,
         checks_origin: bool = False,
         resolver: Resolver | None = None,
-        processes: Processes | None = None,
     ) -> None:
         """Raises `TlsError` if the files cannot be used. `checks_origin`: a member has to come
         from where its certificate says that it lives."""
         settings.require_pair()
-        self._processes = processes
         files = (
             settings.cert_file,
             settings.key_file,
@@ -50,17 +47,11 @@ class ServerTls:
         self._resolver = resolver or SystemResolver()
         self._checks_origin = checks_origin and settings.demands_certificates
 
-    @property
-    def processes(self) -> Processes | None:
-        """The processes that encrypt connections, if they are ready."""
-        found = self._processes
-        return found if found is not None and found.is_ready else None
-
     def context(self) -> ssl.SSLContext:
         """The context for the next handshake."""
         return self._context.value()
 
-    async def check(self, tls: TlsSession, remote: str) -> None:
+    async def check(self, tls: ssl.SSLObject, remote: str) -> None:
         """Raises `TlsRefused` for clients whose certificate is valid but not allowed by the
         flags."""
         leaf = tls.getpeercert()

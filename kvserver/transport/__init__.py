@@ -15,7 +15,7 @@ from kvserver.transport.peer import Peer, host_and_port
 from kvserver.transport.server import ALPN_PROTOCOLS, Server
 from kvserver.transport.sockets import address_to_listen_at
 from kvserver.transport.stream import Stream
-from kvserver.transport.tls import TlsProcesses, TlsRefused, TlsSession, TlsSource
+from kvserver.transport.tls import TlsRefused, TlsSource
 
 __all__ = [
     "ALPN_PROTOCOLS",
@@ -30,9 +30,7 @@ __all__ = [
     "RpcError",
     "Server",
     "Stream",
-    "TlsProcesses",
     "TlsRefused",
-    "TlsSession",
     "TlsSource",
     "TransportLimits",
     "address_to_listen_at",

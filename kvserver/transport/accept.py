@@ -7,15 +7,13 @@ handshakes is limited.
 
 TLS starts after the first bytes have arrived, and they are then passed to the loop's TLS layer:
 uvloop can't pause reading in `connection_made`, so bytes of the handshake may arrive before
-`start_tls`. With enough processors, other processes do the encryption (`tls/processes.py`). Owner:
-the event loop.
+`start_tls`. Owner: the event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
+import ssl
 from typing import Any
 
 from kvserver.transport import frames
@@ -23,14 +21,7 @@ from kvserver.transport.connection import Http2Connection
 from kvserver.transport.endpoint import Endpoint
 from kvserver.transport.http1 import Http1Connection
 from kvserver.transport.peer import address_of, host_of, peer_of
-from kvserver.transport.tls import (
-    TlsProcesses,
-    TlsRefused,
-    TlsSession,
-    TlsSource,
-    server_name_of,
-    start_tls,
-)
+from kvserver.transport.tls import TlsRefused, TlsSource, server_name_of, start_tls
 
 _TLS_HANDSHAKE = 0x16
 _ENDED = "EOF"
@@ -71,7 +62,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._rejected = False
         self._address = ""
         self._host = ""
-        self._tls: TlsSession | None = None
+        self._tls: ssl.SSLObject | None = None
         """The result of a finished handshake."""
         self._server_name = ""
         self._is_readable = acceptor.secure is None
@@ -79,8 +70,6 @@ class ProtocolDetector(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]
-        if self._tls is not None:
-            return  # the decrypted side of this connection
         self._address = address_of(transport)
         self._host = host_of(transport)
         endpoint = self._endpoint
@@ -147,10 +136,7 @@ class ProtocolDetector(asyncio.Protocol):
             return
         hello, self._data = self._data, b""
         try:
-            if tls.processes is None:
-                secured = await self._secure(tls, transport, hello)
-            else:
-                secured = await self._secure_elsewhere(tls.processes, transport, hello)
+            secured = await self._secure(tls, transport, hello)
             if secured is None or secured.is_closing():
                 self._no_longer_pending()
                 return
@@ -183,21 +169,6 @@ class ProtocolDetector(asyncio.Protocol):
             self._transport = secured
             self._tls = secured.get_extra_info("ssl_object")
         return secured
-
-    async def _secure_elsewhere(
-        self, processes: TlsProcesses, transport: asyncio.Transport, hello: bytes
-    ) -> asyncio.Transport | None:
-        """The connection goes to another process, and what it decrypts comes here."""
-        endpoint = self._endpoint
-        descriptor = os.dup(transport.get_extra_info("socket").fileno())
-        self._transport = None
-        transport.set_protocol(asyncio.Protocol())
-        transport.abort()
-        decrypted, self._tls = await processes.secure(
-            descriptor, hello, endpoint.limits.handshake_seconds
-        )
-        await endpoint.loop.connect_accepted_socket(lambda: self, socket.socket(fileno=decrypted))
-        return self._transport
 
     async def _check(self, tls: TlsSource, secured: asyncio.Transport) -> None:
         """Check the client's certificate. That may need name look-ups; data that arrives meanwhile
@@ -287,9 +258,9 @@ class ProtocolDetector(asyncio.Protocol):
             self._endpoint.counters.connections_pending -= 1
 
 
-def _names_of(tls: TlsSession) -> dict[str, list[str]]:
+def _names_of(tls: ssl.SSLObject) -> dict[str, list[str]]:
     """For whom the certificate is that was shown."""
-    certificate = tls.getpeercert() or {}
+    certificate: Any = tls.getpeercert() or {}
     names = certificate.get("subjectAltName", ())
     return {
         "ip-addresses": [value for kind, value in names if kind == "IP Address"],

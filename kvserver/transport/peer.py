@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from dataclasses import dataclass, field
 from typing import Any
-
-from kvserver.transport.tls import TlsSession
 
 _IPV4_IN_IPV6 = "::ffff:"
 
@@ -55,7 +54,7 @@ def _common_name(certificate: Any) -> str | None:
     return None
 
 
-def peer_of(address: str, tls: TlsSession | None) -> Peer:
+def peer_of(address: str, tls: ssl.SSLObject | None) -> Peer:
     if tls is None:
         return Peer(address)
     certificate = tls.getpeercert() or None

@@ -18,35 +18,13 @@ class TlsRefused(Exception):
     """The client's certificate is rejected after the handshake; the text says why."""
 
 
-class TlsSession(Protocol):
-    """What a finished handshake says of the client, in the words of `ssl.SSLObject`."""
-
-    def getpeercert(self) -> Any: ...
-
-    def selected_alpn_protocol(self) -> str | None: ...
-
-
-class TlsProcesses(Protocol):
-    """Processes that encrypt connections."""
-
-    async def secure(
-        self, descriptor: int, hello: bytes, seconds_max: float
-    ) -> tuple[int, TlsSession]:
-        """Takes over a connection whose first bytes are `hello`; returns the descriptor of a socket
-        with the decrypted bytes. Raises `TlsRefused` with the reason for a failed handshake."""
-
-
 class TlsSource(Protocol):
     """TLS of a listener."""
-
-    @property
-    def processes(self) -> TlsProcesses | None:
-        """None: this process encrypts."""
 
     def context(self) -> ssl.SSLContext:
         """The context for the next handshake, with ALPN_PROTOCOLS set."""
 
-    async def check(self, tls: TlsSession, remote: str) -> None:
+    async def check(self, tls: ssl.SSLObject, remote: str) -> None:
         """Raises `TlsRefused`. `remote` is the address without its port, "" if it has none."""
 
     def explain(self, error: BaseException) -> str:

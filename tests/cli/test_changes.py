@@ -58,20 +58,19 @@ def test_log_lists_changes_of_a_time(done: Done) -> None:
         assert [line.split()[-1] for line in lines] == keys, since
 
 
-def test_compacted_revisions_are_read_from_the_archive(tmp_path: Path) -> None:
-    with running(KEYDECK, tmp_path, flags=["--archive-bytes=1000000"]) as [server]:
+def test_compacted_revision_is_refused(tmp_path: Path) -> None:
+    with running(KEYDECK, tmp_path) as [server]:
 
-        def run(*arguments: str) -> str:
-            result = call(f"--endpoints={server.client_url}", *arguments)
-            assert result.code == 0, result
-            return result.out
+        def run(*arguments: str) -> Result:
+            return call(f"--endpoints={server.client_url}", *arguments)
 
-        run("put", "a", "old")
-        run("put", "a", "new")
+        for value in ("old", "kept", "new"):
+            run("put", "a", value)
         run("compact", "3", "--physical")
-        assert run("get", "a", "--rev=2") == "a\nold\n"
-        assert "-old\n+new" in run("diff", "", "--from-rev=2")
-        assert '"value": "old"' in run("export", "", "--rev=2")
+        assert run("get", "a", "--rev=3").out == "a\nkept\n"
+        for command in ("get a --rev=2", "diff a --from-rev=2", "export a --rev=2"):
+            result = run(*command.split())
+            assert result.code == 1 and "has been compacted" in result.err, command
 
 
 def test_keys_are_read_as_they_were(kvctl: Run, done: Done) -> None:

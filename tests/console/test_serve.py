@@ -265,3 +265,14 @@ def test_port_is_taken_while_a_program_listens(family: socket.AddressFamily, hos
         port = listener.getsockname()[1]
         assert taken(host, port)
     assert not taken(host, port)
+
+
+def test_child_processes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
+    (tmp_path / "kvserver.py").write_text("open('imported', 'w')")
+    command = (sys.executable, str(ROOT / "manage.py"))
+    served = Served(tmp_path / "data", command=command, directory=tmp_path)
+    try:
+        served.start()
+    finally:
+        served.stop()
+        assert not (tmp_path / "imported").exists()

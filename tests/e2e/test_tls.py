@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import signal
 import socket
 import ssl
 import subprocess
@@ -26,14 +25,12 @@ from kvserver.tls.certificates import serial_text
 from tests.support.certificates import Authority, Identity
 from tests.support.etcd_binaries import find_etcd34, find_etcd35
 from tests.support.servers import KEYDECK, Server, command, free_ports, running
-from tests.support.servers_proc import STOPPED, keydeck_server, wait_until
-from tests.support.servers_proc import running as running_process
+from tests.support.servers_proc import wait_until
 
 pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60.0
 """Upper bound for a test that hangs."""
-ENCRYPTS = "a process encrypts connections of clients"
 READ = rpc.RangeRequest(key=b"k")
 
 
@@ -110,11 +107,8 @@ def comparable(line: dict[str, Any]) -> ItemsView[str, Any]:
     return fields.items()
 
 
-@pytest.fixture(scope="module", params=[0, 1], ids=["one process", "two processes"])
-def guarded(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Guarded]:
-    """Encrypts by itself, or has a process for that, as on machines with many processors."""
+@pytest.fixture(scope="module")
+def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
     directory = Path(tmp_path_factory.mktemp("tls"))
     authority = Authority()
     cert, key = authority.issue("member", "127.0.0.1").write(directory, "member")
@@ -128,7 +122,6 @@ def guarded(
         f"--key-file={key}",
         f"--trusted-ca-file={ca}",
         "--client-cert-auth",
-        f"--tls-processes={request.param}",
         f"--client-crl-file={crl}",
         "--client-cert-allowed-hostname=clients.example.com",
         f"--listen-client-http-urls=https://127.0.0.1:{http_port}",
@@ -156,9 +149,6 @@ def guarded(
             "peer": peer_port,
         }
         carol = authority.issue("carol", "clients.example.com")
-        wait_until(
-            lambda: server.log.read_text().count(ENCRYPTS) == request.param, SECONDS_MAX, ENCRYPTS
-        )
         yield Guarded(server, directory, authority, ports, alice, carol)
 
 
@@ -269,39 +259,6 @@ def test_etcdctl_works_with_mutual_tls(guarded: Guarded) -> None:
     assert url in etcdctl(guarded.server, *own, "endpoint", "status")
     with pytest.raises(AssertionError, match=r"context deadline exceeded|Unavailable"):
         etcdctl(guarded.server, *reach, "get", "fromctl", seconds=2)
-
-
-def encrypting(member: int) -> list[int]:
-    """The processes that a member has for TLS."""
-    found = Path(f"/proc/{member}/task/{member}/children").read_text().split()
-    return [int(pid) for pid in found]
-
-
-def test_processes_that_encrypt_are_replaced_and_end_with_the_member(tmp_path: Path) -> None:
-    authority = Authority()
-    cert, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
-    flags = (f"--cert-file={cert}", f"--key-file={key}", "--tls-processes=2")
-    server = keydeck_server(tmp_path / "data", flags=flags, authority=authority.certificate)
-    value = bytes(range(256)) * 4096
-    with running_process(server):
-        wait_until(lambda: server.log().count(ENCRYPTS) == 2, SECONDS_MAX, ENCRYPTS)
-        children = encrypting(server.pid)
-        options = [("grpc.max_receive_message_length", -1)]
-        with server.channel(options) as channel:
-            kv = services.KVStub(channel)
-            for number in range(20):
-                kv.Put(rpc.PutRequest(key=b"%d" % number, value=value), timeout=SECONDS_MAX)
-            everything = rpc.RangeRequest(key=b"\0", range_end=b"\0")
-            found = kv.Range(everything, timeout=SECONDS_MAX)
-            assert [kv.value for kv in found.kvs] == [value] * 20
-            for child in children:
-                os.kill(child, signal.SIGKILL)
-        wait_until(server.answers, SECONDS_MAX, "the member encrypts by itself meanwhile")
-        wait_until(lambda: server.log(10**6).count(ENCRYPTS) == 4, SECONDS_MAX, "new processes")
-        assert server.answers()
-        children = encrypting(server.pid)
-        assert server.terminate() == STOPPED
-    assert not any(Path(f"/proc/{child}").exists() for child in children)
 
 
 # -- other listeners

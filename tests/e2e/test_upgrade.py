@@ -67,6 +67,19 @@ def test_server_on_old_data_directory_has_equal_data_and_hash(
         assert (left.count, left.header.revision) == (0, expected["revision"] + 1)
 
 
+def test_server_ignores_the_archive_of_an_earlier_version(
+    old_data: Path, expected: dict[str, Any]
+) -> None:
+    archive = old_data / "member" / "member" / "archive"
+    archive.mkdir()
+    (archive / "00000000000000000002.sqlite").write_bytes(b"SQLite format 3\0")
+    with (
+        running(keydeck_server(old_data / "member", name="keydeck")) as member,
+        member.channel() as channel,
+    ):
+        assert describe(channel) == expected
+
+
 def test_console_on_old_data_directory_keeps_accounts_connections_and_audit(
     old_data: Path, expected: dict[str, Any]
 ) -> None:

@@ -56,9 +56,8 @@ class Caller:
 def background_on(loop: Loop, **read_ahead: Any) -> Background:
     config = SimpleNamespace(compaction_sleep_interval=0.0)
     runtime: Any = SimpleNamespace(loop=loop, clock=loop, log=Logger(()), config=config)
-    backend = SimpleNamespace(readers=None)
     storage: Any = SimpleNamespace(
-        read_ahead=SimpleNamespace(**read_ahead), backend=backend, let_append_run=lambda: None
+        read_ahead=SimpleNamespace(**read_ahead), let_append_run=lambda: None
     )
     return Background(runtime, storage)
 

@@ -173,8 +173,6 @@ class Running:
 class FixedTls:
     """One context for every handshake; `refusal`: nobody is let in, and why."""
 
-    processes: Any = None
-
     def __init__(self, context: Any, refusal: str = "") -> None:
         self._context = context
         self._refusal = refusal

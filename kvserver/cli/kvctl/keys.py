@@ -27,7 +27,6 @@ from kvserver.cli.kvctl.connection import (
     command_failure,
     parse_id,
 )
-from kvserver.cli.kvctl.ranges import read_range
 from kvserver.cli.kvctl.times import AT, revision_at
 from kvserver.cli.printing import quoted, unquoted
 from kvserver.client import CallFailed, Download
@@ -163,7 +162,11 @@ def get(
         bad_arguments("--count-only is only for `--write-out=fields`")
     if print_value_only and output.format != "simple":
         bad_arguments("print-value-only is only for `--write-out=simple`")
-    response = streamed_range(connection, request) if stream else read_range(connection, request)
+    response = (
+        streamed_range(connection, request)
+        if stream
+        else connection.read(lambda stubs: stubs.kv.Range, request)
+    )
     output.show(
         kv_lines(response.kvs, settings.hex, has_keys=not print_value_only),
         response,

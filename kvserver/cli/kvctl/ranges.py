@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 
-from kvserver.cli.arguments import CommandFailed
 from kvserver.cli.kvctl.connection import Connection
-from kvserver.client import CallFailed, Download, Endpoint
 from kvserver.client.key_ranges import prefix_end
-from kvserver.errors import Compacted
 from kvserver.proto import kv_pb2, rpc_pb2
 
 PAGE_KEYS = 1000
@@ -37,46 +33,12 @@ def all_keys(
         limit=KEYS_ONLY_PAGE if keys_only else PAGE_KEYS,
     )
     while True:
-        page = read_range(connection, request)
+        page = connection.read(lambda stubs: stubs.kv.Range, request)
         request.revision = request.revision or page.header.revision
         yield from page.kvs
         if not page.more:
             return
         request.key = page.kvs[-1].key + b"\0"
-
-
-def read_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-    """Also of a compacted revision, if a member has an archive that goes back so far."""
-    try:
-        response: rpc_pb2.RangeResponse = connection.read(lambda stubs: stubs.kv.Range, request)
-    except CommandFailed as failure:
-        if str(failure) != Compacted.message:
-            raise
-        archived = _archived_range(connection, request)
-        if archived is None:
-            raise
-        return archived
-    return response
-
-
-def _archived_range(
-    connection: Connection, request: rpc_pb2.RangeRequest
-) -> rpc_pb2.RangeResponse | None:
-    """Each member has an archive of its own."""
-    client = connection.client
-    listed = connection.read(lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest())
-    urls = [url for member in listed.members for url in member.clientURLs]
-    for endpoint in dict.fromkeys([*client.config.endpoints, *map(Endpoint.parse, urls)]):
-        whole = rpc_pb2.RangeResponse(header=listed.header)
-        parts = Download(
-            client, endpoint, lambda stubs: stubs.changes.RangeAt, request, connection.seconds
-        )
-        with suppress(CallFailed):
-            for part in parts:
-                whole.kvs.extend(part.kvs)
-                whole.count += part.count
-            return whole
-    return None
 
 
 def current_revision(connection: Connection, prefix: bytes) -> int:

@@ -8,7 +8,7 @@ thread) -> `finish_…` (loop). One job at a time: while one is under way, `begi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final, NamedTuple, Protocol
 
@@ -58,30 +58,6 @@ class Span(NamedTuple):
 
 Upcoming = Sequence[bytes] | Span
 """Records that are read next: their revision keys, or the span of a scan."""
-
-
-class ReaderRequest:
-    """Records of a large range, which a reader process is asked to encode for the response."""
-
-    __slots__ = ("count", "keeps_leases", "keys_only", "parts", "revision_keys")
-
-    def __init__(self, revision_keys: list[bytes], keys_only: bool, keeps_leases: bool) -> None:
-        self.revision_keys = revision_keys
-        self.keys_only = keys_only
-        """Leave out the values, and the leases unless `keeps_leases`."""
-        self.keeps_leases = keeps_leases
-        self.count = 0
-        """How many of the records, from the first on, have been encoded. The member reads the
-        others itself."""
-        self.parts: list[bytes] = []
-        """The encoded records: `RangeResponse.kvs`."""
-
-
-class Readers(Protocol):
-    """Processes that read records for large ranges."""
-
-    def begin(self, request: ReaderRequest, then: Callable[[], None]) -> bool:
-        """Answer the request and call `then`. False if no process is free."""
 
 
 class ReadAheadJob(Protocol):
@@ -134,9 +110,6 @@ class Backend(Protocol):
     reads_ahead: bool
     """Whether the database doesn't fit into memory: readers then announce what they read next, and
     continue when `begin_read_ahead` returns None or its job has run."""
-
-    readers: Readers | None
-    """Other processes that can read large ranges, if there are any."""
 
     def set_reads_ahead(self, value: bool) -> None:
         """With True again, pages of records that were read ahead may have left the memory."""

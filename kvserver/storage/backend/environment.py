@@ -13,10 +13,10 @@ left-over copies are deleted at the next start. A lock file without its process 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from glob import escape, glob
-from typing import Final, NamedTuple
+from typing import Final
 
 import lmdb
 
@@ -56,13 +56,11 @@ class Environment:
                 mode=FILE_MODE,
             )
         try:
-            self.forget_dead_readers()
+            self.lmdb.reader_check()  # frees the pages that a killed process was reading
             self._open_tables()
         except BaseException:
             self.lmdb.close()
             raise
-        self._map_size_bytes = map_size_bytes
-        self._inodes = inodes(path)
         if is_new:
             sync_directory(os.path.dirname(path))
 
@@ -95,15 +93,6 @@ class Environment:
                 found = sum(1 for _ in txn.cursor(handle))
                 if found != txn.stat(handle)["entries"]:
                     raise lmdb.CorruptedError(f"table {table} is cut off")
-
-    @property
-    def file(self) -> DatabaseFile:
-        return DatabaseFile(self.path, self._map_size_bytes, *self._inodes)
-
-    def forget_dead_readers(self) -> None:
-        """Free the pages that a killed process was reading. LMDB does so by itself only if no other
-        process has the file open."""
-        self.lmdb.reader_check()
 
     def begin_read(self) -> lmdb.Transaction[bytes]:
         """A read transaction whose `get` looks in the key table. Ended ones are pooled: a new one
@@ -156,57 +145,6 @@ def lmdb_errors(doing: str) -> Iterator[None]:
         raise FatalError(f"{doing}: the file is damaged ({error}). {RESTORE_HINT}") from error
     except (lmdb.Error, OSError) as error:
         raise FatalError(f"{doing}: {error}. Check the disk's space and health.") from error
-
-
-class DatabaseFile(NamedTuple):
-    """What another process needs to open an environment: the path, the size of the memory map, and
-    the inode numbers of its two files, which change when the environment is replaced."""
-
-    path: str
-    map_size_bytes: int
-    inode: int
-    lock_inode: int
-
-    def is_current(self) -> bool:
-        return inodes(self.path) == (self.inode, self.lock_inode)
-
-
-def inodes(path: str) -> tuple[int, int]:
-    return os.stat(path).st_ino, os.stat(path + LOCK).st_ino
-
-
-class ReadOnlyEnvironment:
-    """A file that another process writes."""
-
-    def __init__(self, file: DatabaseFile) -> None:
-        """Raises FileNotFoundError if the file has been replaced. LMDB protects pages that are
-        being read only if file and lock file belong together, so both are checked again."""
-        self.file = file
-        if not file.is_current():
-            raise FileNotFoundError(file.path)
-        self._lmdb = lmdb.open(
-            file.path,
-            subdir=False,
-            readonly=True,
-            map_size=file.map_size_bytes,
-            max_dbs=len(TABLES),
-        )
-        try:
-            self._records = self._lmdb.open_db(KEY.encode(), create=False)
-            if not file.is_current():
-                raise FileNotFoundError(file.path)
-        except BaseException:
-            self._lmdb.close()
-            raise
-
-    @contextmanager
-    def begin_read(self) -> Iterator[Callable[[bytes], bytes | None]]:
-        """The newest state, as a function that returns the record of a revision key."""
-        with self._lmdb.begin(db=self._records) as txn:
-            yield txn.cursor().get
-
-    def close(self) -> None:
-        self._lmdb.close()
 
 
 def remove_temporaries(path: str) -> list[str]:

@@ -30,7 +30,6 @@ from kvserver.storage.backend.api import (
 from kvserver.storage.backend.defragment import CloseJob, DefragmentJob
 from kvserver.storage.backend.environment import (
     RESTORE_HINT,
-    DatabaseFile,
     Environment,
     lmdb_errors,
     remove_temporaries,
@@ -67,7 +66,6 @@ class LmdbBackend:
         self._job: Job | None = None
         self._defragmentations = 0
         self.reads_ahead = False
-        self.readers: api.Readers | None = None
         self._resident = ResidentRecords()
         self._environment = Environment(path, map_size_bytes)
         self._reader = self._environment.begin_read()
@@ -129,21 +127,6 @@ class LmdbBackend:
             missing = revision_keys[found.index(None)]
             raise FatalError(f"record {missing.hex()} is in the index but not in the backend")
         return found  # type: ignore[return-value]  # no None is left
-
-    def unflushed(self, revision_keys: Sequence[bytes]) -> list[int]:
-        """The positions of those records that may not be in the file yet."""
-        oldest = next(iter(self._flushing.records or self._records), None)
-        if oldest is None:
-            return []
-        return [position for position, key in enumerate(revision_keys) if key >= oldest]
-
-    def forget_dead_readers(self) -> None:
-        """Called after another process that reads the file has been killed."""
-        self._environment.forget_dead_readers()
-
-    @property
-    def file(self) -> DatabaseFile:
-        return self._environment.file
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
         flushing, active = self._flushing.removed, self._active.removed

@@ -120,7 +120,6 @@ class MemoryBackend:
 
     def __init__(self, durable: Contents | None = None) -> None:
         self.reads_ahead = False
-        self.readers = None
         self._durable: Contents = durable if durable is not None else {t: {} for t in TABLES}
         self._now: Contents = {table: dict(rows) for table, rows in self._durable.items()}
         self._sorted_keys: list[bytes] = sorted(self._now[KEY])

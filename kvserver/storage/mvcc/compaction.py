@@ -14,8 +14,7 @@ its revision.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvserver.limits import COMPACTION_BATCH_REVISIONS
 from kvserver.platform import failpoints
@@ -29,13 +28,7 @@ from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.hash import HashScan, KVHash
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.open_reads import OpenReads
-from kvserver.storage.mvcc.revision import (
-    RevisionKey,
-    bound_after,
-    is_tombstone,
-    main_of,
-    revision_key,
-)
+from kvserver.storage.mvcc.revision import RevisionKey, bound_after, revision_key
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store
@@ -50,32 +43,6 @@ STEP_KEYS: Final = 10_000
 STEP_HISTORIES: Final = 250
 """Histories that one step searches."""
 BACKEND_PAGE_BYTES: Final = 4096
-
-
-class Removal(NamedTuple):
-    """A change of a key that is going to be removed; the record is None if it deleted the key."""
-
-    key: bytes
-    revision: int
-    record: bytes | None
-
-
-class CompactionRange(NamedTuple):
-    """`previous`: the compact revision before."""
-
-    previous: int
-    revision: int
-    is_resumed: bool
-    """Some records may have been removed before the last restart."""
-
-
-class Archive(Protocol):
-    """Stores removed records, if an archive is configured (storage/revision_archive.py)."""
-
-    @property
-    def is_writing(self) -> bool: ...
-
-    def add(self, compaction: CompactionRange, removals: Sequence[Removal]) -> None: ...
 
 
 class _RevisionSet:
@@ -106,7 +73,6 @@ class Compactions:
 
     __slots__ = (
         "_store",
-        "archive",
         "batch_revisions",
         "finished_revision",
         "hashes",
@@ -118,7 +84,6 @@ class Compactions:
         self._store = store
         self.batch_revisions = COMPACTION_BATCH_REVISIONS
         """Records removed per pause; `--compaction-batch-limit`."""
-        self.archive: Archive | None = None
         self.jobs: deque[CompactionJob] = deque()
         self.finished_revision = store.compact_revision
         self.hashes: deque[KVHash] = deque(maxlen=HASHES_MAX)
@@ -129,8 +94,7 @@ class Compactions:
         store = self._store
         previous = store.compact_revision
         # A hash is only worth keeping if everything up to the previous one is gone (X5).
-        compaction = CompactionRange(previous, revision, is_resumed=False)
-        job = CompactionJob(store, compaction, hashes=previous == self.finished_revision)
+        job = CompactionJob(store, revision, previous, hashes=previous == self.finished_revision)
         store.compact_revision = revision
         failpoints.hit("compactBeforeCommitScheduledCompact")
         store.backend.put(META, SCHEDULED_COMPACT_REVISION, revision_key(revision, 0))
@@ -141,8 +105,7 @@ class Compactions:
     def resume(self, revision: int) -> CompactionJob:
         """Repeat an interrupted compaction. Some records may be removed already, so its hash
         couldn't be compared with that of other members (X5)."""
-        compaction = CompactionRange(self._store.compact_revision, revision, is_resumed=True)
-        job = CompactionJob(self._store, compaction, hashes=False)
+        job = CompactionJob(self._store, revision, self._store.compact_revision, hashes=False)
         self._store.compact_revision = revision
         self.jobs.append(job)
         return job
@@ -181,14 +144,13 @@ WAITED: Final = Step(batches=1.0)
 class CompactionJob:
     """The background part of one compaction. `step` until it is True.
 
-    The first pass goes over the keys: it removes revisions from the index and archives them. The
-    second goes over the records, hashes them and removes them from the backend. In this order each
-    page is written once; in the order of the keys, every flush would write most of the file.
+    The first pass goes over the keys: it removes revisions from the index. The second goes over the
+    records, hashes them and removes them from the backend. In this order each page is written once;
+    in the order of the keys, every flush would write most of the file.
     """
 
     __slots__ = (
         "_bound",
-        "_compaction",
         "_hashes",
         "_next_key",
         "_oldest",
@@ -200,9 +162,8 @@ class CompactionJob:
         "revision",
     )
 
-    def __init__(self, store: Store, compaction: CompactionRange, hashes: bool) -> None:
-        revision = self.revision = compaction.revision
-        self._compaction = compaction
+    def __init__(self, store: Store, revision: int, previous: int, hashes: bool) -> None:
+        self.revision = revision
         self.is_finished = False
         self.last_step = Step()
         self._store = store
@@ -216,7 +177,7 @@ class CompactionJob:
         """The oldest removable revision. Without a hash, the second pass begins there."""
         step_records = min(STEP_RECORDS, max(store.compactions.batch_revisions, 1))
         self._scan = HashScan(
-            store.backend, revision, compaction.previous, self._removable.others, step_records
+            store.backend, revision, previous, self._removable.others, step_records
         )
 
     def step(self) -> bool:
@@ -229,9 +190,7 @@ class CompactionJob:
             compactions.jobs[0].step()
         elif index.deletions and index.deletions[0].main <= self.revision:
             index.step_deletions()  # the first pass needs these tombstones in the histories
-        elif compactions.open_reads.is_any_below(self.revision) or (
-            compactions.archive is not None and compactions.archive.is_writing
-        ):
+        elif compactions.open_reads.is_any_below(self.revision):
             self.last_step = WAITED
         elif self._next_key is not None:
             self._remove_from_index()
@@ -263,24 +222,15 @@ class CompactionJob:
         return found
 
     def _remove_from_index(self) -> None:
-        keys: dict[RevisionKey, bytes] = {}
+        removed: list[RevisionKey] = []
         for key, history, count in self._next_keys():
             for revision in key_history.revisions(history, 0, count):
                 self._removable.shard(revision).add(revision)
-                keys[revision] = key
+                removed.append(revision)
             self._store.index.remove_oldest(key, history, count)
         if not self._hashes:
-            self._oldest = min([self._oldest, *keys])
+            self._oldest = min([self._oldest, *removed])
             self._scan.skip_to(self._oldest)
-        archive = self._store.compactions.archive
-        if archive is not None:
-            puts = [revision for revision in keys if not is_tombstone(revision)]
-            records = dict(zip(puts, self._store.records(puts), strict=True))
-            removals = [
-                Removal(key, main_of(revision), records.get(revision))
-                for revision, key in keys.items()
-            ]
-            archive.add(self._compaction, removals)
 
     def _remove_from_backend(self) -> None:
         store = self._store

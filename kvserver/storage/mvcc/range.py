@@ -14,7 +14,6 @@ from kvserver.errors import EmptyKey, InvalidSortOption
 from kvserver.limits import SLICE_SECONDS_MAX
 from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.api import ReaderRequest
 from kvserver.storage.mvcc.kv_codec import create_revision_of
 from kvserver.storage.mvcc.open_reads import OpenRead
 from kvserver.storage.mvcc.range_slices import Answer, slices
@@ -164,17 +163,16 @@ class RangeCursor:
         answer.upcoming = []
         for cost in self._slices:
             spent += cost
-            if spent >= STEP_COST or answer.upcoming or answer.request is not None:
+            if spent >= STEP_COST or answer.upcoming:
                 if self._open_read is None:
                     self._open_read = self._open_reads.begin(self.revision)
                 return False
         self._open_read = None
         return True
 
-    def upcoming(self) -> list[RevisionKey] | ReaderRequest:
-        """Records that the next step reads from the disk, or those that a reader process may
-        encode before it."""
-        return self._answer.request or self._answer.upcoming
+    def upcoming(self) -> list[RevisionKey]:
+        """Records that the next step reads from the disk."""
+        return self._answer.upcoming
 
     @property
     def kv_count(self) -> int:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.api import ReaderRequest
 from kvserver.storage.mvcc.index import Page
 from kvserver.storage.mvcc.kv_codec import (
     create_revision_of,
@@ -36,12 +35,6 @@ PAGE_KEYS_MIN: Final = 200
 FETCH_RECORDS_MIN: Final = 250
 FETCH_BYTES: Final = 1_000_000
 """Records of about this size are fetched in one slice."""
-READER_KEYS_MIN: Final = 200
-"""Passing fewer records to another process saves little."""
-READER_KEYS_MAX: Final = 2000
-READER_RECORD_BYTES_MAX: Final = 2000
-"""On average of a sample."""
-READER_SAMPLE: Final = 8
 FETCH_COST_MIN: Final = 250
 """Cost of copying FETCH_BYTES, whatever the number of records."""
 UNJOINED_PARTS_MAX: Final = 1200
@@ -64,7 +57,7 @@ _BY_REVISION_KEY: Final = frozenset({_KEY, _MOD})
 class Answer:
     """The result so far."""
 
-    __slots__ = ("count", "final_parts", "kv_count", "more", "parts", "request", "upcoming")
+    __slots__ = ("count", "final_parts", "kv_count", "more", "parts", "upcoming")
 
     def __init__(self) -> None:
         self.count = 0
@@ -75,8 +68,6 @@ class Answer:
         self.final_parts = 0
         """Number of leading parts that will not be joined again."""
         self.more = False
-        self.request: ReaderRequest | None = None
-        """What a reader process may do before the next step."""
         self.upcoming: list[RevisionKey] = []
         """Records that are read next, if their pages may have to come from the disk."""
 
@@ -101,8 +92,6 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     if query.limit and len(revisions) > query.limit:
         answer.more = True
         del revisions[query.limit :]
-    if store.backend.readers is not None and not store.backend.reads_ahead:
-        yield from _encode_by_readers(store, query, revisions, answer)
     for records in _fetch(store, revisions, answer):
         _encode(query, records, answer)
         yield max(len(records), FETCH_COST_MIN)
@@ -198,31 +187,6 @@ def _fetch(store: Store, revisions: list[RevisionKey], answer: Answer) -> Iterat
         if at < total:
             average = sum(map(len, records)) // len(records) + 1
             size = max(1, min(size * 4, FETCH_BYTES // average))
-
-
-def _encode_by_readers(
-    store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
-) -> Iterator[int]:
-    """Have reader processes encode records and remove them from `revisions`, until few are left or
-    no process is free. Copying large records takes as long as reading them, so these are read
-    here."""
-    if len(revisions) < READER_KEYS_MIN:
-        return
-    sample = store.records(revisions[:: len(revisions) // READER_SAMPLE])
-    if not query.keys_only and sum(map(len, sample)) > READER_RECORD_BYTES_MAX * len(sample):
-        return
-    while len(revisions) >= READER_KEYS_MIN:
-        part = revisions[:READER_KEYS_MAX]
-        request = ReaderRequest(part, query.keys_only, query.target == _VALUE)
-        answer.request = request
-        yield 0
-        answer.request = None
-        if not request.count:
-            return
-        answer.parts += request.parts
-        answer.kv_count += request.count
-        answer.final_parts = len(answer.parts)
-        del revisions[: request.count]
 
 
 def _encode_by_record(

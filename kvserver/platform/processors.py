@@ -1,33 +1,13 @@
-"""Processes that help a member: how many are worth having, and how they end."""
+"""The number of processors that a member may use."""
 
 from __future__ import annotations
 
 import os
-import subprocess
 from pathlib import Path
 
 CGROUPS = "/sys/fs/cgroup"
 CPU_LIMITS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
 """Files with a quota and its period, of control groups version 2 and 1."""
-CORES_WITHOUT = 2
-PROCESSES_MAX = 4
-
-
-def wait_or_kill(process: subprocess.Popen[bytes], seconds_max: float) -> None:
-    """Wait until a process that was told to end has done so, and kill it if it takes longer."""
-    try:
-        process.wait(seconds_max)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
-
-
-def number_of_processes(configured: int) -> int:
-    """How many helper processes to start for one purpose: as many as configured, or if this is
-    negative, one for every two processors beyond the second."""
-    if configured >= 0:
-        return configured
-    return max(0, min(PROCESSES_MAX, (available_cores() - CORES_WITHOUT) // 2))
 
 
 def available_cores() -> int:
