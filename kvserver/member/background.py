@@ -37,6 +37,9 @@ class Caller(Waiter, Protocol):
     @property
     def cancelled(self) -> bool: ...
 
+    def fail_with(self, error: BaseException) -> None:
+        """End the call as if its handler had raised `error`."""
+
 
 class BackgroundStats:
     """Durations of background work, for the metrics."""
@@ -124,9 +127,14 @@ class Background:
             self._schedule()
 
     def _step_one(self, run: _SlicedRun) -> None:
-        if self._reads_first(run):
-            return
-        if run.step():
+        try:
+            if self._reads_first(run):
+                return
+            is_done = run.step()
+        except Exception as error:  # jobs only read, so the member can continue
+            run.fail_with(error)
+            is_done = True
+        if is_done:
             self._under_way -= run.is_long
         else:
             self._runs.append(run)
@@ -189,6 +197,10 @@ class _SlicedRun:
 
     def upcoming(self) -> Upcoming | None:
         return None if self._call.cancelled else self._job.upcoming()
+
+    def fail_with(self, error: Exception) -> None:
+        self._abandon()
+        self._call.fail_with(error)
 
     def step(self) -> bool:
         """Whether this was the last slice."""

@@ -98,6 +98,7 @@ class MemberLoop:
             self.header,
             config.max_request_bytes + GRPC_OVERHEAD_BYTES,
             self.watch_times,
+            lambda error: runtime.log.error("cancelling a watch that failed", error=repr(error)),
         )
         self.background = Background(runtime, storage)
         self.compactions = CompactionRunner(runtime, storage)

@@ -85,7 +85,7 @@ class ReadAhead:
         def finished(job: ReadAheadJob, future: asyncio.Future[None]) -> None:
             nonlocal left
             self._backend.finish_read_ahead(job)
-            future.result()
+            future.exception()  # the reader gets the same error when it reads the records
             if job.page_faults:
                 self._active_until = self._loop.time() + ACTIVE_SECONDS
             left -= 1

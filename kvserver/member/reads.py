@@ -189,6 +189,8 @@ def answer_late(call: Any, answer: Callable[[], bytes | None]) -> None:
         reply = None if call.cancelled else answer()
     except errors.RequestError as error:
         call.fail(error.code, error.message)
+    except Exception as unexpected:  # a read changes nothing, so the member can continue
+        call.fail_with(unexpected)
     else:
         if reply is not None:
             call.reply(reply)

@@ -152,8 +152,8 @@ class Access:
                 reply = await reply
         except errors.Timeout:
             call.fail(errors.InvalidAuthToken.code, errors.InvalidAuthToken.message)
-        except errors.RequestError as error:
-            call.fail(error.code, error.message)
+        except Exception as error:
+            call.fail_with(error)
         else:
             if reply is not None:
                 call.reply(reply)

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final
 
 from kvserver import errors
+from kvserver.member.reads import answer_late
 from kvserver.observability.logs import Logger
 from kvserver.proto import clients_pb2
 from kvserver.rpc.access import Access
@@ -94,13 +95,12 @@ class ClientsService:
                 errors.Code.INVALID_ARGUMENT,
             )
 
-        def respond(counts: Counter[KeyUse]) -> None:
-            if not call.cancelled:
-                response = clients_pb2.BusyKeysResponse(member_id=self._member_id)
-                response.keys.extend(_busiest(counts))
-                call.reply(response.SerializeToString())
+        def answer(counts: Counter[KeyUse]) -> bytes:
+            response = clients_pb2.BusyKeysResponse(member_id=self._member_id)
+            response.keys.extend(_busiest(counts))
+            return response.SerializeToString()
 
-        self._busy_keys.count(seconds, respond)
+        self._busy_keys.count(seconds, lambda counts: answer_late(call, lambda: answer(counts)))
 
     def disconnect(self, call: AnyCall, body: bytes) -> bytes:
         """The client may connect again; most do so by themselves."""

@@ -66,6 +66,8 @@ class CorruptionChecks:
                 await check()
             except errors.RequestError as error:
                 self._log.warn("failed to check for corruption", error=error.message)
+            except Exception as error:
+                self._log.error("failed to check for corruption", error=repr(error))
 
     # -- before anything is served
 

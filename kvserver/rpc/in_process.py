@@ -50,8 +50,11 @@ class LocalCall:
             self.future.set_result(body)
 
     def fail(self, code: int, message: str) -> None:
+        self.fail_with(RequestError(message, Code(code)))
+
+    def fail_with(self, error: BaseException) -> None:
         if not self.future.done():
-            self.future.set_exception(RequestError(message, Code(code)))
+            self.future.set_exception(error)
 
     def cancel(self) -> None:
         """The caller no longer waits for the response."""

@@ -155,8 +155,8 @@ class LeaseService:
             call.reply(self._time_to_live(call, request))
         except NotPrimary:
             call.fail(errors.LeaderChanged.code, errors.LeaderChanged.message)
-        except errors.RequestError as error:
-            call.fail(error.code, error.message)
+        except Exception as error:
+            call.fail_with(error)
 
     # -- renewals
 

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Protocol
 
-from kvserver.errors import RequestError
+from kvserver.errors import Code, RequestError
 from kvserver.limits import WATCH_QUEUE_RESPONSES_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
@@ -91,7 +91,7 @@ async def _once(body: bytes) -> AsyncIterator[bytes]:
 class InnerWatch:
     """One watcher; a sink of the hub and an iterator of its responses with events.
 
-    Ends when the watcher was cancelled, which only compaction does.
+    Ends when a compaction has cancelled the watcher. Raises `RequestError` if it has failed.
     """
 
     def __init__(self, member: WatchMember, request: rpc_pb2.WatchCreateRequest) -> None:
@@ -136,6 +136,8 @@ class InnerWatch:
                 self._is_full = False
                 self._watches.resume()
                 self._run_hub()
+            if response.cancel_reason:
+                raise RequestError(response.cancel_reason, Code.INTERNAL)
             if response.canceled:
                 raise StopAsyncIteration
             if response.events:

@@ -35,7 +35,7 @@ class Call(GrpcStream):
         try:
             reply = method.handler(self, body)
         except Exception as error:
-            self._fail_with(error)
+            self.fail_with(error)
             return
         if reply is not None:
             self.reply(reply)

@@ -83,7 +83,8 @@ class GrpcStream(Http2Stream):
             except Exception as error:
                 self.connection.endpoint.status_of(error, self.method.path)
 
-    def _fail_with(self, error: BaseException) -> None:
+    def fail_with(self, error: BaseException) -> None:
+        """End the call as if its handler had raised `error`."""
         if not self.done:
             code, message = self.connection.endpoint.status_of(error, self.method.path)
             self.fail(code, message)
@@ -119,7 +120,7 @@ class GrpcStream(Http2Stream):
             return
         error = task.exception()
         if error is not None:
-            self._fail_with(error)
+            self.fail_with(error)
         elif not self.done:
             self._returned(task.result())
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
+from kvserver.proto import rpc_pb2
 from kvserver.watch.encoded import CachedResponse, send_large
 from kvserver.watch.watcher import Sink, Watcher
 
@@ -53,6 +54,24 @@ class HeldOutput:
     def reserve(self, reservation: Reservation) -> None:
         self.queue.append(reservation)
         self._revisions.add(reservation.response.next_revision)
+
+    def drop_events(self, watcher: Watcher) -> None:
+        """Drop the events and the progress of a watcher that has failed, or it would get those
+        after a gap."""
+        owns_id = watcher.stream.watchers.get(watcher.id) is watcher
+        queued, self.queue = self.queue, deque()
+        self._bytes = 0
+        self._revisions.clear()
+        for each in queued:
+            if not isinstance(each, bytes):
+                if each.watcher is not watcher:
+                    self.reserve(each)
+                continue
+            response = rpc_pb2.WatchResponse.FromString(each)
+            is_its = owns_id and response.watch_id == watcher.id
+            if not is_its or response.created or response.canceled:
+                self.queue.append(each)
+                self._bytes += len(each)
 
     def send_next(self) -> int | None:
         """Pass on the oldest response. Returns the number of its events if it was reserved, else 0.

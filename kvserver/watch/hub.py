@@ -5,13 +5,15 @@ others catch up from the store in `step`. Guarantees (spec/watch.md V3-V8, W12):
 watcher only rise, each event is sent once, a revision is never split, and a progress response
 follows everything up to its revision.
 
+An error while events are read or encoded cancels the watchers that wanted them (`_fail`).
+
 Owner: the event loop. Without clock or I/O.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final
 
@@ -31,12 +33,16 @@ EXTRA_STEPS_MAX: Final = 10
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
+def _raise(error: Exception) -> None:
+    raise error
+
+
 class WatchHub:
     """All watch streams of a member.
 
     `history` is the store; `header(revision)` gives the encoded response header for a revision,
     and is asked again for every response because the term in it changes. `fragment_bytes` is the
-    F of spec/watch.md D6.
+    F of spec/watch.md D6. `report` gets each error that has cancelled watchers.
     """
 
     def __init__(
@@ -45,7 +51,9 @@ class WatchHub:
         header: Callable[[int], bytes],
         fragment_bytes: int = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES,
         timer: Timer = NoTimer(),
+        report: Callable[[Exception], None] = _raise,
     ) -> None:
+        self._report = report
         self.timer = timer
         self.revision = history.revision
         """The last revision that the hub has received; synced watchers have everything up to it."""
@@ -63,6 +71,8 @@ class WatchHub:
         self._events_since_step = 0
         self._deletions: deque[LongRevision] = deque()
         """Long deletions whose responses are being encoded."""
+        self._failed: list[Watcher] = []
+        """Synced watchers to cancel when the current revision has been sent to the others."""
         self._releasing: deque[WatchStream] = deque()
         """Streams that may be able to send responses which they hold."""
 
@@ -91,6 +101,9 @@ class WatchHub:
             slow = self._show_one(events[0]) if len(events) == 1 else self._show_many(events)
             for watcher in slow:
                 self._park(watcher, revision)
+            if self._failed:
+                failed, self._failed = self._failed, []
+                self._fail(failed)
 
     def notify_deletion(self, keys: list[bytes], deletion: History) -> None:
         """Instead of `notify`, for a revision that has deleted very many keys, given in ascending
@@ -130,7 +143,7 @@ class WatchHub:
             elif self._settle_head():
                 work += 1
             elif self._catch_up.ready:
-                work += self._catch_up.read(self.revision)
+                work += self._read_history()
             else:
                 if not self._lagging:
                     self._catch_up.forget_slice()
@@ -268,6 +281,13 @@ class WatchHub:
         compact_revision = self._history.compact_revision
         watcher.sink.send(messages.compacted(self._header(0), watcher.id, compact_revision))
 
+    def _fail(self, watchers: Iterable[Watcher]) -> None:
+        """Cancel watchers whose events can't be read. Their ids stay taken, as in W10."""
+        for watcher in watchers:
+            if watcher.phase is not Phase.CANCELED:
+                self.stop(watcher)
+                watcher.sink.send(messages.failed(self._header(0), watcher.id))
+
     # -- details of notify and step
 
     def _show_one(self, event: Event) -> list[Watcher]:
@@ -289,9 +309,14 @@ class WatchHub:
                 if not kind & PREV_KV:
                     entry = plain = plain or event_entry(event, None)
                 else:
-                    entry = with_prev = with_prev or event_entry(
-                        event, prev_kv_of(event, self._history)
-                    )
+                    try:
+                        entry = with_prev = with_prev or event_entry(
+                            event, prev_kv_of(event, self._history)
+                        )
+                    except Exception as error:
+                        self._report(error)
+                        self._failed.extend(watchers)
+                        continue
                 self.events_sent += len(watchers)
                 full = deliver(watchers, (entry,), header, self._fragment_bytes, {})
                 if full:
@@ -311,7 +336,12 @@ class WatchHub:
         encoded = EncodedEvents(events, self._history)
         for group, positions in wanted.items():
             for kind, watchers in group.by_kind.items():
-                entries = encoded.select(positions, kind)
+                try:
+                    entries = encoded.select(positions, kind)
+                except Exception as error:
+                    self._report(error)
+                    self._failed.extend(watchers)
+                    continue
                 if entries:
                     responses += len(watchers)
                     self.events_sent += len(entries) * len(watchers)
@@ -320,8 +350,18 @@ class WatchHub:
         return slow
 
     def _encode_deletion(self) -> int:
-        count = self._deletions[0].read()
-        if self._deletions[0].is_whole:
+        deletion, count = self._deletions[0], 0
+        try:
+            count = deletion.read()
+            is_done = deletion.is_whole
+        except Exception as error:
+            self._report(error)
+            for watcher in deletion.watchers:
+                if watcher.stream.held is not None:
+                    watcher.stream.held.drop_events(watcher)
+            self._fail(deletion.watchers)
+            is_done = True
+        if is_done:
             self._deletions.popleft()
             self._releasing.extend(stream for stream in self.streams if stream.held is not None)
         else:
@@ -344,6 +384,16 @@ class WatchHub:
             stream.release()
             stream.resume()
         return SERVE_WORK + events
+
+    def _read_history(self) -> int:
+        """Read for the watcher that has waited longest. Returns the work."""
+        try:
+            return self._catch_up.read(self.revision)
+        except Exception as error:
+            self._report(error)
+            self._catch_up.forget_slice()
+            self._fail([next(iter(self._catch_up.ready))])
+            return STEP_WORK_MAX
 
     def _settle_head(self) -> bool:
         """Remove the watcher that has waited longest if it doesn't need to read the history."""
@@ -368,7 +418,14 @@ class WatchHub:
         if self._ended_by_compaction(watcher):
             return 1
         began = self.timer.now()
-        work, is_sent, events = self._catch_up.serve(watcher, lambda: self._header(self.revision))
+        try:
+            work, is_sent, events = self._catch_up.serve(
+                watcher, lambda: self._header(self.revision)
+            )
+        except Exception as error:
+            self._report(error)
+            self._fail([watcher])
+            return STEP_WORK_MAX
         if events:
             self.events_sent += events
             self.timer.sent(began, 1, events)

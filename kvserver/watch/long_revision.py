@@ -20,6 +20,7 @@ class LongRevision:
     ) -> None:
         self.compact_revision = history.compact_revision
         self.is_whole = False
+        self.watchers = list(watchers)
         self._history = history
         self._revision = revision
         self._next_sub = 0
@@ -28,7 +29,7 @@ class LongRevision:
         self._watchers = LiveIndex()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
         """By the interval and kind of watchers."""
-        for watcher in watchers:
+        for watcher in self.watchers:
             self._watchers.add(watcher)
             response = CachedResponse([], revision + 1)
             response.is_complete = False

@@ -17,6 +17,7 @@ CANCELED: Final = b"\x20\x01"
 FRAGMENT: Final = b"\x38\x01"
 BROADCAST_ID: Final = -1
 """The id of a refused create and of an answer to a progress request."""
+FAILED: Final = b"keydeck: the events of this watch can't be read; see the member's log"
 
 _COMPACT_REVISION_TAG: Final = b"\x28"
 _REASON_TAG: Final = b"\x32"
@@ -86,6 +87,11 @@ def refused(header: bytes, reason: str) -> bytes:
 
 def canceled(header: bytes, watch_id: int) -> bytes:
     return header + watch_id_field(watch_id) + CANCELED
+
+
+def failed(header: bytes, watch_id: int) -> bytes:
+    """The end of a watcher whose events can't be read."""
+    return canceled(header, watch_id) + _REASON_TAG + varint(len(FAILED)) + FAILED
 
 
 def compacted(header: bytes, watch_id: int, compact_revision: int) -> bytes:

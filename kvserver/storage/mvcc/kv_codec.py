@@ -3,6 +3,9 @@
 Records are canonical: fields in number order, defaults left out (spec/kv.md X1), so that HashKV
 equals etcd's. Joining bytes here takes 0.2 us for a record where a message object takes 1.2 us, and
 a Range response is a join of stored records: nothing is decoded and encoded again on the way out.
+
+The decoders leave a record to protobuf unless it has the usual fields: a restore with bumped
+revisions writes an empty one (spec/bbolt.md R5).
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ _KVS_TAG: Final = [b"\x12" + length for length in SHORT_VARINTS]
 _BETWEEN_KEY_AND_VALUE: Final = re.compile(
     rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"
 )
-"""create_revision, mod_revision and version: never zero, so always there. A pattern, because a
-loop over the bytes takes twice as long."""
+"""create_revision, mod_revision and version. A pattern, because a loop over the bytes takes twice
+as long."""
 
 
 def encode_kv(
@@ -83,10 +86,9 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def key_of(record: bytes) -> bytes:
-    """The key of a record of ours: its first field, never empty (K5). An empty record, which a
-    restore with bumped revisions leaves (spec/bbolt.md R5), has the empty key."""
-    if not record:
-        return b""
+    """The key of a record: its first field."""
+    if not record or record[0] != 0x0A:
+        return decode_kv(record).key
     size = record[1]
     if size < 0x80:
         return record[2 : 2 + size]
@@ -114,15 +116,27 @@ def numbers_of(record: bytes) -> tuple[int, int, int]:
 
 def create_revision_of(record: bytes) -> int:
     """The create revision of a put's record: the field behind the key."""
+    at = _after_key(record)
+    if at >= len(record) or record[at] != 0x10:
+        return decode_kv(record).create_revision
+    return read_varint(record, at + 1)[0]
+
+
+def _after_key(record: bytes) -> int:
+    if not record or record[0] != 0x0A:
+        return 0
     size, at = read_varint(record, 1)
-    return read_varint(record, at + size + 1)[0]
+    return at + size
 
 
 def without_value(record: bytes, keeps_lease: bool) -> bytes:
     """The record in a response with `keys_only` (R11)."""
-    size, at = read_varint(record, 1)
-    found = _BETWEEN_KEY_AND_VALUE.match(record, at + size)
-    assert found is not None, "records are canonical"
+    found = _BETWEEN_KEY_AND_VALUE.match(record, _after_key(record))
+    if found is None:
+        kv = decode_kv(record)
+        kv.value = b""
+        kv.lease = kv.lease if keeps_lease else 0
+        return kv.SerializeToString()
     at = found.end()
     head = record[:at]
     if not keeps_lease:

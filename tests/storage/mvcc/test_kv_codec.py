@@ -112,3 +112,25 @@ def test_bounds(main: int) -> None:
     bound = bound_after(main)
     assert tombstone_key(main, 2**40) < bound <= revision_key(main + 1, 0)
     assert bound_after(-1) == b""
+
+
+@given(
+    st.builds(
+        kv_pb2.KeyValue,
+        key=st.just(b"") | key_bytes,
+        create_revision=st.just(0) | numbers,
+        mod_revision=st.just(0) | numbers,
+        version=st.just(0) | numbers,
+        value=value_bytes,
+        lease=st.just(0) | leases,
+    )
+)
+def test_decoders_agree_with_protobuf_whatever_fields_are_missing(kv: kv_pb2.KeyValue) -> None:
+    record = kv.SerializeToString()
+    assert kv_codec.key_of(record) == kv.key
+    assert kv_codec.create_revision_of(record) == kv.create_revision
+    assert kv_codec.numbers_of(record) == (kv.create_revision, kv.version, kv.lease)
+    kv.value = b""
+    assert kv_codec.without_value(record, True) == kv.SerializeToString()
+    kv.lease = 0
+    assert kv_codec.without_value(record, False) == kv.SerializeToString()

@@ -57,6 +57,12 @@ class ServerCall:
             self.done = True
             self._answer(body)
 
+    def fail_with(self, error: BaseException) -> None:
+        """An unexpected error ends only the call on a server, but fails a simulation."""
+        if not isinstance(error, RequestError):
+            raise error
+        self.fail(error.code, error.message)
+
     def fail(self, code: int, message: str) -> None:
         if not self.done:
             self.done = True

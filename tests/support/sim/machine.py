@@ -95,7 +95,11 @@ class Log:
             shown = " ".join(f"{key}={value}" for key, value in fields.items())
             self._world.trace(self._name, f"log: {msg} {shown}")
 
-    debug = warn = error = fatal = info
+    debug = warn = fatal = info
+
+    def error(self, msg: str, **fields: Any) -> None:
+        self.info(msg, **fields)
+        assert msg != "cancelling a watch that failed", fields
 
 
 class Machine:
