@@ -57,6 +57,7 @@ from kvserver.rpc.read_times import ReadTimes
 from kvserver.rpc.reflection import Reflection
 from kvserver.rpc.request_stats import RequestStats
 from kvserver.rpc.request_traces import TRACE_SECONDS, RequestTraces
+from kvserver.rpc.retries import mark_writes
 from kvserver.rpc.snapshot import SnapshotService
 from kvserver.rpc.tracing import Tracing
 from kvserver.rpc.watch import WatchService, progress_interval
@@ -194,6 +195,7 @@ class Serving:
         names = {method.path[1:].rpartition("/")[0] for method in methods}
         methods += Reflection(sorted(names)).methods()
         access.require_rules(methods)
+        mark_writes(methods)
         self._busy_keys.observe(methods)
         if self._tracing is not None:
             self._tracing.wrap(methods)

@@ -144,14 +144,15 @@ class Access:
         self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes
     ) -> None:
         try:
-            await self._member.reads.readable()
+            try:
+                await self._member.reads.readable()
+            except errors.Timeout:  # only this one: clients repeat a call with an invalid token
+                raise errors.InvalidAuthToken from None
             call.on_cancel = None
             self.admit(call)
             reply = handler(call, body)
             if asyncio.iscoroutine(reply):
                 reply = await reply
-        except errors.Timeout:
-            call.fail(errors.InvalidAuthToken.code, errors.InvalidAuthToken.message)
         except Exception as error:
             call.fail_with(error)
         else:

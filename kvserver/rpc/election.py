@@ -79,7 +79,9 @@ class ElectionService:
         leader = election_pb2.LeaderKey(name=request.name, key=key, rev=revision, lease=lease_id)
         if not taken.succeeded and existing.value != request.value:
             await self._proclaim(call, leader, request.value)
-        await self._queues.wait(call, LockWaiter(prefix, key, revision))
+        ticket = LockWaiter(prefix, key, revision)
+        async with self._queues.queued(call, ticket, has_own_lease=bool(request.lease)):
+            await self._queues.wait(call, ticket)
         return election_pb2.CampaignResponse(header=taken.header, leader=leader)
 
     async def proclaim(

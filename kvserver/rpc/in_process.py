@@ -235,7 +235,7 @@ class LocalStream:
 
     def _handler_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():
-            self._end(RequestError("context canceled", Code.CANCELLED))
+            self._end(RequestError("the server interrupted the call", Code.UNAVAILABLE))
         else:
             self._end(task.exception())
 

@@ -57,19 +57,12 @@ class LockService:
         holders = taken.responses[1].response_range.kvs
         if not holders or holders[0].create_revision == ticket.revision:
             return lock_pb2.LockResponse(header=taken.header, key=key)
-        await self._queues.wait(call, ticket, serializable=True)
-        return lock_pb2.LockResponse(header=await self._still_there(call, ticket), key=key)
-
-    async def _still_there(self, call: AnyCall, ticket: LockWaiter) -> rpc_pb2.ResponseHeader:
-        """If the lease has ended while its owner waited, the lock is lost too (L4)."""
-        try:
-            own = await self._client.range_(call, rpc_pb2.RangeRequest(key=ticket.key))
-        except BaseException:
-            self._queues.leave(call, ticket)  # the caller won't unlock it (B5)
-            raise
-        if not own.kvs:
+        async with self._queues.queued(call, ticket, has_own_lease=bool(request.lease)):
+            await self._queues.wait(call, ticket, serializable=True)
+            own = await self._client.range_(call, rpc_pb2.RangeRequest(key=key))
+        if not own.kvs:  # the lease has ended while its owner waited (L4)
             raise errors.RequestError(SESSION_EXPIRED)
-        return own.header
+        return lock_pb2.LockResponse(header=own.header, key=key)
 
     async def unlock(
         self, call: AnyCall, request: lock_pb2.UnlockRequest

@@ -13,8 +13,8 @@ wait.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
@@ -24,6 +24,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.rpc.in_process import AnyCall
 from kvserver.rpc.interceptors import Interceptor, parse
 from kvserver.rpc.local_client import LocalClient
+from kvserver.rpc.retries import REPEATED_TEXTS
 from kvserver.transport import Method
 
 SESSION_TTL_SECONDS = 60
@@ -128,6 +129,32 @@ class LockQueue:
             revision = response.header.revision
             self.leave(call, LockWaiter(ticket.prefix, ticket.key, revision))
 
+    @asynccontextmanager
+    async def queued(
+        self, call: AnyCall, ticket: LockWaiter, *, has_own_lease: bool
+    ) -> AsyncIterator[None]:
+        """Leave the queue if the block fails or is cancelled (B5)."""
+        try:
+            yield
+        except BaseException as error:
+            if isinstance(error, errors.RequestError) and error.message in REPEATED_TEXTS:
+                await self._leave_before_retry(call, ticket, has_own_lease)
+            else:
+                self.leave(call, ticket)
+            raise
+
+    async def _leave_before_retry(
+        self, call: AnyCall, ticket: LockWaiter, has_own_lease: bool
+    ) -> None:
+        """Raises an error that clients don't repeat, unless repeating the call is harmless: the key
+        is gone, or it stays for certain and the same lease finds it again."""
+        try:
+            await self.client.txn(call, deletion(ticket))
+        except errors.RequestError as error:
+            if not has_own_lease or error.message not in REPEATED_TEXTS:
+                text = f"keydeck: the key may still be in the queue: {error.message}"
+                raise errors.RequestError(text) from None
+
     async def wait(self, call: AnyCall, ticket: LockWaiter, *, serializable: bool = False) -> None:
         """Return when no participant is before `ticket`. Each waits for its direct predecessor
         only, and checks again when that one has left (B3).
@@ -136,18 +163,14 @@ class LockQueue:
         afterwards. This member has applied the creation of `ticket`, so it knows all predecessors;
         if it lags, it only sees them leave later.
         """
-        try:
-            while True:
-                bound = ticket.revision - 1
-                request = _ranked(ticket.prefix, _Range.DESCEND, max_create_revision=bound)
-                request.serializable = serializable
-                response = await self.client.range_(call, request)
-                if not response.kvs:
-                    return
-                await self._gone(call, response.kvs[0].key, response.header.revision)
-        except BaseException:
-            self.leave(call, ticket)
-            raise
+        while True:
+            bound = ticket.revision - 1
+            request = _ranked(ticket.prefix, _Range.DESCEND, max_create_revision=bound)
+            request.serializable = serializable
+            response = await self.client.range_(call, request)
+            if not response.kvs:
+                return
+            await self._gone(call, response.kvs[0].key, response.header.revision)
 
     async def _gone(self, call: AnyCall, key: bytes, revision: int) -> None:
         """Return when the key that existed at `revision` is deleted, or when a compaction makes

@@ -221,6 +221,7 @@ class ConnectionControl(StreamManager):
     def _end_calls(self) -> None:
         self.flush()
         self.closing = True  # nothing is sent from now on
+        self._accepting = False  # the client repeats streams beyond those that GOAWAY has named
         self.keepalive.close()
         self._cancel_streams()
 

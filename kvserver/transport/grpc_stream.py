@@ -7,19 +7,19 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from kvserver.transport import header_blocks
-from kvserver.transport.errors import CANCELLED, DEADLINE_EXCEEDED
+from kvserver.transport.deadlines import Expiring, expiry_seconds, expiry_status
+from kvserver.transport.errors import CANCELLED, UNAVAILABLE
 from kvserver.transport.head import RequestHead
 from kvserver.transport.http2_stream import Http2Stream
 from kvserver.transport.method import Method
 
 if TYPE_CHECKING:
-    from kvserver.transport.deadlines import Expiring
     from kvserver.transport.stream_layer import StreamManager
 
 
 class GrpcStream(Http2Stream):
     deadline: float | None = None
-    """Loop time, or None."""
+    """Monotonic time, or None."""
     on_cancel: Callable[[], None] | None = None
     """Called once if the call ends before its answer: reset, disconnect or deadline."""
     _slot: set[Expiring] | None = None
@@ -36,9 +36,10 @@ class GrpcStream(Http2Stream):
         method.counters.started += 1
 
     def set_timeout(self, seconds: float) -> None:
-        endpoint = self.connection.endpoint
-        self.deadline = deadline = endpoint.loop.time() + seconds
-        self._slot = endpoint.wheel.add(deadline, self)
+        wheel = self.connection.endpoint.wheel
+        now = wheel.clock()
+        self.deadline = now + seconds
+        self._slot = wheel.add(now + expiry_seconds(self.method, seconds), self)
 
     def fail(self, code: int, message: str) -> None:
         """Ends the call with this status. Nothing happens if it has already ended."""
@@ -54,7 +55,8 @@ class GrpcStream(Http2Stream):
         """The deadline has passed (called by the wheel)."""
         self._slot = None
         self._discard_queue()
-        self._cancel_with(DEADLINE_EXCEEDED, "context deadline exceeded")
+        code, message = expiry_status(self.method)
+        self._cancel_with(code, message)
 
     def closed(self) -> None:
         self.cancelled = True
@@ -116,7 +118,8 @@ class GrpcStream(Http2Stream):
     def _task_done(self, task: asyncio.Task[Any]) -> None:
         self._task = None
         if task.cancelled():
-            self.fail(CANCELLED, "context canceled")
+            # Unless the call has ended, it wasn't the client. It would repeat it after CANCELLED.
+            self.fail(UNAVAILABLE, "the server interrupted the call")
             return
         error = task.exception()
         if error is not None:

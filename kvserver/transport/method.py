@@ -23,6 +23,7 @@ class Method:
         "on_handled",
         "path",
         "request_bytes_max",
+        "write_timeout_text",
     )
 
     def __init__(
@@ -43,3 +44,6 @@ class Method:
         self.counters = MethodCounters()
         self.on_handled: Callable[[float], None] | None = None
         """If set, called with the duration of each unary call in seconds."""
+        self.write_timeout_text = ""
+        """If set, a call ends with UNAVAILABLE and this text after its deadline, because clients
+        would repeat it after DEADLINE_EXCEEDED."""

@@ -56,7 +56,8 @@ class Server:
         turns: Turns | None = None,
         traffic: Traffic | None = None,
     ) -> None:
-        """Without `websocket_refusal` no WebSocket is accepted."""
+        """Without `websocket_refusal` no WebSocket is accepted. Deadlines use the clock of
+        `turns`."""
         self.counters = Counters() if traffic is None else traffic.counters
         self._methods = {method.path: method for method in methods}
         for path, method in self._methods.items():
@@ -192,12 +193,12 @@ class Server:
     ) -> Endpoint:
         if self._outbox is None:
             self._outbox = Outbox(loop)
-        if self._wheel is None:
-            self._wheel = DeadlineWheel(loop)
-            if self._slow_calls is not None:
-                self._slow_calls.start()
         if self._turns is None:
             self._turns = Turns(loop, loop.time)
+        if self._wheel is None:
+            self._wheel = DeadlineWheel(loop, self._turns.clock)
+            if self._slow_calls is not None:
+                self._slow_calls.start()
         if self._sending_threads is None and self._limits.sending_threads:
             self._sending_threads = SendingThreads(loop, self._limits.sending_threads)
         # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).

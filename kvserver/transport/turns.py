@@ -30,12 +30,12 @@ ARRIVALS_PER_LOOK: Final = 8
 class Turns:
     __slots__ = (
         "_before",
-        "_clock",
         "_end",
         "_is_scheduled",
         "_loop",
         "_waiting",
         "arrivals",
+        "clock",
         "is_over",
     )
 
@@ -51,7 +51,7 @@ class Turns:
         self.arrivals = 0
         """Since the clock was looked at; their number is what most of them cost."""
         self._loop = loop
-        self._clock = clock
+        self.clock = clock
         self._before = before
         self._end: float | None = None
         self._is_scheduled = False
@@ -65,7 +65,7 @@ class Turns:
     def look(self) -> bool:
         """Checks the clock. Returns whether it is time for others."""
         self.arrivals = 0
-        now = self._clock()
+        now = self.clock()
         if self._end is None:
             self._end = now + TURN_SECONDS
             self._schedule()
@@ -96,7 +96,7 @@ class Turns:
         waiting = self._waiting
         if waiting:
             self._before()
-            self._end = self._clock() + TURN_SECONDS
+            self._end = self.clock() + TURN_SECONDS
             while waiting and not self.is_over:
                 waiting.popleft()()
                 self.look()

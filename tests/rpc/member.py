@@ -22,6 +22,7 @@ class Asker:
         self.channel = grpc.insecure_channel(server.endpoint)
         self.kv = rpc_pb2_grpc.KVStub(self.channel)
         self.lease = rpc_pb2_grpc.LeaseStub(self.channel)
+        self.auth = rpc_pb2_grpc.AuthStub(self.channel)
         self.lock = lock_pb2_grpc.LockStub(self.channel)
         self.election = election_pb2_grpc.ElectionStub(self.channel)
 

@@ -190,7 +190,7 @@ class FixedTls:
 
 @asynccontextmanager
 async def running(
-    limits: TransportLimits | None = None, ssl: Any = None, **options: Any
+    limits: TransportLimits | None = None, ssl: Any = None, turns: Any = None, **options: Any
 ) -> AsyncIterator[Running]:
     loop = asyncio.get_running_loop()
     service = Service()
@@ -202,6 +202,7 @@ async def running(
         log=lambda level, text, fields: entries.append((level, text, fields)),
         error_status=lambda error: (11, str(error)) if isinstance(error, OverflowError) else None,
         wants_body_stream=lambda method, path: path == "/upload",
+        turns=turns,
     )
     tls = FixedTls(ssl) if ssl is not None else None
     _, port = await server.listen_tcp("127.0.0.1", 0, tls, **options)

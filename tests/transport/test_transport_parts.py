@@ -74,7 +74,7 @@ class Waiting:
 @settings(deadline=None)
 def test_deadline_fires_at_most_one_slot_late(seconds: list[float]) -> None:
     loop = FakeLoop()
-    wheel = DeadlineWheel(loop)  # type: ignore[arg-type]
+    wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     calls = [(loop.now + delay, Waiting(loop)) for delay in seconds]
     for deadline, call in calls:
         wheel.add(deadline, call)
@@ -82,13 +82,25 @@ def test_deadline_fires_at_most_one_slot_late(seconds: list[float]) -> None:
     loop.advance(101)
     for deadline, call in calls:
         (expired,) = call.expired
-        assert deadline <= expired <= deadline + 0.0101
+        assert deadline <= expired <= deadline + 0.0111
     assert loop.armed == []
+
+
+@pytest.mark.parametrize("late_seconds", [-0.0009, 0.004, 0.006, 0.009])
+def test_imprecise_timer_expires_no_call_early(late_seconds: float) -> None:
+    loop = FakeLoop()
+    wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
+    calls = [(loop.now + 1 + number / 2000, Waiting(loop)) for number in range(60)]
+    for deadline, call in calls:
+        wheel.add(deadline, call)
+    loop.armed[0].at += late_seconds
+    loop.advance(2)
+    assert all(call.expired[0] >= deadline for deadline, call in calls)
 
 
 def test_ended_call_does_not_expire() -> None:
     loop = FakeLoop()
-    wheel = DeadlineWheel(loop)  # type: ignore[arg-type]
+    wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     ended, waiting = Waiting(loop), Waiting(loop)
     wheel.add(loop.now + 1, ended).discard(ended)
     wheel.add(loop.now + 1, waiting)
@@ -98,7 +110,7 @@ def test_ended_call_does_not_expire() -> None:
 
 def test_call_can_be_added_while_others_expire() -> None:
     loop = FakeLoop()
-    wheel = DeadlineWheel(loop)  # type: ignore[arg-type]
+    wheel = DeadlineWheel(loop, loop.time)  # type: ignore[arg-type]
     second = Waiting(loop)
 
     class First:

@@ -21,6 +21,7 @@ from kvserver.http.gateway.reading import decode
 from kvserver.http.gateway.writing import encode_in_slices
 from kvserver.rpc.in_process import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method
+from kvserver.transport.deadlines import TIMER_SECONDS
 
 JSON_BYTES_PER_BYTE = 2
 """Size of a message in JSON relative to its binary form: base64 adds a third, field names the
@@ -63,7 +64,7 @@ class Gateway:
     # -- unary
 
     async def _unary(self, binding: Binding, method: Method, request: HttpRequest) -> HttpResponse:
-        seconds = timeout_of(request)
+        seconds = _timer_seconds(request)
         body = _request(binding, method, request.body)
         call = LocalCall(metadata_of(request), request.peer, method)
         if seconds is not None:
@@ -75,7 +76,7 @@ class Gateway:
     # -- streams
 
     async def _stream(self, binding: Binding, method: Method, request: HttpRequest) -> HttpResponse:
-        seconds = timeout_of(request)
+        seconds = _timer_seconds(request)
         requests = _requests(binding, method, request)
         first = await anext(requests, None)
         if first is None and not binding.takes_many:
@@ -89,6 +90,12 @@ class Gateway:
         except BaseException:
             stream.close()
             raise
+
+
+def _timer_seconds(request: HttpRequest) -> float | None:
+    """For a timer that doesn't fire before the request's timeout has passed."""
+    seconds = timeout_of(request)
+    return None if seconds is None else seconds + 2 * TIMER_SECONDS
 
 
 def _request(binding: Binding, method: Method, json: bytes) -> bytes:

@@ -1,0 +1,39 @@
+"""Answers after which clients repeat a request, and how writes avoid them (spec/wire-api.md §5.5).
+
+etcd's Go client repeats every call, writes included, that ends with DEADLINE_EXCEEDED or CANCELLED
+while its own context is alive, or with one of `REPEATED_TEXTS`. Such an answer may only be given to
+a request that can never take effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvserver import errors
+from kvserver.transport import Method
+
+REPEATED_TEXTS: Final = frozenset(
+    {errors.InvalidAuthToken.message, errors.AuthOldRevision.message, errors.UserEmpty.message}
+)
+"""The client signs in again and repeats the call, whatever the status code is."""
+
+READS: Final = frozenset(
+    {
+        *("Range", "LeaseTimeToLive", "LeaseLeases", "MemberList", "Status", "Hash", "HashKV"),
+        *("AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList", "Leader"),
+        *("Authors", "RevisionAt", "List", "BusyKeys", "Check"),
+    }
+)
+"""Unary methods that change nothing. Every other one counts as a write."""
+
+
+def mark_writes(methods: Iterable[Method]) -> None:
+    """Let writes end with etcd's timeout error after their deadline.
+
+    The server can't know that the client's deadline has passed: the client's timer may be late, and
+    its clock slower.
+    """
+    for method in methods:
+        if method.is_unary and method.path.rpartition("/")[2] not in READS:
+            method.write_timeout_text = errors.Timeout.message
