@@ -188,6 +188,13 @@ IMAGE_PAGE_RUN_BYTES_MAX: Final = 1024**3
 """Size limit of one page with its overflow pages when an image is read. It is far above any value,
 and bounds the memory for a damaged file."""
 
+# Requests (apply/decoding.py)
+TXN_DEPTH_MAX: Final = 200
+"""Levels of a client's transaction, however high `--max-txn-ops` is; its default allows 129.
+Entries of other members have no such limit."""
+UNUSUAL_REQUEST_FIELDS_MAX: Final = 65_536
+"""Fields of a request that is read in Python, one at a time: a very deep or malformed one."""
+
 # Auth
 AUTH_NAME_BYTES_MAX: Final = 32_768
 """Length of the name of a user or a role: the longest key of bbolt. etcd panics at a longer one,

@@ -187,8 +187,7 @@ class ClusterMember:
 
     def _propose(self, kind: Kind, request: Message, done: Done | None) -> None:
         waiter = CallbackWaiter(done) if done else None
-        body = request.SerializeToString()
-        self._try(lambda: self._member.proposals.propose(kind, request, body, waiter), done)
+        self._try(lambda: self._member.proposals.propose(kind, request, waiter), done)
 
     def _try(self, propose: Callable[[], None], done: Done | None) -> None:
         """Propose; `done` gets the error if the proposal is rejected, because this member is behind

@@ -11,6 +11,7 @@ Owner: the loop.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
@@ -44,6 +45,8 @@ REFUSED_WHEN_CORRUPT: Final = frozenset(
     }
 )
 """Rejected while there is a CORRUPT alarm (spec/kv.md L8)."""
+
+LEGACY_ATTRIBUTES_PATH: Final = re.compile("/0/members/([0-9a-f]{1,16})/attributes")
 
 
 class Space(Protocol):
@@ -251,17 +254,17 @@ class Applier:
         return self.store.revision, b""
 
     def _legacy(self, request: legacy_pb2.Request, now: float) -> Result:
-        """Attributes and the cluster version as releases up to 3.5 publish them."""
-        parts = request.Path.strip("/").split("/")
-        if request.Method == "PUT" and request.Path == "/0/version":
+        """Attributes and the cluster version as releases up to 3.5 publish them. The keys of the
+        v2 API, whose paths may be any bytes, aren't stored."""
+        is_put = request.Method == "PUT"
+        member = LEGACY_ATTRIBUTES_PATH.fullmatch(str(request.Path))
+        if is_put and request.Path == "/0/version":
             self.membership.set_version(request.Val)
-        elif request.Method == "PUT" and len(parts) == 4 and parts[3] == "attributes":
+        elif is_put and member is not None:
             fields = json.loads(request.Val)
             self.membership.set_attributes(
-                int(parts[2], 16), fields.get("name", ""), fields.get("clientURLs") or ()
+                int(member[1], 16), fields.get("name", ""), fields.get("clientURLs") or ()
             )
-        elif request.Method not in ("QGET", "SYNC", "PUT", "POST", "DELETE"):
-            raise errors.FatalError(f"a legacy request with method {request.Method!r}")
         return self.store.revision, b""
 
     def _nothing(self, request: Any, now: float) -> Result:

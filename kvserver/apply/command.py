@@ -1,22 +1,24 @@
 """The command envelope: what a normal log entry carries (spec/raft-wire.md §3).
 
-A proposal keeps the client's own bytes: the request is spliced into an `InternalRaftRequest`
-without being encoded again, and the member that proposed it applies the request it has already
-parsed. Entries of others, and our own after a restart, are parsed from their bytes.
+A request is encoded again for the log, so that every member decodes it alike; only plain ones,
+whose bytes are canonical, are copied. The member that proposed an entry applies the request it has
+already parsed. Entries of others, and our own after a restart, are parsed from their bytes.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum
+from types import SimpleNamespace
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from kvserver.apply.decoding import decode_trusted
 from kvserver.auth.identity import NOBODY, Identity
-from kvserver.errors import FatalError
+from kvserver.errors import FatalError, PermissionDenied
 from kvserver.platform.varint import VARINT_BYTES_MAX, low_bits, varint
 from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
-from kvserver.proto.plain import extent, plain_put, plain_txn
+from kvserver.proto.plain import PlainPut, PlainTxn, extent, plain_put, plain_txn
 
 
 class Kind(IntEnum):
@@ -59,7 +61,8 @@ OPERATIONS: Final = {kind: "".join(map(str.capitalize, kind.name.split("_"))) fo
 """etcd's names of the operations, as its metrics have them."""
 HEADER_FIELD: Final = 100
 _ID_TAG: Final = 0x08
-"""Of the field `ID` in the header."""
+"""Of the field `ID` in the header and in a legacy request, which begins with it."""
+_USERNAME: Final = "etcdserverpb.RequestHeader.username"
 IDENTITIES_CACHED_MAX: Final = 1000
 
 
@@ -94,7 +97,10 @@ class HeaderEncoder:
             return self.encode(request_id)
         who = self._identities.get(identity)
         if who is None:
-            name = identity.username.encode("utf-8", "replace")
+            try:
+                name = identity.username.encode()
+            except UnicodeEncodeError:  # a user of etcd 3.6 or older; 3.7 can't parse the name
+                raise PermissionDenied from None
             who = b"\x12" + varint(len(name)) + name + b"\x18" + varint(identity.revision)
             if len(self._identities) >= IDENTITIES_CACHED_MAX:
                 self._identities.clear()
@@ -107,8 +113,14 @@ class HeaderEncoder:
         return b"%b%b%b" % (_HEADER_TAG, varint(len(body)), body)
 
 
-def encode_command(kind: Kind, body: bytes, header: bytes) -> bytes:
-    """One operation and its header, in field order."""
+def encode_command(kind: Kind, request: Any, header: bytes) -> bytes:
+    """One operation and its header, in field order. A client's request must come from
+    `decode_request`, or be plain."""
+    body: bytes
+    if isinstance(request, PlainPut) or isinstance(request, PlainTxn):  # noqa: SIM101 (compiled)
+        body = request.encoded
+    else:
+        body = request.SerializeToString()
     length = varint(len(body))
     if kind < HEADER_FIELD:
         return b"%b%b%b%b" % (_TAGS[kind], length, body, header)
@@ -135,36 +147,46 @@ def _decode_write(data: bytes) -> tuple[Kind, Any] | None:
             return None  # another field follows the ID
     body = data[start:end]
     if data[0] == _PUT_TAG:
-        return Kind.PUT, plain_put(body) or rpc_pb2.PutRequest.FromString(body)
-    return Kind.TXN, plain_txn(body) or rpc_pb2.TxnRequest.FromString(body)
+        return Kind.PUT, plain_put(body) or decode_trusted(rpc_pb2.PutRequest, body)[0]
+    return Kind.TXN, plain_txn(body) or decode_trusted(rpc_pb2.TxnRequest, body)[0]
+
+
+def decode_envelope(data: bytes) -> tuple[internal_pb2.InternalRaftRequest, dict[str, str]]:
+    """See `decode_trusted`. Also raises `DecodeError` for a legacy request (releases up to 3.5),
+    whose second field is text (spec/raft-wire.md W7)."""
+    if data and data[0] == _ID_TAG:
+        return internal_pb2.InternalRaftRequest.FromString(data), {}
+    return decode_trusted(internal_pb2.InternalRaftRequest, data)
 
 
 def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     """The operation, its request, and in whose name it was proposed.
 
-    Legacy requests (releases up to 3.5) fail to parse as an `InternalRaftRequest`, because their
-    second field is text (spec/raft-wire.md W7). An operation we do not know is fatal: skipping it
-    would let this member's state differ from the others' (W2).
+    An operation we do not know is fatal: skipping it would let this member's state differ from the
+    others' (spec/raft-wire.md W2).
     """
     try:
         write = _decode_write(data)
         if write is not None:
             return *write, NOBODY
-        envelope = internal_pb2.InternalRaftRequest.FromString(data)
+        envelope, invalid_strings = decode_envelope(data)
     except DecodeError:
         return Kind.LEGACY, _decode_legacy(data, index), NOBODY
     if envelope.HasField("v2"):
-        return Kind.LEGACY, envelope.v2, NOBODY
+        return Kind.LEGACY, _checked_legacy(envelope.v2, index), NOBODY
     header = envelope.header
     if not envelope.ID and not envelope.HasField("header"):
         raise FatalError(
             f"log entry {index} holds a request without an ID, which no member proposes; the "
             "log is damaged: restore this member from its peers or a snapshot"
         )
-    identity = Identity(header.username, header.auth_revision) if header.username else NOBODY
+    username = invalid_strings.get(_USERNAME, header.username)
+    identity = Identity(username, header.auth_revision) if username else NOBODY
     for field, value in envelope.ListFields():
         if field.name in ("ID", "header"):
             continue
+        if invalid_strings and Kind.AUTH_ENABLE <= field.number < Kind.CLUSTER_VERSION_SET:
+            value = _with_strings(value, invalid_strings)
         try:
             return Kind(field.number), value, identity
         except ValueError:
@@ -177,11 +199,27 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     )
 
 
+def _with_strings(request: Any, strings: dict[str, str]) -> SimpleNamespace:
+    """Takes the place of a request about users or roles whose names aren't UTF-8."""
+    fields = {
+        field.name: strings.get(field.full_name, getattr(request, field.name))
+        for field in request.DESCRIPTOR.fields
+    }
+    return SimpleNamespace(HasField=request.HasField, **fields)
+
+
 def _decode_legacy(data: bytes, index: int) -> legacy_pb2.Request:
     try:
-        return legacy_pb2.Request.FromString(data)
+        request = legacy_pb2.Request.FromString(data)
     except DecodeError:
+        request = legacy_pb2.Request()
+    return _checked_legacy(request, index)
+
+
+def _checked_legacy(request: legacy_pb2.Request, index: int) -> legacy_pb2.Request:
+    if request.Method not in ("QGET", "SYNC", "PUT", "POST", "DELETE"):
         raise FatalError(
             f"log entry {index} is neither a command nor a legacy request; the log is damaged: "
             "restore this member from its peers or a snapshot"
-        ) from None
+        )
+    return request

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from kvserver.limits import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvserver.proto import rpc_pb2
 from kvserver.proto.plain import PlainPut, PlainTxn
@@ -19,15 +17,21 @@ def txn_cost(request: rpc_pb2.TxnRequest | PlainTxn) -> int:
     """The cost of the more expensive branch, nested transactions included."""
     if isinstance(request, PlainTxn):
         return 0 if request.put is None else put_cost(request.put)
-    return max(_ops_cost(request.success), _ops_cost(request.failure))
-
-
-def _ops_cost(ops: Iterable[rpc_pb2.RequestOp]) -> int:
-    total = 0
-    for op in ops:
-        kind = op.WhichOneof("request")
-        if kind == "request_put":
-            total += put_cost(op.request_put)
-        elif kind == "request_txn":
-            total += txn_cost(op.request_txn)
-    return total
+    txns = [request]
+    branches: list[tuple[int, list[int]]] = []  # the cost of its puts, and its nested transactions
+    for txn in txns:  # grows: etcd proposes deeper transactions than Python's stack holds
+        for ops in (txn.success, txn.failure):
+            cost, nested = 0, []
+            for op in ops:
+                kind = op.WhichOneof("request")
+                if kind == "request_put":
+                    cost += put_cost(op.request_put)
+                elif kind == "request_txn":
+                    nested.append(len(txns))
+                    txns.append(op.request_txn)
+            branches.append((cost, nested))
+    costs = [0] * len(txns)
+    for number in reversed(range(len(branches))):
+        cost, nested = branches[number]
+        costs[number // 2] = max(costs[number // 2], cost + sum([costs[at] for at in nested]))
+    return costs[0]

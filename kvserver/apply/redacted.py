@@ -20,12 +20,12 @@ SECRET_TYPES = ("Auth", "InternalAuth", "Authenticate")
 They are not logged."""
 
 
-def redacted(request: Message | PlainPut | PlainTxn) -> str:
+def redacted(request: object) -> str:
     """One line of text. The rest of a long request isn't even converted: a request may contain
     100,000 others."""
     if isinstance(request, PlainPut | PlainTxn):
         request = request.message()
-    if type(request).__name__.startswith(SECRET_TYPES):
+    if not isinstance(request, Message) or type(request).__name__.startswith(SECRET_TYPES):
         return ""
     text = ""
     for piece in _pieces(request):

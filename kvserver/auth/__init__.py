@@ -2,7 +2,7 @@
 
 Without clock, disk or network. The store only changes through the log, so all members decide alike.
 Each user's permissions are derived from it and computed again when its revision changes. One
-recursive function lists what a request requires (`required_permissions`), and one place checks it
+function lists what a request requires (`required_permissions`), and one place checks it
 (`checker`).
 """
 

@@ -1,5 +1,4 @@
-"""The permissions that a request requires, as one recursive function for all requests that access
-keys.
+"""The permissions that a request requires, as one function for all requests that access keys.
 
 Every access to a key uses it, so a nested put, a `prev_kv` or a lease with keys of other users
 can't be forgotten (spec/auth.md §3, traps 1-3, 11).
@@ -40,12 +39,15 @@ def demands(request: Any, lease_keys: LeaseKeys) -> Iterator[Demand]:
         if request.prev_kv:
             yield READ, request.key, request.range_end
     elif kind is rpc_pb2.TxnRequest:
-        for compare in request.compare:
-            yield READ, compare.key, compare.range_end
-        for branch in (request.success, request.failure):  # both, whichever will run
-            for op in branch:
+        txns = [request]
+        for txn in txns:  # grows: etcd proposes deeper transactions than Python's stack holds
+            for compare in txn.compare:
+                yield READ, compare.key, compare.range_end
+            for op in (*txn.success, *txn.failure):  # both, whichever will run
                 name = op.WhichOneof("request")
-                if name is not None:
+                if name == "request_txn":
+                    txns.append(op.request_txn)
+                elif name is not None:
                     yield from demands(getattr(op, name), lease_keys)
     elif kind is rpc_pb2.LeaseRevokeRequest or kind is rpc_pb2.LeaseKeepAliveRequest:
         for key in lease_keys(request.ID):

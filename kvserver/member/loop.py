@@ -455,7 +455,7 @@ class MemberLoop:
         )
         self._log.warn("database space exceeded", quota_bytes=self.applier.quota_bytes)
         waiter = CallbackWaiter(settled)
-        self.proposals.propose(Kind.ALARM, request, request.SerializeToString(), waiter)
+        self.proposals.propose(Kind.ALARM, request, waiter)
 
     # -- watching
 

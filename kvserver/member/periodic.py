@@ -155,7 +155,6 @@ class PeriodicTasks:
                 member.proposals.propose_as_leader(
                     Kind.LEASE_REVOKE,
                     request,
-                    request.SerializeToString(),
                     CallbackWaiter(self._revoked),
                     member.applier.auth.store.internal_root,  # spec/auth.md §3
                 )
@@ -180,9 +179,7 @@ class PeriodicTasks:
         for lease_id, remaining_seconds in due:
             request.checkpoints.add(ID=lease_id, remaining_TTL=remaining_seconds)
         try:
-            member.proposals.propose_as_leader(
-                Kind.LEASE_CHECKPOINT, request, request.SerializeToString(), None, NOBODY
-            )
+            member.proposals.propose_as_leader(Kind.LEASE_CHECKPOINT, request, None, NOBODY)
         except errors.RequestError:
             return  # the next one replaces it
 
@@ -201,8 +198,6 @@ class PeriodicTasks:
 
         request = rpc_pb2.CompactionRequest(revision=revision)
         try:
-            member.proposals.propose(
-                Kind.COMPACTION, request, request.SerializeToString(), CallbackWaiter(done)
-            )
+            member.proposals.propose(Kind.COMPACTION, request, CallbackWaiter(done))
         except errors.RequestError:
             return  # retried at the next step

@@ -122,7 +122,6 @@ class ProposalQueue:
         self,
         kind: Kind,
         request: Any,
-        body: bytes,
         waiter: Waiter | None,
         identity: Identity = NOBODY,
     ) -> None:
@@ -138,7 +137,7 @@ class ProposalQueue:
             header = self._header_encoder.encode(request_id)
         else:
             header = self._header_encoder.encode_with(request_id, identity)
-        data = encode_command(kind, body, header)
+        data = encode_command(kind, request, header)
         if len(data) > self._request_bytes_max:
             raise errors.RequestTooLarge
         self.taken += 1
@@ -158,7 +157,7 @@ class ProposalQueue:
         self._wakeup.request()
 
     def propose_as_leader(
-        self, kind: Kind, request: Any, body: bytes, waiter: Waiter | None, identity: Identity
+        self, kind: Kind, request: Any, waiter: Waiter | None, identity: Identity
     ) -> None:
         """Put a command into the log that only the leader of this term may propose. Raises
         `NotLeader`.
@@ -169,7 +168,7 @@ class ProposalQueue:
         """
         if not self._node.is_leader:
             raise errors.NotLeader
-        self.propose(kind, request, body, waiter, identity)
+        self.propose(kind, request, waiter, identity)
         proposals = [self.new.pop()]
         if not self._append(proposals):
             for proposal in proposals:

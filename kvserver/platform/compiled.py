@@ -28,7 +28,7 @@ SHARED_LIBRARY = "keydeck__mypyc"
 """Contains the code of all modules, which are only entry points to it."""
 
 MODULES = {
-    "apply": "alarms applier auth command quota",
+    "apply": "alarms applier auth command decoding quota",
     "lease": "deadlines lease lessor",
     "member": """
         apply_loop apply_times commit_broadcast header inline_append loop proposals

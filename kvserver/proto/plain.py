@@ -3,6 +3,9 @@
 Nearly all requests are plain. They are read from their bytes, because a protobuf object costs a
 tenth of a put's processor time, a quarter of a get's or a transaction's, and more on a follower.
 Every other encoding is left to protobuf, so the functions here may say "not plain" at any time.
+
+The bytes of a plain put or transaction are copied into the log, so they must be canonical: exactly
+what protobuf writes for that request.
 """
 
 from __future__ import annotations
@@ -37,10 +40,11 @@ DELETE_OP_TAG: Final = 0x1A
 class PlainPut:
     """Takes the place of a `PutRequest`. Its key isn't empty."""
 
-    __slots__ = ("key", "lease", "value")
+    __slots__ = ("encoded", "key", "lease", "value")
     prev_kv: ClassVar[bool] = False
 
-    def __init__(self, key: bytes, value: bytes, lease: int = 0) -> None:
+    def __init__(self, encoded: bytes, key: bytes, value: bytes, lease: int = 0) -> None:
+        self.encoded = encoded
         self.key = key
         self.value = value
         self.lease = lease
@@ -55,16 +59,18 @@ class PlainTxn:
     nearly always the same key, is `mod_revision`. Otherwise it reads `otherwise_get`, unless that
     is empty. The change is `put`, or if that is None, the deletion of `deleted`."""
 
-    __slots__ = ("compared", "deleted", "mod_revision", "otherwise_get", "put")
+    __slots__ = ("compared", "deleted", "encoded", "mod_revision", "otherwise_get", "put")
 
     def __init__(
         self,
+        encoded: bytes,
         compared: bytes,
         mod_revision: int,
         put: PlainPut | None,
         deleted: bytes,
         otherwise_get: bytes,
     ) -> None:
+        self.encoded = encoded
         self.compared = compared
         self.mod_revision = mod_revision
         self.put = put
@@ -95,16 +101,18 @@ def plain_put(body: bytes) -> PlainPut | None:
     if not start < end <= size:
         return None
     if end == size:
-        return PlainPut(body[start:], b"")
+        return PlainPut(body, body[start:], b"")
     if end + 3 > size or body[end] != VALUE_TAG:
         return None
     value_start, value_end = extent(body, end + 1)
     if value_end == size:
-        return PlainPut(body[start:end], body[value_start:])
-    if not value_start or value_end + 1 >= size or body[value_end] != LEASE_TAG:
+        return PlainPut(body, body[start:end], body[value_start:])
+    if value_start == value_end or value_end + 1 >= size or body[value_end] != LEASE_TAG:
         return None
     lease = _last_number(body, value_end + 1, size)
-    return PlainPut(body[start:end], body[value_start:value_end], lease) if lease > 0 else None
+    return (
+        PlainPut(body, body[start:end], body[value_start:value_end], lease) if lease > 0 else None
+    )
 
 
 def plain_get(body: bytes) -> tuple[bytes, bool]:
@@ -173,7 +181,7 @@ def _plain_txn(body: bytes) -> PlainTxn | None:
         otherwise_get = _only_key(body[get_start:])
         if not otherwise_get:
             return None
-    return PlainTxn(body[key_start:key_end], mod_revision, put, deleted, otherwise_get)
+    return PlainTxn(body, body[key_start:key_end], mod_revision, put, deleted, otherwise_get)
 
 
 def _only_key(body: bytes) -> bytes:
@@ -183,9 +191,9 @@ def _only_key(body: bytes) -> bytes:
 
 
 def _last_number(body: bytes, position: int, end: int) -> int:
-    """The number from `position` to exactly `end`, at least one byte; -1 if it ends elsewhere or
-    may be negative."""
-    if end - position > 9:
+    """The number from `position` to exactly `end`, at least one byte; -1 if it ends elsewhere, may
+    be negative or is padded."""
+    if end - position > 9 or (end - position > 1 and not body[end - 1]):
         return -1
     number = shift = 0
     while position < end - 1:
@@ -199,11 +207,11 @@ def _last_number(body: bytes, position: int, end: int) -> int:
 
 def extent(data: bytes, position: int) -> tuple[int, int]:
     """Where the bytes begin and end whose length is at `position`, followed by at least one byte.
-    (0, 0) for lengths from 16 kB on."""
+    (0, 0) for lengths from 16 kB on, and for padded ones."""
     length = data[position]
     if length < 0x80:
         return position + 1, position + 1 + length
     high = data[position + 1]
-    if high < 0x80:
+    if 0 < high < 0x80:
         return position + 2, position + 2 + length - 0x80 + (high << 7)
     return 0, 0

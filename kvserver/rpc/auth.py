@@ -104,7 +104,7 @@ class AuthService:
                 not request.HasField("perm")
             ):
                 raise errors.PermissionNotGiven  # old releases die of such an entry (§4)
-            self._member.proposals.propose(kind, request, body, call, self._access.identity(call))
+            self._member.proposals.propose(kind, request, call, self._access.identity(call))
 
         return handler
 
@@ -157,7 +157,7 @@ class AuthService:
         self._propose(kind, request, call, identity)
 
     def _propose(self, kind: Kind, request: Message, call: AnyCall, identity: Identity) -> None:
-        self._member.proposals.propose(kind, request, request.SerializeToString(), call, identity)
+        self._member.proposals.propose(kind, request, call, identity)
 
     # -- logging in
 
@@ -178,9 +178,7 @@ class AuthService:
                 name=request.name, simple_token=self._letters()
             )
             outcome = Outcome(self._member.loop.create_future())
-            self._member.proposals.propose(
-                Kind.AUTHENTICATE, entry, entry.SerializeToString(), outcome, NOBODY
-            )
+            self._member.proposals.propose(Kind.AUTHENTICATE, entry, outcome, NOBODY)
             reply = await outcome.future
             if store.revision == revision:
                 break

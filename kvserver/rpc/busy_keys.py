@@ -7,11 +7,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
-from google.protobuf.message import DecodeError
-
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.in_process import AnyCall
 from kvserver.rpc.operations import operations_of
+from kvserver.rpc.request_stats import parsed
 from kvserver.transport import Method
 
 REQUESTS: Final[dict[str, Any]] = {
@@ -70,10 +69,7 @@ class BusyKeys:
 
     def _counting(self, request_type: Any, handler: Any) -> Any:
         def counted(call: AnyCall, body: bytes) -> bytes | None:
-            try:
-                uses = set(_uses(request_type.FromString(body)))
-            except DecodeError:
-                uses = set()  # the handler says so
+            uses = set(_uses(parsed(request_type, body)))
             for counts in self._counts:
                 counts.update(uses)
                 if len(counts) > KEYS_MAX:
@@ -91,5 +87,5 @@ def _uses(request: Any) -> Iterator[KeyUse]:
     is_txn = isinstance(request, rpc_pb2.TxnRequest)
     for each in operations_of(request.success) if is_txn else (request,):
         end = b"" if isinstance(each, rpc_pb2.PutRequest) else each.range_end
-        if len(each.key) + len(end) <= KEY_BYTES_MAX:
+        if each.key and len(each.key) + len(end) <= KEY_BYTES_MAX:
             yield KeyUse(each.key, end, not isinstance(each, rpc_pb2.RangeRequest))

@@ -153,7 +153,7 @@ class CorruptionChecks:
             action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=number, alarm=rpc_pb2.CORRUPT
         )
         waiter = CallbackWaiter(self._accused)
-        self._member.proposals.propose(Kind.ALARM, request, request.SerializeToString(), waiter)
+        self._member.proposals.propose(Kind.ALARM, request, waiter)
 
     def _accused(self, error: errors.RequestError | None) -> None:
         if error is not None:

@@ -101,6 +101,5 @@ class DowngradeService:
                 outcome.set_exception(error)
 
         waiter = CallbackWaiter(done)
-        body = request.SerializeToString()
-        self._member.proposals.propose(Kind.DOWNGRADE_INFO_SET, request, body, waiter)
+        self._member.proposals.propose(Kind.DOWNGRADE_INFO_SET, request, waiter)
         await outcome

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
+from kvserver.apply.decoding import decode_request
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.rpc.access import Access
 from kvserver.rpc.in_process import AnyCall, AnyStream
@@ -147,7 +148,7 @@ def error_status(error: BaseException) -> tuple[int, str] | None:
 def parse(message: type[M], body: bytes) -> M:
     """Decode a request; an invalid one returns gRPC's own status code."""
     try:
-        return message.FromString(body)
+        return decode_request(message, body)
     except DecodeError as error:
         raise undecodable(error) from None
 

@@ -99,25 +99,25 @@ class KVService:
         if isinstance(request, rpc_pb2.PutRequest):
             check_put(request)
         identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
-        self._member.proposals.propose(Kind.PUT, request, body, call, identity)
+        self._member.proposals.propose(Kind.PUT, request, call, identity)
 
     def delete_range(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.DeleteRangeRequest, body)
         check_delete(request)
         identity = self._access.identity(call)
-        self._member.proposals.propose(Kind.DELETE_RANGE, request, body, call, identity)
+        self._member.proposals.propose(Kind.DELETE_RANGE, request, call, identity)
 
     def compact(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.CompactionRequest, body)
         waiter = PhysicalWaiter(self._member.compactions, call) if request.physical else call
         identity = self._access.identity(call)
-        self._member.proposals.propose(Kind.COMPACTION, request, body, waiter, identity)
+        self._member.proposals.propose(Kind.COMPACTION, request, waiter, identity)
 
     def txn(self, call: AnyCall, body: bytes) -> bytes | None:
         plain = plain_txn(body) if self._txn_ops_max > 0 else None
         if plain is not None and not self._applier.is_near_quota:
             identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
-            self._member.proposals.propose(Kind.TXN, plain, body, call, identity)
+            self._member.proposals.propose(Kind.TXN, plain, call, identity)
             return None
         arrived = self._times.now()
         request = parse(rpc_pb2.TxnRequest, body)
@@ -129,7 +129,7 @@ class KVService:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))
-        self._member.proposals.propose(Kind.TXN, request, body, call, self._access.identity(call))
+        self._member.proposals.propose(Kind.TXN, request, call, self._access.identity(call))
         return None
 
     def _read_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest, arrived: float) -> bytes | None:

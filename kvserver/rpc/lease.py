@@ -90,14 +90,13 @@ class LeaseService:
         if request.ID == 0:  # picked here, so that it is the same on every member (G2)
             while request.ID == 0 or member.lessor.exists(request.ID):
                 request.ID = member.request_ids.next_lease_id()
-            body = request.SerializeToString()
-        member.proposals.propose(Kind.LEASE_GRANT, request, body, call, self._gate.identity(call))
+        member.proposals.propose(Kind.LEASE_GRANT, request, call, self._gate.identity(call))
 
     def revoke(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.LeaseRevokeRequest, body)
         self._permit(call, "write", ())
         identity = self._gate.identity(call)
-        self._member.proposals.propose(Kind.LEASE_REVOKE, request, body, call, identity)
+        self._member.proposals.propose(Kind.LEASE_REVOKE, request, call, identity)
 
     # -- reads
 
@@ -264,9 +263,7 @@ class LeaseService:
         request = internal_pb2.LeaseCheckpointRequest()
         request.checkpoints.add(ID=lease_id, remaining_TTL=0)
         waiter = _FutureWaiter(ended)
-        member.proposals.propose(
-            Kind.LEASE_CHECKPOINT, request, request.SerializeToString(), waiter
-        )
+        member.proposals.propose(Kind.LEASE_CHECKPOINT, request, waiter)
         await ended
 
     # -- waiting

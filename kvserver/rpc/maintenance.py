@@ -69,7 +69,7 @@ class MaintenanceService:
         request = parse(rpc_pb2.AlarmRequest, body)
         if request.action != rpc_pb2.AlarmRequest.GET:
             self._access.permit_admin(call)
-        self._member.proposals.propose(Kind.ALARM, request, body, call, self._access.identity(call))
+        self._member.proposals.propose(Kind.ALARM, request, call, self._access.identity(call))
 
     def status(self, call: AnyCall, body: bytes) -> bytes:
         parse(rpc_pb2.StatusRequest, body)

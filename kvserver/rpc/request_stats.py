@@ -9,6 +9,8 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from kvserver import errors
+from kvserver.apply.decoding import decode_request
 from kvserver.apply.redacted import redacted
 from kvserver.observability.logs import Logger, timestamp
 from kvserver.platform.clock import Clock
@@ -137,6 +139,6 @@ class RequestStats:
 
 def parsed(message: type[M], body: bytes) -> M:
     try:
-        return message.FromString(body)
-    except DecodeError:
+        return decode_request(message, body)
+    except (DecodeError, errors.RequestError):
         return message()  # a request that was refused for this very reason

@@ -39,10 +39,7 @@ class FakeMember:
     async def readable(self) -> None:
         await asyncio.sleep(0)
 
-    def propose(
-        self, kind: Kind, request: Any, body: bytes, waiter: Any, identity: Identity
-    ) -> None:
-        assert type(request).FromString(body) == request
+    def propose(self, kind: Kind, request: Any, waiter: Any, identity: Identity) -> None:
         self.proposed.append((kind, request, identity))
         self.loop.call_soon(self._apply, kind, request, waiter, identity)
 

@@ -23,7 +23,7 @@ class Rig(Parts):
     def propose(self, now: float = 0.0) -> Recorder:
         waiter, self.clock.now = Recorder(), now
         request = rpc_pb2.PutRequest(key=b"k")
-        self.proposals.propose(Kind.PUT, request, request.SerializeToString(), waiter)
+        self.proposals.propose(Kind.PUT, request, waiter)
         return waiter
 
     def expire(self, before: float, succeeded_before: float = 0.0) -> None:

@@ -65,11 +65,14 @@ def test_get_with_another_option_is_not_plain() -> None:
 
 @given(st.one_of(st.binary(max_size=12), st.binary(max_size=12).map(lambda rest: b"\x0a" + rest)))
 @example(b"\x0a\x80\x00")
+@example(b"\x0a\x81\x00k")
+@example(b"\x0a\x01k\x12\x00\x18\x01")
+@example(b"\x0a\x01k\x12\x01v\x18\x81\x00")
 @example(b"\x0a\x01k\x12\x80")
 @example(b"\x0a\x01k\x0a\x01l")
 def test_other_bytes_are_never_misread(body: bytes) -> None:
     put = plain_put(body)
-    assert put is None or put.message() == rpc_pb2.PutRequest.FromString(body)
+    assert put is None or put.encoded == body == put.message().SerializeToString()
     key, serializable = plain_get(body)
     if key:
         request = rpc_pb2.RangeRequest.FromString(body)
@@ -77,7 +80,7 @@ def test_other_bytes_are_never_misread(body: bytes) -> None:
 
 
 def test_plain_put_has_the_options_of_a_request() -> None:
-    put = PlainPut(b"k", b"v")
+    put = PlainPut(b"", b"k", b"v")
     assert (put.lease, put.prev_kv) == (0, False)
 
 
@@ -173,7 +176,7 @@ def test_damaged_transactions_are_never_misread(data: st.DataObject) -> None:
     end = data.draw(st.integers(at, min(at + 2, len(body))))
     changed = body[:at] + data.draw(st.binary(max_size=2)) + body[end:]
     plain = plain_txn(changed)
-    assert plain is None or plain.message() == rpc_pb2.TxnRequest.FromString(changed)
+    assert plain is None or plain.encoded == changed == plain.message().SerializeToString()
 
 
 def test_overlong_number_is_left_to_protobuf_unread() -> None:

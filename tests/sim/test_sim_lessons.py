@@ -169,9 +169,7 @@ def test_lease_expired_during_a_leadership_transfer_is_not_revoked_by_the_next_l
     request = rpc.LeaseRevokeRequest(ID=granted.ID)
     told: list[errors.RequestError | None] = []
     waiter = CallbackWaiter(told.append)
-    member.proposals.propose_as_leader(
-        Kind.LEASE_REVOKE, request, request.SerializeToString(), waiter, NOBODY
-    )
+    member.proposals.propose_as_leader(Kind.LEASE_REVOKE, request, waiter, NOBODY)
     assert told and told[0] is not None
     assert len(member.proposals) == 1, "the put is still waiting"
     scripted.heal()

@@ -76,10 +76,7 @@ class FakeMember:
         if not self.has_room:
             raise errors.NoSpace
 
-    def propose(
-        self, kind: Kind, request: Any, body: bytes, waiter: Any, identity: Any = None
-    ) -> None:
-        assert type(request).FromString(body) == request
+    def propose(self, kind: Kind, request: Any, waiter: Any, identity: Any = None) -> None:
         self.proposed.append((kind, request))
         if not self.holds_proposals:
             self.loop.call_soon(self.apply, kind, request, waiter)

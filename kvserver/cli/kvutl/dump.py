@@ -13,6 +13,7 @@ import click
 from google.protobuf.message import DecodeError
 from google_crc32c import extend as extend_crc
 
+from kvserver.apply.command import decode_envelope
 from kvserver.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.cli.kvutl.commands import UtlCommand, UtlGroup
 from kvserver.cli.kvutl.database import Database, open_database
@@ -274,7 +275,7 @@ def _request(entry: Entry) -> internal_pb2.InternalRaftRequest | None:
     if entry.type != EntryType.NORMAL:
         return None
     try:
-        return internal_pb2.InternalRaftRequest.FromString(entry.data)
+        return decode_envelope(entry.data)[0]
     except DecodeError:
         return None
 

@@ -17,19 +17,28 @@ def octal_quoted(data: bytes) -> str:
 
 def message_text(message: Message, quote: Callable[[bytes], str] = octal_quoted) -> str:
     """Every field that is set, each followed by a space."""
-    return "".join(f"{text} " for text in _fields(message, quote))
+    pieces = []
+    pending: list[Message | str] = [message]  # the next one is the last; entries have any depth
+    while pending:
+        item = pending.pop()
+        if isinstance(item, str):
+            pieces.append(item)
+        else:
+            pending += reversed(list(_fields(item, quote)))
+    return "".join(pieces)
 
 
-def _fields(message: Message, quote: Callable[[bytes], str]) -> Iterator[str]:
+def _fields(message: Message, quote: Callable[[bytes], str]) -> Iterator[Message | str]:
     for field, value in message.ListFields():
         for each in value if field.is_repeated else [value]:
-            yield f"{field.name}:{_value(field, each, quote)}"
+            if isinstance(each, Message):
+                yield from (f"{field.name}:<", each, "> ")
+            else:
+                yield f"{field.name}:{_value(field, each, quote)} "
 
 
 def _value(field: FieldDescriptor, value: Any, quote: Callable[[bytes], str]) -> str:
-    if isinstance(value, Message):
-        return f"<{message_text(value, quote)}>"
-    if field.enum_type is not None:
+    if field.enum_type is not None and value in field.enum_type.values_by_number:
         return str(field.enum_type.values_by_number[value].name)
     if isinstance(value, bool):
         return str(value).lower()

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterable
 
 from google.protobuf.message import Message
 
+from kvserver.apply.decoding import decode_trusted
 from kvserver.errors import Code, RequestError
 from kvserver.http.gateway import responses as answers
 from kvserver.http.gateway.bindings import Binding, bindings
@@ -70,7 +71,7 @@ class Gateway:
         if seconds is not None:
             call.deadline = asyncio.get_running_loop().time() + seconds
         reply = await call.run(body)
-        json = await encode_in_slices(binding.response.FromString(reply))
+        json = await encode_in_slices(decode_trusted(binding.response, reply)[0])
         return HttpResponse(200, answers.GOOD, json)
 
     # -- streams

@@ -26,10 +26,14 @@ RANGE: Final = "request_range"
 DELETE: Final = "request_delete_range"
 TXN: Final = "request_txn"
 
-Path = tuple[bool, list[tuple[str, Any]]]
-"""Evaluate the compares; returns the operations of the chosen branch, each with its kind. The
-request of a nested transaction is its Path."""
+END: Final = "end"
 
+Path = list[tuple[str, Any]]
+"""The operations of the chosen branches in order, each with its kind. Those of a transaction are
+between `(TXN, whether its compares hold)` and `(END, None)`. The list is flat, because etcd
+proposes deeper transactions than Python's stack holds."""
+
+SUCCEEDED: Final = b"\x10\x01"
 EMPTY_HEADER: Final = b"\x0a\x00"
 """Present but empty, as in every nested transaction's response (H3)."""
 
@@ -50,9 +54,9 @@ def run_plain_txn(store: Store, request: PlainTxn) -> bytes:
     if store.index.mod_revision(request.compared) == request.mod_revision:
         if request.put is not None:
             revision, _ = store.put(request.put)
-            return b"\x10\x01" + _op_response(b"\x12", _header(revision))
+            return SUCCEEDED + _op_response(b"\x12", _header(revision))
         deleted = store.delete(request.deleted)
-        return b"\x10\x01" + _op_response(b"\x1a", _header(store.revision) + deleted)
+        return SUCCEEDED + _op_response(b"\x1a", _header(store.revision) + deleted)
     if not request.otherwise_get:
         return b""
     revision, found = store.get(request.otherwise_get)
@@ -61,22 +65,31 @@ def run_plain_txn(store: Store, request: PlainTxn) -> bytes:
 
 def choose(store: Store, request: rpc_pb2.TxnRequest) -> Path:
     """T9. The lists are read before anything changes, so no compare sees this transaction."""
-    succeeded = True
-    for compare in request.compare[:]:  # copied: the end of a repeated field is a slow exception
-        if not compare_holds(store, compare):
-            succeeded = False
-            break
-    ops: list[tuple[str, Any]] = []
-    for op in request.success[:] if succeeded else request.failure[:]:
-        kind = op.WhichOneof("request")
-        operation = getattr(op, kind)
-        ops.append((kind, choose(store, operation) if kind == TXN else operation))
-    return succeeded, ops
+    path: Path = []
+    pending: Path = [(TXN, request)]  # the next one is the last
+    while pending:
+        kind, operation = pending.pop()
+        if kind != TXN:
+            path.append((kind, operation))
+            continue
+        succeeded = True
+        # Copied: the end of a repeated field is a slow exception.
+        for compare in operation.compare[:]:
+            if not compare_holds(store, compare):
+                succeeded = False
+                break
+        path.append((TXN, succeeded))
+        pending.append((END, None))
+        for op in operation.success[::-1] if succeeded else operation.failure[::-1]:
+            name = op.WhichOneof("request")
+            if name is not None:
+                pending.append((name, getattr(op, name)))
+    return path
 
 
 def check(store: Store, path: Path) -> None:
     """T10: the first failure in op order is the transaction's."""
-    for kind, request in path[1]:
+    for kind, request in path:
         if kind == PUT:
             store.check_put_against_state(request)
         elif kind == RANGE:
@@ -86,8 +99,6 @@ def check(store: Store, path: Path) -> None:
                     raise FutureRev
                 if revision < store.compact_revision:
                     raise Compacted
-        elif kind == TXN:
-            check(store, request)
 
 
 class _Run:
@@ -102,18 +113,28 @@ class _Run:
 
     def body(self, path: Path) -> bytes:
         """A TxnResponse without its header. Each response is wrapped as a ResponseOp."""
-        succeeded, ops = path
-        parts = [b"\x10\x01"] if succeeded else []
-        for kind, request in ops:
+        parts: list[bytes] = []
+        size = 0
+        begun: list[tuple[int, int]] = []  # of each open transaction: its first part, and `size`
+        for kind, request in path:
             if kind == PUT:
-                tag, response = b"\x12", self._put(request)
+                part = _op_response(b"\x12", self._put(request))
             elif kind == RANGE:
-                tag, response = b"\x0a", self._range(request)
+                part = _op_response(b"\x0a", self._range(request))
             elif kind == DELETE:
-                tag, response = b"\x1a", self._delete(request)
+                part = _op_response(b"\x1a", self._delete(request))
+            elif kind == TXN:
+                begun.append((len(parts), size))
+                part = SUCCEEDED if request else b""
             else:
-                tag, response = b"\x22", EMPTY_HEADER + self.body(request)
-            parts.append(_op_response(tag, response))
+                first, size_before = begun.pop()
+                if begun:
+                    prefix = _nested_prefix(size - size_before)
+                    parts[first] = prefix + parts[first]
+                    size += len(prefix)
+                continue
+            parts.append(part)
+            size += len(part)
         return b"".join(parts)
 
     def _seen_revision(self) -> int:
@@ -144,3 +165,9 @@ def _header(revision: int) -> bytes:
 def _op_response(tag: bytes, response: bytes) -> bytes:
     """One of the `responses` of a TxnResponse; `tag` is of its field in ResponseOp."""
     return length_delimited(b"\x1a", length_delimited(tag, response))
+
+
+def _nested_prefix(body_bytes: int) -> bytes:
+    """What precedes the body of a nested transaction's response."""
+    inner = b"\x22" + varint(len(EMPTY_HEADER) + body_bytes) + EMPTY_HEADER
+    return b"\x1a" + varint(len(inner) + body_bytes) + inner

@@ -8,9 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvserver.apply.decoding import decode_trusted
 from kvserver.errors import Compacted, FutureRev, KeyNotFound, LeaseNotFound
+from kvserver.proto import rpc_pb2
 from kvserver.proto.plain import plain_txn
 from tests.storage.mvcc.rig import ALL, Compare, Delete, Put, Range, Rig, keys, ops, txn
+from tests.support.wire import nested_put
 
 VERSION = Compare.VERSION
 
@@ -86,6 +89,16 @@ def test_nested_compare_sees_earlier_changes(rig: Rig) -> None:
     assert keys(inner.responses[1].response_range) == [b"n1"]
     assert keys(response.responses[2].response_range) == [b"n1", b"n2"]
     assert keys(rig.all()) == [b"n1", b"n2"]
+
+
+def test_transaction_deeper_than_the_stack_is_applied(rig: Rig) -> None:
+    request, _ = decode_trusted(rpc_pb2.TxnRequest, nested_put(3000))
+    revision, body = rig.store.txn(request)
+    response, _ = decode_trusted(rpc_pb2.TxnResponse, body)
+    for _ in range(2999):
+        assert response.succeeded
+        response = response.responses[0].response_txn
+    assert response.responses[0].response_put.header.revision == revision == 2
 
 
 def test_nested_read_only_transaction_creates_no_revision(rig: Rig) -> None:

@@ -1,0 +1,184 @@
+"""Decodes protobuf messages as etcd does (spec/raft-wire.md §3.1).
+
+Python's protobuf and the two parsers of etcd's releases accept different bytes. So a request is
+held to the strictest of them and loses its unknown fields, and a log entry may be anything that
+one of them has accepted. Python's protobuf does nearly all the work; `_merge` reads the rest.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from typing import Any, Final, TypeVar
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import DecodeError, Message
+
+from kvserver import errors
+from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
+from kvserver.platform.varint import varint
+from kvserver.proto import rpc_pb2
+
+M = TypeVar("M", bound=Message)
+
+VARINT: Final = 0
+FIXED_64: Final = 1
+LENGTH_DELIMITED: Final = 2
+GROUP_START: Final = 3
+GROUP_END: Final = 4
+FIXED_32: Final = 5
+FIELD_NUMBER_MAX: Final = 2**29 - 1
+UINT64_MAX: Final = 2**64 - 1
+GROUP_DEPTH_MAX: Final = 10_000
+
+_OVERFLOW: Final = re.compile(rb"[\x80-\xff]{9}[\x02-\xff]")
+"""A varint of more than 64 bits, or bytes that look like one. Only etcd 3.7 rejects it."""
+_SHORT_BYTES: Final = 256
+"""Searching so few bytes is faster than encoding them again."""
+
+_PARSED_LEVELS: Final = 100
+_DISCARDED_LEVELS: Final = 62
+"""How deep `FromString` and `DiscardUnknownFields` go. The latter stops without an error."""
+_SUCCESS_TAG: Final = b"\x12"
+_NESTED_TXN_TAG: Final = b"\x22"
+
+
+def decode_request(kind: type[M], body: bytes) -> M:
+    """A client's request without unknown fields. Raises `DecodeError` if etcd 3.7 rejects it, and
+    `RequestError` beyond Keydeck's limits."""
+    try:
+        request = kind.FromString(body)
+        if kind is rpc_pb2.TxnRequest:
+            _require_shallow(body)
+    except DecodeError:
+        pass
+    else:
+        request.DiscardUnknownFields()
+        is_canonical = len(body) > _SHORT_BYTES and request.SerializeToString() == body
+        if is_canonical or not _OVERFLOW.search(body):
+            return request
+    request = kind()
+    _merge(request, body, is_request=True)
+    return request
+
+
+def _require_shallow(txn: bytes) -> None:
+    """Raise `DecodeError` if `DiscardUnknownFields` would not reach all levels of a transaction.
+    Protobuf counts them, once the difference between its two limits is added on top."""
+    if txn.count(_NESTED_TXN_TAG) + txn.count(b"\xa2") < _DISCARDED_LEVELS // 2 - 1:
+        return  # A2 begins the same tag in more than one byte
+    for _ in range((_PARSED_LEVELS - _DISCARDED_LEVELS) // 2):
+        txn = _NESTED_TXN_TAG + varint(len(txn)) + txn
+        txn = _SUCCESS_TAG + varint(len(txn)) + txn
+    rpc_pb2.TxnRequest.FromString(txn)
+
+
+def decode_trusted(kind: type[M], data: bytes) -> tuple[M, dict[str, str]]:
+    """A log entry or a response, of any depth. Raises `DecodeError` if no etcd release accepts it.
+
+    A message can't hold strings that aren't UTF-8. The dictionary has them by the full names of
+    their fields, with the invalid bytes as surrogates.
+    """
+    try:
+        return kind.FromString(data), {}
+    except DecodeError:
+        message = kind()
+        return message, _merge(message, data, is_request=False)
+
+
+def _merge(message: Any, data: bytes, *, is_request: bool) -> dict[str, str]:
+    """Read the known fields into `message`, one at a time and without recursion."""
+    invalid_strings: dict[str, str] = {}
+    parents: list[tuple[Any, int]] = []
+    groups: list[int] = []
+    position, end, count = 0, len(data), 0
+    while position < end or parents or groups:
+        if position == end and not groups:
+            message, end = parents.pop()
+            continue
+        tag, start = _read_varint(data, position, end, is_request)
+        number, wire_type = tag >> 3, tag & 7
+        if wire_type == VARINT:
+            value, position = _read_varint(data, start, end, is_request)
+        elif wire_type == LENGTH_DELIMITED:
+            value, start = _read_varint(data, start, end, is_request)
+            position = start + value
+        elif wire_type in (FIXED_64, FIXED_32):
+            position = start + (8 if wire_type == FIXED_64 else 4)
+        elif wire_type == GROUP_START:
+            groups.append(number)
+            position = start
+        elif wire_type == GROUP_END and groups and (groups.pop() == number or not is_request):
+            position = start
+        else:
+            raise _invalid()
+        if position > end:
+            raise _invalid()
+        if is_request:
+            count += 1
+            _check_limits(number, len(parents), len(groups), count)
+        field = None if groups else _fields_by_tag(message.DESCRIPTOR).get(tag)
+        if field is None:
+            continue
+        if wire_type == VARINT:
+            message.MergeFromString(varint(tag) + varint(value))
+        elif field.type == FieldDescriptor.TYPE_MESSAGE:
+            parents.append((message, end))
+            message = getattr(message, field.name)
+            message = message.add() if field.is_repeated else message
+            message.SetInParent()
+            position, end = start, position
+        else:
+            content = data[start:position]
+            if field.type == FieldDescriptor.TYPE_STRING and not is_request:
+                valid = content.decode("utf-8", "replace").encode()
+                if valid != content:
+                    invalid_strings[field.full_name] = content.decode("utf-8", "surrogateescape")
+                    content = valid
+            message.MergeFromString(varint(tag) + varint(len(content)) + content)
+    return invalid_strings
+
+
+def _check_limits(field_number: int, messages: int, groups: int, count: int) -> None:
+    if not 0 < field_number <= FIELD_NUMBER_MAX or groups > GROUP_DEPTH_MAX:
+        raise _invalid()
+    if messages > 2 * TXN_DEPTH_MAX:  # a transaction and an operation for each level
+        raise errors.TooManyOps
+    if count > UNUSUAL_REQUEST_FIELDS_MAX:
+        raise errors.RequestTooLarge
+
+
+def _read_varint(data: bytes, position: int, end: int, is_request: bool) -> tuple[int, int]:
+    """The number and the position after it. Releases before 3.7 ignore bits beyond the 64th."""
+    number = shift = 0
+    while position < end and shift < 64:
+        byte = data[position]
+        position += 1
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            if is_request and number > UINT64_MAX:
+                break
+            return number & UINT64_MAX, position
+        shift += 7
+    raise _invalid()
+
+
+@cache
+def _fields_by_tag(descriptor: Any) -> dict[int, Any]:
+    """A field with another wire type is unknown. etcd's messages have no fixed-width numbers."""
+    delimited = (
+        FieldDescriptor.TYPE_MESSAGE,
+        FieldDescriptor.TYPE_STRING,
+        FieldDescriptor.TYPE_BYTES,
+    )
+    fields = {}
+    for field in descriptor.fields:
+        if field.type in delimited or field.is_repeated:
+            fields[field.number << 3 | LENGTH_DELIMITED] = field
+        if field.type not in delimited:
+            fields[field.number << 3 | VARINT] = field
+    return fields
+
+
+def _invalid() -> DecodeError:
+    return DecodeError("cannot parse invalid wire-format data")

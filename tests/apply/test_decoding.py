@@ -1,0 +1,135 @@
+"""Requests and entries are decoded as etcd decodes them (spec/raft-wire.md §3.1)."""
+
+from __future__ import annotations
+
+import pytest
+from google.protobuf.message import DecodeError
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvserver import errors
+from kvserver.apply.command import HeaderEncoder, Kind, decode_command, encode_command
+from kvserver.apply.decoding import decode_request, decode_trusted
+from kvserver.apply.quota import txn_cost
+from kvserver.apply.redacted import redacted
+from kvserver.auth import Identity
+from kvserver.auth.required_permissions import WRITE, demands
+from kvserver.cli.kvutl.text import message_text
+from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
+from kvserver.proto import rpc_pb2
+from tests.support.wire import OVERFLOWING, delimited, groups, nested, nested_put
+
+PUT = b"\x0a\x01k\x12\x01v"
+HEADER = HeaderEncoder().encode(2**60)
+ONLY_BEFORE_3_7 = [
+    b"\x78" + OVERFLOWING,
+    b"\x7b\x74",  # the end of another group
+    b"\x7b\x00\x00\x7c",  # field 0
+    b"\xf8\x80\x80\x80\x80\x01\x01",  # a field number of 33 bits
+    groups(10_002),
+]
+"""Unknown fields that etcd 3.4 to 3.6 copy from a request into the log."""
+EVERY_RELEASE = [
+    b"\x78\x01",
+    b"\xf8\x80\x80\x80\x80\x00\x01",  # a padded tag
+    b"\x7a\x81\x80\x80\x80\x80\x00x",  # a padded length
+    b"\x79" + bytes(8) + b"\x7d" + bytes(4),
+    groups(100),
+    groups(5000),
+]
+
+
+@pytest.mark.parametrize("unknown", EVERY_RELEASE, ids=len)
+def test_unknown_fields_of_a_request_do_not_reach_the_log(unknown: bytes) -> None:
+    request = decode_request(rpc_pb2.PutRequest, unknown + PUT)
+    assert encode_command(Kind.PUT, request, HEADER) == delimited(Kind.PUT, PUT) + HEADER
+
+
+@pytest.mark.parametrize("tag", [b"\x22", b"\xa2\x00"])
+def test_unknown_fields_are_removed_at_every_depth(tag: bytes) -> None:
+    for depth in range(1, 131):
+        txn = delimited(2, delimited(2, PUT + b"\x78\x01"))
+        for _ in range(depth - 1):
+            txn = delimited(2, tag + delimited(4, txn)[1:])
+        assert decode_request(rpc_pb2.TxnRequest, txn).SerializeToString() == nested_put(depth)
+
+
+@pytest.mark.parametrize("padding", [b"", delimited(2, b"v" * 1000)], ids=len)
+@pytest.mark.parametrize(
+    "field", [*ONLY_BEFORE_3_7, b"\x18" + OVERFLOWING, b"\x7b", b"\x7c", b"\x7a\x05x"], ids=len
+)
+def test_request_that_etcd_cannot_parse_is_rejected(field: bytes, padding: bytes) -> None:
+    with pytest.raises(DecodeError):
+        decode_request(rpc_pb2.PutRequest, PUT + padding + field)
+
+
+def test_value_that_looks_like_an_overflow_is_accepted() -> None:
+    body = delimited(2, OVERFLOWING) + delimited(1, b"k")
+    assert decode_request(rpc_pb2.PutRequest, body).value == OVERFLOWING
+
+
+def test_request_with_invalid_utf8_is_rejected() -> None:
+    with pytest.raises(DecodeError):
+        decode_request(rpc_pb2.AuthRoleAddRequest, delimited(1, b"\xff"))
+
+
+def test_depth_and_fields_of_a_request_are_limited() -> None:
+    decode_request(rpc_pb2.TxnRequest, nested_put(TXN_DEPTH_MAX))
+    with pytest.raises(errors.TooManyOps):
+        decode_request(rpc_pb2.TxnRequest, nested_put(TXN_DEPTH_MAX + 1))
+    with pytest.raises(errors.RequestTooLarge):
+        decode_request(rpc_pb2.PutRequest, b"\x78\x01" * UNUSUAL_REQUEST_FIELDS_MAX + groups(200))
+
+
+@given(st.data())
+def test_both_ways_of_reading_agree(data: st.DataObject) -> None:
+    """Repeated fields, merged messages and changing `oneof`s, from a small alphabet of bytes."""
+
+    def message(depth: int) -> bytes:
+        numbers = st.integers(1, 7)
+        return b"".join(
+            delimited(data.draw(numbers), message(depth - 1))
+            if depth and data.draw(st.booleans())
+            else bytes([data.draw(numbers) << 3, data.draw(st.integers(0, 5))])
+            for _ in range(data.draw(st.integers(0, 3)))
+        )
+
+    body = message(4)
+    expected = rpc_pb2.TxnRequest.FromString(body)
+    expected.DiscardUnknownFields()
+    assert decode_request(rpc_pb2.TxnRequest, body + groups(101)) == expected
+
+
+@pytest.mark.parametrize("header", [HEADER, HeaderEncoder().encode_with(2**60, Identity("u", 2))])
+@pytest.mark.parametrize("unknown", [*EVERY_RELEASE, *ONLY_BEFORE_3_7], ids=len)
+def test_entry_with_unknown_fields_is_decoded(unknown: bytes, header: bytes) -> None:
+    kind, request, _ = decode_command(delimited(Kind.PUT, PUT + unknown) + header, 1)
+    assert (kind, request.key, request.value) == (Kind.PUT, b"k", b"v")
+
+
+@pytest.mark.parametrize("depth", [49, 50, 128, 3000])
+def test_all_readers_of_entries_handle_any_depth(depth: int) -> None:
+    kind, txn, _ = decode_command(delimited(Kind.TXN, nested_put(depth)) + HEADER, 1)
+    assert (kind, txn.SerializeToString()) == (Kind.TXN, nested_put(depth))
+    assert list(demands(txn, lambda _: ())) == [(WRITE, b"k", b"")]
+    assert txn_cost(txn) == 258
+    assert redacted(txn).startswith("success:<request_txn:<")
+    assert message_text(txn).count("success:<") == depth
+
+
+def test_entry_keeps_names_that_are_not_utf8() -> None:
+    header = delimited(100, b"\x08\x01" + delimited(2, b"\xfe") + b"\x18\x02")
+    grant = delimited(Kind.AUTH_USER_GRANT_ROLE, delimited(1, b"u") + delimited(2, b"r\xff"))
+    _, request, identity = decode_command(header + grant, 1)
+    assert (request.user, request.role, identity) == ("u", "r\udcff", Identity("\udcfe", 2))
+    assert redacted(request) == ""
+
+
+def test_user_name_that_is_not_utf8_is_never_proposed() -> None:
+    with pytest.raises(errors.PermissionDenied):
+        HeaderEncoder().encode_with(2**60, Identity("\udcfe", 2))
+
+
+def test_truncated_message_is_not_trusted() -> None:
+    with pytest.raises(DecodeError):
+        decode_trusted(rpc_pb2.TxnRequest, nested(b"\x12\x05", 80))

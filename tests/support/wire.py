@@ -1,0 +1,33 @@
+"""Protobuf bytes that no library writes."""
+
+from __future__ import annotations
+
+from kvserver.platform.varint import varint
+from kvserver.proto import rpc_pb2
+
+OVERFLOWING = b"\x80" * 9 + b"\x02"
+"""A varint with a 65th bit: etcd 3.7 rejects it, older releases ignore that bit."""
+
+
+def delimited(number: int, content: bytes) -> bytes:
+    return varint(number << 3 | 2) + varint(len(content)) + content
+
+
+def groups(depth: int) -> bytes:
+    """Nested groups of field 15, which no request has."""
+    return b"\x7b" * depth + b"\x7c" * depth
+
+
+def nested(txn: bytes, depth: int) -> bytes:
+    """A transaction with `depth` levels, of which `txn` is the innermost."""
+    prefixes, size = [], len(txn)
+    for _ in range(depth - 1):
+        for tag in (b"\x22", b"\x12"):
+            prefixes.append(tag + varint(size))
+            size += len(prefixes[-1])
+    return b"".join(reversed(prefixes)) + txn
+
+
+def nested_put(depth: int, key: bytes = b"k", value: bytes = b"v") -> bytes:
+    put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value))
+    return nested(rpc_pb2.TxnRequest(success=[put]).SerializeToString(), depth)
