@@ -199,7 +199,12 @@ def grpc_proxy() -> None:
 @Switch.option("--experimental-serializable-ordering", hidden=True)
 @Switch.option("--experimental-enable-grpc-logging", hidden=True)
 @click.option("--experimental-leasing-prefix", default="", hidden=True)
-@click.option("--endpoints-auto-sync-interval", type=DURATION, default=0.0, hidden=True)
+@click.option(
+    "--endpoints-auto-sync-interval",
+    type=DURATION,
+    default=0.0,
+    help="between updates of the endpoints from the member list",
+)
 def start_grpc_proxy(**options: Any) -> None:
     from kvserver.proxy.grpc_server import check_options, run_server
 

@@ -1,7 +1,8 @@
 """A TCP proxy for clients: `kvserver gateway start` (spec/cluster.md §9).
 
-Every connection is passed on to one endpoint, byte for byte, so TLS ends at the member. An endpoint
-that can't be reached is left out until a connection attempt succeeds, once every `retry_seconds`.
+Every connection is passed on to one endpoint, byte for byte, so TLS ends at the member. Nothing is
+ever sent twice: to fail over, the gateway closes the client's connection. An endpoint that can't be
+reached or doesn't respond is left out for `retry_seconds`, unless no other one works.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from typing import cast
 
 from kvserver.observability.logs import Logger
@@ -17,11 +19,13 @@ from kvserver.transport import host_and_port
 from kvserver.transport.relay import Relay
 
 CONNECT_SECONDS_MAX = 10.0
+PROBE_INTERVAL_SECONDS = 1.0
+PROBE_SECONDS_MAX = 2.0
 UNWEIGHTED_SHARE = 0.01
 """How often an endpoint of weight 0 is used while others have a weight (RFC 2782)."""
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class Remote:
     """An endpoint. Lower priorities come first; weights share the connections within one."""
 
@@ -30,6 +34,9 @@ class Remote:
     priority: int = 0
     weight: int = 0
     is_active: bool = True
+    retry_at: float = 0.0
+    """Loop time from which an inactive endpoint may be used again."""
+    connections: set[asyncio.Transport] = field(default_factory=set)
 
     def __str__(self) -> str:
         return host_and_port(self.host, self.port)
@@ -48,44 +55,63 @@ class Gateway:
         """Listen until cancelled. Raises OSError if that isn't possible."""
         loop = asyncio.get_running_loop()
         server = await loop.create_server(lambda: Inbound(self), host, port)
-        retrying = asyncio.create_task(self._retry())
+        monitoring = asyncio.create_task(self._monitor())
         self._log.info(
             "ready to proxy client requests", endpoints=[str(each) for each in self._remotes]
         )
         try:
             await asyncio.Event().wait()
         finally:
-            retrying.cancel()
+            monitoring.cancel()
             server.close()
 
-    async def connect(self, protocol: Outbound) -> bool:
-        """Connect to an endpoint; False if none can be reached."""
+    async def connect(self, client: asyncio.Transport) -> Outbound | None:
+        """Connect a client to an endpoint; None if none can be reached."""
+        inactive = [remote for remote in self._remotes if not remote.is_active]
         while (remote := self.pick()) is not None:
-            if await self._try(remote, protocol):
-                return True
+            has_others = sum(each.is_active for each in self._remotes) > 1
+            seconds = PROBE_SECONDS_MAX if has_others else CONNECT_SECONDS_MAX
+            if outbound := await _connect(remote, client, seconds):
+                return outbound
+            self._deactivate(remote)
+        for remote in inactive:
+            if outbound := await _connect(remote, client, CONNECT_SECONDS_MAX):
+                self._activate(remote)
+                return outbound
+        return None
+
+    def _activate(self, remote: Remote) -> None:
+        if not remote.is_active:
+            remote.is_active = True
+            self._log.info("activated endpoint", address=str(remote))
+
+    def _deactivate(self, remote: Remote) -> None:
+        if remote.is_active:
             remote.is_active = False
+            remote.retry_at = asyncio.get_running_loop().time() + self._retry_seconds
             self._log.warn(
                 "deactivated endpoint", address=str(remote), interval=self._retry_seconds
             )
-        return False
 
-    async def _try(self, remote: Remote, protocol: asyncio.Protocol) -> bool:
-        loop = asyncio.get_running_loop()
-        try:
-            async with asyncio.timeout(CONNECT_SECONDS_MAX):
-                await loop.create_connection(lambda: protocol, remote.host, remote.port)
-        except (OSError, TimeoutError):
-            return False
-        return True
-
-    async def _retry(self) -> None:
-        """Look for endpoints that are back."""
-        while True:
-            await asyncio.sleep(self._retry_seconds)
-            for remote in [each for each in self._remotes if not each.is_active]:
-                if await self._try(remote, Probe()):
-                    remote.is_active = True
-                    self._log.info("activated endpoint", address=str(remote))
+    async def _monitor(self) -> None:
+        """Move clients away from frozen endpoints, and look for endpoints that are back."""
+        while len(self._remotes) > 1:
+            await asyncio.sleep(PROBE_INTERVAL_SECONDS)
+            errors = await asyncio.gather(*map(_probe, self._remotes))
+            results = dict(zip(self._remotes, errors, strict=True))
+            working = [remote for remote, error in results.items() if error is None]
+            if not working:
+                continue
+            is_urgent = not any(remote.is_active for remote in working)
+            for remote, error in results.items():
+                if error is not None:
+                    self._deactivate(remote)
+                elif is_urgent or remote.retry_at <= asyncio.get_running_loop().time():
+                    self._activate(remote)
+                # A member that refuses connections may be finishing its calls before it stops.
+                if isinstance(error, TimeoutError):
+                    for connection in list(remote.connections):
+                        connection.abort()
 
     def pick(self) -> Remote | None:
         """The next active endpoint of the best priority."""
@@ -102,14 +128,52 @@ class Gateway:
         return others[self._picked % len(others)]
 
 
+async def _connect(remote: Remote, client: asyncio.Transport, seconds: float) -> Outbound | None:
+    loop = asyncio.get_running_loop()
+    try:
+        async with asyncio.timeout(seconds):
+            _, outbound = await loop.create_connection(
+                lambda: Outbound(client, remote), remote.host, remote.port
+            )
+    except OSError:
+        return None
+    return outbound
+
+
+async def _probe(remote: Remote) -> OSError | None:
+    """The kernel accepts connections for a frozen process too, but only a running one closes its
+    end after ours. This works with and without TLS."""
+    try:
+        async with asyncio.timeout(PROBE_SECONDS_MAX):
+            reader, writer = await asyncio.open_connection(remote.host, remote.port)
+            with closing(writer), suppress(ConnectionResetError):
+                writer.write_eof()
+                await reader.read(1)
+    except OSError as error:
+        return error
+    return None
+
+
 class Side(Relay):
     """One end of a proxied connection; each direction may end by itself."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.opposite: Side | None = None
+        self.has_ended = False
+
     def eof_received(self) -> bool:
-        """Only this direction has ended."""
-        if self.other is not None and self.other.can_write_eof():
+        """Returns whether the connection stays open for the other direction."""
+        self.has_ended = True
+        if self.other is None or self.opposite is None or self.opposite.has_ended:
+            return False
+        if not self.other.is_closing():
             self.other.write_eof()
         return True
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.opposite = None
+        super().connection_lost(error)
 
 
 class Inbound(Side):
@@ -135,33 +199,33 @@ class Inbound(Side):
         self._early.append(data)
 
     async def _connect(self, transport: asyncio.Transport) -> None:
-        outbound = Outbound(transport)
-        if not await self._gateway.connect(outbound):
+        outbound = await self._gateway.connect(transport)
+        if outbound is None:
             transport.close()
             return
         assert outbound.transport is not None
-        if transport.is_closing():  # the client has left meanwhile
+        if transport.is_closing() or outbound.transport.is_closing():  # one has left meanwhile
             outbound.transport.close()
             return
         outbound.transport.writelines(self._early)
         self._early.clear()
-        self.other = outbound.transport
+        self.other, self.opposite, outbound.opposite = outbound.transport, outbound, self
         transport.resume_reading()
 
 
 class Outbound(Side):
     """An endpoint's end."""
 
-    def __init__(self, client: asyncio.Transport) -> None:
+    def __init__(self, client: asyncio.Transport, remote: Remote) -> None:
         super().__init__()
         self.other = client
+        self._remote = remote
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        self._remote.connections.add(self.transport)
 
-
-class Probe(asyncio.Protocol):
-    """A connection that is only made to see whether it can be."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport.close()
+    def connection_lost(self, error: Exception | None) -> None:
+        assert self.transport is not None
+        self._remote.connections.discard(self.transport)
+        super().connection_lost(error)

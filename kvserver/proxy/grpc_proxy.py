@@ -29,8 +29,16 @@ from kvserver.proxy.keepalives import KeepAlives
 from kvserver.proxy.namespace import REQUESTS, RESPONSES, Namespace
 from kvserver.proxy.read_cache import ReadCache
 from kvserver.proxy.registration import Registration
-from kvserver.proxy.upstream import Upstream, metadata_of, status_of
-from kvserver.proxy.watches import RANGE, WATCH, Watches
+from kvserver.proxy.upstream import (
+    MEMBER_LIST,
+    RANGE,
+    Member,
+    Upstream,
+    has_credentials,
+    metadata_of,
+    status_of,
+)
+from kvserver.proxy.watches import PAUSE_SECONDS, WATCH, Watches
 from kvserver.rpc.health import Health
 from kvserver.transport import Call, HttpRequest, HttpResponse, Method, RpcError, Stream
 
@@ -40,9 +48,12 @@ SERVICES = [
     for file in (rpc_pb2, lock_pb2, election_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
 ]
-READS = frozenset({"Range", "MemberList", "Status", "HashKV", "LeaseTimeToLive", "LeaseLeases"})
-"""They change nothing, so another member may be asked as well."""
-MEMBER_LIST = "/etcdserverpb.Cluster/MemberList"
+READS = frozenset(
+    {"Range", "MemberList", "Status", "Hash", "HashKV", "LeaseTimeToLive", "LeaseLeases", "Leader"}
+    | {"AuthStatus", "Authenticate", "UserGet", "UserList", "RoleGet", "RoleList"}
+)
+"""They change no data, so another member may be asked as well."""
+OBSERVE = "/v3electionpb.Election/Observe"
 HEALTH_SECONDS_MAX = 5.0
 TEXT = {"Content-Type": "text/plain; charset=utf-8"}
 FetchMetrics = Callable[[str], bytes]
@@ -85,6 +96,7 @@ class GrpcProxy:
             MEMBER_LIST: ("unary", self._member_list),
             WATCH: ("stream", self._watches.serve),
             KEEP_ALIVE: ("stream", self._keep_alives.serve),
+            OBSERVE: ("stream", self._observe),
         }
         for service in SERVICES:
             for method in service.methods:
@@ -111,12 +123,8 @@ class GrpcProxy:
         return self._leave(method, answer)
 
     async def _ask(self, call: Call, body: bytes, *, is_read: bool) -> bytes:
-        deadline = call.deadline
-        seconds = None if deadline is None else deadline - asyncio.get_running_loop().time()
         metadata = metadata_of(call.metadata)
-        return await self._upstream.unary(
-            call.method.path, body, metadata, seconds, is_read=is_read
-        )
+        return await self._upstream.unary(call.method.path, body, metadata, is_repeatable=is_read)
 
     async def _range(self, call: Call, body: bytes) -> bytes:
         """Serializable reads may be answered from the cache."""
@@ -124,9 +132,9 @@ class GrpcProxy:
         if self._namespace.prefix:
             self._namespace.enter_range(request)
             body = request.SerializeToString()
-        credentials = metadata_of(call.metadata)
-        if request.serializable:
-            known = self._cache.get(body, credentials, monotonic())
+        is_cacheable = request.serializable and not has_credentials(metadata_of(call.metadata))
+        if is_cacheable:
+            known = self._cache.get(body, monotonic())
             if known is not None:
                 return known
         answer = await self._ask(call, body, is_read=True)
@@ -134,8 +142,8 @@ class GrpcProxy:
             response = rpc_pb2.RangeResponse.FromString(answer)
             self._namespace.leave_keys(response.kvs)
             answer = response.SerializeToString()
-        if request.serializable:
-            self._cache.add(body, credentials, request, answer, monotonic())
+        if is_cacheable:
+            self._cache.add(body, request, answer, monotonic())
         return answer
 
     def _forget_changed(self, name: str, body: bytes) -> None:
@@ -150,7 +158,7 @@ class GrpcProxy:
             self._cache.forget(request.key, request.range_end)
         elif name == "Txn":
             self._cache.forget_writes(rpc_pb2.TxnRequest.FromString(body))
-        elif name in ("Compact", "LeaseRevoke"):
+        elif name in ("Compact", "LeaseRevoke", "AuthEnable"):
             self._cache.clear()
 
     async def _member_list(self, call: Call, body: bytes) -> bytes:
@@ -163,20 +171,54 @@ class GrpcProxy:
         return rpc_pb2.MemberListResponse(members=members or [own]).SerializeToString()
 
     async def _stream(self, stream: Stream, *, method: MethodDescriptor) -> None:
-        async def requests() -> Any:
-            async for body in stream:
-                yield self._enter(method, body)
-
+        """A stream of responses to one request. It fails over until the first response, because
+        the parts of two members don't fit together."""
+        body = self._enter(method, await anext(stream, b""))
         path, metadata = stream.method.path, metadata_of(stream.metadata)
-        call = self._upstream.stream(path, requests(), metadata)
+
+        async def begin(member: Member) -> tuple[Any, Any]:
+            call = member.channel.unary_stream(path)(body, metadata=metadata)
+            return call, await call.read()
+
+        call, answer = await self._upstream.call(begin, is_repeatable=True)
         try:
-            async for answer in call:
+            while answer is not grpc.aio.EOF:
                 stream.send(self._leave(method, answer))
                 await stream.drain()
+                answer = await call.read()
         except grpc.aio.AioRpcError as error:
             raise status_of(error) from None
         finally:
             call.cancel()
+
+    async def _observe(self, stream: Stream) -> None:
+        """The method `Observe`. After a failover it continues with the current leader."""
+        request = election_pb2.LeaderRequest.FromString(await anext(stream, b""))
+        self._namespace.enter_name(request)
+        body, metadata = request.SerializeToString(), metadata_of(stream.metadata)
+        latest = None
+
+        async def relay(member: Member) -> None:
+            nonlocal latest
+            call = member.channel.unary_stream(OBSERVE)(body, metadata=metadata)
+            try:
+                async for answer in call:
+                    response = election_pb2.LeaderResponse.FromString(answer)
+                    self._namespace.leave_leader(response)
+                    if response.kv != latest:
+                        latest = response.kv
+                        stream.send(response.SerializeToString())
+                        await stream.drain()
+            finally:
+                call.cancel()
+
+        while True:
+            try:
+                return await self._upstream.call(relay, is_repeatable=True)
+            except RpcError as error:
+                if error.code != Code.UNAVAILABLE or latest is None:
+                    raise
+            await asyncio.sleep(PAUSE_SECONDS)
 
     def _enter(self, method: MethodDescriptor, body: bytes) -> bytes:
         return self._renamed(method.input_type, body, REQUESTS)
@@ -204,19 +246,27 @@ class GrpcProxy:
             return HttpResponse(200, {"Content-Type": CONTENT_TYPE}, self._registry.render())
         if request.path == "/metrics":
             try:
-                url = str(self._upstream.endpoint)
-                page = await asyncio.to_thread(self._fetch_metrics, url)
-            except OSError:
+                page = await self._upstream.call(self._metrics_of, is_repeatable=True)
+            except RpcError:
                 return HttpResponse(500, TEXT, b"Internal server error\n")
             return HttpResponse(200, {"Content-Type": CONTENT_TYPE}, page)
         return HttpResponse(404, TEXT, b"404 page not found\n")
+
+    async def _metrics_of(self, member: Member) -> bytes:
+        try:
+            return await asyncio.to_thread(self._fetch_metrics, str(member.endpoint))
+        except OSError as error:
+            raise RpcError(Code.UNAVAILABLE, str(error)) from None
 
     async def _health(self) -> HttpResponse:
         """Healthy if a member can read with the agreement of the cluster."""
         read = rpc_pb2.RangeRequest(key=b"a").SerializeToString()
         reason = ""
         try:
-            await self._upstream.unary(RANGE, read, seconds=HEALTH_SECONDS_MAX, is_read=True)
+            async with asyncio.timeout(HEALTH_SECONDS_MAX):
+                await self._upstream.unary(RANGE, read, is_repeatable=True)
+        except TimeoutError:
+            reason = "GET ERROR:context deadline exceeded"
         except RpcError as error:
             if error.code != Code.PERMISSION_DENIED and "user name is empty" not in error.message:
                 reason = f"GET ERROR:{error.message}"

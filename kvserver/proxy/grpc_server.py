@@ -33,8 +33,8 @@ from kvserver.transport import TransportLimits, address_to_listen_at
 Options = Mapping[str, Any]
 DRAIN_SECONDS = 1.0
 DIAL_SECONDS_MAX = 5.0
-KEEPALIVE_SECONDS = 7200.0
-"""Without --dial-keepalive-time."""
+KEEPALIVE_SECONDS = 10.0
+"""Without --dial-keepalive-time. Pings end the writes that wait at a frozen member."""
 VERSIONS = ("TLS1.2", "TLS1.3")
 UNSUPPORTED = ("experimental_leasing_prefix", "experimental_serializable_ordering")
 
@@ -68,9 +68,11 @@ def check_options(options: Options) -> None:
 async def run_server(options: Options, log: Logger) -> None:
     """Serve until cancelled. Raises CommandFailed, and OSError for an address in use."""
     config = upstream_config(options)
-    upstream = Upstream(config)
+    upstream = Upstream(config, log)
+    tasks = [asyncio.create_task(upstream.monitor())]
+    if (interval := options["endpoints_auto_sync_interval"]) > 0:
+        tasks.append(asyncio.create_task(upstream.follow_member_list(interval)))
     registration = None
-    keeping: asyncio.Task[None] | None = None
     if options["resolver_prefix"]:
         registration = Registration(
             upstream,
@@ -79,7 +81,7 @@ async def run_server(options: Options, log: Logger) -> None:
             options["resolver_ttl"],
             log,
         )
-        keeping = asyncio.create_task(registration.keep())
+        tasks.append(asyncio.create_task(registration.keep()))
     context = _metrics_context(options) if any(each.is_tls for each in config.endpoints) else None
     proxy = GrpcProxy(
         upstream,
@@ -119,8 +121,12 @@ async def run_server(options: Options, log: Logger) -> None:
     try:
         await asyncio.Event().wait()
     finally:
-        if keeping is not None:
-            keeping.cancel()
+        # Before Python 3.11.3, a timeout in a cancelled task raises CancelledError. That would skip
+        # closing the connections, and open writes would end with CANCELLED.
+        if (current := asyncio.current_task()) is not None:
+            current.uncancel()
+        for task in tasks:
+            task.cancel()
         await server.drain(DRAIN_SECONDS)
         await monitoring.drain(DRAIN_SECONDS)
         await upstream.close()

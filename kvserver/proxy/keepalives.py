@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 
-import grpc.aio
-
-from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from kvserver.proxy.upstream import Metadata, Upstream, metadata_of, status_of
-from kvserver.transport import RpcError, Stream
+from kvserver.proxy.upstream import Metadata, Upstream, has_credentials, metadata_of
+from kvserver.transport import Stream
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 REUSE_SHARE = 0.1
 """An answer is reused for this share of the TTL."""
 REUSE_SECONDS_MAX = 1.0
+PATIENCE_SECONDS = 2.0
+"""A renewal that takes longer is sent to the next member."""
 
 
 class KeepAlives:
@@ -49,21 +47,14 @@ class KeepAlives:
 
     def _keep(self, place: tuple[int, Metadata], answer: asyncio.Future[bytes]) -> None:
         seconds = 0.0
-        if not answer.cancelled() and answer.exception() is None:
+        if not answer.cancelled() and answer.exception() is None and not has_credentials(place[1]):
             ttl = rpc_pb2.LeaseKeepAliveResponse.FromString(answer.result()).TTL
             seconds = min(max(ttl, 0) * REUSE_SHARE, REUSE_SECONDS_MAX)
         asyncio.get_running_loop().call_later(seconds, self._answers.pop, place, None)
 
     async def _ask(self, lease: int, metadata: Metadata) -> bytes:
-        async def requests() -> AsyncIterator[bytes]:
-            yield rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
-
-        call = self._upstream.stream(PATH, requests(), metadata)
-        try:
-            async for answer in call:
-                return bytes(answer)
-        except grpc.aio.AioRpcError as error:
-            raise status_of(error) from None
-        finally:
-            call.cancel()
-        raise RpcError(Code.UNAVAILABLE, "the member ended the stream")
+        """A stream of one request and one response is the same as a unary call."""
+        request = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
+        return await self._upstream.unary(
+            PATH, request, metadata, is_repeatable=True, patience_seconds=PATIENCE_SECONDS
+        )

@@ -102,6 +102,9 @@ REQUESTS: dict[type[Message], Callable[[Namespace, Any], None]] = {
 }
 RESPONSES: dict[type[Message], Callable[[Namespace, Any], None]] = {
     rpc_pb2.RangeResponse: lambda namespace, response: namespace.leave_keys(response.kvs),
+    rpc_pb2.RangeStreamResponse: lambda namespace, response: namespace.leave_keys(
+        response.range_response.kvs
+    ),
     rpc_pb2.PutResponse: Namespace.leave_previous,
     rpc_pb2.DeleteRangeResponse: lambda namespace, response: namespace.leave_keys(
         response.prev_kvs

@@ -23,38 +23,29 @@ class Entry:
 
 
 class ReadCache:
-    """By request and credentials. Writes through the proxy remove what they change."""
+    """For clients without credentials. Writes through the proxy remove what they change."""
 
     def __init__(self) -> None:
-        self._entries: OrderedDict[tuple[bytes, object], Entry] = OrderedDict()
+        self._entries: OrderedDict[bytes, Entry] = OrderedDict()
         self.hits = 0
         self.misses = 0
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def get(self, request: bytes, credentials: object, now: float) -> bytes | None:
-        entry = self._entries.get((request, credentials))
+    def get(self, request: bytes, now: float) -> bytes | None:
+        entry = self._entries.get(request)
         if entry is None or entry.expires_at < now:
             self.misses += 1
             return None
         self.hits += 1
-        self._entries.move_to_end((request, credentials))
+        self._entries.move_to_end(request)
         return entry.answer
 
-    def add(
-        self,
-        request: bytes,
-        credentials: object,
-        parsed: rpc_pb2.RangeRequest,
-        answer: bytes,
-        now: float,
-    ) -> None:
+    def add(self, request: bytes, parsed: rpc_pb2.RangeRequest, answer: bytes, now: float) -> None:
         if len(answer) > ENTRY_BYTES_MAX:
             return
-        self._entries[request, credentials] = Entry(
-            answer, now + AGE_SECONDS_MAX, parsed.key, parsed.range_end
-        )
+        self._entries[request] = Entry(answer, now + AGE_SECONDS_MAX, parsed.key, parsed.range_end)
         if len(self._entries) > ENTRIES_MAX:
             self._entries.popitem(last=False)
 

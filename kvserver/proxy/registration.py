@@ -6,15 +6,15 @@ import asyncio
 import json
 import platform
 
+from kvserver.errors import Code
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
-from kvserver.proxy.upstream import Upstream
+from kvserver.proxy.upstream import NO_ANSWER, RANGE, Upstream
 from kvserver.transport import RpcError
 
 RETRY_SECONDS = 1.0
 GRANT = "/etcdserverpb.Lease/LeaseGrant"
 PUT = "/etcdserverpb.KV/Put"
-RANGE = "/etcdserverpb.KV/Range"
 CALL_SECONDS_MAX = 5.0
 
 
@@ -59,7 +59,7 @@ class Registration:
     async def members(self) -> list[rpc_pb2.Member]:
         """All registered proxies, as if they were members."""
         request = rpc_pb2.RangeRequest(key=self._prefix, range_end=self._prefix[:-1] + b"0")
-        answer = await self._call(RANGE, request.SerializeToString(), is_read=True)
+        answer = await self._call(RANGE, request.SerializeToString())
         found = []
         for kv in rpc_pb2.RangeResponse.FromString(answer).kvs:
             try:
@@ -70,5 +70,10 @@ class Registration:
                 self._log.warn("a registered proxy is not readable", key=kv.key)
         return found
 
-    async def _call(self, path: str, body: bytes, *, is_read: bool = False) -> bytes:
-        return await self._upstream.unary(path, body, (), CALL_SECONDS_MAX, is_read=is_read)
+    async def _call(self, path: str, body: bytes) -> bytes:
+        """All calls may be repeated: an extra lease expires, and the value is always the same."""
+        try:
+            async with asyncio.timeout(CALL_SECONDS_MAX):
+                return await self._upstream.unary(path, body, is_repeatable=True)
+        except TimeoutError:
+            raise RpcError(Code.UNAVAILABLE, NO_ANSWER) from None

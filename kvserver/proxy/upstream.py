@@ -1,23 +1,49 @@
-"""Calls of the gRPC proxy to the members, with messages as bytes."""
+"""Calls of the gRPC proxy to the members, with messages as bytes.
+
+Every call goes through `Upstream.call`, which chooses the member and fails over:
+
+- The first member of the list is used. One whose call fails or is given up moves to the end.
+- All members are probed every second and sorted by the result. Repeatable calls that wait at a
+  member continue at a healthier one, so a frozen or isolated member doesn't hold them up.
+- A write goes to another member only if it has certainly had no effect.
+
+Members are not given the client's deadline: the transport cancels the handler when it has passed.
+etcd's Go client repeats even a write that ends early with DEADLINE_EXCEEDED or CANCELLED, so these
+codes are never passed on.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from enum import IntEnum
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
 
+from kvserver import errors
 from kvserver.client import ClientConfig, Endpoint
 from kvserver.client.stubs import channel_credentials, channel_options
 from kvserver.errors import Code
+from kvserver.observability.logs import Logger
+from kvserver.proto import rpc_pb2
 from kvserver.transport import RpcError
 
+T = TypeVar("T")
 Metadata = tuple[tuple[str, str | bytes], ...]
+RANGE = "/etcdserverpb.KV/Range"
+MEMBER_LIST = "/etcdserverpb.Cluster/MemberList"
 NOT_FORWARDED = frozenset({"content-type", "user-agent", "host"})
-NEVER_SENT = ("failed to connect", "connections to all backends failing")
-"""Beginnings of gRPC's messages for a request that has not left the proxy."""
+CREDENTIALS = frozenset({"token", "authorization"})
+FOR_LEARNER = errors.NotSupportedForLearner.message
+WITHOUT_EFFECT = ("failed to connect", "connections to all backends failing", FOR_LEARNER)
+"""Beginnings of the messages for a request that has not left the proxy, or was not looked at."""
+NO_ANSWER = errors.TimeoutDueToConnectionLost.message
+PROBE = rpc_pb2.RangeRequest(key=b"health", count_only=True).SerializeToString()
+PROBE_INTERVAL_SECONDS = 1.0
+PROBE_SECONDS_MAX = 1.0
+SYNC_SECONDS_MAX = 5.0
 
 
 def metadata_of(metadata: Mapping[str, str | bytes]) -> Metadata:
@@ -29,70 +55,197 @@ def metadata_of(metadata: Mapping[str, str | bytes]) -> Metadata:
     )
 
 
+def has_credentials(metadata: Metadata) -> bool:
+    """Answers to such calls are never reused, because the permission may have ended since."""
+    return any(name in CREDENTIALS for name, _ in metadata)
+
+
+class Health(IntEnum):
+    """The result of a probe. Lower is better."""
+
+    SERVING = 0
+    LIMITED = 1
+    """It responds, but has no leader or is a learner."""
+    SILENT = 2
+
+
+class Member:
+    """The connection to one endpoint. Owner: the event loop."""
+
+    def __init__(self, endpoint: Endpoint, config: ClientConfig) -> None:
+        self.endpoint = endpoint
+        self.channel = _open_channel(endpoint, config)
+        self.health = Health.SERVING
+        self.movable: set[asyncio.Timeout] = set()
+        """The time limits of the calls that may continue at another member."""
+
+    async def probe(self) -> Health:
+        read = self.channel.unary_unary(RANGE)
+        try:
+            await read(PROBE, metadata=(("hasleader", "true"),), timeout=PROBE_SECONDS_MAX)
+        except grpc.aio.AioRpcError as error:
+            failure = status_of(error)
+            if _is_failure_of_member(failure):
+                return Health.LIMITED if _is_response(failure) else Health.SILENT
+        return Health.SERVING
+
+    async def connect(self) -> None:
+        """Wait until the attempt to connect has ended. Raises RpcError if it has failed."""
+        while (state := self.channel.get_state(True)) != grpc.ChannelConnectivity.READY:
+            if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                raise RpcError(Code.UNAVAILABLE, f"failed to connect to {self.endpoint}")
+            await self.channel.wait_for_state_change(state)
+
+    def interrupt(self) -> None:
+        for limit in self.movable:
+            if not limit.expired():
+                limit.reschedule(0)
+
+
 class Upstream:
-    """The members at some endpoints. One of them is used until it fails."""
+    """The members at some endpoints. Owner: the event loop."""
 
-    def __init__(self, config: ClientConfig) -> None:
-        self._endpoints = config.endpoints
-        self._channels = [_open_channel(endpoint, config) for endpoint in config.endpoints]
-        self._current = 0
-
-    @property
-    def endpoint(self) -> Endpoint:
-        """The endpoint that is used now."""
-        return self._endpoints[self._current]
+    def __init__(self, config: ClientConfig, log: Logger) -> None:
+        self._config = config
+        self._log = log
+        self._known: dict[Endpoint, Member] = {}
+        """Former members too, because their calls may still be running."""
+        self._members: list[Member] = []
+        self._use(config.endpoints)
 
     async def close(self) -> None:
-        for channel in self._channels:
-            await channel.close()
+        for member in self._known.values():
+            await member.channel.close()
 
     async def unary(
         self,
         path: str,
         body: bytes,
         metadata: Metadata = (),
-        seconds: float | None = None,
         *,
-        is_read: bool = False,
+        is_repeatable: bool = False,
+        patience_seconds: float | None = None,
     ) -> bytes:
-        """The answer of a member. Reads are tried with every endpoint; others only if they have
-        never been sent. Raises RpcError with the status of the member."""
-        for attempts_left in reversed(range(len(self._channels))):
-            index = self._current
-            call = self._channels[index].unary_unary(path)
+        """The answer of a member. See `call`."""
+
+        async def ask(member: Member) -> bytes:
             try:
-                answer: bytes = await call(body, metadata=metadata, timeout=seconds)
+                answer: bytes = await member.channel.unary_unary(path)(body, metadata=metadata)
+            except asyncio.CancelledError:  # usually, the client's deadline has passed
+                self._avoid(member)
+                raise
+            return answer
+
+        return await self.call(ask, is_repeatable=is_repeatable, patience_seconds=patience_seconds)
+
+    async def call(
+        self,
+        attempt: Callable[[Member], Awaitable[T]],
+        *,
+        is_repeatable: bool,
+        patience_seconds: float | None = None,
+    ) -> T:
+        """Run `attempt` with one member after the other, until one serves it. `patience_seconds`
+        limits every attempt but the last. Raises RpcError with the status for the client."""
+        failures: dict[Member, RpcError] = {}
+        while untried := [member for member in self._members if member not in failures]:
+            member, may_have_effect = untried[0], False
+            try:
+                async with asyncio.timeout(patience_seconds if untried[1:] else None) as limit:
+                    member.movable.add(limit)
+                    try:
+                        await member.connect()
+                        if not is_repeatable:
+                            member.movable.discard(limit)
+                            may_have_effect = True
+                        return await attempt(member)
+                    finally:
+                        member.movable.discard(limit)
             except grpc.aio.AioRpcError as error:
                 failure = status_of(error)
-                is_repeatable = is_read or failure.message.startswith(NEVER_SENT)
-                if failure.code != Code.UNAVAILABLE or not is_repeatable or not attempts_left:
-                    raise failure from None
-                self.avoid(index)
-            else:
-                return answer
-        raise AssertionError("there is always an endpoint")
+            except RpcError as error:
+                failure = error
+            except TimeoutError:
+                failure = RpcError(Code.UNAVAILABLE, NO_ANSWER)
+            if not _is_failure_of_member(failure):
+                raise failure
+            self._avoid(member)
+            if may_have_effect and not failure.message.startswith(WITHOUT_EFFECT):
+                raise failure
+            failures[member] = failure
+        raise max(failures.values(), key=_is_response)
 
-    def avoid(self, index: int) -> None:
-        """Change to the next endpoint, unless that has happened already."""
-        if index == self._current:
-            self._current = (index + 1) % len(self._channels)
+    def _avoid(self, member: Member) -> None:
+        self._members.sort(key=lambda each: (each.health, each is member))
 
-    def stream(self, path: str, requests: AsyncIterator[bytes], metadata: Metadata = ()) -> Any:
-        """A call with a stream in one direction or both; an async iterator of messages."""
-        return self._channels[self._current].stream_stream(path)(requests, metadata=metadata)
+    async def monitor(self) -> None:
+        """Probe the members until cancelled."""
+        while True:
+            members = list(self._members)
+            if len(members) > 1:
+                results = await asyncio.gather(*(member.probe() for member in members))
+                for member, health in zip(members, results, strict=True):
+                    if health != member.health:
+                        state, endpoint = health.name.lower(), str(member.endpoint)
+                        self._log.info("endpoint changed state", endpoint=endpoint, state=state)
+                    member.health = health
+                    if health > min(results):
+                        member.interrupt()
+                self._members.sort(key=lambda member: member.health)
+            await asyncio.sleep(PROBE_INTERVAL_SECONDS)
 
-    async def next_endpoint(self, pause_seconds: float) -> None:
-        """Called after a stream has ended with an error."""
-        self.avoid(self._current)
-        await asyncio.sleep(pause_seconds)
+    async def follow_member_list(self, interval_seconds: float) -> None:
+        """Use the client URLs of the started voters as the endpoints, until cancelled."""
+        request = rpc_pb2.MemberListRequest(linearizable=True).SerializeToString()
+        while True:
+            await asyncio.sleep(interval_seconds)
+            try:
+                async with asyncio.timeout(SYNC_SECONDS_MAX):
+                    answer = await self.unary(MEMBER_LIST, request, is_repeatable=True)
+                members = rpc_pb2.MemberListResponse.FromString(answer).members
+                urls = [url for each in members if not each.isLearner for url in each.clientURLs]
+                endpoints = {Endpoint.parse(url) for url in urls}
+            except (RpcError, TimeoutError, ValueError) as error:
+                self._log.warn("failed to update the endpoints", error=str(error) or NO_ANSWER)
+                continue
+            if endpoints and endpoints != {member.endpoint for member in self._members}:
+                self._use(endpoints)
+                self._log.info("updated the endpoints from the member list", endpoints=urls)
+
+    def _use(self, endpoints: Iterable[Endpoint]) -> None:
+        former, self._members = self._members, []
+        for endpoint in dict.fromkeys(endpoints):
+            if endpoint not in self._known:
+                self._known[endpoint] = Member(endpoint, self._config)
+            self._members.append(self._known[endpoint])
+        self._members.sort(key=lambda member: (member.health, member not in former))
+        for member in set(former) - set(self._members):
+            member.interrupt()
 
 
 def status_of(error: grpc.aio.AioRpcError) -> RpcError:
+    """The status for the client."""
+    if error.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
+        return RpcError(Code.UNAVAILABLE, NO_ANSWER)
     return RpcError(error.code().value[0], error.details() or "")
 
 
+def _is_failure_of_member(failure: RpcError) -> bool:
+    """Whether another member might serve the same request."""
+    return failure.code == Code.UNAVAILABLE or failure.message == FOR_LEARNER
+
+
+def _is_response(failure: RpcError) -> bool:
+    return failure.message.startswith("etcdserver: ") and failure.message != NO_ANSWER
+
+
 def _open_channel(endpoint: Endpoint, config: ClientConfig) -> grpc.aio.Channel:
-    options: Sequence[tuple[str, Any]] = channel_options(config)
+    options: Sequence[tuple[str, Any]] = (
+        *channel_options(config),
+        # Pings end the calls at a frozen member that can't be moved, however long they have waited.
+        ("grpc.http2.max_pings_without_data", 0),
+        ("grpc.http2.ping_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
+    )
     if not endpoint.is_tls:
         return grpc.aio.insecure_channel(endpoint.target, options=options)
     credentials = channel_credentials(config)

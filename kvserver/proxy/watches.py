@@ -1,9 +1,9 @@
 """Combines equal watches of many clients into one watch of a member.
 
 Watches are equal if range, options and credentials are. One of each kind is the live one: it has
-been told everything that happened so far. A client that begins with an earlier revision first gets
-a watch of its own, which joins the live one when it has caught up. A client that reads too slowly
-leaves the live one in the same way, so it doesn't hold up the others.
+been told everything that happened so far. Every client first gets a watch of its own, so that a
+member checks its permission. That watch joins the live one when it has caught up. A client that
+reads too slowly leaves the live one in the same way, so it doesn't hold up the others.
 """
 
 from __future__ import annotations
@@ -12,16 +12,13 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
-import grpc.aio
-
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proxy.namespace import Namespace
-from kvserver.proxy.upstream import Metadata, Upstream, metadata_of, status_of
+from kvserver.proxy.upstream import Member, Metadata, Upstream, metadata_of
 from kvserver.transport import RpcError, Stream
 
 WATCH = "/etcdserverpb.Watch/Watch"
-RANGE = "/etcdserverpb.KV/Range"
 NO_WATCH = -1
 """The watch ID of a refusal and of an answer to a progress request."""
 PAUSE_SECONDS = 0.2
@@ -99,25 +96,16 @@ class Watches:
             reason = "mvcc: duplicate watch ID provided on the WatchStream"
             _refuse(stream, rpc_pb2.WatchResponse(cancel_reason=reason))
             return
-        wants_progress, start = request.progress_notify, request.start_revision
-        kind = self._kind(request, metadata)
-        live = self.live.get(kind)
+        watch = SharedWatch(self, self._kind(request, metadata), request.start_revision)
         try:
-            if live is not None and not start:
-                start = await self._next_revision(request, metadata)
-            if live is None or start < live.next_revision:
-                live = SharedWatch(self, kind, start)
-                start = await live.begin()
+            start = await watch.begin()
         except Refused as refusal:
             _refuse(stream, refusal.response)
             return
-        subscriber = Subscriber(stream, watch_id, start, wants_progress, live)
+        subscriber = Subscriber(stream, watch_id, start, request.progress_notify, watch)
         own[watch_id] = subscriber
-        header = rpc_pb2.ResponseHeader()
-        header.CopyFrom(live.header)
-        header.revision = max(header.revision, start - 1)
-        subscriber.send(rpc_pb2.WatchResponse(header=header, created=True))
-        live.join(subscriber)
+        subscriber.send(rpc_pb2.WatchResponse(header=watch.header, created=True))
+        watch.join(subscriber)
 
     def _kind(self, request: rpc_pb2.WatchCreateRequest, metadata: Metadata) -> Kind:
         shared = rpc_pb2.WatchCreateRequest(
@@ -129,19 +117,6 @@ class Watches:
         )
         self.namespace.enter_range(shared)
         return shared.SerializeToString(), metadata
-
-    async def _next_revision(self, request: rpc_pb2.WatchCreateRequest, metadata: Metadata) -> int:
-        """The start revision of a watch for future events. It is determined by reading the watched
-        range, because the user may not have permission for other keys."""
-        count = rpc_pb2.RangeRequest(key=request.key, range_end=request.range_end, count_only=True)
-        self.namespace.enter_range(count)
-        try:
-            answer = await self.upstream.unary(
-                RANGE, count.SerializeToString(), metadata, is_read=True
-            )
-        except RpcError as error:
-            raise Refused(_refusal_of(error)) from None
-        return rpc_pb2.RangeResponse.FromString(answer).header.revision + 1
 
     async def _tell_progress(self, stream: Stream, own: dict[int, Subscriber]) -> None:
         """Respond when all watches of the stream have reported their progress."""
@@ -186,12 +161,13 @@ class SharedWatch:
         self._task: asyncio.Task[None] | None = None
 
     async def begin(self) -> int:
-        """Start, and return the first revision whose events will be sent. Raises Refused."""
+        """Start, and return the first revision whose events will be sent. Raises Refused, or
+        RpcError if no member is available: clients then open their stream again."""
         self._task = asyncio.create_task(self._run())
         try:
             await self._created
         except BaseException:
-            self._task.cancel()
+            self._end()
             raise
         return self.next_revision
 
@@ -228,29 +204,33 @@ class SharedWatch:
     # -- the member's side
 
     async def _run(self) -> None:
-        upstream = self._watches.upstream
         while True:
             try:
-                await self._read()
-            except grpc.aio.AioRpcError as error:
-                failure = status_of(error)
-                if failure.code in PERMANENT or not self._created.done():
+                await self._watches.upstream.call(self._read, is_repeatable=True)
+            except RpcError as failure:
+                if failure.code in PERMANENT:
                     self._cancel(_refusal_of(failure))
+                    return
+                if not self._created.done():
+                    self._created.set_exception(failure)
                     return
             except Refused as refusal:
                 self._cancel(refusal.response)
                 return
-            await upstream.next_endpoint(PAUSE_SECONDS)
+            await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _read(self) -> None:
+    async def _read(self, member: Member) -> None:
         """One stream, to its end."""
+        # Revisions that no subscriber needs may have been compacted.
+        needed = min((each.next_revision for each in self._subscribers), default=self.next_revision)
+        self.next_revision = max(self.next_revision, needed)
         request, metadata = self._kind
         create = rpc_pb2.WatchCreateRequest.FromString(request)
         create.start_revision = self.next_revision
         self._requests = asyncio.Queue()
         first = rpc_pb2.WatchRequest(create_request=create)
         self._requests.put_nowait(first.SerializeToString())
-        call = self._watches.upstream.stream(WATCH, self._outgoing(), metadata)
+        call = member.channel.stream_stream(WATCH)(self._outgoing(), metadata=metadata)
         try:
             async for body in call:
                 await self._take(rpc_pb2.WatchResponse.FromString(body))
@@ -341,6 +321,7 @@ class SharedWatch:
         for subscriber in self._subscribers:
             response.created, response.canceled = False, True
             subscriber.send(response)
+        self._watches.combined -= len(self._subscribers[1:])
         self._subscribers.clear()
         if self._watches.live.get(self._kind) is self:
             del self._watches.live[self._kind]

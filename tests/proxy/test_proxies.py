@@ -11,10 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import grpc
 import pytest
 
 from kvserver.client import Client, ClientConfig, Endpoint, Events, Follow, Live
 from kvserver.proto import rpc_pb2
+from kvserver.proto.rpc_pb2_grpc import KVStub
 from tests.compat.conftest import quick_directory, require
 from tests.compat.etcdctl import Ctl, Twins
 from tests.compat.test_etcd3 import session
@@ -29,7 +31,7 @@ from tests.compat.test_etcdctl import (  # noqa: F401
     test_watch_prints_later_events,
 )
 from tests.support.etcd_binaries import find_etcd37
-from tests.support.ports import free_port
+from tests.support.proxies import running_proxy
 from tests.support.servers_proc import ServerProcess, make_subject, wait_until
 
 pytestmark = pytest.mark.processes
@@ -41,24 +43,8 @@ PROXIES = ("gateway", "grpc-proxy")
 @contextmanager
 def proxy(kind: str, member: ServerProcess, *flags: str) -> Iterator[int]:
     """A proxy in front of the member, and of an endpoint that doesn't answer; gives its port."""
-    port = free_port()
-    command = [sys.executable, "-m", "kvserver", kind, "start", f"--listen-addr=127.0.0.1:{port}"]
-    command += [f"--endpoints=127.0.0.1:1,{member.endpoint}", *flags]
-    with subprocess.Popen(command, stderr=subprocess.PIPE) as process:
-        assert process.stderr is not None
-        lines: list[bytes] = []
-        try:
-            for line in process.stderr:
-                lines.append(line)
-                if b"ready to proxy" in line or b"started gRPC proxy" in line:
-                    break
-            else:
-                raise AssertionError(b"".join(lines))
-            # A full pipe would block the proxy.
-            threading.Thread(target=process.stderr.read, daemon=True).start()
-            yield port
-        finally:
-            process.terminate()
+    with running_proxy(kind, ["127.0.0.1:1", member.endpoint], *flags) as running:
+        yield running.port
 
 
 @pytest.fixture(scope="module")
@@ -147,6 +133,9 @@ def test_clients_stay_in_their_namespace(member: ServerProcess) -> None:
         put(inside, b"a", b"1")
         assert get(direct, key=b"/team/a").kvs[0].value == b"1"
         assert [kv.key for kv in get(inside, key=b"\0", range_end=b"\0").kvs] == [b"a"]
+        with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+            parts = KVStub(channel).RangeStream(rpc_pb2.RangeRequest(key=b"a"), SECONDS_MAX)
+            assert [kv.key for part in parts for kv in part.range_response.kvs] == [b"a"]
         txn = rpc_pb2.TxnRequest(
             compare=[rpc_pb2.Compare(key=b"a", target=rpc_pb2.Compare.VERSION, version=1)],
             success=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=b"a"))],

@@ -52,13 +52,12 @@ def test_ranges_overlap_if_they_share_a_key(a: bytes, a_end: bytes, b: bytes, b_
         assert overlap(a, a_end, b, b_end) == shared
 
 
-def test_cached_answers_are_only_for_the_same_credentials_and_a_short_time() -> None:
+def test_cached_answers_are_kept_for_a_short_time_or_until_a_write() -> None:
     cache = ReadCache()
     request = rpc_pb2.RangeRequest(key=b"a")
-    cache.add(b"request", "alice", request, b"answer", now=0.0)
-    assert cache.get(b"request", "alice", now=1.0) == b"answer"
-    assert cache.get(b"request", "bob", now=1.0) is None
-    assert cache.get(b"request", "alice", now=60.0) is None
+    cache.add(b"request", request, b"answer", now=0.0)
+    assert cache.get(b"request", now=1.0) == b"answer"
+    assert cache.get(b"request", now=60.0) is None
     cache.forget(b"b")
     assert len(cache) == 1
     write = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"a"))

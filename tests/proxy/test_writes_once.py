@@ -1,0 +1,94 @@
+"""The gRPC proxy neither repeats a write nor gives an answer on which etcd's Go client does."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import grpc
+import pytest
+
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.proto.rpc_pb2_grpc import KVServicer, KVStub, add_KVServicer_to_server
+from tests.support.proxies import Proxy, running_proxy
+from tests.support.servers_proc import wait_until
+
+pytestmark = pytest.mark.processes
+
+SECONDS_MAX = 30.0
+Code = grpc.StatusCode
+
+
+class Members(KVServicer):
+    """Records puts. The key of a put names its status, or is `hang`; the value is the message."""
+
+    def __init__(self) -> None:
+        self.puts: list[bytes] = []
+
+    def Range(self, request: rpc.RangeRequest, context: grpc.ServicerContext) -> rpc.RangeResponse:
+        return rpc.RangeResponse()
+
+    def Put(self, request: rpc.PutRequest, context: grpc.ServicerContext) -> None:
+        self.puts.append(request.key)
+        if request.key != b"hang":
+            context.abort(Code[request.key.decode()], request.value.decode())
+        ended = threading.Event()
+        if context.add_callback(ended.set):
+            ended.wait()
+        context.abort(Code.ABORTED, "")
+
+
+@pytest.fixture
+def fronted() -> Iterator[tuple[Proxy, Members, Callable[[], None]]]:
+    """A proxy, its two members, and a function that closes their connections."""
+    members = Members()
+    server = grpc.server(ThreadPoolExecutor(8))
+    add_KVServicer_to_server(members, server)
+    endpoints = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for _ in range(2)]
+    server.start()
+    with ExitStack() as ends:
+        ends.callback(server.stop, None)
+        yield (
+            ends.enter_context(running_proxy("grpc-proxy", endpoints)),
+            members,
+            lambda: server.stop(None),
+        )
+
+
+Fronted = tuple[Proxy, Members, Callable[[], None]]
+
+
+def test_write_fails_at_member_is_sent_once_and_unavailable(fronted: Fronted) -> None:
+    proxy, members, _ = fronted
+    failures = [
+        (b"DEADLINE_EXCEEDED", b"context deadline exceeded"),
+        (b"CANCELLED", b"context canceled"),
+        (b"UNAVAILABLE", b"etcdserver: request timed out"),
+        (b"UNAVAILABLE", b"etcdserver: no leader"),
+    ]
+    for code, message in failures:
+        put = KVStub(proxy.channel).Put.future(rpc.PutRequest(key=code, value=message), SECONDS_MAX)
+        assert put.code() == Code.UNAVAILABLE
+    assert members.puts == [code for code, _ in failures]
+
+
+def test_write_without_answer_lasts_until_the_deadline(fronted: Fronted) -> None:
+    proxy, _, _ = fronted
+    for _ in range(20):
+        deadline = time.monotonic() + 0.05
+        put = KVStub(proxy.channel).Put.future(rpc.PutRequest(key=b"hang"), 0.05)
+        assert put.code() == Code.DEADLINE_EXCEEDED
+        assert time.monotonic() >= deadline
+
+
+@pytest.mark.parametrize("stopped", ["proxy", "member"])
+def test_write_during_shutdown_is_sent_once_and_unavailable(fronted: Fronted, stopped: str) -> None:
+    proxy, members, stop_members = fronted
+    put = KVStub(proxy.channel).Put.future(rpc.PutRequest(key=b"hang"), SECONDS_MAX)
+    wait_until(lambda: members.puts, SECONDS_MAX, "a member has the put")
+    (proxy.process.terminate if stopped == "proxy" else stop_members)()
+    assert put.code() == Code.UNAVAILABLE
+    assert members.puts == [b"hang"]
