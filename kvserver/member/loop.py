@@ -23,6 +23,7 @@ from kvserver.limits import GRPC_OVERHEAD_BYTES, MISSED_TICKS_MAX, REMOVED_STOP_
 from kvserver.member.apply_loop import NO_CHANGE, ApplyLoop
 from kvserver.member.background import Background
 from kvserver.member.compaction_runner import CompactionRunner
+from kvserver.member.entry_forms import EntryForms
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.header import HeaderBytes
 from kvserver.member.heartbeat_timer import HeartbeatTimer
@@ -112,7 +113,9 @@ class MemberLoop:
             quota_bytes=config.quota_bytes,
             on_compaction=self.compactions.add,
         )
-        self.proposals = ProposalQueue(runtime, node, self.request_ids)
+        self.proposals = ProposalQueue(
+            runtime, node, self.request_ids, EntryForms(state.membership)
+        )
         self.reads = ReadIndexQueue(runtime, node, self.request_ids)
         self.inbox = inbox
         self.messages = RaftMessageQueue(runtime, node, inbox, network)
@@ -394,6 +397,10 @@ class MemberLoop:
         waiter: asyncio.Future[None] = self.loop.create_future()
         self._leadership_waiters.append(waiter)
         await waiter
+
+    async def leader_known(self) -> None:
+        while not self.leader:
+            await self._leadership_changed()
 
     async def term_started(self, after: int) -> int:
         """Wait until this member leads in a term after `after`, and has applied everything that

@@ -12,16 +12,19 @@ the data of their entry, which contains the request's id.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from kvserver import errors
 from kvserver.apply.command import OPERATIONS, HeaderEncoder, Kind, encode_command
 from kvserver.auth.identity import NOBODY, Identity
+from kvserver.member.entry_forms import EntryForms
 from kvserver.member.runtime import Runtime
 from kvserver.membership.ids import RequestIds
-from kvserver.proto import legacy_pb2
 from kvserver.raft import ConfChange, ConfChangeType, ProposalDropped, RawNode
 from kvserver.raft.errors import DropReason
+
+LAST_UNVERSIONED: Final = int(Kind.ALARM)
+"""All releases know the operations up to this one, with all their fields."""
 
 
 class Waiter(Protocol):
@@ -88,7 +91,10 @@ class Proposal:
 class ProposalQueue:
     """All proposals whose clients wait for the outcome. Owner: the event loop."""
 
-    def __init__(self, runtime: Runtime, node: RawNode, request_ids: RequestIds) -> None:
+    def __init__(
+        self, runtime: Runtime, node: RawNode, request_ids: RequestIds, forms: EntryForms
+    ) -> None:
+        self.forms = forms
         self.refusal: type[errors.RequestError] | None = None
         """The error for every new proposal at the moment."""
         self.now = runtime.clock.monotonic()
@@ -133,27 +139,21 @@ class ProposalQueue:
         if self.refusal is not None:
             raise self.refusal
         request_id = self._request_ids.next()
-        if identity is NOBODY:
-            header = self._header_encoder.encode(request_id)
+        if kind > LAST_UNVERSIONED:
+            kind, request = self.forms.fit(kind, request)
+        if kind is Kind.LEGACY:
+            request.ID = request_id
+            data = request.SerializeToString()
+        elif identity is NOBODY:
+            data = encode_command(kind, request, self._header_encoder.encode(request_id))
         else:
             header = self._header_encoder.encode_with(request_id, identity)
-        data = encode_command(kind, request, header)
+            data = encode_command(kind, request, header)
         if len(data) > self._request_bytes_max:
             raise errors.RequestTooLarge
         self.taken += 1
         now = self._monotonic()
         self.new.append(Proposal(kind, request, data, request_id, waiter, now, identity))
-        self._wakeup.request()
-
-    def propose_legacy(self, request: legacy_pb2.Request, waiter: Waiter | None) -> None:
-        """Put a v2 request into the log, for members of releases that know no other form
-        (spec/raft-wire.md W6)."""
-        if self.refusal is not None:
-            raise self.refusal
-        request.ID = self._request_ids.next()
-        data = request.SerializeToString()
-        now = self._monotonic()
-        self.new.append(Proposal(Kind.LEGACY, request, data, request.ID, waiter, now))
         self._wakeup.request()
 
     def propose_as_leader(
@@ -181,6 +181,7 @@ class ProposalQueue:
         is applied would be lost (spec/raft.md §8). Raises `RequestError`."""
         if self.refusal is not None:
             raise self.refusal
+        self.forms.check_conf_change(kind)
         request_id = self._request_ids.next()
         try:
             self._node.propose_conf_change(ConfChange(request_id, kind, node_id, context))

@@ -10,13 +10,6 @@ from collections.abc import Iterable
 from kvserver.membership.ids import format_id
 from kvserver.proto import legacy_pb2
 
-LEGACY_RELEASE = "3.4."
-
-
-def needs_legacy(versions: Iterable[str | None]) -> bool:
-    """Whether one of these server versions can't read the newer form (W6)."""
-    return any(version is not None and version.startswith(LEGACY_RELEASE) for version in versions)
-
 
 def put_attributes(number: int, name: str, client_urls: Iterable[str]) -> legacy_pb2.Request:
     fields = {"name": name, "clientURLs": list(client_urls)}

@@ -5,16 +5,19 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import VERSION_POLL_SECONDS
-from kvserver.membership.legacy_requests import needs_legacy
 from kvserver.membership.types import Member
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.version import SERVER_VERSION, minor_version
 
 FIRST_VERSION = "3.0.0"
+DOWNGRADE_TARGET_MIN = (3, 5)
+"""3.4 can't apply the entries that begin and end a downgrade."""
+Versions = Mapping[int, str | None]
+"""The server version of every member by its ID; None if it doesn't respond."""
 
 
 def next_version(current: str | None, versions: Iterable[str | None]) -> str | None:
@@ -32,9 +35,9 @@ def next_version(current: str | None, versions: Iterable[str | None]) -> str | N
 
 
 def previous_minor(version: str) -> str:
-    """The only version a cluster may be taken down to: 3.6.0 for 3.7.0."""
+    """The only version a cluster may be taken down to: 3.6.0 for 3.7.0. "" if there is none."""
     major, minor = minor_version(version) or (0, 0)
-    return f"{major}.{minor - 1}.0"
+    return f"{major}.{minor - 1}.0" if (major, minor) > DOWNGRADE_TARGET_MIN else ""
 
 
 def is_downgraded(target: str, versions: Iterable[str | None]) -> bool:
@@ -56,7 +59,7 @@ class VersionMonitor:
         downgrade_target: Callable[[], str],
         downgrade_check_seconds: float,
         is_leader: Callable[[], bool],
-        propose: Callable[[str, bool], None],
+        update_version: Callable[[Versions], None],
         end_downgrade: Callable[[], None],
     ) -> None:
         self._client = client
@@ -64,7 +67,7 @@ class VersionMonitor:
         self._members = members
         self._current = current
         self._is_leader = is_leader
-        self._propose = propose
+        self._update_version = update_version
         self._downgrade_target = downgrade_target
         self._downgrade_check_seconds = downgrade_check_seconds
         self._end_downgrade = end_downgrade
@@ -87,9 +90,8 @@ class VersionMonitor:
     async def _follow_versions(self) -> None:
         while self._is_leader():
             versions = await self.ask()
-            wanted = self.wanted(versions) if versions else None
-            if wanted is not None and self._is_leader():
-                self._propose(wanted, needs_legacy(versions))
+            if versions and self._is_leader():
+                self._update_version(versions)
             await asyncio.sleep(VERSION_POLL_SECONDS)
 
     def wanted(self, versions: Iterable[str | None]) -> str | None:
@@ -103,12 +105,13 @@ class VersionMonitor:
         while self._is_leader():
             await asyncio.sleep(self._downgrade_check_seconds)
             target = self._downgrade_target()
-            if target and is_downgraded(target, await self.ask()) and self._is_leader():
+            if target and is_downgraded(target, (await self.ask()).values()) and self._is_leader():
                 self._end_downgrade()
 
-    async def ask(self) -> list[str | None]:
-        """The server version of every member; None if it doesn't answer."""
-        return await asyncio.gather(*map(self._version_of, self._members()))
+    async def ask(self) -> Versions:
+        members = self._members()
+        versions = await asyncio.gather(*map(self._version_of, members))
+        return {member.id: version for member, version in zip(members, versions, strict=True)}
 
     async def _version_of(self, member: Member) -> str | None:
         if member.id == self._member_id:

@@ -1,8 +1,8 @@
 """The Auth service (spec/auth.md §3, §4, §7).
 
 Changes go through the log. Passwords are hashed by this member before anything is proposed, so that
-no password gets into the log or a table. The password of a login is checked here too, and the log
-only contains the user of the new token.
+no password gets into a table or, unless a member may be of 3.4 (member/entry_forms.py), the log.
+The password of a login is checked here too, and the log only contains the user of the new token.
 """
 
 from __future__ import annotations
@@ -152,7 +152,6 @@ class AuthService:
         # Judged at apply; asked here too, so that strangers cannot keep the hashers busy.
         self._access.checker.permit_admin(identity)
         hashed = await self._hashing.run(hash_password, request.password, self._bcrypt_cost)
-        request.password = ""
         request.hashedPassword = base64.b64encode(hashed).decode()
         self._propose(kind, request, call, identity)
 

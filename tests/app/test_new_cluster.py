@@ -178,8 +178,13 @@ async def test_attributes_are_published_later_if_the_leader_rejects_proposals(
         loop, cluster = member.server._core.member, member.server._cluster
         before = loop.applied_index
         loop.proposals.refusal = errors.RequestTooManyRequests
-        cluster._became_leader()
-        loop.proposals.refusal = None
+        cluster.published = asyncio.get_running_loop().create_future()
+        publishing = asyncio.create_task(cluster._publish())
         async with asyncio.timeout(60):
-            while loop.applied_index == before:  # noqa: ASYNC110
+            loop.proposals.forms.servers = None
+            while loop.proposals.forms.servers is None:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
+            assert loop.applied_index == before
+            loop.proposals.refusal = None
+            await publishing
+        assert loop.applied_index > before

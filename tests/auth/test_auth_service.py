@@ -14,11 +14,14 @@ from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.auth import Identity
 from kvserver.auth.passwords import hash_password, password_matches
+from kvserver.member.entry_forms import EntryForms
 from kvserver.member.hashing import HashWorker
+from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.access import Access
 from kvserver.rpc.auth import AuthService
 from kvserver.rpc.interceptors import Interceptor
+from kvserver.storage.backend.memory import MemoryBackend
 from tests.auth.rig import Rig
 from tests.auth.test_access import call_of
 
@@ -30,6 +33,8 @@ class FakeMember:
         self.loop = asyncio.get_running_loop()
         self.applier = applier
         self.proposals = self.reads = self
+        self.forms = EntryForms(Membership(MemoryBackend()))
+        self.forms.servers = {}
         self.applied_index = 10
         self.is_learner = False
         self.has_leader = True
@@ -40,6 +45,7 @@ class FakeMember:
         await asyncio.sleep(0)
 
     def propose(self, kind: Kind, request: Any, waiter: Any, identity: Identity) -> None:
+        kind, request = self.forms.fit(kind, request)
         self.proposed.append((kind, request, identity))
         self.loop.call_soon(self._apply, kind, request, waiter, identity)
 

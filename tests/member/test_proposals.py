@@ -6,9 +6,12 @@ import pytest
 
 from kvserver import errors
 from kvserver.apply.command import Kind
+from kvserver.member.entry_forms import EntryForms
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
+from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2
 from kvserver.raft import Message, MessageType
+from kvserver.storage.backend.memory import MemoryBackend
 from tests.member.rig import Parts, Recorder
 
 LEADER = 2
@@ -18,7 +21,8 @@ UNKNOWN = errors.TimeoutDueToLeaderFail.message
 class Rig(Parts):
     def __init__(self, voters: tuple[int, ...] = (1,)) -> None:
         super().__init__(voters)
-        self.proposals = ProposalQueue(self.runtime, self.node, self.request_ids)
+        forms = EntryForms(Membership(MemoryBackend()))
+        self.proposals = ProposalQueue(self.runtime, self.node, self.request_ids, forms)
 
     def propose(self, now: float = 0.0) -> Recorder:
         waiter, self.clock.now = Recorder(), now

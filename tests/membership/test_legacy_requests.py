@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvserver.membership.legacy_requests import needs_legacy, put_attributes, put_version
+from kvserver.membership.legacy_requests import put_attributes, put_version
 
 TAIL = "2800320038004800500058006000680070007800800100"
 MEMBER = 0x58D52BB3814A8973
@@ -21,8 +21,3 @@ def test_legacy_requests_have_the_bytes_of_etcd() -> None:
     version.ID = 0x8973A2079F2E9504
     wanted = "0884aabaf9f9c0e8b9890112035055541a0a2f302f76657273696f6e2205332e352e30" + TAIL
     assert version.SerializeToString().hex() == wanted
-
-
-def test_legacy_requests_are_only_used_with_members_of_34() -> None:
-    assert needs_legacy(["3.7.1", "3.4.23", None])
-    assert not needs_legacy(["3.7.1", "3.5.1", None])

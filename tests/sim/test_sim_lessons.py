@@ -253,7 +253,9 @@ def test_rejected_conf_change_does_not_extend_leases(make: Make) -> None:
     assert left.TTL <= 50
 
 
-def test_removed_leader_does_not_retry_proposals_endlessly(make: Make) -> None:
+def test_removed_leader_does_not_retry_proposals_endlessly(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It rejects all proposals until it ends, including its own (found by seed 9001850)."""
     scripted = make(is_strict=False)
     leader = scripted.leader
@@ -261,6 +263,8 @@ def test_removed_leader_does_not_retry_proposals_endlessly(make: Make) -> None:
     scripted.begin(leader.name, rpc.MemberRemoveRequest(ID=member.member_id))
     scripted.until(lambda: leader.core.state.membership.is_removed(member.member_id))
     assert member.is_leader
+    # As if it had been removed right after the read with which publishing begins.
+    monkeypatch.setattr(member.reads, "readable", member.leader_known)
     cluster.published = leader.loop.create_future()
     before = member.proposals.taken
     cluster.start()

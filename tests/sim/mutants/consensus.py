@@ -30,7 +30,7 @@ MUTANTS = by_name(
     Mutant(raft_mutants.commits_an_entry_of_an_old_term, 40, "leader of term"),
     Mutant(raft_mutants.acknowledges_entries_that_are_not_on_disk, 1, "on disk"),
     Mutant(raft_mutants.requests_votes_before_its_own_is_on_disk, 1, "asks for votes"),
-    Mutant(raft_mutants.starts_a_term_without_an_empty_entry, 1, "never ends"),
+    Mutant(raft_mutants.starts_a_term_without_an_empty_entry, 1, "no progress"),
     Mutant(raft_mutants.reuses_the_id_of_a_read, schedule=schedules.read_at_a_replaced_leader),
     Mutant(repeats_reads_with_another_context, schedule=schedules.read_on_a_slow_network),
     Mutant(raft_mutants.reads_before_a_commit_of_its_term, schedule=schedules.read_at_a_new_leader),

@@ -1,0 +1,94 @@
+"""Decides whether and in which form an operation may be proposed (spec/raft-wire.md W2, W6).
+
+A member that can't apply a committed entry never starts again, and one that ignores a field gets
+other data. So every proposal except a write of keys or leases passes through `EntryForms`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kvserver import errors
+from kvserver.apply.command import Kind
+from kvserver.membership import Membership
+from kvserver.membership.legacy_requests import put_attributes, put_version
+from kvserver.raft import ConfChangeType
+from kvserver.version import OWN_MINOR, minor_version
+
+Version = tuple[int, int]
+
+UNDECIDED = (3, 0)
+"""The cluster version until the leader has reached all members once."""
+NEW_FORMS_SINCE = (3, 5)
+"""Attributes and the cluster version have operations, and passwords are proposed as hashes."""
+SEVERAL_LEARNERS_SINCE = (3, 6)
+SINCE = {
+    Kind.LEASE_CHECKPOINT: (3, 4),
+    Kind.AUTH_STATUS: (3, 5),
+    Kind.DOWNGRADE_INFO_SET: (3, 5),
+    Kind.DOWNGRADE_VERSION_TEST: (3, 6),
+}
+"""Operations that have no older form."""
+
+
+class EntryForms:
+    """Owner: the event loop."""
+
+    def __init__(self, membership: Membership) -> None:
+        self.servers: Mapping[int, str | None] | None = None
+        """The versions that members reported last, by ID. None until this member has caught up:
+        the cluster version in an old part of the log may be wrong in either direction."""
+        self._membership = membership
+
+    @property
+    def cluster_version(self) -> Version:
+        return minor_version(self._membership.version or "") or UNDECIDED
+
+    def fit(self, kind: Kind, request: Any) -> tuple[Kind, Any]:
+        """The operation in a form that all members apply alike. Raises `NotCapable` if there is
+        none, or while the version is unknown."""
+        if kind in SINCE and self._guaranteed() < SINCE[kind]:
+            raise errors.NotCapable
+        if kind is Kind.CLUSTER_VERSION_SET and self._running() < NEW_FORMS_SINCE:
+            return Kind.LEGACY, put_version(request.ver)
+        if kind is Kind.CLUSTER_MEMBER_ATTR_SET and self._running() < NEW_FORMS_SINCE:
+            shown = request.member_attributes
+            return Kind.LEGACY, put_attributes(request.member_ID, shown.name, shown.client_urls)
+        if kind in (Kind.AUTH_USER_ADD, Kind.AUTH_USER_CHANGE_PASSWORD):
+            # 3.4 ignores the hash and hashes `password`, even an empty one. Later releases use the
+            # hash, and an empty hash locks the user out.
+            if self._guaranteed() >= NEW_FORMS_SINCE:
+                request.password = ""
+            elif kind is Kind.AUTH_USER_CHANGE_PASSWORD and not request.password:
+                raise errors.NotCapable
+        return kind, request
+
+    def check_conf_change(self, kind: ConfChangeType) -> None:
+        """Raise `TooManyLearners` for a second learner that older members would not add."""
+        if (
+            kind is ConfChangeType.ADD_LEARNER_NODE
+            and any(member.is_learner for member in self._membership.members())
+            and self._guaranteed() < SEVERAL_LEARNERS_SINCE
+        ):
+            raise errors.TooManyLearners
+
+    def _running(self) -> Version:
+        """The oldest release among the members, for a caller that has just updated `servers`. It
+        may be newer than the cluster version, and 3.7 fails at the legacy form.
+
+        A member that doesn't respond counts as one of the cluster version. If that is undecided,
+        it is ignored, because a new cluster must serve without a member that never starts.
+        """
+        if self.servers is None:
+            raise errors.NotCapable
+        decided = self.cluster_version
+        silent = OWN_MINOR if decided == UNDECIDED else decided
+        reported = [self.servers.get(member.id) for member in self._membership.members()]
+        oldest = min((minor_version(text or "") or silent for text in reported), default=silent)
+        return max(oldest, decided)
+
+    def _guaranteed(self) -> Version:
+        """The oldest release that may be among the members, however old `servers` is."""
+        running, decided = self._running(), self.cluster_version
+        return running if decided == UNDECIDED else decided

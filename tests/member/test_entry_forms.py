@@ -1,0 +1,91 @@
+"""Operations are only proposed in a form that all members understand (spec/raft-wire.md W2, W6)."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvserver import errors
+from kvserver.apply.command import Kind
+from kvserver.member.entry_forms import EntryForms
+from kvserver.membership import Member, Membership
+from kvserver.membership.cluster import ADD_LEARNER, ADD_VOTER
+from kvserver.proto import membership_pb2, rpc_pb2
+from kvserver.raft import ConfChangeType
+from kvserver.rafthttp.versions import previous_minor
+from kvserver.storage.backend.memory import MemoryBackend
+
+ATTRIBUTES = membership_pb2.ClusterMemberAttrSetRequest(member_ID=1)
+VERSION = membership_pb2.ClusterVersionSetRequest(ver="3.4.0")
+
+
+def forms_of(cluster_version: str | None, other: str | None) -> EntryForms:
+    """A cluster of this member and a learner, which reports the version `other`."""
+    membership = Membership(MemoryBackend(), learners_max=2)
+    membership.apply_change(ADD_VOTER, Member(1))
+    membership.apply_change(ADD_LEARNER, Member(2, is_learner=True))
+    membership.version = cluster_version
+    forms = EntryForms(membership)
+    forms.servers = {1: "3.7.1", 2: other}
+    return forms
+
+
+@pytest.mark.parametrize(
+    ("cluster_version", "other", "is_legacy"),
+    [
+        (None, "3.4.23", True),
+        ("3.0.0", "3.4.23", True),
+        ("3.0.0", None, False),
+        ("3.4.0", "3.4.23", True),
+        ("3.4.0", None, True),
+        ("3.4.0", "3.7.5", False),
+        ("3.5.0", None, False),
+        ("3.7.0", "3.4.23", False),
+    ],
+)
+def test_attributes_and_version_are_legacy_requests_if_a_member_may_be_of_34(
+    cluster_version: str | None, other: str | None, is_legacy: bool
+) -> None:
+    forms = forms_of(cluster_version, other)
+    assert (forms.fit(Kind.CLUSTER_MEMBER_ATTR_SET, ATTRIBUTES)[0] is Kind.LEGACY) == is_legacy
+    assert (forms.fit(Kind.CLUSTER_VERSION_SET, VERSION)[0] is Kind.LEGACY) == is_legacy
+
+
+def test_attributes_are_not_proposed_before_the_member_has_caught_up() -> None:
+    forms = forms_of("3.4.0", "3.4.23")
+    forms.servers = None
+    with pytest.raises(errors.NotCapable):
+        forms.fit(Kind.CLUSTER_MEMBER_ATTR_SET, ATTRIBUTES)
+
+
+@pytest.mark.parametrize("kind", [Kind.DOWNGRADE_INFO_SET, Kind.AUTH_STATUS])
+def test_operations_of_35_are_rejected_in_a_cluster_of_34(kind: Kind) -> None:
+    assert forms_of("3.5.0", None).fit(kind, None) == (kind, None)
+    with pytest.raises(errors.NotCapable):
+        forms_of("3.4.0", "3.7.1").fit(kind, None)
+
+
+@pytest.mark.parametrize(("cluster_version", "proposed"), [("3.4.0", "secret"), ("3.5.0", "")])
+def test_password_is_only_proposed_for_34(cluster_version: str, proposed: str) -> None:
+    forms = forms_of(cluster_version, "3.7.1")
+    for kind, message in (
+        (Kind.AUTH_USER_ADD, rpc_pb2.AuthUserAddRequest),
+        (Kind.AUTH_USER_CHANGE_PASSWORD, rpc_pb2.AuthUserChangePasswordRequest),
+    ):
+        _, request = forms.fit(kind, message(password="secret", hashedPassword="hash"))
+        assert (request.password, request.hashedPassword) == (proposed, "hash")
+
+
+def test_removing_a_password_is_rejected_where_34_would_set_an_empty_one() -> None:
+    request = rpc_pb2.AuthUserChangePasswordRequest(name="u")
+    with pytest.raises(errors.NotCapable):
+        forms_of("3.4.0", "3.4.23").fit(Kind.AUTH_USER_CHANGE_PASSWORD, request)
+
+
+def test_second_learner_needs_36() -> None:
+    forms_of("3.6.0", None).check_conf_change(ConfChangeType.ADD_LEARNER_NODE)
+    with pytest.raises(errors.TooManyLearners):
+        forms_of("3.5.0", None).check_conf_change(ConfChangeType.ADD_LEARNER_NODE)
+
+
+def test_cluster_cannot_be_downgraded_to_34() -> None:
+    assert (previous_minor("3.6.0"), previous_minor("3.5.0")) == ("3.5.0", "")
