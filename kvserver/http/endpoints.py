@@ -6,6 +6,7 @@ None of these asks for a token; all are GET only.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import gzip
 import json
@@ -85,7 +86,7 @@ class HttpApp:
         self._checks: dict[str, Check] = {
             "data_corruption": self._check_corruption,
             "serializable_read": self._check_serializable,
-            "linearizable_read": self._member.reads.readable,
+            "linearizable_read": self._member.responsive,
             "non_learner": self._check_learner,
         }
 
@@ -192,11 +193,13 @@ class HttpApp:
             return "RAFT NO LEADER"
         try:
             if not is_serializable:
-                await self._member.reads.readable()
-            self._member.store.range_(rpc_pb2.RangeRequest(key=b"\0", limit=1, keys_only=True))
-        except errors.RequestError as error:
-            self._log.warn("serving /health false; Range fails", error=error.message)
-            return f"RANGE ERROR:{error.message}"
+                async with asyncio.timeout(self._member.request_timeout_seconds):
+                    await self._member.responsive()
+            await self._check_serializable()
+        except (errors.RequestError, TimeoutError) as error:
+            text = str(error) or "context deadline exceeded"
+            self._log.warn("serving /health false; Range fails", error=text)
+            return f"RANGE ERROR:{text}"
         return ""
 
     # -- /livez and /readyz

@@ -8,6 +8,7 @@ and leases.
 
 from __future__ import annotations
 
+from kvserver.lease.lessor import Lessor
 from kvserver.limits import INLINE_APPEND_BYTES_MAX, INLINE_APPEND_QUIET_SECONDS
 from kvserver.member.proposals import ProposalQueue
 from kvserver.member.raft_messages import RaftMessageQueue
@@ -26,6 +27,7 @@ class InlineAppendPolicy:
         reads: ReadIndexQueue,
         messages: RaftMessageQueue,
         hub: WatchHub,
+        lessor: Lessor,
         storage: MemberStorage,
         clients: Counters,
     ) -> None:
@@ -33,6 +35,7 @@ class InlineAppendPolicy:
         self._reads = reads
         self._messages = messages
         self._hub = hub
+        self._lessor = lessor
         self._storage = storage
         self._clients = clients
         self._others = 0
@@ -63,6 +66,7 @@ class InlineAppendPolicy:
             or self._reads.waiting
             or self._reads.rounds
             or self._hub.streams
+            or len(self._lessor)  # a renewal may arrive at any time
             or self._storage.is_busy
             or proposals.now < self._until
         )

@@ -32,6 +32,7 @@ from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.member.raft_messages import Network, RaftInbox, RaftMessageQueue
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.member.runtime import Runtime
+from kvserver.member.slow_disk import SlowDiskTransfer
 from kvserver.member.snapshot_install import Installer
 from kvserver.member.state import StateMachines
 from kvserver.member.storage import MemberStorage
@@ -130,9 +131,16 @@ class MemberLoop:
             self.background,
         )
         self.inline_append = InlineAppendPolicy(
-            self.proposals, self.reads, self.messages, self.hub, storage, clients.counters
+            self.proposals,
+            self.reads,
+            self.messages,
+            self.hub,
+            state.lessor,
+            storage,
+            clients.counters,
         )
         self._heartbeats = HeartbeatTimer(runtime, node)
+        self._slow_disk = SlowDiskTransfer(runtime, node)
         self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
         """While it is active, this member neither ticks nor steps messages, like etcd's raft loop;
         it still reads and applies."""
@@ -200,6 +208,7 @@ class MemberLoop:
         """Carry out everything that raft requires now, then apply."""
         while self.node.has_ready():
             if failpoints.is_armed("raftBeforeSave") and self._ready_delay.holds_next_step():
+                self.reads.is_immediate = False
                 return
             ready = self.node.ready()
             if ready.soft_state is not None:
@@ -427,6 +436,26 @@ class MemberLoop:
         it leads: no other member can have been elected meanwhile (spec/lease.md K7)."""
         return not self._has_stalled and now - self.proposals.now <= self._stall_seconds
 
+    def is_blocked(self, now: float) -> bool:
+        """Whether raft hasn't run for so long that the other members may have another leader."""
+        return (
+            self._ready_delay.is_active
+            and now - self.proposals.now > self._stall_seconds
+            and not self.node.is_alone
+        )
+
+    async def responsive(self) -> None:
+        """Wait until a linearizable read may run and the disk has finished the appends under way:
+        etcd answers no such read while its disk stalls. Raises `RequestError`."""
+        await self.reads.readable()
+        written = asyncio.Event()
+        self._storage.after_appends(written.set)
+        try:
+            async with asyncio.timeout(self.request_timeout_seconds):
+                await written.wait()
+        except TimeoutError:
+            raise errors.Timeout from None
+
     async def confirm_leadership(self) -> None:
         """Ask a quorum whether this member still leads. Raises `RequestError`, or returns:
         `is_leader` is up to date then."""
@@ -434,7 +463,8 @@ class MemberLoop:
         self._has_stalled = not self.is_active_leader(now)
         self.proposals.now = now
         term = self.node.term
-        await self.reads.readable()
+        if not self.node.is_alone:
+            await self.reads.readable()
         if self.node.is_leader and self.node.term == term:
             self._has_stalled = False
 
@@ -498,7 +528,7 @@ class MemberLoop:
 
         A campaign needs that disk for the new term and the vote. One that starts before the
         previous vote is written makes the vote worthless, and a disk slower than the ticks would
-        never elect a leader. A leader sends heartbeats whatever its disk does.
+        never elect a leader. A leader sends heartbeats whatever its disk does (slow_disk.py).
         """
         if self.node.is_leader or not self._storage.appends_under_way:
             self.node.tick()
@@ -513,6 +543,10 @@ class MemberLoop:
 
     def tick(self, now: float) -> None:
         """One heartbeat interval has passed."""
+        before = now - self.request_timeout_seconds
+        self.proposals.expire(before, now - self._election_seconds, self._timeout_of)
+        self.messages.expire(before)
+        self.reads.expire(now)
         if self._ready_delay.is_active:
             return
         if now - self.proposals.now > self._stall_seconds and self.node.leader == self.member_id:
@@ -522,12 +556,9 @@ class MemberLoop:
         self._heartbeats.tick(now)
         self._tick_raft()
         self._campaign_alone()
-        before = now - self.request_timeout_seconds
-        self.proposals.expire(before, now - self._election_seconds, self._timeout_of)
-        self.messages.expire(before)
+        self._slow_disk.tick(now)
         if self.node.is_leader:
             self.messages.release_held()  # after a leadership transfer that failed
-        self.reads.expire(now)
         if self.leader:
             self.reads.ask_again(now)
         self.wake()

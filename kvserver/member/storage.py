@@ -144,6 +144,13 @@ class MemberStorage:
         self.appends_under_way += 1
         self._append.submit(partial(self._wal.write, batch), finished)
 
+    def after_appends(self, done: Callable[[], None]) -> None:
+        """Call `done` when the appends that are under way have finished."""
+        if self.appends_under_way:
+            self._append.submit(lambda: None, lambda took_seconds: done())
+        else:
+            done()
+
     def let_append_run(self) -> None:
         """Let the WAL's thread go on before this thread continues. Called between slices that
         follow each other without a pause, which would starve it (`WalThread.let_run`)."""

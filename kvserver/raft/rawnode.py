@@ -225,6 +225,11 @@ class RawNode:
             Message(MessageType.SNAPSHOT_STATUS, from_=member, reject=not is_success),
         )
 
+    @property
+    def persisted_index(self) -> int:
+        """The last entry that is on the local disk."""
+        return self._raft.log.persisted
+
     # -- telling commits
 
     @property

@@ -218,24 +218,22 @@ class LeaseService:
             await self._gate.settle(stream)
             self._authorize(stream, "write", member.lease_keys(lease_id))
         while True:
-            if lessor.is_primary:
-                ttl = await self.renew_here(lease_id)
-            else:
-                ttl = None if self._leader is None else await self._leader.renew(lease_id)
-                if ttl is None:
-                    await self._primary()
+            ttl = await self.renew_here(lease_id) if lessor.is_primary else None
+            if ttl is None and self._leader is not None:
+                ttl = await self._leader.renew(lease_id)
             if ttl is not None:
                 return ttl
+            await self._primary()
 
     async def renew_here(self, lease_id: int) -> int | None:
-        """The same at the primary; None when this member's lessor is not it."""
+        """The same at the primary; None when this member's lessor is not it, or may not be."""
         member = self._member
         lessor = member.lessor
         if self._may_lack_commit():  # another member may have seen the lease's end
             with suppress(errors.RequestError):
                 await self._applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
-        while lessor.is_primary:
+        while lessor.is_primary and not member.is_blocked(member.clock.monotonic()):
             now = member.clock.monotonic()
             if not member.is_active_leader(now):
                 with suppress(errors.LeaderChanged):

@@ -15,6 +15,7 @@ from kvserver.rafthttp.http_client import Answer
 from kvserver.rafthttp.network import PeerNetwork
 
 PROTOBUF: Final = {"Content-Type": "application/protobuf"}
+RENEW: Final = "/leases"
 
 
 class LeaseForwarder:
@@ -26,7 +27,7 @@ class LeaseForwarder:
 
     async def renew(self, lease_id: int) -> int | None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        answer = await self._ask("/leases", request.SerializeToString())
+        answer = await self._ask(RENEW, request.SerializeToString())
         if answer is None:
             return None
         if answer.status == 404:
@@ -47,20 +48,55 @@ class LeaseForwarder:
 
     async def _ask(self, path: str, body: bytes) -> Answer | None:
         """The leader's response with status 200 or 404; None if this member is the leader now.
-        Raises `NoLeader` or `Timeout`."""
+        Raises `NoLeader` or `Timeout`.
+
+        A stalled leader doesn't respond, so the request goes to its successor as soon as that is
+        known.
+        """
         member = self._member
         end = member.loop.time() + member.request_timeout_seconds
+        attempts: dict[int, asyncio.Task[Answer]] = {}
+        try:
+            while (targets := self._targets(path)) != [member.member_id]:
+                if member.loop.time() > end:
+                    raise errors.Timeout if member.leader else errors.NoLeader
+                for number in [number for number in attempts if number not in targets]:
+                    attempts.pop(number).cancel()
+                for number in targets:
+                    if number not in attempts:
+                        asking = self._ask_member(number, path, body)
+                        attempts[number] = member.loop.create_task(asking)
+                await asyncio.wait(
+                    attempts.values(),
+                    timeout=LEADER_ASK_SECONDS,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                for attempt in attempts.values():
+                    if attempt.done():
+                        return attempt.result()
+            return None
+        finally:
+            for attempt in attempts.values():
+                attempt.cancel()
+
+    def _targets(self, path: str) -> list[int]:
+        """The leader, or 0 for none. A member whose raft is blocked doesn't learn of a new leader,
+        so it sends renewals to all others: only the leader accepts them."""
+        member = self._member
+        if path == RENEW and member.is_blocked(member.clock.monotonic()):
+            voters = member.node.conf_state.voters
+            return [voter for voter in voters if voter != member.member_id] or [0]
+        return [member.leader]
+
+    async def _ask_member(self, number: int, path: str, body: bytes) -> Answer:
+        """Repeat the request until the member gives a final response."""
         while True:
-            if member.is_leader:
-                return None
-            leader = member.membership.get(member.leader)
-            for url in leader.peer_urls if leader else ():
+            known = self._member.membership.get(number)
+            for url in known.peer_urls if known else ():
                 try:
                     answer = await self._network.client.request(url, "POST", path, PROTOBUF, body)
                 except KeydeckError:
                     continue
                 if answer.status in (200, 404):
                     return answer
-            if member.loop.time() > end:
-                raise errors.Timeout if member.leader else errors.NoLeader
             await asyncio.sleep(LEADER_ASK_SECONDS)

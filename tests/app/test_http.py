@@ -3,12 +3,14 @@
 import asyncio
 import gzip
 import json
+import threading
 from pathlib import Path
 
 import grpc.aio
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvserver.platform import failpoints
 from kvserver.platform.compiled import is_compiled
 from kvserver.proto import rpc_pb2
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
@@ -59,6 +61,33 @@ async def test_livez_and_readyz(tmp_path: Path) -> None:
         assert "[-]data_corruption failed: alarm activated: CORRUPT\n" in body
         assert (await member.get("/readyz?exclude=data_corruption"))[0] == 200
         assert (await member.get("/livez"))[0] == 200
+
+
+@pytest.mark.parametrize("failpoint", ["raftBeforeSave", "walBeforeSync"])
+async def test_blocked_raft_loop_or_disk_is_live_but_not_ready(
+    tmp_path: Path, failpoint: str
+) -> None:
+    thawed = threading.Event()
+    async with running(tmp_path, heartbeat_interval=10, election_timeout=100) as member:
+        await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=600))  # no inline appends
+        if failpoint == "walBeforeSync":
+            failpoints.arm_call(failpoint, thawed.wait)  # type: ignore[arg-type]
+        else:
+            failpoints.arm(failpoint, '1*sleep("1h")')
+        try:
+            put = member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
+            while failpoints.answer("GET", f"{failpoint}/count", "")[1] == "0":
+                await member.get("/livez")
+            paths = "/health", "/readyz", "/health?serializable=true", "/livez"
+            health, ready, *others = await asyncio.gather(*map(member.get, paths))
+            assert await put.code() is not grpc.StatusCode.OK
+        finally:
+            failpoints.disarm_all()
+            thawed.set()
+    assert health[0] == 503 and json.loads(health[1])["reason"].startswith("RANGE ERROR:")
+    assert ready[0] == 503
+    assert "[-]linearizable_read failed: etcdserver: request timed out\n" in ready[1]
+    assert [status for status, _ in others] == [200, 200]
 
 
 async def test_version_and_unknown_paths(tmp_path: Path) -> None:

@@ -21,12 +21,14 @@ class Rig:
         self.hub = SimpleNamespace(streams={})
         self.raft_messages = SimpleNamespace(reads_asked=0)
         self.messages = 0
+        self.leases: list[int] = []
         self.storage = SimpleNamespace(is_busy=False)
         self.inline_append = InlineAppendPolicy(
             self.proposals,  # type: ignore[arg-type]
             self.reads,  # type: ignore[arg-type]
             self.raft_messages,  # type: ignore[arg-type]
             self.hub,  # type: ignore[arg-type]
+            self.leases,  # type: ignore[arg-type]
             self.storage,  # type: ignore[arg-type]
             SimpleNamespace(messages_received=lambda: self.messages),  # type: ignore[arg-type]
         )
@@ -42,6 +44,12 @@ class Rig:
 @pytest.fixture
 def rig() -> Rig:
     return Rig()
+
+
+def test_inline_append_with_a_lease_is_not_allowed(rig: Rig) -> None:
+    """A disk that stalls would block its renewals."""
+    rig.leases.append(1)
+    assert not rig.allowed()
 
 
 def test_inline_append_for_a_client_that_only_writes_is_allowed(rig: Rig) -> None:

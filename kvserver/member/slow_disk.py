@@ -1,0 +1,44 @@
+"""Transfers the leadership away from a member whose disk has stalled (spec/cluster.md §4).
+
+A leader sends heartbeats whatever its disk does, so no follower would campaign. But it applies only
+entries that its own disk has: its clients' writes and the renewals of all leases would wait.
+"""
+
+from __future__ import annotations
+
+from kvserver.member.runtime import Runtime
+from kvserver.membership.ids import format_id
+from kvserver.raft import RawNode
+
+
+class SlowDiskTransfer:
+    """Acts only if a quorum has written entries without the leader, so a cluster whose disks are
+    all slow keeps its leader. Owner: the event loop."""
+
+    def __init__(self, runtime: Runtime, node: RawNode) -> None:
+        self._election_seconds = runtime.election_seconds
+        self._log = runtime.log
+        self._node = node
+        self._persisted = 0
+        self._behind_since = 0.0
+
+    def tick(self, now: float) -> None:
+        node = self._node
+        persisted = node.persisted_index
+        if not node.is_leader or node.committed <= persisted or persisted != self._persisted:
+            self._persisted, self._behind_since = persisted, now
+        elif now - self._behind_since > self._election_seconds:
+            self._behind_since = now
+            self._transfer()
+
+    def _transfer(self) -> None:
+        node = self._node
+        progress = node.status().progress
+        others = [voter for voter in node.conf_state.voters if voter != node.id]
+        if others:
+            target = max(others, key=lambda voter: progress[voter].match)
+            self._log.warn(
+                "transferring the leadership because the disk has stalled",
+                target_member_id=format_id(target),
+            )
+            node.transfer_leader(target)
