@@ -14,11 +14,12 @@ PACKAGES := -c constraints.txt --config-settings editable_mode=compat -e '.[test
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run cluster test quick processes alone check lock compile bench bench-kubernetes chaos sim proto image manifests clean
+.PHONY: run cluster tools test quick processes alone check lock compile bench bench-kubernetes chaos sim proto image manifests clean
 
 # uv takes a tenth of pip's time, but doesn't read pip's configuration: if it fails, pip is tried.
 $(STAMP): pyproject.toml constraints.txt
-	test -x $(PY) || $(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -c '$(SUITABLE)' 2> /dev/null || tests/install-packages python3-venv
+	test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
 	$(PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 	$(VENV)/bin/uv pip install --quiet --compile-bytecode --python $(PY) $(PACKAGES) \
 	  || $(PY) -m pip install --quiet --disable-pip-version-check $(PACKAGES)
@@ -40,11 +41,17 @@ quick: $(STAMP)
 # whole clusters run alone. If this machine can compile the server's busiest modules, both use them.
 test: quick processes alone
 
-processes: $(STAMP)
+# The programs that tests run: system packages, with root or sudo, and real etcds and Kubernetes in
+# the user's cache directory. Tests that still lack one are skipped, and fail if CI is set.
+tools: $(STAMP)
+	@tests/install-packages $$(awk '!/^#/ { print $$1 }' tests/system-packages.txt)
+	$(PY) -m tests.support
+
+processes: tools
 	-$(PY) -m kvserver.cli.compile --quick
 	KEYDECK_COMPILED=servers $(PY) -m pytest -n 4 --dist loadfile --no-loadscope-reorder -m "processes and not alone"
 
-alone: $(STAMP)
+alone: tools
 	-$(PY) -m kvserver.cli.compile --quick
 	KEYDECK_COMPILED=1 $(PY) -m pytest -m alone tests/bench tests/e2e/chaos
 

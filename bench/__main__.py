@@ -20,7 +20,12 @@ from bench.delays import long_operations, watch_during_large_responses
 from bench.measures import FULL, MEASURES, QUICK, Measure, Run, Scale, WrongResult, load_small
 from bench.report import Samples, table
 from bench.targets import NO_SECURITY, Security, Target, etcd_target, keydeck_target
-from tests.support.etcd_binaries import REPOSITORY, EtcdRelease, find_etcd37, release_at
+from tests.support.etcd_binaries import (
+    REPOSITORY,
+    EtcdRelease,
+    etcd_release,
+    release_at,
+)
 from tests.support.servers_proc import ServerFailed
 
 OUT = REPOSITORY / "bench" / "out"
@@ -55,10 +60,7 @@ def arguments(argv: list[str]) -> argparse.Namespace:
 
 
 def _release(path: str | None) -> EtcdRelease:
-    release = release_at(Path(path)) if path else find_etcd37()
-    if release is None:
-        raise SystemExit(f"no usable etcd at {path}" if path else "etcd 3.7 is not available")
-    return release
+    return release_at(Path(path)) if path else etcd_release()
 
 
 class Pairs:

@@ -23,7 +23,7 @@ from bench import requests
 from bench.load import ConnectionGroup, percentile
 from bench.targets import Target, etcd_target, keydeck_target
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.etcd_binaries import find_etcd37, release_at
+from tests.support.etcd_binaries import etcd_release, release_at
 
 GROUPS = Path("/sys/fs/cgroup")
 VALUE = b"v" * 10_000
@@ -116,9 +116,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--only", choices=("etcd", "keydeck"))
     options = parser.parse_args(argv)
     limits = Limits(options.memory_mb, options.reads_per_second)
-    release = release_at(Path(options.etcd)) if options.etcd else find_etcd37()
-    if release is None:
-        raise SystemExit("etcd 3.7 is not available")
+    release = release_at(Path(options.etcd)) if options.etcd else etcd_release()
     place = Path(tempfile.mkdtemp(prefix="keydeck-cold-"))
     print("| | calls | p50 | p99 | max |\n|---|---:|---:|---:|---:|")
     try:

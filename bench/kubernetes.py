@@ -20,9 +20,10 @@ from lightkube import Client
 from lightkube.resources.core_v1 import ConfigMap
 
 from bench.targets import SETTINGS
-from tests.support.etcd_binaries import find_etcd37, release_at
-from tests.support.kubernetes import api_server, find_kubernetes
+from tests.support.etcd_binaries import etcd_release, release_at
+from tests.support.kubernetes import api_server
 from tests.support.servers_proc import ServerProcess, etcd_server, keydeck_server, running
+from tests.support.tools import kubernetes_programs
 
 CLIENTS = 8
 VALUE_BYTES = 1000
@@ -83,10 +84,8 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--etcd", metavar="PATH", help="the etcd binary; default: etcd 3.7.1")
     parser.add_argument("--objects", type=int, default=4000)
     options = parser.parse_args(argv)
-    release = release_at(Path(options.etcd)) if options.etcd else find_etcd37()
-    binaries = find_kubernetes()
-    if release is None or binaries is None:
-        raise SystemExit("needs an etcd and a kube-apiserver (micromamba or KEYDECK_KUBERNETES)")
+    release = release_at(Path(options.etcd)) if options.etcd else etcd_release()
+    binaries = kubernetes_programs()
     data = Path(tempfile.mkdtemp(prefix="keydeck-kubernetes-"))
     try:
         etcd = etcd_server(release, data / "etcd" / "data", flags=SETTINGS)

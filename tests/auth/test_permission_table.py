@@ -175,10 +175,7 @@ def test_method_returns_the_expected_result_for_each_identity(
     callers: tuple[Caller, Caller, Caller], member: ServerProcess, name: str, row: Row
 ) -> None:
     nobody, user, root = callers
-    first = nobody.outcome(name, **row.request)
-    if first.startswith(("unknown method", "unknown service")):
-        pytest.skip(f"{name} is not served yet")
-    assert first == row.anonymous
+    assert nobody.outcome(name, **row.request) == row.anonymous
     assert user.outcome(name, **row.request) == row.user
     if name not in SLOW_FOR_ROOT:
         assert root.outcome(name, **row.request) not in AUTH_TEXTS
@@ -192,6 +189,4 @@ def test_invalid_token_only_allows_public_methods(
 ) -> None:
     stranger = session.with_token("QwErTyUiOpAsDfGh.1")
     outcome = stranger.outcome(name, **row.request)
-    if outcome.startswith(("unknown method", "unknown service")):
-        pytest.skip(f"{name} is not served yet")
     assert outcome == (OK if row.anonymous == OK else "invalid auth token")

@@ -17,8 +17,7 @@ from bench.targets import Security
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tls import ServerTls, TlsSettings
 from kvserver.transport import Server
-from tests.compat.conftest import require
-from tests.support.etcd_binaries import find_etcd35
+from tests.support.etcd_binaries import etcd_release
 from tests.support.servers_proc import etcd_server, running
 from tests.transport.running import Service
 
@@ -78,7 +77,7 @@ def test_table_gives_ratios_of_medians() -> None:
 
 @pytest.mark.processes
 def test_responses_are_counted_and_errors_raised(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    with running(etcd_server(require(find_etcd35(), "3.5"), tmp_path / "data")) as server:
+    with running(etcd_server(etcd_release(), tmp_path / "data")) as server:
         address = Address("127.0.0.1", server.client_port)
         with ConnectionGroup(address, requests.PUT, 3) as group:
             group.prepare(requests.put_bodies(0, 100))

@@ -24,7 +24,7 @@ from kvserver.client import (
 from kvserver.client.failure import TRY_ANOTHER_MEMBER
 from kvserver.client.hedging import HedgedRead
 from kvserver.proto import rpc_pb2
-from tests.support.servers import Server, cluster_kinds, running
+from tests.support.servers import Server, kinds, running
 
 GET = rpc_pb2.RangeRequest(key=b"k")
 A, B, C = (Endpoint("h", port) for port in (1, 2, 3))
@@ -121,7 +121,7 @@ def within_bounds(call) -> object:  # type: ignore[no-untyped-def]
     return found[0]
 
 
-@pytest.fixture(scope="module", params=cluster_kinds())
+@pytest.fixture(scope="module", params=kinds())
 def three(request: pytest.FixtureRequest, tmp_path_factory) -> Iterator[list[Server]]:
     with running(request.param, tmp_path_factory.mktemp("three"), size=3) as servers:
         yield servers

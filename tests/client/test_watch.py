@@ -12,7 +12,7 @@ from kvserver.client import CallFailed, Client, Events, Follow, Gap, Live, Repla
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.auth import auth_kinds, enable_auth
-from tests.support.servers import KEYDECK, Server, running, with_etcd37
+from tests.support.servers import KEYDECK, Server, kinds, running
 
 pytestmark = pytest.mark.processes
 
@@ -21,7 +21,7 @@ SECONDS_MAX = 120.0
 """Only an upper bound for a test that hangs."""
 
 
-@pytest.fixture(params=with_etcd37())
+@pytest.fixture(params=kinds("3.4"))
 def server(request, tmp_path) -> Iterator[Server]:
     with running(request.param, tmp_path) as [one]:
         yield one

@@ -1,13 +1,12 @@
-"""Fixtures: real etcds of three releases, and the member that is compared with them.
+"""Fixtures: real etcds, and the member that is compared with them.
 
 That is Keydeck, or the etcd binary named by `KEYDECK_COMPAT_SUBJECT`, to test the comparison
-itself. Without a real etcd these tests are skipped, unless `KEYDECK_REQUIRE_ETCD` is set, as in CI.
+itself.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
@@ -16,42 +15,16 @@ from pathlib import Path
 import pytest
 
 from tests.compat.etcdctl import Ctl, Kvctl, Twins
-from tests.support.etcd_binaries import EtcdRelease, find_etcd34, find_etcd35, find_etcd37
+from tests.support.etcd_binaries import EtcdRelease, etcd_release
 from tests.support.servers_proc import ServerProcess, etcd_server, make_subject
 
 StartMember = Callable[..., ServerProcess]
 
 
-def require(release: EtcdRelease | None, line: str) -> EtcdRelease:
-    if release is None:
-        if os.environ.get("KEYDECK_REQUIRE_ETCD"):
-            pytest.fail(f"etcd {line} is required here and cannot be found")
-        pytest.skip(f"no etcd {line} on this machine")
-    return release
-
-
-RELEASES = {"3.4": find_etcd34, "3.5": find_etcd35, "3.7": find_etcd37}
-
-
-@pytest.fixture(params=["3.4", "3.5"])
+@pytest.fixture
 def release(request: pytest.FixtureRequest) -> EtcdRelease:
-    """Each of two real etcd releases in turn, or those that a test names."""
-    return require(RELEASES[request.param](), request.param)
-
-
-@pytest.fixture
-def release35() -> EtcdRelease:
-    return require(find_etcd35(), "3.5")
-
-
-@pytest.fixture
-def release34() -> EtcdRelease:
-    return require(find_etcd34(), "3.4")
-
-
-@pytest.fixture
-def release37() -> EtcdRelease:
-    return require(find_etcd37(), "3.7")
+    """The reference, or the releases that a test names with an indirect parameter."""
+    return etcd_release(getattr(request, "param", "3.7"))
 
 
 MEMORY = Path("/dev/shm")
@@ -104,24 +77,22 @@ def starter(tmp_path: Path, name: str, make: Callable[..., ServerProcess]) -> It
             server.terminate()
 
 
-LINES = ("3.4", "3.5")
+LINES = ("3.4", "3.7")
 KVCTL = "kvctl"
 
 
 def start_twins(line: str, base: Path) -> Iterator[Twins]:
-    """The same etcdctl for a new etcd 3.5 and a new Keydeck member; for the line `kvctl` etcdctl
-    3.7 and kvctl, each with a new etcd 3.7."""
+    """The same etcdctl of `line` for a new etcd and a new Keydeck member; for the line `kvctl`
+    etcdctl and kvctl, each with a new etcd."""
     if line == KVCTL:
-        release = require(find_etcd37(), "3.7")
+        release = etcd_release()
         with quick_directory(base) as place:
             servers = starter(place, "etcd", etcd_server)
             start = next(servers)
             yield Twins(Ctl(release.etcdctl, start(release)), Kvctl(start(release)))
             next(servers, None)
         return
-    find = find_etcd34 if line == "3.4" else find_etcd35
-    client = require(find(), line)
-    server = require(find_etcd35(), "3.5")
+    client, server = etcd_release(line), etcd_release()
     with quick_directory(base) as place:
         references = starter(place, "etcd", etcd_server)
         subjects = starter(place, "subject", make_subject)

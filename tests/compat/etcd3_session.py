@@ -11,7 +11,6 @@ import queue
 import sys
 
 import etcd3
-import grpc
 from etcd3 import exceptions
 
 
@@ -110,12 +109,8 @@ def maintenance(client: etcd3.Etcd3Client) -> None:
     client.defragment()
     print("after defragmentation", client.get("m/a")[0])
     image = io.BytesIO()
-    try:
-        client.snapshot(image)
-        print("snapshot", len(image.getvalue()) % 512)
-    except grpc.RpcError as error:
-        served = error.code() != grpc.StatusCode.UNIMPLEMENTED
-        print("snapshot", error if served else "not served")
+    client.snapshot(image)
+    print("snapshot", len(image.getvalue()) % 512)
     print("alarms", [a.alarm_type for a in client.create_alarm()])
     try:
         client.put("m/b", "1")

@@ -21,7 +21,7 @@ from kvserver.app.server import MemberServer
 from kvserver.config import load
 from kvserver.errors import KeydeckError
 from tests.support.certificates import Authority
-from tests.support.etcd_binaries import find_etcd37
+from tests.support.etcd_binaries import etcd_release
 from tests.support.servers_proc import free_port
 
 pytestmark = pytest.mark.processes
@@ -153,11 +153,8 @@ def with_ports(arguments: Sequence[str]) -> list[str]:
 
 
 def said_by_etcd(arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[int, str]:
-    release = find_etcd37()
-    if release is None:
-        pytest.skip("needs etcd 3.7")
     done = subprocess.run(
-        [release.etcd, *arguments],
+        [etcd_release().etcd, *arguments],
         capture_output=True,
         text=True,
         timeout=START_SECONDS_MAX,

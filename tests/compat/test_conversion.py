@@ -10,7 +10,6 @@ import pytest
 
 from kvserver.cli.kvutl.main import run as kvutl
 from kvserver.proto import rpc_pb2 as rpc
-from tests.compat.conftest import require
 from tests.support.cluster_proc import (
     CALL_SECONDS_MAX,
     KEYDECK,
@@ -18,16 +17,16 @@ from tests.support.cluster_proc import (
     ClusterMember,
     cluster_of,
 )
-from tests.support.etcd_binaries import find_etcd34, find_etcd35, find_etcd37
+from tests.support.etcd_binaries import etcd_release
 
 SHORT_LOG = ("--snapshot-count=50",)
 PUTS = 230
 """More than four raft snapshots."""
-RELEASES = {"3.4": find_etcd34, "3.5": find_etcd35, "3.7": find_etcd37}
+RELEASES = ("3.4", "3.5", "3.7")
 
 
 def command(line: str) -> tuple[str, ...]:
-    return (str(require(RELEASES[line](), line).etcd),)
+    return (str(etcd_release(line).etcd),)
 
 
 def write(member: ClusterMember) -> None:

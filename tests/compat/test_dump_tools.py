@@ -14,9 +14,9 @@ from click.testing import CliRunner
 
 from kvserver.cli.kvutl.main import run
 from kvserver.proto import rpc_pb2 as rpc
-from tests.compat.conftest import StartMember, require
+from tests.compat.conftest import StartMember
 from tests.compat.driver import MAINTENANCE, Driver
-from tests.support.etcd_binaries import find_dump_tool, find_etcd37
+from tests.support.etcd_binaries import dump_tool, etcd_release
 from tests.support.servers_proc import ServerProcess, etcd_server, running
 from tests.support.snapshots import fill
 
@@ -55,9 +55,7 @@ def tool() -> Callable[..., str]:
     """The output of etcd-dump-db or etcd-dump-logs."""
 
     def call(name: str, *arguments: object) -> str:
-        program = find_dump_tool(name)
-        if program is None:
-            pytest.skip(f"{name} can't be built on this machine")
+        program = dump_tool(name)
         done = subprocess.run(
             [program, *map(str, arguments)], capture_output=True, check=True, timeout=SECONDS_MAX
         )
@@ -70,7 +68,7 @@ def tool() -> Callable[..., str]:
 def etcd_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Of a stopped etcd 3.7 with all kinds of data."""
     directory = tmp_path_factory.mktemp("etcd") / "data"
-    server = etcd_server(require(find_etcd37(), "3.7"), directory)
+    server = etcd_server(etcd_release(), directory)
     with running(server):
         fill(server)
     yield directory
@@ -119,7 +117,7 @@ def test_another_program_explains_the_entries(etcd_directory: Path, tmp_path: Pa
 
 
 def test_hash_of_the_history_is_the_one_of_etcdutl(etcd_directory: Path) -> None:
-    etcdutl = require(find_etcd37(), "3.7").etcd.with_name("etcdutl")
+    etcdutl = etcd_release().etcd.with_name("etcdutl")
     file = etcd_directory / "member" / "snap" / "db"
     for options in ([], ["--rev=150"], ["-w", "json"], ["-w", "table"], ["-w", "fields"]):
         done = subprocess.run(

@@ -11,7 +11,6 @@ import pytest
 
 from tests.compat.conftest import StartMember
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.served import serves
 from tests.support.servers_proc import ServerProcess
 
 pytestmark = pytest.mark.processes
@@ -34,14 +33,10 @@ def session(member: ServerProcess) -> str:
 
 
 def test_etcd3_client_session_has_the_same_output(
-    release35: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
+    release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
 ) -> None:
-    member, reference = start_subject(), start_etcd(release35)
+    member, reference = start_subject(), start_etcd(release)
     told = session(member)
-    if not serves(member, "/etcdserverpb.Maintenance/Snapshot"):
-        # The part that depends on it prints an error instead of the snapshot's size.
-        assert "snapshot not served" in told
-        told = told.replace("snapshot not served", "snapshot 32")
     assert told == session(reference)
     for part in ("== keys_and_values", "== transactions", "== leases", "== locks", "== watches"):
         assert part in told

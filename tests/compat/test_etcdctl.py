@@ -1,4 +1,4 @@
-"""etcdctl 3.4 and 3.5 print the same with Keydeck as with etcd.
+"""etcdctl 3.4 and 3.7 print the same with Keydeck as with etcd.
 
 These are all commands for one member without authentication (spec/tools.md §2). Tests of this
 module share the members, so each uses its own keys.
@@ -14,14 +14,11 @@ from typing import Any
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.compat.conftest import require
 from tests.compat.driver import KV, MAINTENANCE, Driver
 from tests.compat.etcdctl import Ctl, Kvctl, Twins
-from tests.support.etcd_binaries import find_etcd35
-from tests.support.served import skip_unless_served
+from tests.support.etcd_binaries import etcd_release
 from tests.support.servers_proc import etcd_server, running, wait_for_output, wait_until
 
-CLUSTER = "/etcdserverpb.Cluster/"
 pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 120
@@ -177,8 +174,6 @@ def test_leases(twins: Twins) -> None:
 def test_members(twins: Twins) -> None:
     """spec/tools.md test case 11 for a cluster with one voter and a learner."""
     twins.run("member list", "member list -w json", "member list -w table", "member list -w fields")
-    changes = ("MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote")
-    skip_unless_served(twins.subject.server, *(CLUSTER + change for change in changes))
     add = "member add second --learner --peer-urls=http://127.0.0.1:9"
     twins.capture("second", r"Member +([0-9a-f]+) added", add)
     twins.run(
@@ -206,14 +201,22 @@ def test_endpoints(twins: Twins) -> None:
         return
     for ctl in twins.both:
         columns = ctl.run("endpoint status").stdout.split(", ")
-        assert len(columns) == 10
         assert columns[:2] == ["ENDPOINT", "MEMBER"]
-        assert columns[3:6] == ["SIZE", "true", "false"]
+        assert "SIZE, true, false" in ", ".join(columns)  # the leader, and no learner
+
+
+@pytest.mark.parametrize("fresh", ["3.7", "kvctl"], indirect=True)
+def test_downgrade(fresh: Twins) -> None:
+    for ctl in fresh.both:
+        wait_until(
+            lambda c=ctl: c.run("downgrade validate 3.6").status == 0, SECONDS_MAX, "a version"
+        )
+    fresh.run("downgrade validate 3.5", "downgrade cancel")
+    fresh.run("downgrade enable 3.6")
 
 
 def test_move_leader(twins: Twins) -> None:
     """Leadership is transferred by ID (spec/maintenance.md L2)."""
-    skip_unless_served(twins.subject.server, MAINTENANCE + "MoveLeader")
     twins.run("move-leader 1234")
 
 
@@ -336,11 +339,9 @@ def test_make_mirror(fresh: Twins) -> None:
             ctl.interrupt(process)
 
 
+@pytest.mark.parametrize("fresh", ["3.4"], indirect=True)  # later ones leave this to etcdutl
 def test_snapshot_restores_into_a_real_etcd(fresh: Twins, tmp_path: Path) -> None:
     """A backup of Keydeck restored into etcd has the same keys and hash (spec/bbolt.md §6)."""
-    skip_unless_served(fresh.subject.server, MAINTENANCE + "Snapshot")
-    if isinstance(fresh.subject, Kvctl):
-        pytest.skip("etcdctl 3.7 restores no snapshots")
     fresh.run("put snapshot/a 1", "put snapshot/a 2", "del snapshot/none")
     hashes = []
     for number, ctl in enumerate(fresh.both):
@@ -358,8 +359,7 @@ def test_snapshot_restores_into_a_real_etcd(fresh: Twins, tmp_path: Path) -> Non
 
 def _hash_after_restore(ctl: Ctl, snapshot: Path, data: Path) -> tuple[int, bytes]:
     """Restore with etcdctl and start a real etcd; returns HashKV and all keys."""
-    release = require(find_etcd35(), "3.5")
-    server = etcd_server(release, data / "data")
+    server = etcd_server(etcd_release("3.5"), data / "data")
     data.mkdir()
     peer = "http://127.0.0.1:1"
     restored = ctl.run(

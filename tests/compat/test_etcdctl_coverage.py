@@ -13,8 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.conftest import LINES, require
-from tests.support.etcd_binaries import find_etcd34, find_etcd35
+from tests.support.etcd_binaries import etcd_release
 
 pytestmark = pytest.mark.processes
 
@@ -23,37 +22,32 @@ SCRIPTS = sorted(HERE.glob("test_etcdctl*.py"))
 FORMATS = HERE / "test_etcdctl_formats.py"
 
 WITHOUT_SERVER = {
-    "completion bash": "text printed by the client itself",
-    "completion fish": "the same",
-    "completion powershell": "the same",
-    "completion zsh": "the same",
+    "completion": "text printed by the client itself",
+    "options": "the same",
     "help": "the same",
-    "migrate": "reads the files of a stopped etcd 2",
 }
 """Commands that send no request."""
 NOT_COMPARED = {
     "check perf": "measures performance for a minute; `make bench` compares that",
 }
 SAYS_THE_SAME_IN_EVERY_FORMAT = {
-    "check datascale", "make-mirror", "snapshot restore", "snapshot save",
+    "check datascale", "downgrade cancel", "downgrade enable", "downgrade validate",
+    "make-mirror", "snapshot save",
 }  # fmt: skip
 NAMES = {"compact": "compaction"}
 """Full names of abbreviated commands."""
 
 
-def commands(binary: Path) -> set[str]:
-    """The commands listed by `etcdctl help`."""
+def commands(binary: Path, *group: str) -> set[str]:
+    """The commands in a group, as the shell's completion lists them."""
     shown = subprocess.run(
-        [binary, "help"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-        env={"ETCDCTL_API": "3"},
+        [binary, "__complete", *group, ""], capture_output=True, text=True, timeout=60, check=True
     ).stdout
-    listed = re.search(r"\nCOMMANDS:\n(.*?)\n\n", shown, re.DOTALL)
-    assert listed, shown
-    return {re.split(r"\t+", line.strip())[0] for line in listed[1].splitlines()}
+    found: set[str] = set()
+    for name in re.findall(r"^([a-z][a-z-]*)\t", shown, re.MULTILINE):
+        inner = set() if group or name == "help" else commands(binary, name)
+        found |= inner or {" ".join((*group, name))}
+    return found
 
 
 def texts(path: Path) -> Iterator[str]:
@@ -80,10 +74,8 @@ def commands_in(path: Path, known: set[str]) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("line", LINES)
-def test_every_etcdctl_command_is_compared(line: str) -> None:
-    find = find_etcd34 if line == "3.4" else find_etcd35
-    known = commands(require(find(), line).etcdctl)
+def test_every_etcdctl_command_is_compared() -> None:
+    known = commands(etcd_release().etcdctl)
     assert len(known) > 40
     left_out = WITHOUT_SERVER.keys() | NOT_COMPARED.keys()
     run = set().union(

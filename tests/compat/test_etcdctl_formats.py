@@ -21,7 +21,7 @@ from tests.support.servers_proc import wait_for_output
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.parametrize("twins", ["3.5", KVCTL], indirect=True, scope="module"),
+    pytest.mark.parametrize("twins", ["3.7", KVCTL], indirect=True, scope="module"),
 ]
 
 FORMATS = ("simple", "json", "fields", "table")
@@ -225,8 +225,7 @@ def test_watch_and_keep_alive_in_every_format(seeded: Twins) -> None:
     """The client itself rejects the table format."""
     revision = seeded.revision() + 1
     seeded.run("put w/one x")
-    json = '"CancelReason":""}\n' if isinstance(seeded.subject, Kvctl) else '"Created":false}\n'
-    ends = {"simple": "w/one\nx\n", "json": json, "fields": '"Lease" : 0\n'}
+    ends = {"simple": "w/one\nx\n", "json": '"CancelReason":""}\n', "fields": '"Lease" : 0\n'}
     for form, end in ends.items():
         seeded.until(f"watch w/one --rev {revision} -w {form}", end)
     for ctl in seeded.both:

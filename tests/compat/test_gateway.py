@@ -1,8 +1,6 @@
-"""The JSON gateway returns the same status and JSON as that of a real etcd 3.5 (spec/wire-api.md
-§4).
+"""The JSON gateway returns the same status and JSON as etcd's (spec/wire-api.md §4).
 
-IDs and terms are not compared, nor the error texts that the newer gateway library of 3.6 has
-changed: Keydeck returns those of 3.6 (§4.4).
+IDs and terms are not compared.
 """
 
 from __future__ import annotations
@@ -21,11 +19,6 @@ from tests.support.gateway_client import SECONDS_MAX, Answer, GatewayClient, Ref
 pytestmark = pytest.mark.processes
 
 IDS = {"cluster_id", "member_id", "raft_term"}
-TEXT_ONLY_IN_V1 = {"error"}
-"""3.4 and 3.5 repeat the message in this field (§4.4)."""
-NEWER_FIELDS = {
-    "hash_revision",  # HashKVResponse, 3.6
-}
 
 KEY, KEY2, KEY3 = b64(b"foo"), b64(b"fop"), b64(b"fo\xff\x00")
 LEASE = {"TTL": "600", "ID": 4660}
@@ -42,9 +35,11 @@ EQUAL: list[tuple[str, Any]] = [
     ("kv/range", {"key": KEY, "revision": 2, "serializable": True}),
     ("kv/range", {"key": KEY, "limit": None, "range_end": None}),
     ("kv/range", {"key": KEY, "revision": "99"}),
+    ("kv/range", {"key": KEY, "sort_order": "SIDEWAYS"}),
+    ("kv/range", {"key": "Zm9vYg"}),  # unpadded base64
+    ("kv/range", {"key": "-_-_"}),  # URL-safe base64
     ("kv/range", {}),
     ("kv/range", ""),
-    ("kv/range", "null"),
     ("kv/range", ' {} {"key": "Zm9v"}'),
     ("kv/txn", {"compare": [UNION], "success": [{"request_range": {"key": KEY}}]}),
     (
@@ -103,7 +98,6 @@ BAD_JSON = [
     '{"key": 5}',
     '{"key": "Zm9vY"}',
     '{"key": "Z!9v"}',
-    '{"key": "Zm9v", "sort_order": "SIDEWAYS"}',
     '{"key": "Zm9v", "limit": "many"}',
     '{"key": "Zm9v", "limit": 9223372036854775808}',
     '{"key": "Zm9v", "serializable": "yes"}',
@@ -114,16 +108,15 @@ BAD_JSON = [
 
 @pytest.fixture
 def pair(
-    release35: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
+    release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
 ) -> Iterator[tuple[GatewayClient, GatewayClient]]:
-    members = (start_etcd(release35), start_subject())
+    members = (start_etcd(release), start_subject())
     yield (GatewayClient(members[0].client_port), GatewayClient(members[1].client_port))
 
 
 def comparable(value: Any) -> Any:
     if isinstance(value, dict):
-        left_out = IDS | TEXT_ONLY_IN_V1 | NEWER_FIELDS
-        return {name: comparable(v) for name, v in value.items() if name not in left_out}
+        return {name: comparable(v) for name, v in value.items() if name not in IDS}
     return [comparable(v) for v in value] if isinstance(value, list) else value
 
 
@@ -136,7 +129,9 @@ def test_gateway_returns_the_same_json_as_etcd(pair: tuple[GatewayClient, Gatewa
     different = []
     for path, body in EQUAL:
         theirs, ours = (client.ask("/v3/" + path, body) for client in pair)
-        answers = [(a.status, a.headers["content-type"], parsed(a)) for a in (theirs, ours)]
+        answers = [
+            (a.status, a.body and a.headers["content-type"], parsed(a)) for a in (theirs, ours)
+        ]
         if answers[0] != answers[1]:
             different.append((path, body, *answers))
         if theirs.status == 200 and theirs.body:
@@ -149,10 +144,9 @@ def test_gateway_returns_the_same_json_as_etcd(pair: tuple[GatewayClient, Gatewa
 def test_gateway_responses_have_the_same_fields(
     pair: tuple[GatewayClient, GatewayClient], path: str
 ) -> None:
-    """The values belong to each server. 3.6 and 3.7 have added fields to Status (§2.8)."""
+    """The values belong to each server."""
     theirs, ours = (client.ask("/v3/" + path).json for client in pair)
-    added = {"storageVersion", "dbSizeQuota", "downgradeInfo"}
-    assert set(ours) - added == set(theirs)
+    assert set(ours) == set(theirs)
     if "members" in theirs:
         assert [set(member) for member in ours["members"]] == [
             set(member) for member in theirs["members"]
@@ -167,34 +161,28 @@ def test_invalid_json_fails_with_400(pair: tuple[GatewayClient, GatewayClient]) 
         assert ours.json["code"] == theirs.json["code"] == 3, body
 
 
-def test_gateway_behaves_like_etcd_3_6_where_it_differs_from_3_5(
+def test_unusual_paths_and_methods_get_the_same_answers(
     pair: tuple[GatewayClient, GatewayClient],
 ) -> None:
-    """Each line has the status returned by 3.5 and by 3.6 (spec/wire-api.md §4.1, §4.3, §4.4)."""
-    theirs, ours = pair
-
-    def statuses(path: str, body: Any, method: str = "POST") -> tuple[int, int]:
-        return tuple(client.ask(path, body, method=method).status for client in pair)  # type: ignore[return-value]
-
-    assert statuses("/v3/kv/range", {"key": "Zm9vYg"}) == (400, 200)  # unpadded base64
-    assert statuses("/v3/kv/range", {"key": "-_-_"}) == (400, 200)  # URL-safe base64
-    assert statuses("/v3/kv/range", None, "GET") == (405, 501)
-    assert statuses("/v3/kv/range", None, "PUT") == (405, 501)
-    assert statuses("/v3/nothing", None) == (404, 404)
-    assert statuses("/v3alpha/kv/range", None) == (404, 404)
-    assert statuses("//v3/kv/range", {"key": KEY}) == (307, 307)
-    assert ours.ask("//v3/kv/range").headers["location"] == "/v3/kv/range"
-    assert statuses("/v3/kv%2Frange", {"key": KEY}) == (200, 200)
-    assert statuses("/v3/watch", '{"create_request"') == (500, 400)
-    assert statuses("/v3/maintenance/hashkv", None) == (200, 200)
-    assert ours.ask("/v3/kv/range", method="GET").json == {
-        "code": 12,
-        "message": "Method Not Allowed",
-    }
-    assert ours.ask("/v3/nothing").json == {"code": 5, "message": "Not Found"}
-    refused = theirs.ask("/v3/kv/range").json
-    assert refused["error"] == refused["message"]
-    assert ours.ask("/v3/kv/range").json == {"code": 3, "message": refused["message"]}
+    """spec/wire-api.md §4.1, §4.3, §4.4."""
+    for method, path, body in (
+        ("GET", "/v3/kv/range", None),
+        ("PUT", "/v3/kv/range", None),
+        ("POST", "/v3/nothing", None),
+        ("POST", "/v3/kv/range", None),
+    ):
+        theirs, ours = (client.ask(path, body, method=method) for client in pair)
+        assert (ours.status, ours.json) == (theirs.status, theirs.json), (method, path)
+    for path, body in (
+        ("/v3alpha/kv/range", None),
+        ("//v3/kv/range", {"key": KEY}),
+        ("/v3/kv%2Frange", {"key": KEY}),
+        ("/v3/maintenance/hashkv", None),
+    ):
+        theirs, ours = (client.ask(path, body) for client in pair)
+        assert ours.status == theirs.status, path
+        assert ours.headers.get("location") == theirs.headers.get("location"), path
+    assert pair[1].ask("/v3/watch", '{"create_request"').status == 400  # etcd never answers
 
 
 def test_watch_continues_after_the_end_of_the_request_body(
@@ -222,13 +210,10 @@ def test_watch_continues_after_the_end_of_the_request_body(
 def test_error_at_the_end_of_a_stream_is_its_last_line(
     pair: tuple[GatewayClient, GatewayClient],
 ) -> None:
-    """The HTTP status stays 200; the error has the field names of 3.6 (§4.3)."""
-    last = [watched_to_its_end(client, 500) for client in pair]
-    # In 3.5.1 the end of the stream sometimes comes first; then it returns UNKNOWN with this text.
-    assert last[0]["grpc_code"] in (2, 4) and last[1]["code"] == 4
-    assert "context deadline exceeded" in last[0]["message"]
-    assert last[1]["message"] == "context deadline exceeded"
-    assert set(last[1]) == {"code", "message"}
+    """The HTTP status stays 200 (§4.3)."""
+    theirs, ours = (watched_to_its_end(client, 500) for client in pair)
+    assert ours == {"code": 4, "message": "context deadline exceeded"}
+    assert set(theirs) == set(ours)  # etcd's code depends on which of its timers fires first
 
 
 def watched_to_its_end(client: GatewayClient, milliseconds: int) -> Any:

@@ -84,16 +84,16 @@ def rpc_kv(key: bytes, revision: int) -> Any:
 
 @pytest.mark.processes
 def test_comparing_etcd_with_itself_finds_no_difference(
-    release35: EtcdRelease, start_etcd: StartMember
+    release: EtcdRelease, start_etcd: StartMember
 ) -> None:
-    one, other = start_etcd(release35), start_etcd(release35)
+    one, other = start_etcd(release), start_etcd(release)
     report = Comparison(one.endpoint, other.endpoint, seed=3).run(OPERATIONS)
     assert not report.differences, str(report)
 
 
 @pytest.mark.processes
-def test_planted_difference_is_found(release35: EtcdRelease, start_etcd: StartMember) -> None:
-    one, other = start_etcd(release35), start_etcd(release35)
+def test_planted_difference_is_found(release: EtcdRelease, start_etcd: StartMember) -> None:
+    one, other = start_etcd(release), start_etcd(release)
 
     def forget_a_version(operations: list[Any], answers: list[Any]) -> None:
         for number, (operation, answer) in enumerate(zip(operations, answers, strict=True)):
@@ -115,9 +115,9 @@ def test_planted_difference_is_found(release35: EtcdRelease, start_etcd: StartMe
 
 
 @pytest.mark.processes
-def test_write_on_only_one_member_is_found(release35: EtcdRelease, start_etcd: StartMember) -> None:
+def test_write_on_only_one_member_is_found(release: EtcdRelease, start_etcd: StartMember) -> None:
     """A lost or additional write changes revisions, watches and the hash."""
-    one, other = start_etcd(release35), start_etcd(release35)
+    one, other = start_etcd(release), start_etcd(release)
     driver = Driver(other.endpoint)
     driver.do_call(KV + "Put", rpc.PutRequest(key=b"a", value=b"more").SerializeToString())
     driver.close()

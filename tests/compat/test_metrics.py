@@ -12,8 +12,8 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from tests.compat.conftest import StartMember, require
-from tests.support.etcd_binaries import EtcdRelease, find_etcd34, find_etcd35, find_etcd37
+from tests.compat.conftest import StartMember
+from tests.support.etcd_binaries import EtcdRelease
 
 pytestmark = pytest.mark.processes
 
@@ -110,12 +110,7 @@ def touch(port: int) -> None:
         rpc_pb2_grpc.MaintenanceStub(channel).HashKV(rpc_pb2.HashKVRequest())
 
 
-@pytest.fixture(params=["3.4", "3.5", "3.7"])
-def release(request: pytest.FixtureRequest) -> EtcdRelease:
-    find = {"3.4": find_etcd34, "3.5": find_etcd35, "3.7": find_etcd37}[request.param]
-    return require(find(), request.param)
-
-
+@pytest.mark.parametrize("release", ["3.4", "3.5", "3.7"], indirect=True)
 def test_metrics_include_every_metric_of_etcd(
     release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
 ) -> None:

@@ -23,17 +23,19 @@ from tests.support.cluster_proc import (
     cluster_of,
     retry_during_elections,
 )
-from tests.support.etcd_binaries import EtcdRelease
+from tests.support.etcd_binaries import EtcdRelease, etcd_release
 from tests.support.servers_proc import wait_until
 
 SHORT_LOG = ("--snapshot-count=50",)
+BOTH_SNAPSHOT_FORMS = pytest.mark.parametrize("release", ["3.5", "3.7"], indirect=True)
+"""Up to 3.5, the members in a snapshot are read from its v2 store."""
 KEPT_ENTRIES = 5000
 """Number of log entries that this release keeps, whatever its flags."""
 
 
 @pytest.fixture
-def etcd(release35: EtcdRelease) -> tuple[str, ...]:
-    return (str(release35.etcd),)
+def etcd(release: EtcdRelease) -> tuple[str, ...]:
+    return (str(release.etcd),)
 
 
 @pytest.fixture
@@ -126,6 +128,7 @@ def check_database(cluster: Cluster, late: ClusterMember, revision: int) -> None
     assert "applied snapshot" in late.process.log_path.read_text()
 
 
+@BOTH_SNAPSHOT_FORMS
 def test_keydeck_sends_its_database_to_an_etcd_follower(
     tmp_path: Path, etcd: tuple[str, ...]
 ) -> None:
@@ -142,11 +145,12 @@ def test_keydeck_sends_its_database_to_an_etcd_follower(
         assert len(late.members()) == 3
 
 
+@BOTH_SNAPSHOT_FORMS
 def test_etcd_sends_its_database_to_a_keydeck_learner(
     tmp_path: Path, etcd: tuple[str, ...]
 ) -> None:
     """To a new learner, which serves, is promoted and votes (spec/peer.md case 13)."""
-    with cluster_of(tmp_path, etcd, flags=SHORT_LOG) as cluster:
+    with cluster_of(tmp_path, etcd, flags=(*SHORT_LOG, "--log-level=debug")) as cluster:
         old = cluster[0]
         outgrow_the_log(old)
         joiner = cluster.joiner("m1", flags=SHORT_LOG)
@@ -218,7 +222,7 @@ def loaded(members: Sequence[ClusterMember]) -> Iterator[Load]:
         load.stop()
 
 
-CHECKS = ("--experimental-corrupt-check-time=1s",)
+CHECKS = ("--corrupt-check-time=1s",)
 OUR_CHECKS = (*CHECKS, "--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s")
 CHECKED = "finished periodic corruption check"
 
@@ -228,10 +232,7 @@ def test_member_of_the_other_kind_joins_and_leads_under_load(
     tmp_path: Path, etcd: tuple[str, ...], joiner_is_ours: bool
 ) -> None:
     """spec/peer.md cases 10 to 13 in both directions. Meanwhile the corruption checks of both kinds
-    run and find no difference (spec/maintenance.md §9).
-
-    The cluster that a 3.5 member joins has one already: see the next test.
-    """
+    run and find no difference (spec/maintenance.md §9)."""
     kinds = (etcd, etcd) if joiner_is_ours else (KEYDECK, KEYDECK, etcd)
     with cluster_of(tmp_path, *kinds, starts=False) as cluster:
         for member, kind in zip(cluster.members, kinds, strict=True):
@@ -263,6 +264,7 @@ def test_member_of_the_other_kind_joins_and_leads_under_load(
             assert "found data inconsistency" not in member.process.log_path.read_text()
 
 
+@pytest.mark.parametrize("release", ["3.5"], indirect=True)
 def test_etcd_3_5_cannot_join_a_cluster_of_keydeck_members_only(
     tmp_path: Path, etcd: tuple[str, ...]
 ) -> None:
@@ -297,10 +299,10 @@ def join_as_learner(member: ClusterMember, joiner: ClusterMember) -> int:
     return int(added.member.ID)
 
 
-def test_keydeck_joins_a_cluster_of_etcd_3_4(tmp_path: Path, release34: EtcdRelease) -> None:
+def test_keydeck_joins_a_cluster_of_etcd_3_4(tmp_path: Path) -> None:
     """Attributes and cluster version are proposed in the form that 3.4 knows, whoever leads, so
     that a restarted 3.4 member can apply the whole log (spec/raft-wire.md W6, case 13)."""
-    old = (str(release34.etcd),)
+    old = (str(etcd_release("3.4").etcd),)
     with cluster_of(tmp_path, KEYDECK, old, old, starts=False) as cluster:
         ours, other, late = cluster.members
         # The 3.4 members must run when Keydeck members create a cluster with them.

@@ -15,9 +15,9 @@ from tests.support.servers_proc import wait_until
 
 
 def test_mixed_cluster_uses_mutual_tls_and_rejects_revoked_certificates(
-    tmp_path: Path, release35: EtcdRelease
+    tmp_path: Path, release: EtcdRelease
 ) -> None:
-    etcd = (str(release35.etcd),)
+    etcd = (str(release.etcd),)
     authority = Authority()
     ca, crl = tmp_path / "ca.crt", tmp_path / "crl.der"
     ca.write_bytes(authority.certificate)
@@ -52,8 +52,8 @@ def test_mixed_cluster_uses_mutual_tls_and_rejects_revoked_certificates(
             wait_until(lambda of=member: text in of.process.log(5_000_000), 120, text)
 
 
-def test_mixed_cluster_works_with_peer_auto_tls(tmp_path: Path, release35: EtcdRelease) -> None:
-    etcd = (str(release35.etcd),)
+def test_mixed_cluster_works_with_peer_auto_tls(tmp_path: Path, release: EtcdRelease) -> None:
+    etcd = (str(release.etcd),)
     flags = ("--peer-auto-tls",)
     with cluster_of(tmp_path, KEYDECK, etcd, KEYDECK, flags=flags, scheme="https") as cluster:
         check_writes(cluster, b"k")

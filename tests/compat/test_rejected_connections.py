@@ -73,14 +73,14 @@ def reasons(server: ServerProcess) -> list[tuple[str, str]]:
 
 
 @pytest.fixture
-def servers(tmp_path: Path, release35: EtcdRelease) -> list[ServerProcess]:
+def servers(tmp_path: Path, release: EtcdRelease) -> list[ServerProcess]:
     authority = Authority()
     cert, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
     ca = tmp_path / "ca.crt"
     ca.write_bytes(authority.certificate)
     flags = (f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={ca}")
     return [
-        etcd_server(release35, tmp_path / "etcd" / "data", flags=flags, client_port=free_port()),
+        etcd_server(release, tmp_path / "etcd" / "data", flags=flags, client_port=free_port()),
         keydeck_server(tmp_path / "kd" / "data", flags=flags, client_port=free_port()),
     ]
 

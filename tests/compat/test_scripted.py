@@ -19,7 +19,6 @@ from tests.compat.conftest import StartMember
 from tests.compat.driver import KV, LEASE, MAINTENANCE, Driver
 from tests.compat.operations import World
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.served import skip_unless_served
 from tests.support.servers_proc import ServerProcess
 
 pytestmark = pytest.mark.processes
@@ -176,7 +175,6 @@ def test_fragmented_watch_responses(pair: Pair) -> None:
 
 def test_locks(pair: Pair) -> None:
     """Locks behave as in etcd (spec/concurrency.md L1-L6, examples 3-6 and 9)."""
-    skip_unless_served(pair.subject_process, LOCK + "Lock")
     for lease in (0xABC, -255):
         pair.call(LEASE + "LeaseGrant", rpc.LeaseGrantRequest(ID=lease, TTL=600))
     pair.call(LOCK + "Lock", lock.LockRequest(name=b"L2", lease=0x5555))
@@ -192,7 +190,6 @@ def test_locks(pair: Pair) -> None:
 
 def test_elections(pair: Pair) -> None:
     """spec/concurrency.md E1 to E4, examples 10 to 19 with a single client."""
-    skip_unless_served(pair.subject_process, ELECTION + "Campaign")
     pair.call(LEASE + "LeaseGrant", rpc.LeaseGrantRequest(ID=0xABC, TTL=600))
     ask = election.LeaderRequest(name=b"E")
     pair.call(ELECTION + "Leader", ask)

@@ -19,7 +19,7 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap import Snapshotter
 from kvserver.storage.wal import Wal, decode_metadata
 from tests.compat.conftest import StartMember
-from tests.support.etcd_binaries import EtcdRelease
+from tests.support.etcd_binaries import EtcdRelease, etcd_release
 from tests.support.servers_proc import (
     ServerProcess,
     etcd_server,
@@ -40,6 +40,8 @@ from tests.support.snapshots import (
 )
 
 pytestmark = pytest.mark.processes
+EVERY_FORMAT = pytest.mark.parametrize("release", ["3.4", "3.5", "3.7"], indirect=True)
+"""The tables of a backup differ between these releases."""
 
 
 def restore_real(release: EtcdRelease, snapshot: Path, data: Path) -> ServerProcess:
@@ -63,15 +65,15 @@ def raft_term(server: ServerProcess) -> int:
 
 
 def figures(tool: Path | None, snapshot: Path) -> dict[str, object]:
-    """A tool's output for a file, without the version, which 3.4 and 3.5 don't print."""
+    """A tool's output for a file."""
     arguments = ["snapshot", "status", snapshot, "-w", "json"]
     done = run_tool([tool, *arguments]) if tool else kvutl(*arguments)
     assert done.returncode == 0, done.stderr
     found: dict[str, object] = json.loads(done.stdout)
-    found.pop("version", None)
     return found
 
 
+@EVERY_FORMAT
 def test_backup_of_keydeck_restores_into_etcd(
     release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
@@ -83,7 +85,7 @@ def test_backup_of_keydeck_restores_into_etcd(
     saved = describe(subject)
     assert {message.version for message in messages} == {"3.7.0"}  # N2
     assert snapshot.stat().st_size % 512 == 32  # N4, case 22
-    assert figures(None, snapshot) == figures(etcdutl(release), snapshot)
+    assert figures(None, snapshot) == figures(etcdutl(etcd_release()), snapshot)
     with running(restore_real(release, snapshot, tmp_path / "restored" / "data")) as restored:
         assert describe(restored) == saved
         change(restored)
@@ -91,6 +93,7 @@ def test_backup_of_keydeck_restores_into_etcd(
         assert change_again["revision"] > saved["revision"]
 
 
+@EVERY_FORMAT
 def test_backup_of_etcd_restores_into_keydeck(
     release: EtcdRelease, start_etcd: StartMember, tmp_path: Path
 ) -> None:
@@ -100,7 +103,7 @@ def test_backup_of_etcd_restores_into_keydeck(
     snapshot = tmp_path / "etcd.db"
     save(source, snapshot)
     saved = describe(source)
-    assert figures(None, snapshot) == figures(etcdutl(release), snapshot)
+    assert figures(None, snapshot) == figures(etcdutl(etcd_release()), snapshot)
     with running(restore_keydeck(snapshot, tmp_path / "keydeck" / "data")) as restored:
         assert describe(restored) == saved
         back = tmp_path / "back.db"
@@ -110,11 +113,11 @@ def test_backup_of_etcd_restores_into_keydeck(
 
 
 def test_restored_keydeck_behaves_like_restored_etcd(
-    release35: EtcdRelease, start_etcd: StartMember, tmp_path: Path
+    release: EtcdRelease, start_etcd: StartMember, tmp_path: Path
 ) -> None:
     """It starts in term 2 and accepts writes, compactions and restarts. The same steps on a real
     etcd give the same hash (spec/storage.md §8 case 21)."""
-    source = start_etcd(release35)
+    source = start_etcd(release)
     fill(source)
     snapshot = tmp_path / "etcd.db"
     save(source, snapshot)
@@ -125,11 +128,12 @@ def test_restored_keydeck_behaves_like_restored_etcd(
         restored.kill()
         restored.start()
         assert describe(restored) == after
-    with running(restore_real(release35, snapshot, tmp_path / "etcd" / "data")) as reference:
+    with running(restore_real(release, snapshot, tmp_path / "etcd" / "data")) as reference:
         change(reference)
         assert describe(reference) == after
 
 
+@EVERY_FORMAT
 def test_database_file_of_a_stopped_etcd_can_be_restored(
     release: EtcdRelease, start_etcd: StartMember, tmp_path: Path
 ) -> None:
@@ -155,7 +159,7 @@ def test_database_file_of_a_stopped_etcd_can_be_restored(
 
 
 def test_three_members_restored_from_one_backup_form_a_cluster(
-    release35: EtcdRelease, start_subject: StartMember, tmp_path: Path
+    release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
     """They form one cluster, as real etcds do (spec/bbolt.md R6)."""
     subject = start_subject()
@@ -173,11 +177,9 @@ def test_three_members_restored_from_one_backup_form_a_cluster(
             words = ["snapshot", "restore", snapshot, "--name", name, "--data-dir", data]
             words += ["--initial-cluster", cluster]
             words += ["--initial-advertise-peer-urls", f"http://127.0.0.1:{port}"]
-            done = run_tool([etcdutl(release35), *words])
+            done = run_tool([etcdutl(release), *words])
             assert done.returncode == 0, done.stderr
-            member = etcd_server(
-                release35, data, name=name, peer_port=port, initial_cluster=cluster
-            )
+            member = etcd_server(release, data, name=name, peer_port=port, initial_cluster=cluster)
             members.append(member)
             member.spawn()
         for member in members:
@@ -189,7 +191,7 @@ def test_three_members_restored_from_one_backup_form_a_cluster(
 
 
 def test_backup_with_a_changed_byte_is_rejected(
-    release35: EtcdRelease, start_subject: StartMember, tmp_path: Path
+    release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
     """Backup with a changed byte is rejected (spec/storage.md §8 case 20)."""
     subject = start_subject()
@@ -199,7 +201,7 @@ def test_backup_with_a_changed_byte_is_rejected(
     content = bytearray(snapshot.read_bytes())
     content[-5000] ^= 1
     snapshot.write_bytes(content)
-    theirs = run_tool([etcdutl(release35), *restore_arguments(snapshot, tmp_path / "a")])
+    theirs = run_tool([etcdutl(release), *restore_arguments(snapshot, tmp_path / "a")])
     ours = kvutl(*restore_arguments(snapshot, tmp_path / "b"))
     assert (theirs.returncode, ours.returncode) == (1, 1)
     assert ours.stderr == theirs.stderr[theirs.stderr.index("Error: expected sha256") :]
@@ -207,7 +209,7 @@ def test_backup_with_a_changed_byte_is_rejected(
 
 
 def test_restore_writes_the_same_log_as_etcd(
-    release35: EtcdRelease, start_subject: StartMember, tmp_path: Path
+    release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
     """Three members, with the same conf changes in the same order and the same IDs (spec/bbolt.md
     R4)."""
@@ -220,7 +222,7 @@ def test_restore_writes_the_same_log_as_etcd(
     )
     arguments += ["--initial-cluster", urls]
     arguments += ["--initial-advertise-peer-urls", "http://127.0.0.1:2,http://127.0.0.1:22"]
-    for tool, place in ((etcdutl(release35), "theirs"), (None, "ours")):
+    for tool, place in ((etcdutl(release), "theirs"), (None, "ours")):
         words = [*arguments, "--data-dir", tmp_path / place, "--wal-dir", tmp_path / f"{place}.wal"]
         done = run_tool([tool, *words]) if tool else kvutl(*words)
         assert done.returncode == 0, done.stderr
@@ -244,7 +246,7 @@ def read_log(data: Path) -> tuple[object, ...]:
 
 
 def test_restore_with_bumped_revisions_gives_the_same_data(
-    release35: EtcdRelease, start_subject: StartMember, tmp_path: Path
+    release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
     """Revisions continue a million later and all earlier ones are compacted. A real etcd restored
     from a backup of that has the same data (spec/tools.md case 17)."""
@@ -263,7 +265,7 @@ def test_restore_with_bumped_revisions_gives_the_same_data(
         assert found["revision"] == found["compacted"] == saved["revision"] + 1_000_000
         assert found["keys"] == saved["keys"]
         save(restored, bumped)
-    with running(restore_real(release35, bumped, tmp_path / "etcd" / "data")) as real:
+    with running(restore_real(release, bumped, tmp_path / "etcd" / "data")) as real:
         assert describe(real) == found
 
 
@@ -274,7 +276,7 @@ def ctl(release: EtcdRelease, server: ServerProcess, *words: object) -> tuple[in
 
 @pytest.mark.parametrize("source", ["keydeck", "etcd"])
 def test_backup_includes_users_and_permissions(
-    release35: EtcdRelease,
+    release: EtcdRelease,
     start_subject: StartMember,
     start_etcd: StartMember,
     tmp_path: Path,
@@ -282,7 +284,7 @@ def test_backup_includes_users_and_permissions(
 ) -> None:
     """With auth enabled only an admin may save a backup (spec/maintenance.md P1), and all users can
     log in after the restore as before."""
-    server = start_subject() if source == "keydeck" else start_etcd(release35)
+    server = start_subject() if source == "keydeck" else start_etcd(release)
     for line in (
         "user add root:top",
         "user grant-role root root",
@@ -293,25 +295,25 @@ def test_backup_includes_users_and_permissions(
         "put pub/a 1",
         "auth enable",
     ):
-        code, output = ctl(release35, server, *line.split())
+        code, output = ctl(release, server, *line.split())
         assert code == 0, (line, output)
     snapshot = tmp_path / "auth.db"
-    code, output = ctl(release35, server, "--user=rita:secret", "snapshot", "save", snapshot)
+    code, output = ctl(release, server, "--user=rita:secret", "snapshot", "save", snapshot)
     assert code != 0 and "permission denied" in output
-    code, output = ctl(release35, server, "--user=root:top", "snapshot", "save", snapshot)
+    code, output = ctl(release, server, "--user=root:top", "snapshot", "save", snapshot)
     assert code == 0, output
     data = tmp_path / "restored" / "data"
     if source == "keydeck":
-        restored = restore_real(release35, snapshot, data)
+        restored = restore_real(release, snapshot, data)
     else:
         restored = restore_keydeck(snapshot, data)
     restored.spawn()
     try:
-        wait_until(lambda: "is healthy" in health(release35, restored), 180, "it signs root in")
-        assert ctl(release35, restored, "--user=rita:secret", "get", "pub/a")[1] == "pub/a\n1\n"
+        wait_until(lambda: "is healthy" in health(release, restored), 180, "it signs root in")
+        assert ctl(release, restored, "--user=rita:secret", "get", "pub/a")[1] == "pub/a\n1\n"
         for user, words in (("rita:wrong", "get pub/a"), ("rita:secret", "get other")):
-            assert ctl(release35, restored, f"--user={user}", *words.split())[0] != 0
-        assert ctl(release35, restored, "get", "pub/a")[0] != 0
+            assert ctl(release, restored, f"--user={user}", *words.split())[0] != 0
+        assert ctl(release, restored, "get", "pub/a")[0] != 0
     finally:
         restored.terminate()
 

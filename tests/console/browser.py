@@ -17,16 +17,15 @@ from playwright.sync_api import (
     ConsoleMessage,
     Error,
     Page,
-    Playwright,
     expect,
+    sync_playwright,
 )
 
 from tests.support.servers_proc import wait_until
+from tests.support.tools import system_program
 
-CHROMIUM = "/usr/bin/chromium-headless-shell"
 ARGUMENTS = [
     "--headless",
-    "--no-sandbox",
     "--disable-gpu",
     "--disable-quic",
     "--no-first-run",
@@ -59,10 +58,15 @@ AT_REST = """document.getAnimations()
 """Finishes animations, because colours in the middle of a transition fail the contrast check."""
 
 
-def launch(playwright: Playwright) -> Browser:
+@contextmanager
+def running_chromium() -> Iterator[Browser]:
+    program = system_program("chromium-headless-shell")
     expect.set_options(timeout=WAIT_MS)
-    assert Path(CHROMIUM).exists(), f"the browser tests need {CHROMIUM}"
-    return playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
+    with (
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=program, args=ARGUMENTS) as browser,
+    ):
+        yield browser
 
 
 @dataclass(slots=True)

@@ -13,14 +13,13 @@ from django.contrib.auth.hashers import Argon2PasswordHasher
 from django.test import Client as Browser
 from hypothesis import HealthCheck
 from playwright.sync_api import Browser as Chromium
-from playwright.sync_api import sync_playwright
 
 from console.cluster_api import clients
 from console.models import Account, Cluster, ClusterGrant
 from console.roles import Role
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
-from tests.console.browser import Visit, launch, sign_in, visit
+from tests.console.browser import Visit, running_chromium, sign_in, visit
 from tests.console.serving import Served
 from tests.support.servers import Server, kinds, program, running
 
@@ -162,10 +161,8 @@ def as_admin(cluster: Cluster) -> Browser:
 def chromium() -> Iterator[Chromium]:
     """For a module at a time: while Playwright is there a loop runs in this thread, where tests
     of asyncio could not have theirs."""
-    with sync_playwright() as playwright:
-        browser = launch(playwright)
+    with running_chromium() as browser:
         yield browser
-        browser.close()
 
 
 KEYS: dict[bytes, bytes] = {

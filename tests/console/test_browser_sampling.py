@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-from tests.console.browser import launch, sign_in, visit
+from tests.console.browser import running_chromium, sign_in, visit
 from tests.console.serving import Served
 from tests.support.servers import kinds, program
 
@@ -29,8 +29,7 @@ def served(request, tmp_path_factory) -> Iterator[Served]:
 
 
 def test_charts_update_automatically(served: Served) -> None:
-    with sync_playwright() as playwright:
-        browser = launch(playwright)
+    with running_chromium() as browser:
         state = sign_in(browser, served.base, served.password or "")
         with visit(browser, served.base, storage_state=state) as one:
             page = one.page
@@ -52,4 +51,3 @@ def test_charts_update_automatically(served: Served) -> None:
             page.get_by_role("link", name="24 hours").click()
             expect(page.locator("figure.chart")).to_have_count(9)
             one.assert_quiet()
-        browser.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
 import subprocess
 import sys
 
@@ -16,6 +15,7 @@ from console.keys.paging import prefix_range
 from console.keys.txn import Delete, Get, Guard, Put, Txn, danger, none_newer, unchanged
 from tests.console.conftest import Store
 from tests.support.servers import Server
+from tests.support.tools import system_program
 
 ON_EVERY_SERVER = True
 
@@ -29,7 +29,7 @@ def run(words: list[str]) -> list[dict]:
 
 
 def by_curl(command: Command) -> list[dict]:
-    assert shutil.which("curl"), "these tests need curl on PATH"
+    system_program("curl")
     return run(["bash", "-c", command.curl])
 
 

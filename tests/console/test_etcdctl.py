@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 
 import pytest
 
 from console.etcdctl import Etcdctl, go_string, shell_word
+from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import Server
 
 ON_EVERY_SERVER = True
@@ -28,12 +28,12 @@ HOSTILE = [
 
 
 def run(command: str) -> str:
-    assert shutil.which("etcdctl"), "these tests need etcdctl on PATH"
+    path = f"{etcd_release().etcdctl.parent}:{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-c", command],
         capture_output=True,
         timeout=20,
-        env=os.environ | {"ETCDCTL_API": "3"},
+        env=os.environ | {"PATH": path},
         check=False,
     )
     assert done.returncode == 0, done.stderr

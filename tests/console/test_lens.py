@@ -23,7 +23,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.conftest import Store, browser_of, make_account
 from tests.console.leading import lead, wait_level
 from tests.console.test_overview import cell, plain, sampler_forgets
-from tests.support.servers import Server, cluster_kinds, running
+from tests.support.servers import Server, kinds, running
 
 
 def said(revision: int, value: bytes | None, mod: int = 5) -> MemberAnswer:
@@ -126,7 +126,7 @@ def test_members_are_compared_at_their_lowest_revision() -> None:
     assert readings[1].pinned.failure == "gone"
 
 
-@pytest.fixture(scope="module", params=cluster_kinds())
+@pytest.fixture(scope="module", params=kinds())
 def three(request, tmp_path_factory) -> Iterator[list[Server]]:
     with running(request.param, tmp_path_factory.mktemp("lens"), size=3) as servers:
         yield servers

@@ -18,7 +18,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.conftest import CALL_SECONDS_MAX, Store, browser_of, make_account
 from tests.console.leading import wait_level
 from tests.console.test_overview import cell, plain, sampler_forgets
-from tests.support.servers import Server, cluster_kinds, running
+from tests.support.servers import Server, kinds, running
 from tests.support.servers_proc import wait_until
 
 ON_EVERY_SERVER = True
@@ -160,7 +160,7 @@ def wait_until_free(client: Client, servers: list[Server]) -> None:
     wait_until(is_free, SECONDS_MAX, "every member has free pages")
 
 
-@pytest.fixture(scope="module", params=cluster_kinds())
+@pytest.fixture(scope="module", params=kinds("3.4"))
 def three(request, tmp_path_factory) -> Iterator[list[Server]]:
     with running(request.param, tmp_path_factory.mktemp("rolling"), size=3) as servers:
         wait_level(servers)

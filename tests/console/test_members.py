@@ -18,7 +18,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.conftest import CALL_SECONDS_MAX, browser_of, make_account
 from tests.console.leading import wait_level
 from tests.console.test_overview import plain, sampler_forgets
-from tests.support.servers import Server, cluster_kinds, command, free_ports, running
+from tests.support.servers import Server, command, free_ports, kinds, running
 from tests.support.servers_proc import wait_until
 
 pytestmark = pytest.mark.processes
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.processes
 SECONDS_MAX = 60
 
 
-@pytest.fixture(scope="module", params=cluster_kinds())
+@pytest.fixture(scope="module", params=kinds("3.4"))
 def kind(request) -> str:
     return request.param
 

@@ -28,7 +28,7 @@ from console.roles import Role
 from kvserver.client import Client, ClientConfig
 from tests.console.conftest import CALL_SECONDS_MAX, Store, browser_of, make_account
 from tests.console.leading import lead, wait_level
-from tests.support.servers import Server, cluster_kinds, free_ports, running
+from tests.support.servers import Server, free_ports, kinds, running
 
 ON_EVERY_SERVER = True
 
@@ -117,7 +117,7 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead_cluster) -> 
     assert AuditRow.objects.get().outcome == "failed"
 
 
-@pytest.fixture(scope="module", params=cluster_kinds())
+@pytest.fixture(scope="module", params=kinds("3.4"))
 def three(request, tmp_path_factory) -> Iterator[list[Server]]:
     with running(request.param, tmp_path_factory.mktemp("three"), size=3) as servers:
         yield servers

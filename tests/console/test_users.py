@@ -22,13 +22,13 @@ from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.conftest import CALL_SECONDS_MAX, browser_of, make_account
 from tests.support.auth import Hands
-from tests.support.servers import Server, newest_kinds, running
+from tests.support.servers import Server, kinds, running
 from tests.support.servers_proc import wait_until
 
 HOSTILE = "<script>\u202e'\"&/x"
 
 
-@pytest.fixture(scope="module", params=newest_kinds())
+@pytest.fixture(scope="module", params=kinds())
 def member(request, tmp_path_factory) -> Iterator[Server]:
     """A member whose users and roles are this module's."""
     directory = tmp_path_factory.mktemp("users")

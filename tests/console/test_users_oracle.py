@@ -26,7 +26,7 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.conftest import CALL_SECONDS_MAX
-from tests.support.servers import Server, running, with_etcd35
+from tests.support.servers import Server, kinds, running
 
 pytestmark = pytest.mark.processes
 
@@ -36,7 +36,7 @@ BYTES = [b"a", b"b", b"/", b"\x00", b"\xff"]
 VERBS = ("read", "put", "delete", "watch", "attach", "txn")
 
 
-@pytest.fixture(scope="module", params=with_etcd35())
+@pytest.fixture(scope="module", params=kinds("3.4", "3.5"))
 def guarded(request, tmp_path_factory) -> Iterator[Server]:
     directory = tmp_path_factory.mktemp("oracle")
     with running(request.param, directory, flags=["--bcrypt-cost=4"]) as [server]:

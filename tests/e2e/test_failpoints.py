@@ -18,7 +18,6 @@ from tests.e2e.test_crashes import Housekeeping
 from tests.support.cluster_proc import KEYDECK, cluster_of
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.ports import free_port
-from tests.support.served import skip_unless_served
 from tests.support.servers_proc import ServerProcess, make_subject, wait_until
 
 pytestmark = pytest.mark.processes
@@ -125,7 +124,6 @@ def test_member_that_dies_during_a_conf_change_has_all_or_none_of_it(
     member: ServerProcess, failpoint_port: int
 ) -> None:
     """The learner has been added completely or not at all."""
-    skip_unless_served(member, "/etcdserverpb.Cluster/MemberAdd")
     Failpoints(failpoint_port).arm("beforeApplyOneConfChange", "panic")
     add = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:9"], isLearner=True)
     with grpc.insecure_channel(member.endpoint) as channel, pytest.raises(grpc.RpcError):

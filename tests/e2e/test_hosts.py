@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +13,8 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.conftest import MakeMember
 from tests.support.chaos.disks import mount_tmpfs, unmount
+from tests.support.missing import missing
+from tests.support.tools import system_program
 
 pytestmark = pytest.mark.processes
 
@@ -26,7 +27,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     directory = tmp_path / "disk"
     directory.mkdir()
     if not mount_tmpfs(directory, 185 * MEGABYTE):
-        pytest.skip("needs the right to mount a tmpfs")
+        missing("the right to mount file systems", "run `make test` as root")
     yield directory
     unmount(directory)
 
@@ -51,11 +52,10 @@ def test_member_without_space_for_an_unused_log_segment_keeps_serving(
 
 @pytest.mark.parametrize("error", ["EOPNOTSUPP", "ENOSYS"])
 def test_member_on_a_kernel_without_pwritev2_starts(make_member: MakeMember, error: str) -> None:
-    if shutil.which("strace") is None:
-        pytest.skip("needs strace")
+    strace = system_program("strace")
     member = make_member()
     inject = f"inject=pwritev2:error={error}"
-    trace = ("strace", "-D", "-f", "-o", os.devnull, "-e", "trace=pwritev2", "-e", inject)
+    trace = (strace, "-D", "-f", "-o", os.devnull, "-e", "trace=pwritev2", "-e", inject)
     member.command = (*trace, *member.command)
     member.start()
     with grpc.insecure_channel(member.endpoint) as channel:

@@ -14,15 +14,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd_binaries import REPOSITORY
+from tests.support.missing import require_root
 from tests.support.servers_proc import free_port, wait_until
+from tests.support.tools import system_program
 
-TOOLS = ("buildah", "mmdebstrap")
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.skipif(
-        os.geteuid() != 0 or not all(map(shutil.which, TOOLS)), reason="needs root and buildah"
-    ),
-]
+pytestmark = pytest.mark.processes
+
 SECONDS_MAX = 900
 BASE_OPTIONS = (
     "--variant=apt",
@@ -66,13 +63,15 @@ class Builder:
 
 @pytest.fixture(scope="module")
 def builder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Builder]:
+    require_root("building an image")
+    mmdebstrap, buildah = system_program("mmdebstrap"), system_program("buildah")
     directory = tmp_path_factory.mktemp("image")
     builder = Builder(directory)
     base = directory / "base.tar"
-    builder.run("mmdebstrap", "--quiet", *BASE_OPTIONS, "bookworm", str(base))
-    scratch = builder.run("buildah", "from", "scratch")
-    builder.run("buildah", "add", "--quiet", scratch, str(base), "/")
-    builder.run("buildah", "commit", "--quiet", "--rm", scratch, "localhost/debian")
+    builder.run(mmdebstrap, "--quiet", *BASE_OPTIONS, "bookworm", str(base))
+    scratch = builder.run(buildah, "from", "scratch")
+    builder.run(buildah, "add", "--quiet", scratch, str(base), "/")
+    builder.run(buildah, "commit", "--quiet", "--rm", scratch, "localhost/debian")
     base.unlink()
     arguments = [
         "--network=host",

@@ -16,8 +16,9 @@ from lightkube.resources.core_v1 import ConfigMap
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support import restricted
 from tests.support.cluster_proc import KEYDECK, Cluster, cluster_of
-from tests.support.kubernetes import api_server, find_kubernetes
+from tests.support.kubernetes import api_server
 from tests.support.servers_proc import wait_until
+from tests.support.tools import kubernetes_programs
 
 pytestmark = pytest.mark.processes
 
@@ -39,10 +40,7 @@ etcd: {{local: {{dataDir: /$VOLUME}}}}
 
 @pytest.fixture(scope="module")
 def binaries() -> Path:
-    found = find_kubernetes()
-    if found is None:
-        pytest.skip("needs kube-apiserver: install micromamba or set KEYDECK_KUBERNETES")
-    return found
+    return kubernetes_programs()
 
 
 def config_map(number: int) -> ConfigMap:
@@ -108,7 +106,6 @@ def is_compacted(members: Cluster) -> bool:
     return False
 
 
-@pytest.mark.skipif(not restricted.is_supported(), reason="needs root and namespaces")
 def test_kubeadms_manifest_works_with_another_image(binaries: Path, tmp_path: Path) -> None:
     """Its command, certificates and probes, on a machine with the address it names."""
     config = tmp_path / "kubeadm.yaml"

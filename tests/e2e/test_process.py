@@ -18,6 +18,7 @@ from kvserver.limits import SHUTDOWN_GRACE_SECONDS_MIN
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import Ledger, Load, audit
+from tests.support.missing import require_root
 from tests.support.servers_proc import STOPPED, ServerProcess, keydeck_command, wait_until
 
 pytestmark = pytest.mark.processes
@@ -42,8 +43,7 @@ def test_sigint_ends_a_member_with_that_signal_as_status(member: ServerProcess) 
 
 
 def test_sigterm_ends_a_member_that_is_pid_1_with_status_0(make_member) -> None:  # type: ignore[no-untyped-def]
-    if os.geteuid():
-        pytest.skip("needs root for a PID namespace")
+    require_root("namespaces")
     member = make_member()
     member.command = ("unshare", "--pid", "--fork", "--kill-child", *member.command)
     member.start()

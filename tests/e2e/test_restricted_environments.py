@@ -6,13 +6,10 @@ import re
 
 import pytest
 
-from tests.support.restricted import Restriction, is_supported, restricted
+from tests.support.restricted import Restriction, restricted
 from tests.support.servers_proc import STOPPED
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.skipif(not is_supported(), reason="needs root and namespaces"),
-]
+pytestmark = pytest.mark.processes
 
 WITHOUT_IPV6 = """echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6
     printf '127.0.0.1 localhost\\n::1 localhost\\n' > $BASE/hosts

@@ -23,7 +23,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.tls.certificates import serial_text
 from tests.support.certificates import Authority, Identity
-from tests.support.etcd_binaries import find_etcd34, find_etcd35
+from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import KEYDECK, Server, command, free_ports, running
 from tests.support.servers_proc import wait_until
 
@@ -266,11 +266,8 @@ def test_etcdctl_works_with_mutual_tls(guarded: Guarded) -> None:
 
 def etcdctl(server: Server, *arguments: str, seconds: int = 30) -> str:
     """Run etcdctl with a longer timeout than its default, for a busy machine."""
-    release = find_etcd35() or find_etcd34()
-    if release is None:
-        pytest.skip("needs etcdctl")
     done = subprocess.run(
-        [release.etcdctl, *arguments],
+        [etcd_release().etcdctl, *arguments],
         capture_output=True,
         text=True,
         timeout=SECONDS_MAX,

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -16,26 +14,18 @@ from kvserver.kubernetes.objects import MAGIC, decode, embedded, encode, type_of
 from kvserver.kubernetes.quantity import canonical
 from kvserver.kubernetes.table import table
 from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
+from tests.support.tools import run_go
 
 STORED_KINDS_MIN = 150
-DOWNLOAD_SECONDS_MAX = 180
 
 
 @pytest.fixture(scope="module")
 def samples(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """One file per stored kind with its protobuf form; .json and .yaml stand next to it."""
-    if shutil.which("go") is None:
-        pytest.skip("Go is not installed")
     folder = tmp_path_factory.mktemp("module")
     (folder / "go.mod").write_text("module keydeck\n")
-    found = subprocess.run(
-        ["go", "mod", "download", "-json", f"k8s.io/api@v0{RELEASE[1:]}"],
-        cwd=folder,
-        capture_output=True,
-        check=True,
-        timeout=DOWNLOAD_SECONDS_MAX,
-    )
-    directory = Path(json.loads(found.stdout)["Dir"], "testdata", "HEAD")
+    found = run_go("mod", "download", "-json", f"k8s.io/api@v0{RELEASE[1:]}", directory=folder)
+    directory = Path(json.loads(found)["Dir"], "testdata", "HEAD")
     paths = [path for path in sorted(directory.glob("*.pb")) if is_stored(path)]
     assert len(paths) > STORED_KINDS_MIN
     return paths

@@ -23,9 +23,10 @@ from kvserver.operator.manifests import CLUSTER, VOTER
 from kvserver.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore, address_of
 from kvserver.proto import rpc_pb2
 from tests.support import node
-from tests.support.etcd_binaries import REPOSITORY, find_etcd37
-from tests.support.kubernetes import ControlPlane, control_plane, find_kubernetes, find_seaweedfs
+from tests.support.etcd_binaries import REPOSITORY, etcd_release
+from tests.support.kubernetes import ControlPlane, control_plane
 from tests.support.servers_proc import free_port, wait_until
+from tests.support.tools import kubernetes_programs, seaweedfs_programs
 
 KEYDECK, ETCD37 = "keydeck:test", "etcd:v3.7.5"
 SEAWEEDFS = "seaweedfs:test"
@@ -155,11 +156,8 @@ class Kubernetes:
 
 @pytest.fixture(scope="module")
 def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
-    binaries = find_kubernetes()
-    if binaries is None:
-        pytest.skip("needs kube-apiserver: install micromamba or set KEYDECK_KUBERNETES")
-    if not node.is_supported():
-        pytest.skip("needs root and iproute2")
+    node.check_requirements()
+    binaries = kubernetes_programs()
     directory = tmp_path_factory.mktemp("kubernetes")
     tools = {
         "etcd": "kvserver",
@@ -170,10 +168,7 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]
     programs = {name: [f"{PYTHON} -m {module}"] for name, module in tools.items()}
     programs["python"] = [PYTHON]
     images = {KEYDECK: node.image_directory(directory / "images/keydeck", programs)}
-    if (release := find_etcd37()) is not None:
-        images[ETCD37] = release.etcd.parent
-    if (weed := find_seaweedfs()) is not None:
-        images[SEAWEEDFS] = weed
+    images |= {ETCD37: etcd_release().etcd.parent, SEAWEEDFS: seaweedfs_programs()}
     with control_plane(binaries, directory) as plane:
         plane.kubectl("apply", "-f", "-", text=plane.render_chart(f"image={KEYDECK}"))
         plane.kubectl("wait", "--for=condition=Established", "crd", "--all", "--timeout=60s")

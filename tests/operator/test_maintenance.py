@@ -13,7 +13,6 @@ import pytest
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
 from tests.operator.conftest import SEAWEEDFS, Kubernetes, cluster
-from tests.support.kubernetes import find_seaweedfs
 
 pytestmark = pytest.mark.processes
 
@@ -129,8 +128,6 @@ def test_backup_is_verified_and_restored(kubernetes: Kubernetes) -> None:
 
 def test_scheduled_backups_go_to_s3(kubernetes: Kubernetes) -> None:
     """And come back from there. The schedule keeps one."""
-    if find_seaweedfs() is None:
-        pytest.skip("needs seaweedfs: install micromamba")
     kubernetes.plane.apply(S3_SECRET, S3_SERVER)
     kubernetes.wait("S3 answers", lambda: create_bucket(kubernetes))
     target = {"s3": {"endpoint": S3_URL, "bucket": "backups", "secret": "s3", "prefix": "etcd"}}

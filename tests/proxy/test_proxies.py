@@ -17,7 +17,7 @@ import pytest
 from kvserver.client import Client, ClientConfig, Endpoint, Events, Follow, Live
 from kvserver.proto import rpc_pb2
 from kvserver.proto.rpc_pb2_grpc import KVStub
-from tests.compat.conftest import quick_directory, require
+from tests.compat.conftest import quick_directory
 from tests.compat.etcdctl import Ctl, Twins
 from tests.compat.test_etcd3 import session
 
@@ -30,7 +30,7 @@ from tests.compat.test_etcdctl import (  # noqa: F401
     test_watch,
     test_watch_prints_later_events,
 )
-from tests.support.etcd_binaries import find_etcd37
+from tests.support.etcd_binaries import etcd_release
 from tests.support.proxies import running_proxy
 from tests.support.servers_proc import ServerProcess, make_subject, wait_until
 
@@ -70,7 +70,7 @@ def twins(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Twins]:
     """Two members of the same kind; the second one is used through a proxy."""
-    etcdctl = require(find_etcd37(), "3.7").etcdctl
+    etcdctl = etcd_release().etcdctl
     with ExitStack() as ends:
         directory = ends.enter_context(quick_directory(tmp_path_factory.mktemp("twins")))
         members = [make_subject(directory / name / "data") for name in ("plain", "fronted")]

@@ -64,12 +64,12 @@ def test_invalid_numbers_are_rejected(value: object) -> None:
 
 
 def test_enums_by_name_and_number() -> None:
-    for value in ("DESCEND", 2, "2"):
-        if value == "2":
-            refused(rpc_pb2.RangeRequest, '{"sort_order": "2"}')
-            continue
+    for value in ("DESCEND", 2):
         message = decode(rpc_pb2.RangeRequest, json.dumps({"sortOrder": value}).encode())
         assert message == rpc_pb2.RangeRequest(sort_order=rpc_pb2.RangeRequest.DESCEND)
+    for name in ("SIDEWAYS", "2"):  # unknown names are ignored
+        message = decode(rpc_pb2.RangeRequest, json.dumps({"sortOrder": name}).encode())
+        assert message == rpc_pb2.RangeRequest()
 
 
 def test_second_field_of_a_union_is_rejected() -> None:

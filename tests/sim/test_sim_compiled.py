@@ -12,6 +12,7 @@ import sys
 import pytest
 
 from kvserver.platform.compiled import SWITCH, compiled_directory
+from tests.support.missing import missing
 
 SECONDS = 30.0
 SEEDS = (*range(1, 7), 54, 56)
@@ -44,7 +45,7 @@ def replay_all(*, compiled: bool) -> list[str]:
 @pytest.mark.processes
 def test_compiled_modules_give_the_same_traces_as_the_sources() -> None:
     if compiled_directory() is None:
-        pytest.skip("these sources are not compiled: run `make compile`")
+        missing("compiled modules", "install gcc and python3-dev, then run `make compile`")
     traces = replay_all(compiled=True)
     assert traces == replay_all(compiled=False)
     assert [len(trace.split()) for trace in traces] == [2] * len(SEEDS), "a run has a violation"

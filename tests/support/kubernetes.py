@@ -1,20 +1,15 @@
 """A real kube-apiserver over a Keydeck member, and a stand-in for its nodes.
 
-kube-apiserver, kubectl and helm come from conda-forge, into the user's cache directory;
-`KEYDECK_KUBERNETES` names another directory with them. The nodes are `tests/support/node.py`.
+The nodes are `tests/support/node.py`.
 """
 
 from __future__ import annotations
 
-import os
-import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -23,47 +18,13 @@ from lightkube import Client, KubeConfig
 
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers_proc import ServerProcess, free_port, keydeck_server, running, wait_until
+from tests.support.tools import system_program
 
-VERSION = "1.34"
-PACKAGES = (f"kubernetes-server={VERSION}", f"kubernetes-client={VERSION}", "kubernetes-helm")
-PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kubectl", "helm", "kubeadm")
-DOWNLOAD_SECONDS_MAX = 600
 READY_SECONDS_MAX = 120.0
 TOKEN = "admin"
 ADMISSION_OFF = "ServiceAccount,StorageObjectInUseProtection"
 """Both wait for controllers that don't run here."""
 CHART = REPOSITORY / "deploy/chart"
-
-
-@cache
-def find_kubernetes() -> Path | None:
-    """The directory with `PROGRAMS`, downloaded on first use; None if that isn't possible."""
-    named = os.environ.get("KEYDECK_KUBERNETES")
-    return Path(named) if named else _from_conda(f"kubernetes-{VERSION}", PACKAGES, PROGRAMS[-1])
-
-
-@cache
-def find_seaweedfs() -> Path | None:
-    """The directory with `weed`, a server for S3; None if it can't be downloaded."""
-    return _from_conda("seaweedfs", ("seaweedfs",), "weed")
-
-
-def _from_conda(name: str, packages: Sequence[str], program: str) -> Path | None:
-    """The programs of conda-forge's packages, in the user's cache directory."""
-    caches = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    target = caches / "keydeck" / name
-    if not (target / "bin" / program).exists():
-        if shutil.which("micromamba") is None:
-            return None
-        command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(target)]
-        command += ["--channel", "conda-forge", "--override-channels", *packages]
-        done = subprocess.run(
-            command, capture_output=True, text=True, timeout=DOWNLOAD_SECONDS_MAX, check=False
-        )
-        if done.returncode:
-            print(f"{name}: {done.stdout}{done.stderr}", file=sys.stderr)
-            return None
-    return target / "bin"
 
 
 @dataclass
@@ -189,7 +150,9 @@ def _write_files(directory: Path, port: int) -> dict[str, Path]:
     """Key, tokens and kubeconfig."""
     directory.mkdir(parents=True, exist_ok=True)
     key, tokens = directory / "sa.key", directory / "tokens.csv"
-    subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
+    subprocess.run(
+        [system_program("openssl"), "genrsa", "-out", key, "2048"], check=True, capture_output=True
+    )
     tokens.write_text(f'{TOKEN},admin,1,"system:masters"\n')
     server = {"server": f"https://127.0.0.1:{port}", "insecure-skip-tls-verify": True}
     config = {

@@ -28,6 +28,9 @@ from lightkube import ApiError, Client
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod, Secret
 from lightkube.types import PatchType
 
+from tests.support.missing import require_root
+from tests.support.tools import system_program
+
 LOOK_SECONDS = 0.5
 NAMESPACES = Path("/etc/netns")
 TOOLS = ("ip", "nsenter")
@@ -35,8 +38,10 @@ TERMINATION_MESSAGE = "/dev/termination-log"
 KILL_SECONDS = 10.0
 
 
-def is_supported() -> bool:
-    return os.geteuid() == 0 and all(map(shutil.which, TOOLS))
+def check_requirements() -> None:
+    require_root("namespaces")
+    for tool in TOOLS:
+        system_program(tool)
 
 
 @dataclass

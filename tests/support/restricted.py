@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -19,7 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.etcd_binaries import REPOSITORY
+from tests.support.missing import missing, require_root
 from tests.support.servers_proc import wait_until
+from tests.support.tools import system_program
 
 SECONDS_MAX = 120.0
 TOOLS = ("unshare", "nsenter", "setpriv", "mount", "ip")
@@ -44,12 +45,12 @@ print(answer.status, answer.read().decode())
 """
 
 
-def is_supported() -> bool:
-    """Whether this process may create namespaces."""
-    if os.geteuid() != 0 or not all(map(shutil.which, TOOLS)):
-        return False
-    tried = subprocess.run(["unshare", "--mount", "--net", "true"], capture_output=True)
-    return tried.returncode == 0
+def check_requirements() -> None:
+    require_root("namespaces")
+    for tool in TOOLS:
+        system_program(tool)
+    if subprocess.run(["unshare", "--mount", "--net", "true"], capture_output=True).returncode:
+        missing("namespaces", "run `make test` outside of a container, or in a privileged one")
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +107,7 @@ class Program:
 @contextmanager
 def restricted(restriction: Restriction, arguments: Sequence[str]) -> Iterator[Program]:
     """Run Python with these arguments until the block ends; replaces `$VOLUME` in them."""
+    check_requirements()
     with tempfile.TemporaryDirectory(prefix="keydeck-restricted-") as name:
         base = Path(name)
         base.chmod(0o755)

@@ -1,4 +1,4 @@
-"""Real servers for tests: an etcd from PATH or Keydeck, as a single member or in a cluster.
+"""Real servers for tests: etcd or Keydeck, as a single member or in a cluster.
 
 Every server listens on free ports of 127.0.0.1 and has its own data directory. It is ended through
 its own process handle.
@@ -6,8 +6,6 @@ its own process handle.
 
 from __future__ import annotations
 
-import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -22,7 +20,7 @@ import grpc
 
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
-from tests.support.etcd_binaries import find_etcd35, find_etcd37
+from tests.support.etcd_binaries import etcd_release
 from tests.support.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -31,51 +29,20 @@ CONNECT_SECONDS_MAX = 5.0
 POLL_SECONDS = 0.01
 
 ETCD = "etcd"
-ETCD35 = "etcd-3.5"
-ETCD37 = "etcd-3.7"
 KEYDECK = "keydeck"
 
 
-def kinds() -> list[str]:
-    """The servers that console tests run against: a real etcd and Keydeck, or those named by
-    KEYDECK_TEST_SERVERS."""
-    named = os.environ.get("KEYDECK_TEST_SERVERS", "")
-    return named.split(",") if named else [ETCD, KEYDECK]
-
-
-def cluster_kinds() -> list[str]:
-    """The kinds of servers that can form a cluster of several members."""
-    return kinds()
-
-
-def with_etcd35() -> list[str]:
-    """The same plus etcd 3.5 if available, for behaviour that differs between the releases."""
-    named = kinds()
-    return [*named, ETCD35] if ETCD in named and find_etcd35() else named
-
-
-def with_etcd37() -> list[str]:
-    """The same plus etcd 3.7 if available."""
-    named = kinds()
-    return [*named, ETCD37] if ETCD in named and find_etcd37() else named
-
-
-def newest_kinds() -> list[str]:
-    """Keydeck and the newest available etcd, for slow tests."""
-    every = with_etcd35()
-    return [kind for kind in every if kind != ETCD] if ETCD35 in every else every
+def kinds(*older: str) -> list[str]:
+    """The servers that a test runs against: the `older` etcd releases, such as "3.4", whose
+    differences concern it, then the reference, then Keydeck."""
+    return [*(f"{ETCD}-{line}" for line in older), ETCD, KEYDECK]
 
 
 def program(kind: str) -> list[str]:
     if kind == KEYDECK:
         return [sys.executable, "-m", "kvserver"]
-    if kind in (ETCD35, ETCD37):
-        release = find_etcd35() if kind == ETCD35 else find_etcd37()
-        assert release, f"{kind} is not available"
-        return [str(release.etcd)]
-    found = shutil.which("etcd")
-    assert found, "these tests need a real etcd: no program named etcd is on PATH"
-    return [found]
+    release = etcd_release() if kind == ETCD else etcd_release(kind.removeprefix(f"{ETCD}-"))
+    return [str(release.etcd)]
 
 
 @dataclass(slots=True)

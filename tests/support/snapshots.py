@@ -135,7 +135,6 @@ def run_tool(command: list[object]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [str(word) for word in command],
         env={
-            "ETCDCTL_API": "3",
             "ETCDCTL_COMMAND_TIMEOUT": "60s",  # the machine may be busy
             "ETCDCTL_DIAL_TIMEOUT": "60s",
             "PYTHONPATH": str(REPOSITORY),

@@ -82,7 +82,7 @@ def _fill(message: Any, value: Any) -> None:
     fields = _fields(descriptor)
     for name, inner in value.items():
         field = fields.get(name)
-        if field is None or inner is None:  # unknown, or unset
+        if field is None or inner is None or _is_unknown_name(field, inner):
             continue
         union = field.containing_oneof
         if union is not None and message.WhichOneof(union.name) is not None:
@@ -99,7 +99,7 @@ def _set(message: Any, field: FieldDescriptor, value: Any) -> None:
         for item in value:
             if is_message:
                 _fill(target.add(), item)
-            else:
+            elif not _is_unknown_name(field, item):
                 target.append(_scalar(field, item))
     elif is_message:
         inner = getattr(message, field.name)
@@ -149,14 +149,15 @@ def _integer(name: str, value: Any) -> int:
     raise ValueError(f"{name} wants an integer, not {_kind(value)}")
 
 
+def _is_unknown_name(field: FieldDescriptor, value: Any) -> bool:
+    """Whether `value` is a name that the field's enum lacks. etcd ignores such values."""
+    enum = field.enum_type
+    return enum is not None and isinstance(value, str) and value not in enum.values_by_name
+
+
 def _enum(field: FieldDescriptor, value: Any) -> int:
-    if isinstance(value, str):
-        enum = field.enum_type
-        assert enum is not None
-        known = enum.values_by_name.get(value)
-        if known is None:
-            raise ValueError(f"{enum.full_name} has no value {value!r}")
-        return int(known.number)
+    if isinstance(value, str) and field.enum_type is not None:
+        return int(field.enum_type.values_by_name[value].number)
     return _integer(field.name, value)
 
 

@@ -29,6 +29,7 @@ from tests.support.chaos.faults import (
 )
 from tests.support.chaos.namespaces import Namespaces
 from tests.support.chaos.rounds import Rounds
+from tests.support.missing import missing
 from tests.support.servers_proc import wait_until
 
 PORT = 7000
@@ -147,7 +148,7 @@ def test_slow_path_is_slower_than_a_detour(hosts: Hosts) -> None:
 
 def test_reset_breaks_connections_at_both_ends(hosts: Hosts) -> None:
     if not hosts.network.can_reset():
-        pytest.skip("the kernel does not allow ss to reset connections")
+        missing("`ss --kill`", "use a kernel with CONFIG_INET_DIAG_DESTROY")
     with socket_in("b", socket.SOCK_STREAM) as listener, socket_in("a", socket.SOCK_STREAM) as one:
         listener.bind((hosts.addresses["b"], PORT))
         listener.listen()

@@ -36,6 +36,7 @@ from tests.support.chaos.planted import planted
 from tests.support.chaos.replacement import Replace
 from tests.support.chaos.rounds import RoundResult, Rounds
 from tests.support.linearizability import Operation, check
+from tests.support.missing import missing
 from tests.support.peer_proxy import apart
 from tests.support.servers_proc import wait_until
 
@@ -117,7 +118,7 @@ def test_rounds_name_the_cause_of_planted_bugs(tmp_path: Path) -> None:
 
 def test_power_loss_shows_acknowledged_writes_that_were_not_synced(tmp_path: Path) -> None:
     if not can_mount():
-        pytest.skip("a disk that loses unsynced writes needs root, loop devices and ext4")
+        missing("loop devices and ext4", "run `make test` as root")
     with chaos_cluster(tmp_path, 3, keydeck=planted("early_durability"), has_disks=True) as cluster:
         result = Rounds(cluster, seed=1).run([at(0.2, PowerLoss("all"), 0.3)], 0)
     found = "\n".join(result.violations)

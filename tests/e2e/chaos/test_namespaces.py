@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.chaos.namespaces import INSIDE, NamespacesUnavailable, prefix
 from tests.support.etcd_binaries import REPOSITORY
+from tests.support.missing import missing
 
 pytestmark = pytest.mark.processes
 SECONDS_MAX = 400.0
@@ -20,7 +21,7 @@ def test_namespaces_can_reach_each_other_unless_cut(tmp_path: Path) -> None:
     try:
         before = prefix()
     except NamespacesUnavailable as reason:
-        pytest.skip(str(reason))
+        missing("network namespaces", f"run `make test` as root ({reason})")
     tests = REPOSITORY / "tests/e2e/chaos/inside_namespaces.py"
     done = subprocess.run(
         [*before, sys.executable, "-m", "pytest", tests, "-q", "-s", "-p", "no:cacheprovider",

@@ -26,7 +26,7 @@ from tests.support.chaos.namespaces import Namespaces, NamespacesUnavailable
 from tests.support.chaos.plan import plan_round
 from tests.support.chaos.planted import planted
 from tests.support.chaos.rounds import RoundResult, Rounds
-from tests.support.etcd_binaries import find_etcd35
+from tests.support.etcd_binaries import etcd_release
 
 ROUNDS_PER_CLUSTER = 12
 VIOLATIONS_SHOWN = 5
@@ -139,10 +139,7 @@ def one_round(rounds: Rounds, cluster: ChaosCluster, seed: int, number: int) -> 
 
 
 def etcd_command() -> tuple[str, ...]:
-    release = find_etcd35()
-    if release is None:
-        raise SystemExit("etcd 3.5 is not available")
-    return (str(release.etcd),)
+    return (str(etcd_release().etcd),)
 
 
 def print_violations(violations: list[str]) -> None:

@@ -29,7 +29,7 @@ FLAGS = (
     "--snapshot-count=400",
 )
 KEYDECK_FLAGS = ("--snapshot-catchup-entries=100",)
-ETCD35_FLAGS = ("--logger=zap", "--log-outputs=stderr", "--log-level=warn")
+ETCD_FLAGS = ("--logger=zap", "--log-outputs=stderr", "--log-level=warn")
 STATUS_SECONDS_MAX = 1.0
 READ_SECONDS_MAX = 5.0
 START_SECONDS_MAX = 120.0
@@ -170,7 +170,7 @@ class ChaosCluster:
             etcd or self._keydeck,
             self.directory / name / "data",
             name,
-            (*FLAGS, *(ETCD35_FLAGS if etcd else KEYDECK_FLAGS), *self._flags),
+            (*FLAGS, *(ETCD_FLAGS if etcd else KEYDECK_FLAGS), *self._flags),
             client_port=self._ports.take(),
             peer_port=self._ports.take(),
         )

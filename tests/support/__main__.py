@@ -1,0 +1,18 @@
+"""Installs the programs that tests would otherwise install on first use: `make tools`."""
+
+import sys
+from functools import partial
+
+from tests.support.etcd_binaries import DUMP_TOOLS, VERSIONS, dump_tool, etcd_release
+from tests.support.tools import kubernetes_programs, seaweedfs_programs
+
+for install in (
+    *(partial(etcd_release, name) for name in VERSIONS),
+    *(partial(dump_tool, name) for name in DUMP_TOOLS),
+    kubernetes_programs,
+    seaweedfs_programs,
+):
+    try:
+        install()
+    except SystemExit as reason:  # the tests that need the program are skipped, or fail in CI
+        print(reason, file=sys.stderr)
