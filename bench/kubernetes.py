@@ -81,7 +81,7 @@ def measure(binaries: Path, directory: Path, storage: ServerProcess, count: int)
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.kubernetes", description=__doc__)
-    parser.add_argument("--etcd", metavar="PATH", help="the etcd binary; default: etcd 3.7.1")
+    parser.add_argument("--etcd", metavar="PATH", help="the etcd binary; default: etcd 3.7.5")
     parser.add_argument("--objects", type=int, default=4000)
     options = parser.parse_args(argv)
     release = release_at(Path(options.etcd)) if options.etcd else etcd_release()

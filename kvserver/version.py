@@ -8,7 +8,7 @@ import re
 
 from kvserver import __version__ as KEYDECK_VERSION
 
-SERVER_VERSION = "3.7.1"
+SERVER_VERSION = "3.7.5"
 CLUSTER_VERSION = "3.7.0"
 STORAGE_VERSION = "3.7.0"
 OWN_MINOR = (3, 7)

@@ -175,7 +175,7 @@ class SnapshotJob(Worker):
             snapshot.sha256 = stream.sha256
             snapshot.revision, snapshot.total_keys = status.revision, status.total_keys
             snapshot.save()
-            self.finish(verify, f"digest right, {status.total_keys} records readable")
+            self.finish(verify, f"digest right, {status.total_keys} keys readable")
             row.outcome, row.revision_after = Outcome.DONE, status.revision
             row.detail = f"{stream.total_bytes} bytes, sha256 {stream.sha256}"
         return None

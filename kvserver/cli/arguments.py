@@ -2,7 +2,9 @@
 
 Differences from plain Click:
 
-- options of the whole program are accepted by every command, before and after its name
+- options may stand before and after the name of their command; those of the whole program are
+  accepted by every command
+- `-w=json` is `-w json`, and integers may be written as in Go: `0x10`, `1_000`
 - switches take an optional value: `--prefix`, `--prefix=true`, `--prefix=false`
 - a command may be abbreviated to a unique prefix: `mem li`
 - errors have the text and the exit code of etcd's tools
@@ -10,17 +12,20 @@ Differences from plain Click:
 
 from __future__ import annotations
 
+import csv
 import difflib
 import re
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn, TypeVar
 
 import click
 from click.core import ParameterSource
 from click.shell_completion import get_completion_class
 
+from kvserver.cli.terminal import escape_terminal_output
 from kvserver.errors import KeydeckError
 from kvserver.platform.durations import parse_duration
 
@@ -72,11 +77,15 @@ class Value(click.ParamType[object]):
 
 
 def _parse_integer(text: str) -> int:
-    if not re.fullmatch(r"[+-]?\d+", text):
-        raise ValueError(f'strconv.ParseInt: parsing "{text}": invalid syntax')
-    if not -(2**63) <= int(text) < 2**63:
+    try:
+        if not text.isascii() or text != text.strip():
+            raise ValueError
+        number = int(text, 8 if re.match(r"[+-]?0[\d_]", text) else 0)
+    except ValueError:
+        raise ValueError(f'strconv.ParseInt: parsing "{text}": invalid syntax') from None
+    if not -(2**63) <= number < 2**63:
         raise ValueError(f'strconv.ParseInt: parsing "{text}": value out of range')
-    return int(text)
+    return number
 
 
 def _parse_switch(text: str) -> bool:
@@ -87,6 +96,21 @@ def _parse_switch(text: str) -> bool:
 
 INTEGER = Value("int", _parse_integer)
 DURATION = Value("duration", parse_duration)
+
+
+class Strings(click.Option):
+    """A list with commas, read as CSV, without its empty items. The option may be repeated."""
+
+    def __init__(self, names: Sequence[str], **settings: Any) -> None:
+        super().__init__(names, multiple=True, metavar="STRINGS", **settings)
+
+    def value_from_envvar(self, ctx: click.Context) -> Any:
+        text = self.resolve_envvar_value(ctx)
+        return [text] if text else None
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> tuple[str, ...]:
+        rows = csv.reader(line for text in value or () for line in text.splitlines())
+        return tuple(item.strip() for row in rows for item in row if item.strip())
 
 
 class Switch(click.Option):
@@ -133,6 +157,10 @@ class SharedSwitch(Shared, Switch):
     """A switch of the whole program."""
 
 
+class SharedStrings(Shared, Strings):
+    """A list of the whole program."""
+
+
 def _keep(ctx: click.Context, option: click.Parameter, value: object) -> None:
     assert option.name is not None and isinstance(ctx.obj, Settings)
     is_given = ctx.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
@@ -156,28 +184,39 @@ class Command(click.Command):
         """Whether a program may follow after `--`; the function gets it as `program`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        own, after = _cut(args)
+        own, after = _spell_out(_options(self, ctx), args)
         if self.has_program:
             ctx.params["program"] = tuple(after)
             after = []
-        return super().parse_args(ctx, spell_out(self, ctx, own) + (["--", *after] * bool(after)))
+        return super().parse_args(ctx, own + (["--", *after] * bool(after)))
 
 
 class Group(click.Group):
-    """Finds a command by a unique beginning of its name."""
+    """Finds a command by a unique beginning of its name, and gives all options to it."""
 
     command_class = Command
     group_class = type
+    additions: frozenset[str] = frozenset()
+    """Commands that etcd's tool doesn't have. They don't make its abbreviations ambiguous."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        own, after = _cut(args)
-        return super().parse_args(ctx, spell_out(self, ctx, own) + (["--", *after] * bool(after)))
+        options = _options(self, ctx)
+        place = 0
+        while place < len(args) and args[place].startswith("-") and args[place] != "--":
+            word = args[place]
+            is_bare = "=" not in word and (word.startswith("--") or len(word) == 2)
+            place += 2 if is_bare and _takes_value(options.get(word)) else 1
+        if place < len(args) and args[place] != "--":
+            return super().parse_args(ctx, [args[place], *args[:place], *args[place + 1 :]])
+        own, after = _spell_out(options, args)
+        return super().parse_args(ctx, own + after)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         exact = super().get_command(ctx, cmd_name)
         if exact is not None:
             return exact
         found = [name for name in self.list_commands(ctx) if name.startswith(cmd_name)]
+        found = [name for name in found if name not in self.additions] or found
         return super().get_command(ctx, found[0]) if len(found) == 1 else None
 
     def resolve_command(
@@ -219,24 +258,56 @@ def completion_command(group: click.Group, command_class: type[Command]) -> Comm
     )
 
 
-def _cut(args: list[str]) -> tuple[list[str], list[str]]:
-    """The arguments before the first `--`, and those after it."""
-    if "--" not in args:
-        return args, []
-    place = args.index("--")
-    return args[:place], args[place + 1 :]
+def help_command(command_class: type[Command]) -> Command:
+    """The command `help` for a program."""
+
+    def print_help(arguments: tuple[str, ...]) -> None:
+        shown = click.get_current_context().find_root()
+        for name in arguments:
+            if not isinstance(shown.command, Group):
+                break
+            _, command, _ = shown.command.resolve_command(shown, [name])
+            assert command is not None
+            shown = click.Context(command, parent=shown, info_name=command.name)
+        print(shown.get_help())
+
+    return command_class(
+        "help", arguments="[<command>]", callback=print_help, help="Print help for a command."
+    )
 
 
-def spell_out(command: click.Command, ctx: click.Context, args: Sequence[str]) -> list[str]:
-    """`--prefix` becomes `--prefix=true`, because with Click's optional values an option could take
-    the next argument as its value."""
-    full = {
-        name: f"{max(option.opts, key=len)}=true"
-        for option in command.get_params(ctx)
-        if isinstance(option, Switch)
-        for name in option.opts
-    }
-    return [full.get(arg, arg) for arg in args]
+def _options(command: click.Command, ctx: click.Context) -> dict[str, click.Option]:
+    """By each of their names."""
+    found = (param for param in command.get_params(ctx) if isinstance(param, click.Option))
+    return {name: option for option in found for name in option.opts}
+
+
+def _takes_value(option: click.Option | None) -> bool:
+    """Whether the next word is its value. That is assumed of an unknown option."""
+    return option is None or not (isinstance(option, Switch) or option.is_flag)
+
+
+def _spell_out(
+    options: Mapping[str, click.Option], args: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """The words before `--`, with every option as its name and its value; and those after it."""
+    own: list[str] = []
+    words = deque(args)
+    while words and (word := words.popleft()) != "--":
+        name, equals, value = word.partition("=")
+        if name not in options and word[:2] in options:  # -wjson, or switches in a row
+            name, equals, value = word[:2], "=", word[2:]
+            if isinstance(options[name], Switch):
+                words.appendleft(f"-{value}")
+                equals = ""
+        option = options.get(name)
+        if option is None or option.is_flag:
+            own.append(word)
+        elif equals or isinstance(option, Switch):
+            own += [name, value if equals else "true"]
+        else:
+            own += [name, words.popleft()] if words else [name]
+    return own, list(words)
 
 
 def run(
@@ -287,9 +358,10 @@ def run(
     return status
 
 
-def end_like_other_tools() -> None:
+def prepare_process() -> None:
     """If a tool is interrupted, or the reader of its output has ended, it ends without a
-    traceback."""
+    traceback. Its output can't control a terminal."""
+    escape_terminal_output()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 

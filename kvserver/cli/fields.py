@@ -115,7 +115,6 @@ def status_fields(endpoint: str, status: rpc_pb2.StatusResponse, is_hex: bool) -
     yield f'"Leader" : {status.leader}'
     yield f'"IsLearner" : {_truth(status.isLearner)}'
     yield f'"RaftIndex" : {status.raftIndex}'
-    yield f'"RaftTerm" : {status.raftTerm}'
     yield f'"RaftAppliedIndex" : {status.raftAppliedIndex}'
     yield f'"Errors" : [{" ".join(status.errors)}]'
     yield f'"Endpoint" : {quoted(endpoint)}'

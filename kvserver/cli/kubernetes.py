@@ -19,8 +19,9 @@ from kvserver.cli.arguments import (
     Switch,
     bad_arguments,
 )
-from kvserver.cli.output import write_lines
-from kvserver.cli.printing import aligned, human_size
+from kvserver.cli.output import columns, write_lines
+from kvserver.cli.printing import human_size
+from kvserver.cli.terminal import one_line
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json, compact, pretty
 from kvserver.kubernetes.objects import decode, embedded, encode, type_of
@@ -126,7 +127,9 @@ def get_objects(
         print(f"No resources found{where}.", file=sys.stderr)
     elif form == "name":
         full = f"{resource.plural}.{resource.group}".rstrip(".")
-        write_lines(f"{full}/{content['metadata'].get('name', '')}" for _, content in found)
+        write_lines(
+            one_line(f"{full}/{content['metadata'].get('name', '')}") for _, content in found
+        )
     else:
         write_lines(_table(found, has_namespace=resource.is_namespaced and not namespace))
 
@@ -151,7 +154,7 @@ def _table(
                 human_size(len(kv.value)),
             ]
         )
-    return aligned(titles, rows)
+    return columns(titles, rows)
 
 
 # -- analyze
@@ -184,7 +187,7 @@ def print_sizes(
         [name, str(count), *map(human_size, sizes)][: len(titles)]
         for name, (count, *sizes) in [*ranked, ("Total", sums)]
     ]
-    write_lines(aligned(titles, rows))
+    write_lines(columns(titles, rows))
 
 
 # -- decode and encode

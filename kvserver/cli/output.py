@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from kvserver.cli.arguments import EXIT_BAD_FORMAT, CommandFailed
 from kvserver.cli.printing import aligned
 from kvserver.cli.printing import table as boxed
+from kvserver.cli.terminal import one_line, write_binary
 
 FORMATS = ("fields", "json", "protobuf", "simple", "table")
 Rows = Sequence[Sequence[str]]
@@ -53,7 +54,7 @@ class Output:
         """
         shown = people or table
         if self.is_for_people and shown:
-            write_lines(aligned([title.upper() for title in shown[0]], shown[1:]))
+            write_lines(columns([title.upper() for title in shown[0]], shown[1:]))
         elif self.format == "simple":
             write_lines(simple)
         elif self.format == "fields" and fields is not None:
@@ -63,12 +64,17 @@ class Output:
         elif self.format == "protobuf" and (protobuf is not None or message is not None):
             found = protobuf if protobuf is not None else message
             assert found is not None
-            sys.stdout.buffer.write(found.SerializeToString())
+            write_binary(found.SerializeToString())
         elif self.format == "table" and table is not None:
             write_lines([boxed([title.upper() for title in table[0]], table[1:])[:-1]])
         else:
             raise CommandFailed(f"{self.format} not supported as output format", EXIT_BAD_FORMAT)
         sys.stdout.buffer.flush()
+
+
+def columns(titles: Sequence[str], rows: Rows) -> list[str]:
+    """The lines of an aligned table with foreign text."""
+    return aligned(titles, [[one_line(cell) for cell in row] for row in rows])
 
 
 def write_lines(lines: Iterable[str | bytes]) -> None:

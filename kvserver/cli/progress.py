@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -17,6 +18,7 @@ def progress_bar(*, counts_bytes: bool = False) -> Iterator[Update]:
         yield lambda done, total: None
         return
     # Only here, because the import takes longer than most commands.
+    from rich.console import Console
     from rich.progress import (
         BarColumn,
         DownloadColumn,
@@ -27,6 +29,7 @@ def progress_bar(*, counts_bytes: bool = False) -> Iterator[Update]:
     )
 
     counts = (DownloadColumn(), TransferSpeedColumn()) if counts_bytes else (MofNCompleteColumn(),)
-    with Progress(BarColumn(), *counts, TimeRemainingColumn(), transient=True) as progress:
+    parts = (BarColumn(), *counts, TimeRemainingColumn())
+    with Progress(*parts, console=Console(file=sys.__stdout__), transient=True) as progress:
         task = progress.add_task("")
         yield lambda done, total: progress.update(task, completed=done, total=total)

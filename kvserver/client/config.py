@@ -34,6 +34,19 @@ class Endpoint:
             raise ValueError(f"{text!r}: the port is not a number from 1 to 65535") from None
         return cls(parts.hostname, 2379 if port is None else port, parts.scheme == "https")
 
+    @classmethod
+    def of_flag(cls, text: str, *, prefers_tls: bool) -> Endpoint:
+        """Parse all that etcd's tools accept: also Unix sockets, a port without a host, and a path,
+        which is ignored. `prefers_tls` decides where the scheme doesn't. Raises ValueError."""
+        scheme, _, path = text.partition(":")
+        if scheme in ("unix", "unixs"):
+            return cls(path.removeprefix("//"), 0, prefers_tls or scheme == "unixs", is_socket=True)
+        parts = urlsplit(
+            text if "://" in text else f"{'https' if prefers_tls else 'http'}://{text}"
+        )
+        address = parts.netloc.rpartition("@")[2]
+        return cls.parse(f"{parts.scheme}://{'localhost' * address.startswith(':')}{address}")
+
     @property
     def target(self) -> str:
         """The name gRPC dials."""
@@ -44,7 +57,7 @@ class Endpoint:
 
     def __str__(self) -> str:
         if self.is_socket:
-            return f"unix://{self.host}"
+            return f"{'unixs' if self.is_tls else 'unix'}://{self.host}"
         return f"{'https' if self.is_tls else 'http'}://{self.target}"
 
 

@@ -22,8 +22,8 @@ from kvserver.cli.arguments import (
     CommandFailed,
     Group,
     Settings,
+    Strings,
     Switch,
-    Value,
     run,
 )
 from kvserver.discovery.srv import SrvRecord, SystemDns, client_endpoints
@@ -34,7 +34,6 @@ from kvserver.tls import client_context
 LISTEN_ADDRESS = "127.0.0.1:23790"
 ENDPOINT = "127.0.0.1:2379"
 HANDSHAKE_SECONDS_MAX = 5.0
-LIST = Value("strings", lambda text: text.split(","))
 
 
 @click.group(cls=Group, help="Proxies in front of a cluster.")
@@ -49,7 +48,7 @@ def gateway() -> None:
 
 @gateway.command("start", help="Start the gateway.")
 @click.option("--listen-addr", default=LISTEN_ADDRESS, help=f"default {LISTEN_ADDRESS}")
-@click.option("--endpoints", type=LIST, default=[ENDPOINT], help=f"default {ENDPOINT}")
+@click.option("--endpoints", cls=Strings, default=[ENDPOINT], help=f"default {ENDPOINT}")
 @click.option("--discovery-srv", default="", help="domain whose SRV records have the endpoints")
 @click.option("--discovery-srv-name", default="", help="suffix of the SRV service's name")
 @Switch.option("--insecure-discovery", help="accept SRV records of endpoints without TLS")
@@ -161,7 +160,7 @@ def grpc_proxy() -> None:
 )
 @click.option("--listen-addr", default=LISTEN_ADDRESS, help=f"default {LISTEN_ADDRESS}")
 @click.option("--metrics-addr", default="", help="URL where only /metrics and /health are served")
-@click.option("--endpoints", type=LIST, default=[ENDPOINT], help=f"default {ENDPOINT}")
+@click.option("--endpoints", cls=Strings, default=[ENDPOINT], help=f"default {ENDPOINT}")
 @click.option("--discovery-srv", default="", help="domain whose SRV records have the endpoints")
 @click.option("--discovery-srv-name", default="", help="suffix of the SRV service's name")
 @Switch.option("--insecure-discovery", help="accept SRV records of endpoints without TLS")
@@ -180,7 +179,7 @@ def grpc_proxy() -> None:
 @click.option("--trusted-ca-file", default="", help="PEM file to verify clients' certificates with")
 @Switch.option("--auto-tls", help="make a certificate for clients")
 @click.option("--client-crl-file", default="", help="PEM file with revoked client certificates")
-@click.option("--listen-cipher-suites", type=LIST, default=[], help="accepted TLS cipher suites")
+@click.option("--listen-cipher-suites", cls=Strings, default=[], help="accepted TLS cipher suites")
 @click.option("--tls-min-version", default="TLS1.2", help="TLS1.2 or TLS1.3")
 @click.option("--tls-max-version", default="", help="TLS1.2 or TLS1.3")
 @click.option("--self-signed-cert-validity", type=INTEGER, default=1, help="years, with --auto-tls")

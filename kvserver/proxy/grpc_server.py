@@ -144,11 +144,12 @@ def _address(text: str) -> tuple[str, int]:
 
 def upstream_config(options: Options) -> ClientConfig:
     """How the members are reached. Raises CommandFailed."""
+    if not options["endpoints"]:
+        raise CommandFailed("no endpoints found")
     is_secure = any(options[name] for name in ("cert", "key", "cacert"))
     try:
         endpoints = tuple(
-            Endpoint.parse(text if "://" in text or not is_secure else f"https://{text}")
-            for text in options["endpoints"]
+            Endpoint.of_flag(text, prefers_tls=is_secure) for text in options["endpoints"]
         )
         authority, name = _read(options["cacert"]), None
         if options["insecure_skip_tls_verify"] and any(each.is_tls for each in endpoints):

@@ -204,7 +204,7 @@ class Upstream:
                     answer = await self.unary(MEMBER_LIST, request, is_repeatable=True)
                 members = rpc_pb2.MemberListResponse.FromString(answer).members
                 urls = [url for each in members if not each.isLearner for url in each.clientURLs]
-                endpoints = {Endpoint.parse(url) for url in urls}
+                endpoints = {Endpoint.of_flag(url, prefers_tls=False) for url in urls}
             except (RpcError, TimeoutError, ValueError) as error:
                 self._log.warn("failed to update the endpoints", error=str(error) or NO_ANSWER)
                 continue

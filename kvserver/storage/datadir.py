@@ -84,7 +84,7 @@ class DataDir(NamedTuple):
 
     @classmethod
     def at(cls, root: str, wal_dir: str = "") -> DataDir:
-        return cls(root, wal_dir or os.path.join(root, "member", "wal"))
+        return cls(root, wal_dir.rstrip("/") or os.path.join(root, "member", "wal"))
 
 
 class DataDirLock:

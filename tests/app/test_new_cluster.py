@@ -140,7 +140,7 @@ def test_joining_member_checks_cluster_version_and_learners(
 ) -> None:
     urls = {name: f"http://127.0.0.1:{port}" for port, name in enumerate("bc", 1)}
     answers: dict[str, object] = {
-        "/version": {"etcdserver": "3.7.1", "etcdcluster": cluster_version},
+        "/version": {"etcdserver": "3.7.5", "etcdcluster": cluster_version},
         "/downgrade/enabled": is_downgrading,
     }
     with other_member(answers) as url:

@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+import shutil
+import stat
 from collections.abc import Callable
 from pathlib import Path
 
@@ -66,6 +68,35 @@ def test_edit_overwrites_no_other_change(
     assert result.code == 1
     assert "was changed by somebody else meanwhile" in result.err
     assert done("get", "edit/c") == "edit/c\nother\n"
+
+
+@pytest.mark.parametrize("script", ["exit 1", "printf mine > $1; exit 1"])
+def test_edit_editor_fails_only_changed_text_is_kept_and_named(
+    kvctl: Run, done: Done, editor: Callable[[str], str], tmp_path: Path, script: str
+) -> None:
+    done("put", "edit/d", "secret")
+    result = kvctl("edit", "edit/d", VISUAL=editor(f"printf $1 > {tmp_path}/path; {script}"))
+    path = Path((tmp_path / "path").read_text())
+    assert result.code == 1
+    assert path.exists() == (str(path) in result.err) == ("mine" in script)
+    if path.exists():
+        assert path.parent.stat().st_mode & 0o777 == 0o700
+        shutil.rmtree(path.parent)
+
+
+@pytest.mark.parametrize("command", [("export", "", "-o"), ("snapshot", "save")])
+@pytest.mark.parametrize("plant", [Path.symlink_to, Path.hardlink_to])
+def test_written_file_links_exist_is_private_and_follows_none(
+    done: Done, tmp_path: Path, command: tuple[str, ...], plant: Callable[[Path, Path], None]
+) -> None:
+    done("put", "private", "secret")
+    other, path = tmp_path / "other", tmp_path / "out"
+    other.write_text("unchanged")
+    plant(path, other)
+    plant(tmp_path / "out.part", other)
+    done(*command, str(path))
+    assert other.read_text() == "unchanged"
+    assert path.lstat().st_mode == stat.S_IFREG | 0o600
 
 
 def test_history_has_the_newest_change_first(done: Done) -> None:

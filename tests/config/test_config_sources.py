@@ -249,7 +249,7 @@ def test_version_and_help_exit_with_0(capsys: pytest.CaptureFixture[str]) -> Non
         assert stop.value.code == 0
         out = capsys.readouterr().out
         if "--version" in arguments:
-            assert out.splitlines()[0] == "etcd Version: 3.7.1"
+            assert out.splitlines()[0] == "etcd Version: 3.7.5"
             assert len(out.splitlines()) == 4
             assert "Keydeck" in out
         else:

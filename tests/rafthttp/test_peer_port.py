@@ -188,7 +188,7 @@ async def test_added_member_gets_its_streams(port: Port) -> None:
     async with asyncio.timeout(60):
         first = await dial()
         head = await heads.get()
-        assert (head["status"], head["x-server-version"]) == ("200", "3.7.1")
+        assert (head["status"], head["x-server-version"]) == ("200", "3.7.5")
         assert head["transfer-encoding"] == "chunked"
         assert "content-type" not in head
         assert (await pieces.get())[0] == 0, "a link heartbeat"

@@ -6,7 +6,6 @@ client's address, so all members are asked.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
@@ -22,6 +21,7 @@ from kvserver.cli.kvctl.connection import (
 )
 from kvserver.cli.kvctl.history import read_changes
 from kvserver.cli.kvctl.times import NOT_RECORDED, Unrecorded, every_member, revision_at, shown
+from kvserver.cli.terminal import one_line
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2, kv_pb2
 
@@ -114,10 +114,10 @@ def _lines(rows: list[dict[str, object]]) -> Iterator[str]:
         (
             str(row["revision"]),
             str(row["time"] or "unknown time"),
-            str(row["user"] or "-"),
+            one_line(str(row["user"] or "-")),
             str(row["address"] or "unknown address"),
             str(row["request"] or "-"),
-            f"{'deleted ' if row['type'] == 'DELETE' else ''}{os.fsdecode(row['key'])}",  # type: ignore[arg-type]
+            f"{'deleted ' if row['type'] == 'DELETE' else ''}{one_line(row['key'])}",  # type: ignore[arg-type]
         )
         for row in rows
     ]

@@ -11,8 +11,8 @@ import click
 from kvserver.cli.arguments import CommandFailed, bad_arguments
 from kvserver.cli.kvctl.connection import CtlGroup, CtlSettings, command_failure
 from kvserver.cli.kvctl.times import every_member
-from kvserver.cli.output import json_fields
-from kvserver.cli.printing import aligned, human_size
+from kvserver.cli.output import columns, json_fields
+from kvserver.cli.printing import human_size
 from kvserver.client import CallFailed, connected
 from kvserver.client.connected import connected_clients
 from kvserver.client.key_ranges import prefix_end
@@ -42,7 +42,7 @@ def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = every_member(settings)
     with saying_why():
         found = connected_clients(connection.client, connection.seconds, *arguments)
-    lines = aligned(COLUMNS, [client_cells(client) for client in found])
+    lines = columns(COLUMNS, [client_cells(client) for client in found])
     for client in found:
         lines += [
             f"  watch {one.stream_id}/{one.watch_id}: {range_text(one.key, one.range_end)}"

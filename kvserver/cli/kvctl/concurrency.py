@@ -15,6 +15,7 @@ from kvserver.cli.fields import range_fields
 from kvserver.cli.kvctl.connection import Connection, CtlCommand, CtlSettings, command_failure
 from kvserver.cli.kvctl.keys import kv_lines
 from kvserver.cli.kvctl.watch import run_program
+from kvserver.cli.terminal import one_line
 from kvserver.client import CallFailed
 from kvserver.client.concurrency import Claim, Session, SessionExpired, leaders
 from kvserver.client.locks import LEASES_MAX, Lock, Participant, TooManyLeases, find_locks
@@ -170,10 +171,10 @@ def _participant(one: Participant) -> dict[str, object]:
 
 def _lock_lines(found: list[Lock]) -> Iterator[str]:
     for lock in found:
-        yield os.fsdecode(lock.name)
+        yield one_line(lock.name)
         for one in (lock.holder, *lock.waiting):
             what = "held by" if one is lock.holder else "wanted by"
-            value = f" ({os.fsdecode(one.value)})" if one.value else ""
+            value = f" ({one_line(one.value)})" if one.value else ""
             since = f"since revision {one.created_revision}"
             end = f"ends in {one.remaining_seconds} s unless it is renewed"
             yield f"  {what} lease {one.lease_hex}{value} {since}; {end}"

@@ -25,8 +25,8 @@ from kvserver.cli.arguments import (
     Group,
     Settings,
     Shared,
+    SharedStrings,
     SharedSwitch,
-    Value,
     bad_arguments,
 )
 from kvserver.cli.output import FORMATS, Output
@@ -43,15 +43,6 @@ SEND_BYTES_MAX = 2 * 1024 * 1024
 RECEIVE_BYTES_MAX = 2**31 - 1
 
 
-class EndpointList(Value):
-    """`A,B,…`; the option may be repeated."""
-
-    envvar_list_splitter = "\0"  # a variable's text is one value
-
-    def __init__(self) -> None:
-        super().__init__("strings", lambda text: text.split(","))
-
-
 def _option(kind: type[Shared], *names: str, **settings: Any) -> Shared:
     variable = "ETCDCTL_" + names[0].removeprefix("--").upper().replace("-", "_")
     return kind(names, envvar=variable, hidden=True, **settings)
@@ -59,11 +50,9 @@ def _option(kind: type[Shared], *names: str, **settings: Any) -> Shared:
 
 OPTIONS: tuple[Shared, ...] = (
     _option(
-        Shared,
+        SharedStrings,
         "--endpoints",
-        type=EndpointList(),
-        multiple=True,
-        default=[["127.0.0.1:2379"]],
+        default=["127.0.0.1:2379"],
         help="where members answer clients (default 127.0.0.1:2379)",
     ),
     _option(
@@ -150,7 +139,7 @@ OPTIONS: tuple[Shared, ...] = (
 class CtlSettings(Settings):
     """The values of `OPTIONS`."""
 
-    endpoints: tuple[list[str], ...]
+    endpoints: tuple[str, ...]
     write_out: str
     hex: bool
     command_timeout: float
@@ -273,7 +262,7 @@ def endpoint_texts(settings: CtlSettings) -> list[str]:
     """The endpoints from DNS if that is asked for, else those of the command line."""
     if settings.discovery_srv:
         return discovered_endpoints(settings)
-    return [text.strip() for texts in settings.endpoints for text in texts]
+    return list(settings.endpoints)
 
 
 def discovered_endpoints(settings: CtlSettings) -> list[str]:
@@ -301,7 +290,7 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         settings.cert or settings.key or settings.cacert
     )
     try:
-        parsed = tuple(_endpoint(text, is_plain=is_plain) for text in endpoints)
+        parsed = tuple(Endpoint.of_flag(text, prefers_tls=not is_plain) for text in endpoints)
     except ValueError as error:
         bad_arguments(str(error))
     authority, server_name = _read_file(settings.cacert), None
@@ -325,13 +314,6 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         keepalive_seconds=max(settings.keepalive_time, KEEPALIVE_SECONDS_MIN),
         keepalive_timeout_seconds=settings.keepalive_timeout,
     )
-
-
-def _endpoint(text: str, *, is_plain: bool) -> Endpoint:
-    """Raises ValueError with the reason."""
-    if text.startswith("unix://"):
-        return Endpoint(text.removeprefix("unix://"), 0, is_socket=True)
-    return Endpoint.parse(text if "://" in text or is_plain else f"https://{text}")
 
 
 def credentials(user: str, password: str, prompt: str) -> tuple[str | None, str | None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -21,6 +22,7 @@ from kvserver.cli.kvctl.connection import Connection, CtlSettings, failure_text
 from kvserver.cli.kvctl.metrics import Metrics, read_metrics
 from kvserver.cli.kvctl.times import every_member
 from kvserver.cli.printing import human_size
+from kvserver.cli.terminal import one_line
 from kvserver.client import CallFailed, Endpoint, Events, Follow
 from kvserver.client.client import monotonic
 from kvserver.client.connected import busy_keys, connected_clients, traffic_bytes
@@ -46,7 +48,9 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
         Console(width=100, markup=False).print(*tables(before, after, writes.take(), keys))
         return
     # A key may contain what would be markup.
-    with Live(console=Console(markup=False), screen=True, auto_refresh=False) as live:
+    with Live(
+        console=Console(file=sys.__stdout__, markup=False), screen=True, auto_refresh=False
+    ) as live:
         while True:
             keys = count_keys(connection, interval)
             after = sample(connection, settings)
@@ -174,8 +178,16 @@ def tables(
     yield table
 
 
+class EscapingTable(Table):
+    """It is drawn on the terminal directly, so its cells are escaped here."""
+
+    def add_row(self, *cells: Any, **settings: Any) -> None:
+        safe = (one_line(cell) if isinstance(cell, str) else cell for cell in cells)
+        super().add_row(*safe, **settings)
+
+
 def _table(title: str, *columns: str) -> Table:
-    table = Table(title=title, title_justify="left", expand=True)
+    table = EscapingTable(title=title, title_justify="left", expand=True)
     for number, column in enumerate(columns):
         table.add_column(column, justify="right" if number else "left")
     return table
@@ -186,7 +198,7 @@ def _member_table(before: Sample, after: Sample) -> Table:
     seconds = after.at - before.at
     for name, status in after.statuses.items():
         if isinstance(status, str):
-            table.add_row(name, Text(status, "red"), "", "", "", "")
+            table.add_row(name, Text(one_line(status), "red"), "", "", "", "")
             continue
         is_leader = status.leader == status.header.member_id
         role = "leader" if is_leader else "learner" if status.isLearner else "follower"

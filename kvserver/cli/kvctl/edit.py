@@ -5,8 +5,13 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import shutil
+import signal
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import click
 import yaml
@@ -14,6 +19,8 @@ import yaml
 from kvserver.cli.arguments import CommandFailed, bad_arguments
 from kvserver.cli.kvctl.connection import Connection, CtlCommand, CtlSettings
 from kvserver.cli.kvctl.ranges import unchanged
+from kvserver.cli.private_files import create_private
+from kvserver.cli.terminal import escaped
 from kvserver.proto import rpc_pb2
 
 KINDS = {".json": "json", ".yaml": "yaml", ".yml": "yaml"}
@@ -35,29 +42,45 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     found = connection.read(lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=key)).kvs
     before, revision = (found[0].value, found[0].mod_revision) if found else (b"", 0)
     kind = kind_of(arguments[0], before)
-    descriptor, path = tempfile.mkstemp(prefix="kvctl-", suffix=f".{kind or 'txt'}")
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(before)
-    after = edited(path, before, kind)
-    if after == before and found:
-        os.unlink(path)
-        print("not changed")
-        return
-    put = rpc_pb2.PutRequest(key=key, value=after, ignore_lease=bool(found))
-    request = rpc_pb2.TxnRequest(
-        compare=[unchanged(key, revision)], success=[rpc_pb2.RequestOp(request_put=put)]
-    )
-    try:
-        response = connection.write(lambda stubs: stubs.kv.Txn, request)
-    except CommandFailed as failure:
-        raise CommandFailed(f"{failure}. Your text is in {path}", failure.code) from None
-    if not response.succeeded:
-        raise CommandFailed(
-            f"{arguments[0]} was changed by somebody else meanwhile. Your text is in {path}; "
-            "compare it with the new value and edit again"
+    with draft(before, kind) as path:
+        after = edited(path, before, kind)
+        if after == before and found:
+            print("not changed")
+            return
+        put = rpc_pb2.PutRequest(key=key, value=after, ignore_lease=bool(found))
+        request = rpc_pb2.TxnRequest(
+            compare=[unchanged(key, revision)], success=[rpc_pb2.RequestOp(request_put=put)]
         )
-    os.unlink(path)
+        response = connection.write(lambda stubs: stubs.kv.Txn, request)
+        if not response.succeeded:
+            raise CommandFailed(
+                f"{arguments[0]} was changed by somebody else meanwhile; compare your text with "
+                "the new value and edit again"
+            )
     print(f"stored at revision {response.header.revision}")
+
+
+@contextmanager
+def draft(value: bytes, kind: str) -> Iterator[str]:
+    """The path of a file with the value. Its directory is private, because editors write copies
+    next to it. It stays only if the block fails after the file was changed; the error names it."""
+    path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{kind or 'txt'}")
+    on_interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
+    is_kept = False
+    try:
+        with os.fdopen(create_private(str(path)), "wb") as file:
+            file.write(value)
+        yield str(path)
+    except (CommandFailed, KeyboardInterrupt, click.Abort) as error:
+        is_kept = path.exists() and path.read_bytes() != value
+        if not is_kept:
+            raise
+        failure = error if isinstance(error, CommandFailed) else CommandFailed("interrupted")
+        raise CommandFailed(f"{failure}. Your text is in {path}", failure.code) from None
+    finally:
+        signal.signal(signal.SIGINT, on_interrupt)
+        if not is_kept:
+            shutil.rmtree(path.parent)
 
 
 def edited(path: str, before: bytes, kind: str) -> bytes:
@@ -79,8 +102,8 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
         if not reason:
             return after
         text = f"this is no valid {kind.upper()}: {reason}"
-        if not os.isatty(0) or not click.confirm(f"{text}\nEdit again?", default=True):
-            raise CommandFailed(f"{text}. Nothing was stored; your text is in {path}")
+        if not os.isatty(0) or not click.confirm(f"{escaped(text)}\nEdit again?", default=True):
+            raise CommandFailed(f"{text}. Nothing was stored")
 
 
 def kind_of(name: str, value: bytes) -> str:

@@ -16,6 +16,8 @@ from kvserver.cli.kvctl.connection import Connection, CtlCommand, CtlSettings
 from kvserver.cli.kvctl.ranges import all_keys, in_parts, unchanged
 from kvserver.cli.kvctl.times import AT, revision_at
 from kvserver.cli.output import write_lines
+from kvserver.cli.private_files import replacing
+from kvserver.cli.terminal import one_line
 from kvserver.client.key_files import FORMATS, BadFile, Entry, read, written
 from kvserver.proto import kv_pb2, rpc_pb2
 
@@ -67,12 +69,12 @@ class Folder:
         folder.count += 1
         folder.is_key = True
 
-    def lines(self, indent: str, separator: bytes) -> Iterator[bytes]:
+    def lines(self, indent: str, separator: bytes) -> Iterator[str]:
         for number, (name, child) in enumerate(self.children.items(), 1):
             is_last = number == len(self.children)
             is_folder = child.count > child.is_key
             shown = name + (separator + f"  {child.count - child.is_key}".encode()) * is_folder
-            yield f"{indent}{'└── ' if is_last else '├── '}".encode() + shown
+            yield f"{indent}{'└── ' if is_last else '├── '}{one_line(shown)}"
             yield from child.lines(indent + ("    " if is_last else "│   "), separator)
 
 
@@ -102,11 +104,9 @@ def export(
     if output == "-":
         _write(kvs, kind, sys.stdout.buffer)
         return
-    partial = f"{output}.part"
     try:
-        with open(partial, "wb") as file:
+        with replacing(output) as file:
             count = _write(kvs, kind, file)
-        os.replace(partial, output)
     except OSError as error:
         raise CommandFailed(f"{output}: {(error.strerror or str(error)).lower()}") from None
     print(f"{count} {'key' if count == 1 else 'keys'} written to {output}")
@@ -153,7 +153,9 @@ def import_keys(
         raise CommandFailed(f"{name}: {(error.strerror or str(error)).lower()}") from None
     new = sum(revision == 0 for _, revision in changes)
     if name != "-" or dry_run:
-        write_lines((b"+ " if revision == 0 else b"~ ") + entry.key for entry, revision in changes)
+        write_lines(
+            ("+ " if revision == 0 else "~ ") + one_line(entry.key) for entry, revision in changes
+        )
     print(f"{new} new, {len(changes) - new} changed")
     if dry_run or not changes:
         return

@@ -15,6 +15,7 @@ from kvserver.cli.kvctl.ranges import all_keys, current_revision, in_parts, unch
 from kvserver.cli.kvctl.times import revision_at
 from kvserver.cli.output import write_lines
 from kvserver.cli.printing import human_size, quoted
+from kvserver.cli.terminal import one_line
 from kvserver.client import CallFailed, Replay
 from kvserver.proto import kv_pb2, rpc_pb2
 
@@ -84,7 +85,7 @@ def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
     for event in events:
         kv = event.kv
         what = "deleted" if event.type == DELETE else f"version {kv.version}, {_summary(kv.value)}"
-        yield f"{kv.mod_revision:{width}}  {os.fsdecode(kv.key)}  {what}"
+        yield f"{kv.mod_revision:{width}}  {one_line(kv.key)}  {what}"
     if compacted:
         yield f"{compacted:{width}}  compacted; older changes are gone"
 
@@ -200,7 +201,7 @@ def undelete(
         reason = f"; deletions up to revision {compacted} are compacted" if compacted else ""
         raise CommandFailed(f"no deleted key found{reason}")
     for event in lost:
-        print(f"{os.fsdecode(event.kv.key)}  {_summary(event.prev_kv.value)}")
+        print(f"{one_line(event.kv.key)}  {_summary(event.prev_kv.value)}")
     if prefix and not yes and not click.confirm(f"Restore {len(lost)} keys?", default=True):
         return
     restored = 0

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import click
 
-from kvserver.cli.arguments import completion_command, end_like_other_tools, run
+from kvserver.cli.arguments import completion_command, help_command, prepare_process, run
 from kvserver.cli.kvctl import (
     access,
     changes,
@@ -82,6 +82,11 @@ HINTS = {
 class RootGroup(CtlGroup):
     """Lists its commands in sections."""
 
+    additions = frozenset(
+        {command.name or "" for command in SECTIONS["More for keys"]}
+        | {"doctor", "top", "clients", "locks", "kubernetes"}
+    )
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, commands in SECTIONS.items():
             with formatter.section(title):
@@ -120,26 +125,12 @@ def options(arguments: tuple[str, ...]) -> None:
     print(formatter.getvalue(), end="")
 
 
-@click.command("help", cls=CtlCommand, arguments="[<command>]", help="Print help for a command.")
-@click.pass_context
-def help_command(ctx: click.Context, arguments: tuple[str, ...]) -> None:
-    assert ctx.parent is not None
-    shown = ctx.parent
-    for name in arguments:
-        if not isinstance(shown.command, CtlGroup):
-            break
-        _, command, _ = shown.command.resolve_command(shown, [name])
-        assert command is not None
-        shown = click.Context(command, parent=shown, info_name=command.name)
-    print(shown.get_help())
-
-
 SECTIONS["Other"] = (
     mirror.make_mirror,
     version,
     options,
     completion_command(kvctl, CtlCommand),
-    help_command,
+    help_command(CtlCommand),
 )
 for _commands in SECTIONS.values():
     for _command in _commands:
@@ -151,7 +142,7 @@ def run_kvctl(arguments: Sequence[str]) -> int:
     settings = CtlSettings()
 
     def hint(message: str) -> str:
-        endpoints = ",".join(url for urls in getattr(settings, "endpoints", ()) for url in urls)
+        endpoints = ",".join(getattr(settings, "endpoints", ()))
         return HINTS.get(message, "").format(endpoints=endpoints)
 
     return run(kvctl, "kvctl", arguments, settings, hint)
@@ -159,7 +150,7 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 
 def main() -> NoReturn:
     """Entry point."""
-    end_like_other_tools()
+    prepare_process()
     code = run_kvctl(sys.argv[1:])
     sys.stdout.flush()
     sys.stderr.flush()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import os
+from typing import BinaryIO
 
 import click
 
 from kvserver.cli.arguments import EXIT_INTERRUPTED, CommandFailed, bad_arguments
 from kvserver.cli.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text
+from kvserver.cli.private_files import replacing
 from kvserver.cli.progress import progress_bar
 from kvserver.client import CallFailed, Download
 from kvserver.proto import rpc_pb2
@@ -36,26 +37,22 @@ def save(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             EXIT_INTERRUPTED,
         )
     seconds = settings.command_timeout if "command_timeout" in settings.given else ENDLESS_SECONDS
-    partial = f"{path}.part"
     try:
-        version = _download(connection, partial, seconds)
-        os.replace(partial, path)
+        with replacing(path) as file:
+            version = _download(connection, file, seconds)
     except CallFailed as failure:
         raise CommandFailed(failure_text(failure), EXIT_INTERRUPTED) from None
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise CommandFailed(f"could not write {path} ({reason})", EXIT_INTERRUPTED) from None
-    finally:
-        if os.path.exists(partial):
-            os.unlink(partial)
     print(f"Snapshot saved at {path}")
     if version:
         print(f"Server version {version}")
 
 
-def _download(connection: Connection, path: str, seconds: float) -> str:
-    """Write the file, readable by its owner only; returns the server's version. Raises CallFailed,
-    and CommandFailed for an incomplete snapshot."""
+def _download(connection: Connection, file: BinaryIO, seconds: float) -> str:
+    """Returns the server's version. Raises CallFailed, and CommandFailed for an incomplete
+    snapshot."""
     client = connection.client
     [endpoint] = client.config.endpoints
     parts = Download(
@@ -66,14 +63,11 @@ def _download(connection: Connection, path: str, seconds: float) -> str:
         seconds,
     )
     version, size = "", 0
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "wb") as file, progress_bar(counts_bytes=True) as update:
+    with progress_bar(counts_bytes=True) as update:
         for part in parts:
             version = version or part.version
             size += file.write(part.blob)
             update(size, size + part.remaining_bytes)
-        file.flush()
-        os.fsync(file.fileno())
     if size % ALIGNMENT != DIGEST_BYTES:
         raise CommandFailed(f"sha256 checksum not found [bytes: {size}]", EXIT_INTERRUPTED)
     return version

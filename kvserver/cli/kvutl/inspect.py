@@ -12,8 +12,8 @@ from kvserver.cli.kvutl.commands import UtlCommand, one_file
 from kvserver.cli.kvutl.database import BboltDatabase, LmdbDatabase, database_path, open_database
 from kvserver.cli.output import write_lines
 from kvserver.cli.printing import quoted, unquoted
+from kvserver.cli.private_files import create_private
 from kvserver.storage.bbolt.writer import ImageWriter
-from kvserver.storage.filesystem import FILE_MODE
 
 FORMATS = ("ascii-encoded", "hex", "bytes", "redacted")
 
@@ -100,7 +100,7 @@ def stats(arguments: tuple[str, ...]) -> None:
 @Switch.option("--no-sync", help="don't wait until the copy is on the disk")
 def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
     path = database_path(one_file(arguments, "compact"))
-    if os.path.exists(output):
+    if os.path.lexists(output):
         raise CommandFailed(f"{output} exists already")
     write_compact_copy(path, output, is_synced=not no_sync)
     before, after = os.path.getsize(path), os.path.getsize(output)
@@ -111,7 +111,7 @@ def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
     """In the same format. Raises CommandFailed."""
     with open_database(path) as database:
         try:
-            descriptor = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE)
+            descriptor = create_private(output)
         except OSError as error:
             raise CommandFailed(f"{output}: {(error.strerror or '').lower()}") from None
         try:

@@ -22,6 +22,7 @@ from kvserver.cli.kvutl.database import Database, open_database
 from kvserver.cli.kvutl.maintenance import hash_history
 from kvserver.cli.output import write_lines
 from kvserver.cli.printing import aligned, human_size
+from kvserver.cli.terminal import one_line
 from kvserver.kubernetes.resources import ETCD_PREFIX
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY
@@ -117,7 +118,7 @@ def extract(
     with open_database(path) as database:
         if keys_by_prefix:
             found = FileKeys(database, revision).read(keys_by_prefix.encode(), is_prefix=True)
-            write_lines(kv.key for kv in found)
+            write_lines(one_line(kv.key) for kv in found)
             return
         kept = [kv for place, kv in versions(database, revision) if kv.key == name]
     if list_versions:

@@ -8,15 +8,19 @@ from typing import NoReturn
 
 import click
 
-from kvserver.cli.arguments import completion_command, end_like_other_tools
+from kvserver.cli.arguments import completion_command, help_command, prepare_process
 from kvserver.cli.arguments import run as run_command
 from kvserver.cli.kvutl import check, dump, inspect, kubernetes, maintenance, snapshot
 from kvserver.cli.kvutl.commands import UtlCommand, UtlGroup, UtlSettings
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 
+class RootGroup(UtlGroup):
+    additions = frozenset({"check", "compact", "dump-db", "dump-logs", "stats"})
+
+
 @click.group(
-    cls=UtlGroup,
+    cls=RootGroup,
     help="Works on the files of Keydeck and etcd: data directories, databases, logs and backups.",
 )
 def kvutl() -> None:
@@ -45,6 +49,7 @@ for _command in (
     kubernetes.kubernetes,
     version,
     completion_command(kvutl, UtlCommand),
+    help_command(UtlCommand),
 ):
     kvutl.add_command(_command)
 
@@ -56,5 +61,5 @@ def run(arguments: Sequence[str]) -> int:
 
 def main() -> NoReturn:
     """Entry point."""
-    end_like_other_tools()
+    prepare_process()
     sys.exit(run(sys.argv[1:]))

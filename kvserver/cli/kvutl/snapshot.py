@@ -39,7 +39,6 @@ snapshot.add_command(save)
 )
 @click.pass_obj
 def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
-    """`total keys` are the records of all buckets, as the tools of 3.4 and 3.5 count them."""
     path = one_file(arguments, "snapshot status")
     out = output(settings)
     if not os.path.exists(path):

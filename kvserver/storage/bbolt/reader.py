@@ -39,6 +39,8 @@ Element = tuple[int, bytes, bytes]
 """flags, key, value."""
 DEPTH_MAX = 32
 """Levels of a tree, and of buckets in buckets: a billion records have four."""
+BUCKETS_MAX = 1000
+"""In the root; etcd has ten. Tools walk each by itself, and all could lead to the same pages."""
 
 
 class PageMap:
@@ -147,7 +149,10 @@ class Image:
         """The image's buckets, in the order of their names."""
         if any(self.root.items()):
             raise ImageError("corrupt image: its root holds something that is no bucket")
-        return self.root.buckets(used)
+        found = self.root.buckets(used)
+        if len(found) > BUCKETS_MAX:
+            raise ImageError(f"corrupt image: it has {len(found)} buckets")
+        return found
 
 
 def _page_sizes() -> Iterator[int]:
@@ -204,14 +209,9 @@ class Bucket:
 
     def pages(self) -> Iterator[tuple[int, int, int]]:
         """(flags, span, depth) of every page of the tree; none for an inline bucket."""
-        waiting = [] if self.inline is not None else [(self.root_page, 1)]
-        while waiting:
-            number, depth = waiting.pop()
-            page, flags, count, span = self._image.page(number)
-            yield flags, span, depth
-            if flags == BRANCH:
-                children = branch_elements(page, count, f"page {number}", b"", None)
-                waiting += [(child, depth + 1) for _, child in children]
+        if self.inline is None:
+            for leaf, span, depth in self._walk(None, backwards=False):
+                yield BRANCH if leaf is None else LEAF, span, depth + 1
 
     def get(self, key: bytes) -> bytes | None:
         """The value of one key: one page of each level is read."""
@@ -248,18 +248,28 @@ class Bucket:
         if self.inline is not None:
             yield _inline_elements(self.name, self.inline)
             return
+        for leaf, _, _ in self._walk(used, backwards):
+            if leaf is not None:
+                yield leaf
+
+    def _walk(
+        self, used: PageMap | None, backwards: bool
+    ) -> Iterator[tuple[list[Element] | None, int, int]]:
+        """(elements or None for a branch, span, depth) of every page. The walk ends, because it
+        reads no page twice."""
         image = self._image
+        used = used or PageMap(image.meta.high_water)
         # (page, least key, first key beyond or None, depth)
         waiting: list[tuple[int, bytes, bytes | None, int]] = [(self.root_page, b"", None, 0)]
         while waiting:
             number, low, high, depth = waiting.pop()
             page, flags, count, span = image.page(number)
-            if used is not None:
-                used.mark(number, span)
+            used.mark(number, span)
             where = f"page {number}"
             if flags == LEAF:
-                yield leaf_elements(page, count, where, low, high)
+                yield leaf_elements(page, count, where, low, high), span, depth
                 continue
+            yield None, span, depth
             if depth == DEPTH_MAX:
                 raise ImageError(f"corrupt image, {where}: the tree is too deep")
             children = branch_elements(page, count, where, low, high)
@@ -300,6 +310,7 @@ def leaf_elements(
         if start < data_at or end > end_of_page:
             raise ImageError(f"corrupt image, {where}: an element lies outside")
         elements.append((flags, page[start:middle], page[middle:end]))
+        data_at = end  # elements that overlap could fill the memory
         at += ELEMENT_BYTES
     _check_order([key for _, key, _ in elements], where, low, high)
     return elements
@@ -320,6 +331,7 @@ def branch_elements(
         if start < data_at or start + key_bytes > len(page):
             raise ImageError(f"corrupt image, {where}: an element lies outside")
         children.append((page[start : start + key_bytes], child))
+        data_at = start + key_bytes
         at += ELEMENT_BYTES
     _check_order([key for key, _ in children], where, low, high)
     return children

@@ -102,7 +102,11 @@ def _is_free(fs: FileSystem, path: str) -> bool:
 
 
 def _has_own_log_directory(target: DataDir) -> bool:
-    return target.wal != DataDir.at(target.root).wal
+    return _log_from_member(target).split(os.sep)[0] == os.pardir
+
+
+def _log_from_member(target: DataDir) -> str:
+    return os.path.relpath(os.path.realpath(target.wal), os.path.realpath(target.member))
 
 
 @contextmanager
@@ -111,7 +115,7 @@ def _staging(fs: FileSystem, target: DataDir) -> Iterator[DataDir]:
     root = os.path.join(target.root, STAGING_NAME)
     own_wal = target.wal if _has_own_log_directory(target) else ""
     existed = {path: fs.exists(path) for path in (target.root, target.wal)}
-    staging = DataDir.at(root, own_wal)
+    staging = DataDir.at(root, own_wal or os.path.join(root, "member", _log_from_member(target)))
     try:
         yield staging
         fs.rename(staging.member, target.member)

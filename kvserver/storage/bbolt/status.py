@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from google.protobuf.message import DecodeError
 from google_crc32c import extend as extend_crc
 
+from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY, META, STORAGE_VERSION
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.reader import Image, PageMap
-from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, main_of
+from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +24,7 @@ class Status:
     revision: int
     """The revision of the last record; 0 if there is none."""
     total_keys: int
-    """Records of all buckets, as 3.4 and 3.5 count them."""
+    """Keys that exist at that revision, as etcd counts them since 3.6."""
     total_bytes: int
     """The image without its digest."""
     version: str
@@ -32,18 +34,27 @@ class Status:
 def image_status(image: Image) -> Status:
     """One pass over everything, which also proves that the image is sound (S3)."""
     used = PageMap(image.meta.high_water)
-    checksum = total = revision = 0
+    checksum = revision = 0
+    keys: set[bytes] = set()
     version = b""
     for bucket in image.buckets(used):
         checksum = extend_crc(checksum, bucket.name)
         for pairs in bucket.items(used):
-            total += len(pairs)
             checksum = extend_crc(checksum, b"".join([part for pair in pairs for part in pair]))
             if bucket.name == KEY.encode() and pairs:
                 revision = _revision(pairs[-1][0])
+                for place, record in pairs:
+                    (keys.discard if is_tombstone(place) else keys.add)(_key(place, record))
             if bucket.name == META.encode():
                 version = dict(pairs).get(STORAGE_VERSION, version)
-    return Status(checksum, revision, total, image.size_bytes, version.decode(errors="replace"))
+    return Status(checksum, revision, len(keys), image.size_bytes, version.decode(errors="replace"))
+
+
+def _key(place: bytes, record: bytes) -> bytes:
+    try:
+        return kv_pb2.KeyValue.FromString(record).key
+    except DecodeError:
+        raise ImageError(f"the record at {place[:32].hex()} is no key-value") from None
 
 
 def _revision(key: bytes) -> int:

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import struct
+from itertools import islice
 
 import pytest
 from hypothesis import given, settings
@@ -106,7 +107,7 @@ def test_each_damage_is_reported_with_its_page(content: bytes, words: str) -> No
 def test_cycle_of_pages_is_detected() -> None:
     """Without the map of used pages it is the bound on depth, or the order of the keys."""
     looped = put(TREE, TOP_PAGE * 4096 + 24, struct.pack("<Q", TOP_PAGE))
-    with pytest.raises(ImageError, match=r"too deep|out of order"), opened(looped) as image:
+    with pytest.raises(ImageError, match=r"used twice"), opened(looped) as image:
         for bucket in image.buckets():
             for _ in bucket.items():
                 pass
@@ -199,3 +200,24 @@ def test_page_with_a_huge_size_is_not_read(monkeypatch: pytest.MonkeyPatch) -> N
     assert contents(content) == {b"b": [(b"k", bytes(10_000))]}
     monkeypatch.setattr(reader, "IMAGE_PAGE_RUN_BYTES_MAX", 8192)
     assert refusal(content) == "corrupt image, page 2: overflow 2"
+
+
+@pytest.mark.parametrize("child", [TOP_PAGE, BRANCH_PAGE])
+def test_branch_points_to_a_page_again_every_walk_ends(child: int) -> None:
+    second_child = TOP_PAGE * 4096 + HEADER.size + 16 + 8
+    with opened(put(TREE, second_child, struct.pack("<Q", child))) as image:
+        [bucket] = image.buckets()
+        for walk in (bucket.pages(), bucket.items(), bucket.descending()):
+            with pytest.raises(ImageError):
+                list(islice(walk, 10 * len(RECORDS)))
+
+
+def test_elements_overlap_image_is_rejected() -> None:
+    """Each of thousands of elements could otherwise be a copy of a very long value."""
+    first_value_bytes = LEAF_PAGE * 4096 + HEADER.size + 12
+    assert "lies outside" in refusal(put(TREE, first_value_bytes, struct.pack("<I", 1000)))
+
+
+def test_very_many_buckets_image_is_rejected() -> None:
+    content = write_image([(b"%05d" % number, []) for number in range(reader.BUCKETS_MAX + 1)])
+    assert "buckets" in refusal(content)

@@ -50,7 +50,7 @@ def test_empty_store_has_an_image() -> None:
     image = store_image({})
     assert hashlib.sha256(image).hexdigest() == EMPTY_STORE_SUM
     with opened(image) as found:
-        assert image_status(found) == Status(3900436431, 0, 5, 12288, "3.6.0")
+        assert image_status(found) == Status(3900436431, 0, 0, 12288, "3.6.0")
 
 
 def test_metas_as_a_hot_copy_has_them() -> None:

@@ -81,18 +81,18 @@ def test_status_in_every_format(place: Path, capsys: pytest.CaptureFixture[str])
     for name in ("simple", "json", "fields", "table"):
         assert run(["snapshot", "status", file, "-w", name]) == 0
         shown[name] = capsys.readouterr().out
-    assert shown["simple"] == "e87befcf, 0, 5, 12 kB, 3.6.0\n"
+    assert shown["simple"] == "e87befcf, 0, 0, 12 kB, 3.6.0\n"
     assert shown["json"] == (
-        '{"hash":3900436431,"revision":0,"totalKey":5,"totalSize":12288,"version":"3.6.0"}\n'
+        '{"hash":3900436431,"revision":0,"totalKey":0,"totalSize":12288,"version":"3.6.0"}\n'
     )
     assert shown["fields"] == (
-        '"Hash" : 3900436431\n"Revision" : 0\n"Keys" : 5\n"Size" : 12288\n"Version" : 3.6.0\n'
+        '"Hash" : 3900436431\n"Revision" : 0\n"Keys" : 0\n"Size" : 12288\n"Version" : 3.6.0\n'
     )
     assert shown["table"] == (
         "┌──────────┬──────────┬────────────┬────────────┬─────────┐\n"
         "│   HASH   │ REVISION │ TOTAL KEYS │ TOTAL SIZE │ VERSION │\n"
         "├──────────┼──────────┼────────────┼────────────┼─────────┤\n"
-        "│ e87befcf │        0 │          5 │      12 kB │   3.6.0 │\n"
+        "│ e87befcf │        0 │          0 │      12 kB │   3.6.0 │\n"
         "└──────────┴──────────┴────────────┴────────────┴─────────┘\n"
     )
     assert run(["-w", "json", "snapshot", "status", file]) == 0
@@ -107,7 +107,29 @@ def test_status_needs_no_digest_and_does_not_look_at_it(
     for content in (image, image + bytes(32)):
         (place / "f").write_bytes(content)
         assert run(["snapshot", "status", "f"]) == 0
-        assert ", 4, 8, 12 kB, 3.6.0\n" in capsys.readouterr().out
+        assert ", 4, 1, 12 kB, 3.6.0\n" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "wal", ["r/member/wal/", "./r//member/wal", "{}/r/member/wal", "r/member/log", "r/log", "log/"]
+)
+def test_restore_any_spelling_of_the_log_directory_is_used(place: Path, wal: str) -> None:
+    wal = wal.format(place)
+    assert run(["--data-dir", "r", "snapshot", "--wal-dir", wal, "restore", saved(place)]) == 0
+    assert len(list(place.rglob("*.wal"))) == len(list((place / wal).glob("*.wal"))) == 1
+    for path in (place / "r/member/snap/db", *place.rglob("*.wal")):
+        assert path.stat().st_mode & 0o777 == 0o600
+
+
+def test_compact_and_defrag_symbolic_link_is_not_followed(place: Path) -> None:
+    file = saved(place)
+    (place / "copy").symlink_to("target")
+    assert run(["compact", file, "-o", "copy"]) == 1
+    assert run(["snapshot", "restore", file, "--data-dir=r"]) == 0
+    (place / "target").touch(exist_ok=False)
+    (place / "r/member/snap/db.tmp.0").symlink_to(place / "target")
+    assert run(["defrag", "--data-dir=r"]) == 0
+    assert (place / "target").read_bytes() == b""
 
 
 def test_bad_arguments(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
