@@ -40,6 +40,7 @@ from kvserver.proxy.upstream import (
 )
 from kvserver.proxy.watches import PAUSE_SECONDS, WATCH, Watches
 from kvserver.rpc.health import Health
+from kvserver.rpc.retries import READS
 from kvserver.transport import Call, HttpRequest, HttpResponse, Method, RpcError, Stream
 
 monotonic = SystemClock().monotonic
@@ -48,10 +49,7 @@ SERVICES = [
     for file in (rpc_pb2, lock_pb2, election_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
 ]
-READS = frozenset(
-    {"Range", "MemberList", "Status", "Hash", "HashKV", "LeaseTimeToLive", "LeaseLeases", "Leader"}
-    | {"AuthStatus", "Authenticate", "UserGet", "UserList", "RoleGet", "RoleList"}
-)
+REPEATABLE = READS | {"Authenticate"}
 """They change no data, so another member may be asked as well."""
 OBSERVE = "/v3electionpb.Election/Observe"
 HEALTH_SECONDS_MAX = 5.0
@@ -116,7 +114,7 @@ class GrpcProxy:
         body = self._enter(method, body)
         self._forget_changed(method.name, body)
         try:
-            answer = await self._ask(call, body, is_read=method.name in READS)
+            answer = await self._ask(call, body, is_read=method.name in REPEATABLE)
         finally:
             # Once more: an answer from before the change may have been kept meanwhile.
             self._forget_changed(method.name, body)

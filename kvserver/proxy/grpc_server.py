@@ -25,6 +25,7 @@ from kvserver.proxy.grpc_proxy import Advertised, GrpcProxy, fetch_metrics
 from kvserver.proxy.registration import Registration
 from kvserver.proxy.upstream import Upstream
 from kvserver.rpc.interceptors import error_status
+from kvserver.rpc.retries import mark_writes
 from kvserver.tls import ServerTls, TlsSettings, client_context
 from kvserver.tls.self_signed import self_signed_pair
 from kvserver.transport import Server as Transport
@@ -100,7 +101,9 @@ async def run_server(options: Options, log: Logger) -> None:
     def tell(level: str, message: str, fields: dict[str, Any]) -> None:
         getattr(log, level, log.info)(message, **fields)
 
-    server = Transport(proxy.methods(), proxy, limits, tell, error_status)
+    methods = list(proxy.methods())
+    mark_writes(methods)
+    server = Transport(methods, proxy, limits, tell, error_status)
     monitoring = Transport((), proxy, limits, tell)
     tls = _server_tls(options, log)
     host, port = _address(options["listen_addr"])

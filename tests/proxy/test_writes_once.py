@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import grpc
 import pytest
+from h2.connection import H2Connection
+from h2.events import ResponseReceived
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.rpc_pb2_grpc import KVServicer, KVStub, add_KVServicer_to_server
@@ -75,13 +77,24 @@ def test_write_fails_at_member_is_sent_once_and_unavailable(fronted: Fronted) ->
     assert members.puts == [code for code, _ in failures]
 
 
-def test_write_without_answer_lasts_until_the_deadline(fronted: Fronted) -> None:
-    proxy, _, _ = fronted
-    for _ in range(20):
-        deadline = time.monotonic() + 0.05
-        put = KVStub(proxy.channel).Put.future(rpc.PutRequest(key=b"hang"), 0.05)
-        assert put.code() == Code.DEADLINE_EXCEEDED
-        assert time.monotonic() >= deadline
+def test_write_expires_before_the_clients_timer_is_unavailable(fronted: Fronted) -> None:
+    """The client here has no timer at all, and only sends the header."""
+    proxy, members, _ = fronted
+    headers = [(":method", "POST"), (":scheme", "http"), (":authority", "proxy")]
+    headers += [(":path", "/etcdserverpb.KV/Put"), ("content-type", "application/grpc")]
+    body = rpc.PutRequest(key=b"hang").SerializeToString()
+    client = H2Connection()
+    client.initiate_connection()
+    client.send_headers(1, [*headers, ("te", "trailers"), ("grpc-timeout", "50m")])
+    client.send_data(1, len(body).to_bytes(5) + body, end_stream=True)
+    with socket.create_connection(("127.0.0.1", proxy.port), SECONDS_MAX) as connection:
+        responses: list[ResponseReceived] = []
+        while not responses:
+            connection.sendall(client.data_to_send())
+            events = client.receive_data(connection.recv(65536))
+            responses = [event for event in events if isinstance(event, ResponseReceived)]
+    assert dict(responses[0].headers)[b"grpc-status"] == b"14"
+    assert len(members.puts) <= 1
 
 
 @pytest.mark.parametrize("stopped", ["proxy", "member"])
