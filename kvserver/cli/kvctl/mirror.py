@@ -73,7 +73,7 @@ def make_mirror(
     target = CtlSettings()
     vars(target).update(vars(settings))
     vars(target).update(
-        endpoints=([arguments[0]],),
+        endpoints=arguments,
         user=user or "",
         password=password or "",
         cacert=dest_cacert,
