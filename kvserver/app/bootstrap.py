@@ -42,6 +42,7 @@ from kvserver.storage.mvcc.store import Store
 from kvserver.storage.snap import Snapshotter, StartingPoint, open_at_newest
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from kvserver.storage.wal import Wal, WalMetadata, decode_metadata, encode_metadata, has_segments
+from kvserver.storage.wal.errors import WAYS_OUT
 
 if TYPE_CHECKING:
     from kvserver.rafthttp.joining import Joined
@@ -116,7 +117,7 @@ def recover(
         if backend.marks.consistent_index:
             raise FatalError(
                 f"{backend_path!r} holds applied entries but {wal_dir!r} holds no log: the "
-                "write-ahead log is missing. Put it back, or restore this member from a snapshot"
+                f"write-ahead log is missing. Put it back if you can. {WAYS_OUT}"
             )
         return _found(fs, wal_dir, founding, snapshotter, backend, log, segment_bytes)
     return _reopen(fs, snap_dir, wal_dir, founding, snapshotter, backend, log, segment_bytes)
@@ -249,7 +250,7 @@ def _reopen(
     if applied > last:
         raise FatalError(
             f"the backend has applied entry {applied}, but the log ends at {last}: the write-ahead "
-            "log was damaged or replaced. Restore this member from a snapshot"
+            f"log was damaged or replaced. {WAYS_OUT}"
         )
     found = point.contents.hard_state
     hard_state = HardState(found.term, found.vote, max(found.commit, applied))

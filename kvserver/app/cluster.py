@@ -16,6 +16,7 @@ from kvserver.member.entry_forms import NEW_FORMS_SINCE, UNDECIDED
 from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import CallbackWaiter
 from kvserver.member.runtime import Runtime
+from kvserver.membership.legacy_requests import refuse_v2_keys
 from kvserver.proto import membership_pb2
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.versions import VersionMonitor, Versions
@@ -25,6 +26,8 @@ FAST_FORWARD_SECONDS_MAX = 5.0
 PROPOSE_RETRY_SECONDS = 0.2
 VERSION_GRACE_SECONDS = 2.0
 VERSION_ASK_SECONDS = 0.1
+V2_CHECK_SECONDS = 5.0
+NO_V2_API_SINCE = (3, 6)
 
 
 class ClusterMember:
@@ -113,6 +116,7 @@ class ClusterMember:
 
     async def _take_part(self) -> None:
         await self._publish()
+        self._run(self._warn_of_v2_keys())
         term = 0
         while True:
             term = await self._member.term_started(after=term)
@@ -147,6 +151,7 @@ class ClusterMember:
             await member.leader_known()
             try:
                 await member.reads.readable()
+                self._check_v2_keys()
                 await self._learn_versions()
                 await self._propose_attributes()
                 break
@@ -192,3 +197,21 @@ class ClusterMember:
         self._member.proposals.propose(Kind.CLUSTER_MEMBER_ATTR_SET, request, waiter)
         if (error := await outcomes.get()) is not None:
             raise error
+
+    # -- keys of the v2 API, which arrive from members up to 3.5 with the log or a snapshot
+
+    def _check_v2_keys(self) -> None:
+        if self._config.drops_v2_keys:
+            self._membership.remove_v2_keys("", is_recursive=True)
+        else:
+            refuse_v2_keys(self._membership)
+
+    async def _warn_of_v2_keys(self) -> None:
+        """A running member continues, or else one v2 request could cost the cluster its quorum."""
+        while self._forms.cluster_version < NO_V2_API_SINCE and not self._config.drops_v2_keys:
+            try:
+                refuse_v2_keys(self._membership)
+            except errors.FatalError as error:
+                self._log.error("this member will refuse to start again", error=str(error))
+                return
+            await asyncio.sleep(V2_CHECK_SECONDS)

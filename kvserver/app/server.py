@@ -9,6 +9,7 @@ import random
 from typing import Any
 
 from kvserver.app.bootstrap import Recovered, defragment_if_worth_it, recover
+from kvserver.app.convert import Limits, from_etcd
 from kvserver.app.listeners import Listeners
 from kvserver.app.member import Core, Dependencies
 from kvserver.app.new_cluster import new_cluster_from
@@ -34,7 +35,6 @@ from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_log import AuthorLog
-from kvserver.storage.bbolt.convert import from_etcd
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.transport import Server as Transport
@@ -76,7 +76,8 @@ class MemberServer:
     def _recover(self) -> Recovered:
         config = self._config
         if holds_etcd_database(self._fs, self._layout):
-            from_etcd(self._fs, self._layout, self._clock.monotonic, self._log)
+            limits = Limits(config.quota_bytes, config.max_learners, config.drops_v2_keys)
+            from_etcd(self._fs, self._layout, limits, self._clock.monotonic, self._log)
         if config.quota_bytes > QUOTA_BYTES_WARN:
             self._log.warn("quota exceeds the recommended maximum", quota_bytes=config.quota_bytes)
         founding = new_cluster_from(config, self._listeners.dialling)

@@ -10,8 +10,6 @@ Owner: the loop.
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
@@ -23,6 +21,7 @@ from kvserver.apply.quota import LEASE_COST_BYTES, put_cost, txn_cost
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.lease import Lessor
 from kvserver.membership.cluster import Membership
+from kvserver.membership.legacy_requests import apply_legacy
 from kvserver.proto import internal_pb2, legacy_pb2, membership_pb2, rpc_pb2
 from kvserver.proto.plain import PlainPut, PlainTxn
 from kvserver.storage.mvcc.compaction import CompactionJob
@@ -45,8 +44,6 @@ REFUSED_WHEN_CORRUPT: Final = frozenset(
     }
 )
 """Rejected while there is a CORRUPT alarm (spec/kv.md L8)."""
-
-LEGACY_ATTRIBUTES_PATH: Final = re.compile("/0/members/([0-9a-f]{1,16})/attributes")
 
 
 class Space(Protocol):
@@ -254,17 +251,7 @@ class Applier:
         return self.store.revision, b""
 
     def _legacy(self, request: legacy_pb2.Request, now: float) -> Result:
-        """Attributes and the cluster version as releases up to 3.5 publish them. The keys of the
-        v2 API, whose paths may be any bytes, aren't stored."""
-        is_put = request.Method == "PUT"
-        member = LEGACY_ATTRIBUTES_PATH.fullmatch(str(request.Path))
-        if is_put and request.Path == "/0/version":
-            self.membership.set_version(request.Val)
-        elif is_put and member is not None:
-            fields = json.loads(request.Val)
-            self.membership.set_attributes(
-                int(member[1], 16), fields.get("name", ""), fields.get("clientURLs") or ()
-            )
+        apply_legacy(request, self.membership)
         return self.store.revision, b""
 
     def _nothing(self, request: Any, now: float) -> Result:

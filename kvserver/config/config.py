@@ -172,6 +172,10 @@ class Config(NamedTuple):
         """Maximum size of the database; a negative value means no limit."""
         return self.quota_backend_bytes or QUOTA_BYTES_DEFAULT
 
+    @property
+    def drops_v2_keys(self) -> bool:
+        return self.v2_deprecation != "write-only"
+
     def has_feature(self, gate: str) -> bool:
         return self.feature_gates[gate]
 

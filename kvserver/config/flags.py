@@ -186,7 +186,8 @@ _group(
     ("max-learners", INT, "1", "Maximum number of learners; must be the same on all members."),
     ("v2-deprecation",
      list_of("write-only", "write-only-skip-check", "write-only-drop-data", "gone"),
-     "write-only", "Removed. (no effect)", NO_FILE_KEY),
+     "write-only", "Any other value starts the member although keys of the v2 API get lost.",
+     NO_FILE_KEY),
 )  # fmt: skip
 
 _CLIENT, _PEER = "client-transport-security.", "peer-transport-security."

@@ -34,14 +34,15 @@ def apply_conf_change(entry: Entry, node: RawNode, membership: Membership) -> Ap
         )
     refusal = None
     try:
-        _change_membership(change, entry.index, membership)
+        change_membership(change, entry.index, membership)
     except errors.RequestError as error:
         refusal = error
         change = change._replace(node_id=0)
     return AppliedConfChange(change.id, node.apply_conf_change(change), refusal)
 
 
-def _change_membership(change: ConfChange, index: int, membership: Membership) -> None:
+def change_membership(change: ConfChange, index: int, membership: Membership) -> None:
+    """Raises `RequestError` for an invalid change, which has no effect."""
     kind = int(change.type)
     if kind == REMOVE:
         member, is_promote = Member(change.node_id), False

@@ -19,6 +19,9 @@ from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 
 ADD_VOTER, REMOVE, UPDATE, ADD_LEARNER = range(4)
 """raftpb.ConfChangeType, by number."""
+V2_KEY_PREFIX = b"v2Key"
+"""Of the rows in `meta` that name keys of the v2 API."""
+V2_PATH_BYTES_MAX = 400
 
 
 class Tables(Protocol):
@@ -173,6 +176,23 @@ class Membership:
         record = json.dumps(fields, separators=(",", ":")).encode()
         self._tables.put("cluster", b"downgrade", record)
 
+    # -- keys of the v2 API, which members up to 3.5 keep next to the membership
+
+    def v2_keys(self) -> list[str]:
+        """The names of those that may exist in the cluster. Their values are not stored."""
+        names = (key for key, _ in self._tables.items("meta") if key.startswith(V2_KEY_PREFIX))
+        return [name[len(V2_KEY_PREFIX) :].decode(errors="replace") for name in names]
+
+    def add_v2_key(self, path: str) -> None:
+        self._tables.put("meta", _v2_row(path), b"")
+
+    def remove_v2_keys(self, path: str, *, is_recursive: bool) -> None:
+        self._tables.delete("meta", _v2_row(path))
+        if is_recursive:
+            for key, _ in self._tables.items("meta"):
+                if key.startswith(_v2_row(path + "/")):
+                    self._tables.delete("meta", key)
+
     def _save(self, member: Member) -> None:
         self._members[member.id] = member
         self._tables.put("members", format_id(member.id).encode(), encode_member(member))
@@ -182,3 +202,7 @@ class Membership:
         self._removed.add(number)
         self._tables.delete("members", format_id(number).encode())
         self._tables.put("members_removed", format_id(number).encode(), b"removed")
+
+
+def _v2_row(path: str) -> bytes:
+    return V2_KEY_PREFIX + path.encode(errors="replace")[:V2_PATH_BYTES_MAX]

@@ -6,12 +6,14 @@ Members up to 3.5 take the membership of an installed snapshot from here, so it 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from kvserver.errors import KeydeckError
-from kvserver.membership.cluster import Membership
-from kvserver.membership.codec import encode_attributes, encode_peer_attributes
+from kvserver.membership.cluster import Membership, Tables
+from kvserver.membership.codec import encode_attributes, encode_member, encode_peer_attributes
 from kvserver.membership.ids import format_id
+from kvserver.membership.legacy_requests import KEYS_DIRECTORY
 from kvserver.membership.types import Member
 
 
@@ -21,6 +23,7 @@ class LegacyMembership(NamedTuple):
     members: tuple[Member, ...] = ()
     removed: tuple[int, ...] = ()
     version: str = ""
+    v2_keys: tuple[str, ...] = ()
 
 
 def encode_legacy_image(membership: Membership) -> bytes:
@@ -57,16 +60,39 @@ def _directory(path: str, files: dict[str, str]) -> dict[str, Any]:
 def decode_legacy_image(image: bytes) -> LegacyMembership:
     """Decode an image of any release. Raises KeydeckError for invalid data."""
     try:
-        zero = json.loads(image)["Root"]["Children"]["0"]["Children"]
+        root = json.loads(image)["Root"]["Children"]
+        zero = root["0"]["Children"]
         nodes = zero.get("members", {}).get("Children") or {}
         removed = zero.get("removed_members", {}).get("Children") or {}
         return LegacyMembership(
             tuple(_member(int(number, 16), node["Children"]) for number, node in nodes.items()),
             tuple(int(number, 16) for number in removed),
             str(zero.get("version", {}).get("Value", "")),
+            tuple(_keys(root["1"])) if "1" in root else (),
         )
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise KeydeckError(f"the snapshot's membership is unreadable: {error!r}") from None
+
+
+def store_legacy_membership(tables: Tables, found: LegacyMembership) -> None:
+    """Write the membership of an image into tables that have no members yet."""
+    for member in found.members:
+        tables.put("members", format_id(member.id).encode(), encode_member(member))
+    for number in found.removed:
+        tables.put("members_removed", format_id(number).encode(), b"removed")
+    if found.version:
+        tables.put("cluster", b"clusterVersion", found.version.encode())
+    membership = Membership(tables)
+    for key in found.v2_keys:
+        membership.add_v2_key(key)
+
+
+def _keys(node: dict[str, Any]) -> Iterator[str]:
+    if node.get("Children") is None:
+        yield node["Path"].removeprefix(KEYS_DIRECTORY)
+    else:
+        for child in node["Children"].values():
+            yield from _keys(child)
 
 
 def _member(number: int, files: dict[str, Any]) -> Member:

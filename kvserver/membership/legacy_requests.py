@@ -5,10 +5,47 @@ this one; ours apply both."""
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable
 
+from kvserver.errors import FatalError
+from kvserver.membership.cluster import Membership
 from kvserver.membership.ids import format_id
 from kvserver.proto import legacy_pb2
+
+ATTRIBUTES_PATH = re.compile("/0/members/([0-9a-f]{1,16})/attributes")
+KEYS_DIRECTORY = "/1"
+"""Contains the keys of the v2 API."""
+
+
+def apply_legacy(request: legacy_pb2.Request, membership: Membership) -> None:
+    """Apply attributes and the cluster version. Of the v2 API's keys only the names are recorded.
+    Conditions and TTLs are ignored, so there may be more names than keys."""
+    raw: str | bytes = request.Path  # bytes if it isn't UTF-8
+    path = raw if isinstance(raw, str) else raw.decode(errors="replace")
+    is_put = request.Method == "PUT"
+    if is_put and path == "/0/version":
+        membership.set_version(request.Val)
+    elif is_put and (member := ATTRIBUTES_PATH.fullmatch(path)):
+        fields = json.loads(request.Val)
+        urls = fields.get("clientURLs") or ()
+        membership.set_attributes(int(member[1], 16), fields.get("name", ""), urls)
+    elif path.startswith(KEYS_DIRECTORY):
+        key = path.removeprefix(KEYS_DIRECTORY)
+        if request.Method in ("PUT", "POST") and not request.Dir:
+            membership.add_v2_key(key)
+        elif request.Method == "DELETE" and not (request.PrevValue or request.PrevIndex):
+            membership.remove_v2_keys(key, is_recursive=request.Recursive)
+
+
+def refuse_v2_keys(membership: Membership) -> None:
+    """Raise `FatalError` if the cluster may have keys of the v2 API."""
+    if keys := membership.v2_keys():
+        raise FatalError(
+            f"the cluster has keys of the v2 API, such as {keys[0]!r}, which Keydeck would lose. "
+            "Copy what you need to the v3 API, then repeat this with "
+            "--v2-deprecation=write-only-drop-data"
+        )
 
 
 def put_attributes(number: int, name: str, client_urls: Iterable[str]) -> legacy_pb2.Request:

@@ -20,9 +20,9 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
 
 from kvserver.limits import SNAPSHOT_READ_BYTES
-from kvserver.membership.codec import encode_conf_state, encode_member
+from kvserver.membership.codec import encode_conf_state
 from kvserver.membership.ids import format_id
-from kvserver.membership.legacy_image import LegacyMembership, decode_legacy_image
+from kvserver.membership.legacy_image import decode_legacy_image, store_legacy_membership
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.logs import Logger
 from kvserver.raft import Snapshot
@@ -34,9 +34,9 @@ from kvserver.rafthttp.timeout_reader import TimeoutReader
 from kvserver.rafthttp.transfer import TransferLimits, let_go
 from kvserver.storage.backend.api import FileBackend, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.backend.tables import CLUSTER, KEY, MEMBERS, MEMBERS_REMOVED
+from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.importer import Importer
-from kvserver.storage.bbolt.reader import Image, PageMap
+from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.mvcc.restore import IndexBuilder, ReceivedIndex
 from kvserver.transport import HttpRequest, HttpResponse
@@ -165,20 +165,18 @@ class SnapshotReceiver:
 
     async def _fill(self, backend: FileBackend, image: Image, snapshot: Snapshot) -> IndexBuilder:
         importer, builder = Importer(backend), IndexBuilder()
-        used = PageMap(image.meta.high_water)
         members = decode_legacy_image(snapshot.data)
-        for bucket in image.buckets(used):
-            table = bucket.name.decode(errors="replace")
-            if table != KEY:
-                importer.small_table(bucket, used)
+        for table, slices in image.tables():
+            if table != KEY.encode():
+                importer.small_table(table, slices)
                 continue
-            for number, pairs in enumerate(importer.record_slices(bucket, used)):
+            for number, pairs in enumerate(importer.record_slices(slices)):
                 builder.add(pairs)
                 if importer.is_flush_due:
                     await self._flush(backend)
                 elif number % LEAVES_PER_SLICE == 0:
                     await asyncio.sleep(0)
-        _put_members(backend, members)
+        store_legacy_membership(backend, members)  # up to 3.5, the image's table may be outdated
         conf_state = encode_conf_state(snapshot.conf_state)
         backend.commit_marks(snapshot.index, snapshot.term, conf_state)
         await self._flush(backend)
@@ -203,13 +201,3 @@ class SnapshotReceiver:
         except asyncio.CancelledError:
             await ended  # the file is not to be closed under the flush thread's hands
             raise
-
-
-def _put_members(backend: FileBackend, members: LegacyMembership) -> None:
-    """Up to etcd 3.5 the membership is in the snapshot's data and not in the image."""
-    for member in members.members:
-        backend.put(MEMBERS, format_id(member.id).encode(), encode_member(member))
-    for number in members.removed:
-        backend.put(MEMBERS_REMOVED, format_id(number).encode(), b"removed")
-    if members.version:
-        backend.put(CLUSTER, b"clusterVersion", members.version.encode())

@@ -13,7 +13,9 @@
 Keydeck's own files are inside `member/`, where etcd ignores them; the log is locked as etcd locks
 it, so neither server starts on a directory that the other one is using.
 
-`snap/db` may also be etcd's own database. The server converts it at the start (bbolt/convert.py).
+`snap/db` may also be etcd's own database. The server converts it at the start (app/convert.py).
+
+What root creates in the directory of another user, such as with `kvutl`, is given to that user.
 
 Format numbers: 1 = everything above, the log and snapshot files in etcd's own formats, LMDB
 tables as in spec/storage.md §4.1. 2 = the database may contain a partial flush; a directory of
@@ -29,21 +31,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
 from kvserver.errors import FatalError
 from kvserver.observability.logs import NULL_LOGGER, Logger
-from kvserver.storage.filesystem import DIRECTORY_MODE, FILE_MODE, FileSystem
+from kvserver.storage.filesystem import DIRECTORY_MODE, FILE_MODE, LOST_AND_FOUND, FileSystem
 
 FORMAT = 2
 LOCK_NAME = "keydeck.lock"
 FORMAT_NAME = "keydeck.format"
-KNOWN_NAMES = frozenset({"member", "fixtures"})
+KNOWN_NAMES = frozenset({"member", "fixtures", LOST_AND_FOUND})
 BBOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
 BBOLT_MAGIC_OFFSET = 16
 FORMAT_FILE_BYTES_MAX = 32
-OLD_DATABASE_NAME = "db.before-conversion"
-"""The database in the other program's format, until the converted one has replaced it."""
 OTHERS = 0o007
 """The permission bits of users who are neither the owner nor in the group."""
 
@@ -90,12 +91,22 @@ class DataDir(NamedTuple):
 class DataDirLock:
     """Held for the life of the process, or until `release`."""
 
-    def __init__(self, fs: FileSystem, handle: int) -> None:
+    def __init__(self, fs: FileSystem, layout: DataDir, handle: int) -> None:
         self._fs = fs
+        self._layout = layout
         self._handle = handle
 
     def release(self) -> None:
-        self._fs.close(self._handle)
+        """Leave the directory usable for its owner, and one of etcd without Keydeck's files."""
+        fs, layout = self._fs, self._layout
+        with suppress(OSError):
+            if holds_etcd_database(fs, layout):
+                for name in {FORMAT_NAME, LOCK_NAME} & set(fs.listdir(layout.member)):
+                    fs.unlink(os.path.join(layout.member, name))
+            for path, _ in _paths_with_modes(fs, layout):
+                if path not in (layout.root, layout.wal):  # these may be mount points
+                    fs.copy_owner(layout.snap, path)
+        fs.close(self._handle)
 
 
 def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataDirLock:
@@ -103,18 +114,55 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
 
     The log's own directory is not made here: `Wal.create` makes it whole. Raises `DataDirError`.
     """
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(etcd_excluded(fs, layout))
+            _make_directories(fs, layout)
+            lock = _lock(fs, layout)
+        except OSError as error:
+            raise DataDirError(
+                f"cannot access data directory: mkdir {layout.root}: "
+                f"{(error.strerror or str(error)).lower()}. The server's user must be able to "
+                "write to it"
+            ) from error
+        _check(fs, layout, lock, log)
+    return lock
+
+
+@contextmanager
+def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
+    """Keep etcd from opening its database, if the directory has one. Raises `DataDirLocked` if etcd
+    is running. It always holds the end of its log, but not the database during a defragmentation;
+    the log may be in a directory that the caller doesn't know."""
+    if not holds_etcd_database(fs, layout):
+        yield
+        return
+    handle = fs.open(layout.database)
     try:
-        _make_directories(fs, layout)
-        lock = _lock(fs, layout)
-    except OSError as error:
-        raise DataDirError(
-            f"cannot access data directory: mkdir {layout.root}: "
-            f"{(error.strerror or str(error)).lower()}. The server's user must be able to write to "
-            "it"
-        ) from error
+        if not fs.share(handle) or _is_log_locked(fs, layout):
+            raise DataDirLocked(
+                f"the data directory {layout.root!r} is in use by another server: stop it first"
+            )
+        yield
+    finally:
+        fs.close(handle)
+
+
+def _is_log_locked(fs: FileSystem, layout: DataDir) -> bool:
+    names = fs.listdir(layout.wal) if fs.is_dir(layout.wal) else []
+    segments = [name for name in names if name.endswith(".wal")]
+    if not segments:
+        return False
+    handle = fs.open(os.path.join(layout.wal, segments[-1]))
+    try:
+        return not fs.lock(handle)
+    finally:
+        fs.close(handle)
+
+
+def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> None:
     try:
         _look_around(fs, layout, log)
-        _finish_conversion(fs, layout)
         if not holds_etcd_database(fs, layout):
             _check_format(fs, layout)
         _close_to_others(fs, layout, log)
@@ -124,7 +172,6 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
         if isinstance(error, OSError):
             raise DataDirError(f"cannot use {layout.root!r}: {error}") from error
         raise
-    return lock
 
 
 def _make_directories(fs: FileSystem, layout: DataDir) -> None:
@@ -159,7 +206,7 @@ def _lock(fs: FileSystem, layout: DataDir) -> DataDirLock:
         )
     fs.truncate(handle, 0)
     fs.write(handle, f"{os.getpid()}\n".encode(), 0, sync=False)
-    return DataDirLock(fs, handle)
+    return DataDirLock(fs, layout, handle)
 
 
 def _look_around(fs: FileSystem, layout: DataDir, log: Logger) -> None:
@@ -212,33 +259,20 @@ def holds_etcd_database(fs: FileSystem, layout: DataDir) -> bool:
     return head[BBOLT_MAGIC_OFFSET:] == BBOLT_MAGIC
 
 
-def replace_database(fs: FileSystem, layout: DataDir, converted: str) -> None:
-    """Put the converted database in place. The old one stays until `remove_old_database`."""
-    fs.rename(layout.database, _old_database(layout))
-    fs.rename(converted, layout.database)
-    fs.sync_dir(layout.snap)
-
-
-def remove_old_database(fs: FileSystem, layout: DataDir) -> None:
-    fs.unlink(_old_database(layout))
-    fs.sync_dir(layout.snap)
-
-
-def _old_database(layout: DataDir) -> str:
-    return os.path.join(layout.snap, OLD_DATABASE_NAME)
-
-
-def _finish_conversion(fs: FileSystem, layout: DataDir) -> None:
-    """Continue after a crash during or after `replace_database`."""
-    if not fs.exists(_old_database(layout)):
-        return
-    if not fs.exists(layout.database):
-        fs.rename(_old_database(layout), layout.database)
+@contextmanager
+def replacing_database(fs: FileSystem, layout: DataDir) -> Iterator[str]:
+    """Yields the path for a new database, which then replaces the old one in one step and gets its
+    owner and mode. After an error it is deleted; after a crash `remove_leftovers` does that."""
+    new = layout.database + ".tmp.new"
+    try:
+        yield new
+        with suppress(OSError):  # some volumes reject chmod
+            fs.set_mode(new, fs.mode(layout.database))
+        fs.copy_owner(layout.database, new)
+        fs.rename(new, layout.database)
         fs.sync_dir(layout.snap)
-        return
-    if not holds_etcd_database(fs, layout):
-        write_format(fs, layout)
-    remove_old_database(fs, layout)
+    finally:
+        remove_leftovers(fs, layout)
 
 
 def write_format(fs: FileSystem, layout: DataDir) -> None:

@@ -20,6 +20,7 @@ import fcntl
 import os
 import shutil
 import struct
+from contextlib import suppress
 from typing import Protocol
 
 from kvserver.observability.logs import NULL_LOGGER, Logger
@@ -28,6 +29,8 @@ NOT_SUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM)
 """Errors of kernels, filesystems and sandboxes that don't know a call or a flag."""
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
+LOST_AND_FOUND = "lost+found"
+"""A directory at a mount point that has only this entry is empty."""
 
 
 class FileSystem(Protocol):
@@ -65,6 +68,9 @@ class FileSystem(Protocol):
     def lock(self, handle: int) -> bool:
         """Take the exclusive lock without waiting; False if another handle has it."""
 
+    def share(self, handle: int) -> bool:
+        """Take the lock of a reader of a bbolt file; False if a writer has the file."""
+
     def rename(self, source: str, target: str) -> None: ...
 
     def unlink(self, path: str) -> None: ...
@@ -88,6 +94,9 @@ class FileSystem(Protocol):
         """The permission bits."""
 
     def set_mode(self, path: str, mode: int) -> None: ...
+
+    def copy_owner(self, model: str, path: str) -> None:
+        """If this process is root and `path` is root's, give it the user and group of `model`."""
 
 
 class RealFileSystem:
@@ -167,8 +176,11 @@ class RealFileSystem:
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
-            return _lock_whole_file(handle)
+            return _flock(handle, fcntl.LOCK_EX)  # as etcd does on kernels before 3.15
         return True
+
+    def share(self, handle: int) -> bool:
+        return _flock(handle, fcntl.LOCK_SH)
 
     def rename(self, source: str, target: str) -> None:
         os.rename(source, target)
@@ -206,6 +218,12 @@ class RealFileSystem:
     def set_mode(self, path: str, mode: int) -> None:
         os.chmod(path, mode)
 
+    def copy_owner(self, model: str, path: str) -> None:
+        if os.geteuid() == 0 and os.lstat(path).st_uid == 0:
+            wanted = os.stat(model)
+            with suppress(PermissionError):  # root without CAP_CHOWN, as in containers
+                os.lchown(path, wanted.st_uid, wanted.st_gid)
+
 
 def _write_synced(handle: int, data: bytes, offset: int) -> None:
     """One call that writes and waits: the thread gives up the GIL once per batch, and small
@@ -216,10 +234,9 @@ def _write_synced(handle: int, data: bytes, offset: int) -> None:
         written += os.pwritev(handle, (rest,), offset + written, os.RWF_DSYNC)
 
 
-def _lock_whole_file(handle: int) -> bool:
-    """The lock that etcd takes on kernels without open-file-description locks (before 3.15)."""
+def _flock(handle: int, kind: int) -> bool:
     try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(handle, kind | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import threading
+import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -13,7 +14,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.support.cluster_proc import (
     CALL_SECONDS_MAX,
     KEYDECK,
-    Cluster,
+    SECONDS_MAX,
     ClusterMember,
     cluster_of,
 )
@@ -73,7 +74,7 @@ def change_program(member: ClusterMember, program: Sequence[str], *, kills: bool
 
 
 @pytest.mark.parametrize("kills", [False, True])
-@pytest.mark.parametrize("line", sorted(RELEASES))
+@pytest.mark.parametrize("line", RELEASES)
 def test_keydeck_continues_on_the_data_directory_of_etcd(
     line: str, kills: bool, tmp_path: Path
 ) -> None:
@@ -84,52 +85,74 @@ def test_keydeck_continues_on_the_data_directory_of_etcd(
         change_program(member, KEYDECK, kills=kills)
         assert state(member) == before
         member.put(b"new", b"1")
-        if line == "3.7":  # Keydeck alone raises the cluster version, which older releases reject
-            before = state(member)
-            change_program(member, command(line), kills=kills)
-            assert state(member) == before
+        before = state(member)
+        change_program(member, command("3.7"), kills=kills)  # Keydeck has raised the version
+        assert state(member) == before
 
 
-class Writer:
-    """Writes numbered keys from a thread; `acknowledged` has those that must not be lost."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.acknowledged = 0
-        self._cluster = cluster
-        self._stops = threading.Event()
-        self._thread = threading.Thread(target=self._run)
-
-    def __enter__(self) -> Writer:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._stops.set()
-        self._thread.join()
-
-    def _run(self) -> None:
-        while not self._stops.is_set():
-            number = self.acknowledged
-            # The client of a member that is stopped waits until it runs again.
-            self._cluster[number % 3].put(b"w%06d" % number, b"x")
-            self.acknowledged = number + 1
+def refusal(member: ClusterMember, *flags: str) -> str:
+    """Start Keydeck on the stopped member's directory; returns the log with which it ends."""
+    process = dataclasses.replace(member.process, command=KEYDECK, flags=flags, process=None)
+    process.spawn()
+    assert process.wait_exit(SECONDS_MAX) == 1, process.log()
+    return process.log()
 
 
-@pytest.mark.parametrize(("line", "moved"), [("3.5", 2), ("3.7", 3)])
-def test_cluster_changes_its_program_member_by_member(
-    line: str, moved: int, tmp_path: Path
-) -> None:
-    """There and back under load. One etcd 3.5 stays, so that the cluster version does."""
-    etcd = command(line)
-    with cluster_of(tmp_path, etcd, etcd, etcd, flags=SHORT_LOG) as cluster:
-        with Writer(cluster) as writer:
-            for program in (KEYDECK, etcd):
-                for member in cluster.members[:moved]:
-                    change_program(member, program)
-                    seen = writer.acknowledged
-                    member.put(b"after", b"%d" % seen)
-        request = rpc.RangeRequest(key=b"w", range_end=b"x", count_only=True)
-        for member in cluster.members:
-            found = member.kv.Range(request, timeout=CALL_SECONDS_MAX)
-            assert found.count >= writer.acknowledged > 0
-        assert len(cluster.wait_equal(cluster[0].put(b"last", b""))) == 1
+def put_v2(member: ClusterMember, key: str, method: str = "PUT") -> None:
+    url = f"http://{member.process.endpoint}/v2/keys/{key}"
+    urlopen(Request(url, b"value=v", method=method), timeout=CALL_SECONDS_MAX).close()
+
+
+@pytest.mark.parametrize("puts", [0, 60], ids=["in the log", "in the snapshot"])
+def test_conversion_drops_v2_keys_only_if_told_to(puts: int, tmp_path: Path) -> None:
+    with cluster_of(tmp_path, command("3.4"), flags=(*SHORT_LOG, "--enable-v2")) as cluster:
+        member = cluster[0]
+        put_v2(member, "deleted")
+        put_v2(member, "deleted", "DELETE")
+        put_v2(member, "service/k")
+        for _ in range(puts):
+            member.put(b"k", b"v")
+        member.process.terminate()
+        assert "v2 API, such as '/service/k'" in refusal(member)
+        member.process.start()
+        assert '"value":"v"' in member.process.http_get("/v2/keys/service/k")
+        member.process.flags = ("--v2-deprecation=write-only-drop-data",)
+        change_program(member, KEYDECK)
+        member.process.flags = ()
+        change_program(member, command("3.7"))
+
+
+def test_member_does_not_join_a_cluster_with_v2_keys(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, command("3.4"), flags=("--enable-v2",)) as cluster:
+        old, ours = cluster[0], cluster.joiner("ours")
+        put_v2(old, "k")
+        old.add(ours.peer_url, is_learner=True)
+        assert "v2 API, such as '/k'" in refusal(ours, *ours.process.flags)
+        ours.process.log_path.unlink()
+        assert "v2 API, such as '/k'" in refusal(ours), "a second start"
+
+
+def test_conversion_that_would_exceed_the_quota_is_refused(tmp_path: Path) -> None:
+    """LMDB takes two pages for each of these values, and bbolt five for four."""
+    quota = "--quota-backend-bytes=2300000"
+    with cluster_of(tmp_path, command("3.7"), flags=(quota,)) as cluster:
+        member = cluster[0]
+        for number in range(300):
+            member.put(b"%03d" % number, bytes(5000))
+        member.process.terminate()
+        before = set(member.process.data_dir.rglob("*"))
+        assert "Raise --quota-backend-bytes" in refusal(member, quota)
+        assert set(member.process.data_dir.rglob("*")) <= before
+        member.process.start()
+        member.put(b"k", b"v")
+
+
+@pytest.mark.parametrize("arguments", ["migrate --to=keydeck", "defrag"])
+def test_directory_of_a_running_etcd_is_not_touched(arguments: str, tmp_path: Path) -> None:
+    with cluster_of(tmp_path, command("3.7"), flags=(f"--wal-dir={tmp_path}/wal",)) as cluster:
+        directory = cluster[0].process.data_dir
+        (directory / "member/snap/db.tmp.123").touch()  # as during a defragmentation
+        before = set(directory.rglob("*"))
+        assert "in use by another server" in refusal(cluster[0])
+        assert kvutl([*arguments.split(), f"--data-dir={directory}", "--timeout=1ms"]) == 1
+        assert set(directory.rglob("*")) == before

@@ -22,7 +22,7 @@ USED_OTHERWISE = {
 }
 READ_IN_CONFIG = {
     "log-outputs", "log-level", "log-format", "enable-log-rotation", "log-rotation-config-json",
-    "quota-backend-bytes", "heartbeat-interval", "election-timeout",
+    "quota-backend-bytes", "heartbeat-interval", "election-timeout", "v2-deprecation",
 }  # fmt: skip
 """Read by config/logging.py or by properties of `Config`."""
 
@@ -65,5 +65,5 @@ def test_exceptions_are_up_to_date() -> None:
 def test_flags_without_effect_match_the_specification() -> None:
     """spec/config.md §8 marks them "skip" or doesn't list them."""
     assert {name for name, flag in FLAGS.items() if flag.warning} == {
-        "backend-bbolt-freelist-type", "discovery-fallback", "memory-mlock", "v2-deprecation",
+        "backend-bbolt-freelist-type", "discovery-fallback", "memory-mlock",
     }  # fmt: skip

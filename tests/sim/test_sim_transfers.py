@@ -139,7 +139,9 @@ def test_database_of_another_cluster_is_rejected(scripted: Scripted) -> None:
     ended = scripted.cluster.invariants.transfers.ended
     scripted.until(lambda: bool(ended))
     assert ended == {False: 1}
-    assert told(scripted, leader.name, "412 cluster ID mismatch")
+    # The receiver doesn't read the body, so the end of the connection may overtake its response.
+    reasons = ("412 cluster ID mismatch", "snapshot: the connection was closed")
+    assert any(told(scripted, leader.name, reason) for reason in reasons)
     assert not has_received(receiver)
 
 

@@ -322,6 +322,12 @@ class SimFs:
         if used + count > self.capacity:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+    def share(self, handle: int) -> bool:
+        return True
+
+    def copy_owner(self, model: str, path: str) -> None:
+        """There is only one user."""
+
     def lock(self, handle: int) -> bool:
         inode = self._handles[handle]
         if inode.locked_by not in (None, handle):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,15 +9,23 @@ from contextlib import contextmanager
 import click
 
 from kvserver import errors
+from kvserver.app.convert import Limits, from_etcd, to_etcd
 from kvserver.cli.arguments import INTEGER, CommandFailed
 from kvserver.cli.kvutl.commands import UtlCommand, UtlSettings, one_file, output
 from kvserver.cli.kvutl.database import Database, open_database
 from kvserver.cli.kvutl.inspect import write_compact_copy
+from kvserver.limits import QUOTA_BYTES_DEFAULT
 from kvserver.platform.clock import SystemClock
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION
-from kvserver.storage.bbolt.convert import from_etcd, to_etcd
-from kvserver.storage.datadir import DataDir, DataDirLocked, holds_etcd_database, prepare
+from kvserver.storage.datadir import (
+    DataDir,
+    DataDirLocked,
+    etcd_excluded,
+    holds_etcd_database,
+    prepare,
+    replacing_database,
+)
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.hash import STEP_RECORDS, HashScan, KVHash
 from kvserver.storage.mvcc.kv_codec import key_of
@@ -61,13 +68,13 @@ def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
 @click.option("--data-dir", required=True, help="the member's data directory")
 @click.pass_obj
 def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> None:
-    layout = DataDir.at(data_dir)
-    with locked(layout, settings.timeout):
-        # A name that the next start deletes, should this be interrupted.
-        copy = f"{layout.database}.tmp.0"
+    fs, layout = RealFileSystem(), DataDir.at(data_dir)
+    with (
+        locked(layout, settings.timeout),
+        etcd_excluded(fs, layout),
+        replacing_database(fs, layout) as copy,
+    ):
         write_compact_copy(layout.database, copy, is_synced=True)
-        os.replace(copy, layout.database)
-        RealFileSystem().sync_dir(layout.snap)
 
 
 # -- hashkv
@@ -184,18 +191,35 @@ class Live:
 )
 @click.option("--data-dir", required=True, help="the member's data directory")
 @click.option("--wal-dir", default="", help="a log directory outside of it")
+@click.option("--quota-backend-bytes", type=INTEGER, default=0, help="as for kvserver")
+@click.option("--max-learners", type=INTEGER, default=1, help="as for kvserver")
+@click.option(
+    "--v2-deprecation",
+    type=click.Choice(("write-only", "write-only-drop-data")),
+    default="write-only",
+    help="whether keys of the v2 API may get lost",
+)
 @click.pass_obj
 def migrate(
-    settings: UtlSettings, arguments: tuple[str, ...], program: str, data_dir: str, wal_dir: str
+    settings: UtlSettings,
+    arguments: tuple[str, ...],
+    program: str,
+    data_dir: str,
+    wal_dir: str,
+    quota_backend_bytes: int,
+    max_learners: int,
+    v2_deprecation: str,
 ) -> None:
+    quota_bytes = quota_backend_bytes or QUOTA_BYTES_DEFAULT
+    limits = Limits(quota_bytes, max_learners, drops_v2_keys=v2_deprecation != "write-only")
     fs, layout = RealFileSystem(), DataDir.at(data_dir, wal_dir)
     with locked(layout, settings.timeout):
         if holds_etcd_database(fs, layout) == (program == "etcd"):
             print(f"{data_dir} is already in the format of {program}.")
         elif program == "etcd":
-            version = to_etcd(fs, layout)
+            version = to_etcd(fs, layout, limits)
             release = f"etcd {version.removesuffix('.0')}" if version else "etcd"
             print(f"Converted. Start {release} with --data-dir {data_dir}")
         else:
-            from_etcd(fs, layout, SystemClock().monotonic)
+            from_etcd(fs, layout, limits, SystemClock().monotonic)
             print(f"Converted. Start kvserver with --data-dir {data_dir}")

@@ -138,8 +138,7 @@ def lmdb_errors(doing: str) -> Iterator[None]:
         ) from error
     except (lmdb.InvalidError, lmdb.VersionMismatchError) as error:
         raise FatalError(
-            f"{doing}: this is no backend file of this program ({error}). A data directory of "
-            f"etcd cannot be opened in place; restore a snapshot of it instead. {RESTORE_HINT}"
+            f"{doing}: the file is damaged or no database of Keydeck ({error}). {RESTORE_HINT}"
         ) from error
     except (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.PanicError) as error:
         raise FatalError(f"{doing}: the file is damaged ({error}). {RESTORE_HINT}") from error

@@ -11,7 +11,6 @@ A snapshot is a bbolt database (an *image*) followed by its SHA-256. Keydeck's o
     status.py       hash, revision, number of records and size of an image
     importer.py     copies an image's records into a backend
     restore.py      turns a snapshot into the data directory of a new member
-    convert.py      converts a member's data directory from etcd and back
 
 The writer follows more rules than a reader needs, because etcd later modifies the image without
 checking it (spec/bbolt.md F14): every branch page has at least two children, and its keys are the

@@ -29,8 +29,7 @@ from kvserver.storage.backend.tables import (
     SCHEDULED_COMPACT_REVISION,
 )
 from kvserver.storage.bbolt.format import ImageError
-from kvserver.storage.bbolt.reader import Bucket, Image, PageMap
-from kvserver.storage.bbolt.tables import CLUSTER_VERSION_KEY
+from kvserver.storage.bbolt.tables import CLUSTER_VERSION_KEY, Tables
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, main_of, revision_key
 from kvserver.version import CLUSTER_VERSION
 
@@ -55,31 +54,27 @@ class Importer:
         self._tables = (*PASSED_TABLES, *also)
         self._last_main = 0
 
-    def run(self, image: Image, bump: Bump | None) -> None:
-        """Import all buckets of `image`. Raises ImageError for a bucket or a record that doesn't
-        belong there."""
-        used = PageMap(image.meta.high_water)
-        for bucket in image.buckets(used):
-            if bucket.name.decode(errors="replace") == KEY:
-                for _ in self.record_slices(bucket, used):
+    def run(self, tables: Tables, bump: Bump | None) -> None:
+        """Import all tables. Raises ImageError for a record that doesn't belong there."""
+        for name, slices in tables:
+            if name == KEY.encode():
+                for _ in self.record_slices(slices):
                     self._flush_when_due()
             else:
-                self.small_table(bucket, used)
+                self.small_table(name, slices)
         if bump is not None:
             self._bump(bump)
 
-    def small_table(self, bucket: Bucket, used: PageMap) -> None:
+    def small_table(self, name: bytes, slices: Iterable[list[Pair]]) -> None:
         """Any bucket but the records'."""
-        table = bucket.name.decode(errors="replace")
-        if table in self._tables:
-            for rows in bucket.items(used):
+        table = name.decode(errors="replace")
+        for rows in slices:
+            if table in self._tables:
                 self._rows(table, rows)
-        elif table == META:
-            self._meta(bucket, used)
-        elif table == CLUSTER:
-            self._cluster(bucket, used)
-        else:
-            bucket.check(used)
+            elif table == META:
+                self._meta(rows)
+            elif table == CLUSTER:
+                self._cluster(rows)
 
     def flush(self) -> None:
         job = self._backend.begin_flush()
@@ -98,12 +93,12 @@ class Importer:
         if self.is_flush_due:
             self.flush()
 
-    def record_slices(self, bucket: Bucket, used: PageMap) -> Iterator[list[Pair]]:
+    def record_slices(self, slices: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
         """The records, a page at a time; between two of them the caller flushes when it is due."""
         append = self._backend.append
         parse = kv_pb2.KeyValue.FromString
         revision = b""
-        for pairs in bucket.items(used):
+        for pairs in slices:
             for revision, record in pairs:
                 if len(revision) not in (PUT_LENGTH, TOMBSTONE_LENGTH) or revision[8:9] != b"_":
                     raise ImageError(f"the key bucket holds {_short(revision)}: no revision")
@@ -125,21 +120,19 @@ class Importer:
             self._backend.put(table, key, value)
         self._flush_when_due()
 
-    def _meta(self, bucket: Bucket, used: PageMap) -> None:
-        for rows in bucket.items(used):
-            for key, value in rows:
-                if key not in PASSED_META:
-                    continue
-                if len(value) != PUT_LENGTH:
-                    raise ImageError(f"{key.decode()} is {_short(value)}: no revision")
-                self._backend.put(META, key, value)
+    def _meta(self, rows: Iterable[Pair]) -> None:
+        for key, value in rows:
+            if key not in PASSED_META:
+                continue
+            if len(value) != PUT_LENGTH:
+                raise ImageError(f"{key.decode()} is {_short(value)}: no revision")
+            self._backend.put(META, key, value)
 
-    def _cluster(self, bucket: Bucket, used: PageMap) -> None:
-        for rows in bucket.items(used):
-            for key, value in rows:
-                if key == CLUSTER_VERSION_KEY and not _is_known(value):
-                    continue  # the new cluster agrees on one of its own
-                self._rows(CLUSTER, [(key, value)])
+    def _cluster(self, rows: Iterable[Pair]) -> None:
+        for key, value in rows:
+            if key == CLUSTER_VERSION_KEY and not _is_known(value):
+                continue  # the new cluster agrees on one of its own
+            self._rows(CLUSTER, [(key, value)])
 
     def _bump(self, bump: Bump) -> None:
         revision = revision_key(self._last_main + bump.revisions, 0)

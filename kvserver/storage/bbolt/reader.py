@@ -145,6 +145,12 @@ class Image:
         for bucket in self.buckets(used):
             bucket.check(used)
 
+    def tables(self, used: PageMap | None = None) -> Iterator[tuple[bytes, Iterator[list[Pair]]]]:
+        """The name of each bucket and its pairs, leaf by leaf. No page is read twice."""
+        used = used or PageMap(self.meta.high_water)
+        for bucket in self.buckets(used):
+            yield bucket.name, bucket.items(used)
+
     def buckets(self, used: PageMap | None = None) -> list[Bucket]:
         """The image's buckets, in the order of their names."""
         if any(self.root.items()):

@@ -148,7 +148,7 @@ def _fill_backend(
     backend = LmdbBackend(place.database, map_bytes)
     try:
         importer = Importer(backend)
-        importer.run(file.image, bump)
+        importer.run(file.image.tables(), bump)
         for member in members:
             backend.put(MEMBERS, format_id(member.id).encode(), encode_member(member))
         backend.commit_marks(index, FIRST_TERM, encode_conf_state(conf_state))

@@ -13,6 +13,8 @@ from typing import Protocol
 from kvserver.storage.backend.tables import CLUSTER, META, STORAGE_VERSION, TABLES
 
 Pair = tuple[bytes, bytes]
+Tables = Iterable[tuple[bytes, Iterator[list[Pair]]]]
+"""Buckets by name, with their pairs slice by slice."""
 
 BUCKETS = tuple(sorted(TABLES))
 """In the order of their names, which is the order in an image and in its hash."""

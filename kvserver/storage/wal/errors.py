@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from kvserver.errors import FatalError
 
+WAYS_OUT = (
+    "Remove this member from its cluster and add it again with an empty data directory, or restore "
+    "a backup. If you have neither, `kvutl snapshot restore DATA-DIR/member/snap/db "
+    "--skip-hash-check --data-dir NEW` makes a new cluster of this member's database, which may "
+    "lack the latest writes."
+)
 RESTORE_ADVICE = (
-    "The log is damaged beyond what a crash can do. Do not delete files from it: remove this "
-    "member from its cluster and add it again with an empty data directory, or restore a snapshot."
+    f"The log is damaged beyond what a crash can do; don't delete files from it. {WAYS_OUT}"
 )
 
 
@@ -18,7 +23,7 @@ class WalFileNotFound(WalError):
     """No segment begins at or below the wanted index, or a segment is missing in between."""
 
     def __init__(self, detail: str) -> None:
-        super().__init__(f"wal: file not found: {detail}")
+        super().__init__(f"wal: file not found: {detail}. {WAYS_OUT}")
 
 
 class WalExists(WalError):

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem
 from kvserver.storage.wal.errors import WalFileNotFound, WalLocked
 
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
@@ -39,7 +39,7 @@ def list_segments(fs: FileSystem, directory: str) -> tuple[list[SegmentName], li
         segment = parse_name(name)
         if segment is not None:
             found.append(segment)
-        elif name not in NEXT_NAMES and not name.endswith(".wal.broken"):
+        elif name not in (*NEXT_NAMES, LOST_AND_FOUND) and not name.endswith(".wal.broken"):
             foreign.append(name)
     found.sort(key=lambda segment: segment.sequence)
     return found, foreign

@@ -65,25 +65,21 @@ class Wal:
         segment_bytes: int = WAL_SEGMENT_BYTES,
         log: Logger = NULL_LOGGER,
     ) -> Wal:
-        """Create a log. It is built in a temporary directory and renamed, so an incomplete one is
-        never used (spec/storage.md §1)."""
+        """Create a log. Its first segment gets its name when it is complete (spec/storage.md §1).
+        The directory is never renamed, because it may be a mount point."""
         if has_segments(fs, directory):
             raise WalExists(f"wal: {directory!r} already holds a log")
-        building = directory.rstrip(os.sep) + ".tmp"
-        if fs.exists(building):
-            fs.remove_tree(building)
-        fs.make_dir(building)
-        name = SegmentName(0, 0)
-        handle = create_segment(fs, os.path.join(building, str(name)), segment_bytes)
+        _make_empty_directory(fs, directory)
+        name, building = SegmentName(0, 0), os.path.join(directory, NEXT_NAMES[0])
+        handle = create_segment(fs, building, segment_bytes)
         head, crc = segment_head(0, metadata)
         frame, crc = encode_record(
             RecordType.SNAPSHOT, encode_snapshot_record(SnapshotRecord(0, 0)), crc
         )
         fs.write(handle, head + frame, 0, sync=False)
         fs.sync(handle)
-        fs.sync_dir(building)
-        _make_room(fs, directory)
-        fs.rename(building, directory)
+        fs.rename(building, os.path.join(directory, str(name)))
+        fs.sync_dir(directory)
         fs.sync_dir(os.path.dirname(os.path.abspath(directory)))
         wal = cls(fs, directory, [(name, handle)], segment_bytes, log, (0, 0))
         wal._start(Position(0, len(head + frame), crc, 0, metadata, HardState()))
@@ -215,11 +211,10 @@ class Wal:
         self._writer.close()
 
 
-def _make_room(fs: FileSystem, directory: str) -> None:
-    """The log's directory may exist if it is empty."""
+def _make_empty_directory(fs: FileSystem, directory: str) -> None:
     if not fs.exists(directory):
-        return
-    names = [name for name in fs.listdir(directory) if name not in NEXT_NAMES]
-    if names:
+        fs.make_dir(directory)
+    if names := list_segments(fs, directory)[1]:
         raise WalExists(f"wal: {directory!r} holds no log but other files, e.g. {names[0]!r}")
-    fs.remove_tree(directory)
+    for name in set(NEXT_NAMES) & set(fs.listdir(directory)):
+        fs.unlink(os.path.join(directory, name))

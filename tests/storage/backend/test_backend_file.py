@@ -70,7 +70,7 @@ def test_leftovers_of_a_defragmentation_are_removed(open_lmdb: Open, tmp_path: P
 )
 def test_foreign_file_is_rejected(open_lmdb: Open, tmp_path: Path, contents: bytes) -> None:
     (tmp_path / "db").write_bytes(contents)
-    with pytest.raises(FatalError, match=r"no backend file of this program.*[Rr]estore"):
+    with pytest.raises(FatalError, match=r"damaged or no database of Keydeck.*[Rr]estore"):
         open_lmdb()
     assert (tmp_path / "db").read_bytes() == contents
 

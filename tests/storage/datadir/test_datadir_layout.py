@@ -154,10 +154,10 @@ def test_leftovers_are_removed(layout: DataDir) -> None:
 
 def test_unknown_files_are_reported_and_kept(layout: DataDir) -> None:
     again(layout)
-    Path(layout.root, "lost+found").mkdir()
+    Path(layout.root, "notes.txt").mkdir()
     text = again(layout)
     assert "found invalid file under data directory" in text
-    assert "lost+found" in text
+    assert "notes.txt" in text
     Path(layout.root, "proxy").mkdir()
     with pytest.raises(DataDirError, match="both member and proxy directories exist"):
         again(layout)

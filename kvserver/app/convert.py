@@ -1,0 +1,342 @@
+"""A member's data directory from etcd's database to Keydeck's, and back.
+
+Both programs use the same formats for the write-ahead log and the snapshot files, so only the
+database `snap/db` is converted: bbolt to LMDB or the reverse. Identity, membership, applied index
+and data stay, and the member continues with the log entries after the applied index.
+
+The converted database is complete and on disk before it replaces the old one in one rename. After a
+refusal, an error or a crash before that, the old program still starts on the directory.
+
+Up to 3.5, etcd reads the membership from the newest snapshot file and the log after it. It also
+writes a table of the members, but doesn't read it, and the table is often outdated.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import NamedTuple
+
+from kvserver.apply.command import Kind, decode_command
+from kvserver.errors import FatalError, RequestError
+from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, QUOTA_BYTES_DEFAULT
+from kvserver.member.conf_changes import change_membership
+from kvserver.membership import Membership
+from kvserver.membership.cluster import Tables
+from kvserver.membership.codec import decode_conf_state, encode_conf_state
+from kvserver.membership.legacy_image import (
+    decode_legacy_image,
+    encode_legacy_image,
+    store_legacy_membership,
+)
+from kvserver.membership.legacy_requests import apply_legacy, refuse_v2_keys
+from kvserver.observability.logs import NULL_LOGGER, Logger
+from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState, Snapshot
+from kvserver.raft.codec import decode_conf_change
+from kvserver.storage.backend.api import Marks
+from kvserver.storage.backend.environment import LOCK
+from kvserver.storage.backend.lmdb import LmdbBackend
+from kvserver.storage.backend.memory import MemoryBackend
+from kvserver.storage.backend.tables import (
+    CONF_STATE,
+    CONSISTENT_INDEX,
+    KEY,
+    MEMBERS,
+    MEMBERS_REMOVED,
+    META,
+    STORAGE_VERSION,
+    TERM,
+)
+from kvserver.storage.bbolt.importer import Importer
+from kvserver.storage.bbolt.reader import Image, PageMap
+from kvserver.storage.bbolt.spool import ImageBuilder
+from kvserver.storage.datadir import DataDir, etcd_excluded, replacing_database, write_format
+from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.snap import Snapshotter, StartingPoint, open_at_newest
+from kvserver.storage.snap.snapshotter import snapshot_db_name
+from kvserver.storage.wal import has_segments
+from kvserver.storage.wal.errors import WAYS_OUT
+
+PROGRESS_SECONDS = 5.0
+WRITE_BYTES = 1 << 20
+QUOTA_SHARE_MAX = 0.95
+"""The first writes need some room too."""
+INDEX_MAX = 2**64
+
+
+class Limits(NamedTuple):
+    """The settings of the member that will run on the directory."""
+
+    quota_bytes: int = QUOTA_BYTES_DEFAULT
+    learners_max: int = 1
+    drops_v2_keys: bool = False
+
+
+def from_etcd(
+    fs: FileSystem,
+    layout: DataDir,
+    limits: Limits,
+    monotonic: Callable[[], float],
+    log: Logger = NULL_LOGGER,
+) -> None:
+    """Convert a directory of etcd 3.4 to 3.7 for Keydeck. The caller has its `DataDirLock`.
+
+    Raises `FatalError`, or `ImageError` for a damaged database.
+    """
+    log.info("converting the data directory of etcd", data_dir=layout.root)
+    began, progress = monotonic(), _Progress(monotonic, log)
+    with etcd_excluded(fs, layout), _conversion(fs, layout, log) as (point, new):
+        with _open_image(fs, layout.database) as image:
+            index = int.from_bytes(_meta(image).get(CONSISTENT_INDEX, b""))
+        with _open_image(fs, _source(fs, layout, point, index)) as image:
+            if not limits.drops_v2_keys:
+                refuse_v2_keys(_replay(MemoryBackend(), point, INDEX_MAX, limits))
+            with closing(LmdbBackend(new, _map_bytes(image.size_bytes))) as backend:
+                _import(image, backend, point, limits, progress)
+                _check_quota(backend, point, limits.quota_bytes)
+        write_format(fs, layout)
+    took = monotonic() - began
+    log.info("converted the data directory of etcd", revisions=progress.revisions, took=took)
+
+
+def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_LOGGER) -> str:
+    """Convert a directory of Keydeck for etcd. The caller has its `DataDirLock`. An etcd of the
+    cluster's version, which is returned, starts on it as the same member. It is "" if the cluster
+    has none yet."""
+    with _conversion(fs, layout, log) as (point, new):
+        with _open_backend(fs, layout.database) as backend:
+            index = backend.marks.consistent_index
+        with _open_backend(fs, _source(fs, layout, point, index)) as backend:
+            membership = Membership(backend)
+            membership.restore()
+            if not limits.drops_v2_keys:
+                refuse_v2_keys(membership)
+            _export(fs, backend, new)
+            _save_snapshot(Snapshotter(fs, layout.snap), point, backend.marks, membership)
+    for name in fs.listdir(layout.snap):
+        if name.endswith(LOCK):
+            fs.unlink(os.path.join(layout.snap, name))
+    return membership.version or ""
+
+
+@contextmanager
+def _conversion(
+    fs: FileSystem, layout: DataDir, log: Logger
+) -> Iterator[tuple[StartingPoint, str]]:
+    """Yields the log, which is locked, and the path for the converted database."""
+    if not has_segments(fs, layout.wal):
+        raise FatalError(f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {WAYS_OUT}")
+    snapshotter = Snapshotter(fs, layout.snap, log)
+    point = open_at_newest(fs, layout.wal, snapshotter, log=log)
+    with closing(point.wal), replacing_database(fs, layout) as new:
+        try:
+            yield point, new
+        except (FatalError, OSError) as error:
+            raise FatalError(
+                f"the data directory {layout.root!r} was not converted and works as before: {error}"
+                f"{_space_advice(fs, layout, error)}"
+            ) from error
+    snapshotter.release_databases(INDEX_MAX)  # they have the other format
+
+
+def _space_advice(fs: FileSystem, layout: DataDir, error: Exception) -> str:
+    """LMDB reports a full disk as an I/O error."""
+    if not isinstance(error, OSError) and "disk" not in str(error):
+        return ""
+    needed = 2 * _size_bytes(fs, layout.database)
+    return f" (the converted database needs up to {needed} bytes of free space)"
+
+
+def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int) -> str:
+    """The database to convert: the member's own, or one that the leader had sent and that the
+    member hasn't installed yet."""
+    snapshot_index = point.snapshot.index if point.snapshot else 0
+    entries = point.contents.entries
+    last = entries[-1].index if entries else snapshot_index
+    if applied > last:
+        raise FatalError(
+            f"the database has applied entry {applied}, but the log ends at {last}. {WAYS_OUT}"
+        )
+    if applied >= snapshot_index:
+        return layout.database
+    received = os.path.join(layout.snap, snapshot_db_name(snapshot_index))
+    if fs.exists(received):
+        return received
+    raise FatalError(
+        f"the database (index {applied}) does not match with snapshot (index {snapshot_index}): it "
+        "was lost or replaced. Restore this member from a snapshot"
+    )
+
+
+def _size_bytes(fs: FileSystem, path: str) -> int:
+    handle = fs.open(path)
+    try:
+        return fs.size(handle)
+    finally:
+        fs.close(handle)
+
+
+def _map_bytes(size_bytes: int) -> int:
+    return max(BACKEND_MAP_BYTES_MIN, 2 * size_bytes + BACKEND_HEADROOM_BYTES)
+
+
+# -- bbolt to LMDB
+
+
+@contextmanager
+def _open_image(fs: FileSystem, path: str) -> Iterator[Image]:
+    handle = fs.open(path)
+    try:
+        yield Image(handle, fs.size(handle), fs.read)
+    finally:
+        fs.close(handle)
+
+
+def _meta(image: Image) -> dict[bytes, bytes]:
+    for name, slices in image.tables():
+        if name == META.encode():
+            return dict(pair for pairs in slices for pair in pairs)
+    return {}
+
+
+class _Progress:
+    """Logs how much of the database has been read, every few seconds."""
+
+    def __init__(self, monotonic: Callable[[], float], log: Logger) -> None:
+        self.revisions = 0
+        self._monotonic = monotonic
+        self._log = log
+        self._next = monotonic() + PROGRESS_SECONDS
+
+    def add(self, revisions: int, used: PageMap) -> None:
+        self.revisions += revisions
+        if self._monotonic() >= self._next:
+            self._next += PROGRESS_SECONDS
+            self._log.info(
+                "converting", revisions=self.revisions, percent=round(100 * used.share())
+            )
+
+
+def _import(
+    image: Image, backend: LmdbBackend, point: StartingPoint, limits: Limits, progress: _Progress
+) -> None:
+    meta = _meta(image)
+    has_member_table = STORAGE_VERSION in meta  # since 3.6
+    importer = Importer(backend, also=(MEMBERS, MEMBERS_REMOVED) if has_member_table else ())
+    used = PageMap(image.meta.high_water)
+    for name, slices in image.tables(used):
+        if name != KEY.encode():
+            importer.small_table(name, slices)
+            continue
+        for pairs in importer.record_slices(slices):
+            progress.add(len(pairs), used)
+            if importer.is_flush_due:
+                importer.flush()
+    index = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
+    membership = Membership(backend) if has_member_table else _replay(backend, point, index, limits)
+    membership.restore()
+    membership.remove_v2_keys("", is_recursive=True)
+    term = int.from_bytes(meta.get(TERM, b"")) or _term_at(point, index)  # written since 3.5
+    recorded = meta.get(CONF_STATE) if has_member_table else None
+    backend.commit_marks(index, term, recorded or encode_conf_state(_conf_state(membership)))
+    importer.flush()
+
+
+def _replay(tables: Tables, point: StartingPoint, index: int, limits: Limits) -> Membership:
+    """Write the membership as of entry `index` into tables that have no members."""
+    if point.snapshot is not None and point.snapshot.data:
+        store_legacy_membership(tables, decode_legacy_image(point.snapshot.data))
+    membership = Membership(tables, limits.learners_max)
+    membership.restore()
+    for entry in point.contents.entries:
+        if entry.data and entry.index <= index:
+            _apply(entry, membership)
+    return membership
+
+
+def _apply(entry: Entry, membership: Membership) -> None:
+    if entry.type != EntryType.NORMAL:
+        change = decode_conf_change(entry)
+        if isinstance(change, ConfChange):
+            with suppress(RequestError):
+                change_membership(change, entry.index, membership)
+        return
+    kind, request, _ = decode_command(entry.data, entry.index)
+    if kind is Kind.LEGACY:
+        apply_legacy(request, membership)
+    elif kind is Kind.CLUSTER_VERSION_SET:
+        membership.set_version(request.ver)
+    elif kind is Kind.CLUSTER_MEMBER_ATTR_SET:
+        shown = request.member_attributes
+        membership.set_attributes(request.member_ID, shown.name, shown.client_urls)
+
+
+def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -> None:
+    """A member above its quota stops the writes of the whole cluster. LMDB needs more room than
+    bbolt for values of one to a few pages."""
+    applied = backend.marks.consistent_index
+    unapplied = sum(len(entry.data) for entry in point.contents.entries if entry.index > applied)
+    size = backend.size_bytes + unapplied
+    if quota_bytes >= 0 and size > QUOTA_SHARE_MAX * quota_bytes:
+        raise FatalError(
+            f"the converted database would take {size} bytes of a quota of {quota_bytes}. Raise "
+            f"--quota-backend-bytes, for example to {2 * size}, or compact the history first"
+        )
+
+
+def _term_at(point: StartingPoint, index: int) -> int:
+    snapshot = point.snapshot
+    if snapshot is not None and snapshot.index == index:
+        return snapshot.term
+    return next((entry.term for entry in point.contents.entries if entry.index == index), 0)
+
+
+def _conf_state(membership: Membership) -> ConfState:
+    members = membership.members()
+    return ConfState(
+        voters=tuple(sorted(member.id for member in members if not member.is_learner)),
+        learners=tuple(sorted(member.id for member in members if member.is_learner)),
+    )
+
+
+# -- LMDB to bbolt
+
+
+def _open_backend(fs: FileSystem, path: str) -> closing[LmdbBackend]:
+    return closing(LmdbBackend(path, _map_bytes(_size_bytes(fs, path))))
+
+
+def _save_snapshot(
+    snapshotter: Snapshotter, point: StartingPoint, marks: Marks, membership: Membership
+) -> None:
+    """Take a raft snapshot at the applied index. etcd decodes all entries after its snapshot, even
+    applied ones, and may fail at those of earlier cluster versions (spec/raft-wire.md §5)."""
+    index = marks.consistent_index
+    if index <= (point.snapshot.index if point.snapshot else 0):
+        return
+    conf_state, found = ConfState(**decode_conf_state(marks.conf_state)), point.contents.hard_state
+    snapshot = Snapshot(index, _term_at(point, index), conf_state, encode_legacy_image(membership))
+    snapshotter.save(snapshot)
+    point.wal.save(HardState(found.term, found.vote, max(found.commit, index)), [])
+    point.wal.save_snapshot(index, snapshot.term, conf_state)
+
+
+def _export(fs: FileSystem, backend: LmdbBackend, path: str) -> None:
+    """Write the backend to a bbolt file at `path`."""
+    builder = ImageBuilder(backend.open_snapshot())
+    handle = fs.create(path)
+    try:
+        written = 0
+        is_complete = False
+        while not is_complete:
+            is_complete = builder.step()
+            if builder.waiting_bytes >= WRITE_BYTES or is_complete:
+                pages = builder.take()
+                fs.write(handle, pages, written, sync=False)
+                written += len(pages)
+        fs.write(handle, builder.metas, 0, sync=False)
+        fs.sync(handle)
+    finally:
+        builder.close()
+        fs.close(handle)

@@ -1,0 +1,162 @@
+"""A data directory is converted for etcd and back, also if the conversion is interrupted."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from kvserver.app import convert
+from kvserver.app.convert import Limits
+from kvserver.cli.kvutl.main import run as kvutl
+from kvserver.errors import FatalError
+from kvserver.platform.clock import SystemClock
+from kvserver.proto import rpc_pb2
+from kvserver.storage.bbolt.importer import Importer
+from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
+from kvserver.storage.filesystem import RealFileSystem
+from tests.support.in_process import running
+from tests.support.missing import require_root
+
+SERVICE_USER = (4711, 4712)
+
+
+async def written(directory: Path) -> int:
+    """A member's data directory with some revisions; returns their HashKV."""
+    async with running(directory) as member:
+        for number in range(20):
+            await member.kv.Put(rpc_pb2.PutRequest(key=b"k%d" % number, value=b"v"))
+        await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"k3"))
+        return await hash_kv(member)
+
+
+async def hash_kv(member: object) -> int:
+    answer = await member.maintenance.HashKV(rpc_pb2.HashKVRequest())  # type: ignore[attr-defined]
+    return int(answer.hash)
+
+
+class FailingDisk(RealFileSystem):
+    """Calls `fail` before its nth change of a file."""
+
+    def __init__(self, number: int, fail: Callable[[], None]) -> None:
+        super().__init__(syncs=False)
+        self.left, self._fail = number, fail
+
+    def _step(self) -> None:
+        self.left -= 1
+        if self.left == 0:
+            self._fail()
+
+    def write(self, handle: int, data: bytes, offset: int, *, sync: bool) -> None:
+        self._step()
+        super().write(handle, data, offset, sync=sync)
+
+    def rename(self, source: str, target: str) -> None:
+        self._step()
+        super().rename(source, target)
+
+    def unlink(self, path: str) -> None:
+        self._step()
+        super().unlink(path)
+
+    def allocate(self, handle: int, size: int) -> None:
+        self.truncate(handle, max(self.size(handle), 4096))
+
+
+def run_conversion(directory: Path, fs: RealFileSystem, limits: Limits = Limits()) -> None:
+    """Convert the directory for the other program."""
+    layout = DataDir.at(str(directory))
+    lock = prepare(fs, layout)
+    try:
+        if holds_etcd_database(fs, layout):
+            convert.from_etcd(fs, layout, limits, SystemClock().monotonic)
+        else:
+            convert.to_etcd(fs, layout, limits)
+    finally:
+        lock.release()
+
+
+def is_etcds(directory: Path) -> bool:
+    return holds_etcd_database(RealFileSystem(), DataDir.at(str(directory)))
+
+
+def files(directory: Path) -> set[Path]:
+    return set(directory.rglob("*"))
+
+
+async def test_member_starts_on_a_directory_in_etcds_format(tmp_path: Path) -> None:
+    before = await written(tmp_path)
+    run_conversion(tmp_path, RealFileSystem())
+    assert is_etcds(tmp_path)
+    assert not [path for path in files(tmp_path) if "keydeck" in path.name or "lock" in path.name]
+    async with running(tmp_path) as member:
+        assert await hash_kv(member) == before
+        assert member.log.find("converted the data directory of etcd")
+
+
+@pytest.mark.parametrize("is_from_etcd", [False, True])
+async def test_member_starts_after_a_kill_at_any_step_of_a_conversion(
+    is_from_etcd: bool, tmp_path: Path
+) -> None:
+    original, killed = tmp_path / "original", tmp_path / "killed"
+    before = await written(original)
+    if is_from_etcd:
+        run_conversion(original, RealFileSystem())
+    for segment in original.glob("member/wal/*.wal"):
+        os.truncate(segment, 1 << 16)  # the rest is preallocated, and slow to copy
+    for step in range(1, 100):
+        copy = shutil.copytree(original, tmp_path / "copy")
+        disk = FailingDisk(step, partial(shutil.copytree, copy, killed))  # type: ignore[arg-type]
+        run_conversion(copy, disk)
+        if disk.left > 0:
+            break
+        async with running(killed) as member:
+            assert await hash_kv(member) == before, step
+        assert not list(killed.glob("member/snap/db.*"))
+        shutil.rmtree(copy)
+        shutil.rmtree(killed)
+    assert step > 5
+
+
+async def test_conversion_on_a_full_disk_leaves_the_directory_as_it_was(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*arguments: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    await written(tmp_path)
+    run_conversion(tmp_path, RealFileSystem())
+    before = files(tmp_path)
+    monkeypatch.setattr(Importer, "flush", fail)
+    with pytest.raises(FatalError, match=r"not converted.*No space.*bytes of free space"):
+        run_conversion(tmp_path, RealFileSystem())
+    assert is_etcds(tmp_path)
+    assert files(tmp_path) == before
+
+
+async def test_conversion_with_the_wrong_log_directory_is_refused(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await written(tmp_path)
+    (tmp_path / "member/wal").rename(tmp_path / "elsewhere")
+    assert kvutl(["migrate", "--to=etcd", f"--data-dir={tmp_path}"]) == 1
+    assert "--wal-dir" in capsys.readouterr().err
+
+
+async def test_commands_of_root_keep_the_owner_of_the_files(tmp_path: Path) -> None:
+    require_root("files of another user")
+    await written(tmp_path)
+    database = tmp_path / "member/snap/db"
+    database.chmod(0o640)
+    for path in files(tmp_path):
+        os.chown(path, *SERVICE_USER)
+    for command in ("defrag", "migrate --to=etcd", "defrag", "migrate --to=keydeck"):
+        assert kvutl([*command.split(), f"--data-dir={tmp_path}"]) == 0
+        owners = {(path.stat().st_uid, path.stat().st_gid) for path in files(tmp_path)}
+        assert owners == {SERVICE_USER}, command
+        assert database.stat().st_mode & 0o777 == 0o640
