@@ -15,6 +15,7 @@ from kvserver.cli.kvutl.database import open_database
 from kvserver.cli.printing import human_size
 from kvserver.config.complete import parse_initial_cluster
 from kvserver.config.values import parse_urls
+from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.importer import Bump
 from kvserver.storage.bbolt.restore import NewCluster, RestoreRefused
@@ -43,8 +44,8 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     out = output(settings)
     if not os.path.exists(path):
         raise CommandFailed(f"stat {path}: no such file or directory")
-    with open_snapshot_file(path) as file:
-        found = image_status(file.image)
+    with open_backup(path, needs_digest=False) as contents:
+        found = image_status(contents)
     row = (
         f"{found.hash:x}",
         str(found.revision),

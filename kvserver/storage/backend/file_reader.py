@@ -4,6 +4,7 @@ flushed last, which may be a few seconds old."""
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import dropwhile
@@ -11,6 +12,7 @@ from typing import Any
 
 import lmdb
 
+from kvserver.errors import FatalError
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.environment import LOCK, lmdb_errors
 from kvserver.storage.backend.long_names import NAMED_TABLES, whole_names
@@ -18,6 +20,8 @@ from kvserver.storage.backend.partial_flush import MARKER, records_before
 from kvserver.storage.backend.tables import KEY, TABLES
 
 PIECE_PAIRS = 1000
+MAGIC = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
+MAGIC_OFFSET = 16
 
 
 class FileReader:
@@ -27,6 +31,7 @@ class FileReader:
         self._environment = environment
         self._txn = txn
         self.page_bytes: int = environment.stat()["psize"]
+        self.size_bytes = _used_bytes(environment)
         self._handles = {
             name: environment.open_db(name.encode(), txn=txn, create=False)
             for name in sorted(TABLES)
@@ -46,8 +51,17 @@ class FileReader:
 
     def items(self, table: str) -> Iterator[list[Pair]]:
         """The pairs in ascending order, piece by piece."""
-        pieces = _pieces(records_before(self._marker(table), self._cursor(table).iternext()))
+        pieces = _pieces(records_before(self._marker(table), self._pairs(table)))
         return whole_names(pieces) if table in NAMED_TABLES else pieces
+
+    def _pairs(self, table: str) -> Iterator[Pair]:
+        """LMDB ends an iteration at a zeroed page without an error."""
+        count = 0
+        for pair in self._cursor(table).iternext():
+            count += 1
+            yield pair
+        if count != self.stat(table)["entries"]:
+            raise lmdb.CorruptedError(f"table {table} is cut off")
 
     def descending(self, table: str) -> Iterator[Pair]:
         marker, pairs = self._marker(table), self._cursor(table).iterprev()
@@ -80,10 +94,25 @@ def open_file(path: str) -> Iterator[FileReader]:
             max_dbs=len(TABLES),
         )
         try:
+            if os.path.getsize(path) < (used := _used_bytes(environment)):
+                # Reading beyond the end would kill the process. A sound file may be short too.
+                raise FatalError(
+                    f"{path} ends before its last page. Copy it again, or extend it with "
+                    f"`truncate -s {used} {path}`: missing data is then reported"
+                )
             with environment.begin() as txn:
                 yield FileReader(environment, txn)
         finally:
             environment.close()
+
+
+def is_lmdb_file(path: str) -> bool:
+    with open(path, "rb") as file:
+        return file.read(MAGIC_OFFSET + len(MAGIC))[MAGIC_OFFSET:] == MAGIC
+
+
+def _used_bytes(environment: lmdb.Environment) -> int:
+    return int((environment.info()["last_pgno"] + 1) * environment.stat()["psize"])
 
 
 def _pieces(pairs: Iterator[Pair]) -> Iterator[list[Pair]]:

@@ -8,6 +8,7 @@ A snapshot is a bbolt database (an *image*) followed by its SHA-256. Keydeck's o
     tables.py       the buckets of an image, from a snapshot of the backend
     spool.py        writes an image to a temporary file, in short slices
     digest.py       the SHA-256 after an image
+    backup_file.py  opens a snapshot or a member's database, also one in LMDB
     status.py       hash, revision, number of records and size of an image
     importer.py     copies an image's records into a backend
     restore.py      turns a snapshot into the data directory of a new member

@@ -17,6 +17,7 @@ from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.reader import Image
 
 DIGEST_BYTES = hashlib.sha256().digest_size
+NO_DIGEST = "snapshot missing hash but --skip-hash-check=false"
 DATABASE_NAME = "db"
 """The file's name in the data directory of etcd, which locks it."""
 
@@ -35,7 +36,7 @@ class SnapshotFile:
     def verify_digest(self) -> None:
         """ImageError, in etcd's words, unless the digest is there and right."""
         if not self.has_digest:
-            raise ImageError("snapshot missing hash but --skip-hash-check=false")
+            raise ImageError(NO_DIGEST)
         found = hashlib.sha256()
         offset = 0
         while offset < self._image_bytes:

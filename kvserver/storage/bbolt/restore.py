@@ -30,10 +30,11 @@ from kvserver.raft import Snapshot as RaftSnapshot
 from kvserver.raft.codec import encode_conf_change
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import MEMBERS
-from kvserver.storage.bbolt.digest import SnapshotFile, open_snapshot_file
+from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.importer import Bump, Importer
+from kvserver.storage.bbolt.tables import Contents
 from kvserver.storage.datadir import DataDir, prepare
-from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem
 from kvserver.storage.snap import Snapshotter
 from kvserver.storage.wal import Wal, WalMetadata, encode_metadata
 
@@ -77,12 +78,13 @@ def restore(
     """Raises `RestoreRefused`, `ImageError` for a file that is no sound snapshot, or `OSError`;
     then the target is as it was before."""
     refuse_used_target(fs, target)
-    with open_snapshot_file(snapshot_path) as file, _staging(fs, target) as staging:
-        if not skip_hash_check:
-            file.verify_digest()
+    with (
+        open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents,
+        _staging(fs, target) as staging,
+    ):
         lock = prepare(fs, staging, log)
         try:
-            snapshot = _fill_backend(staging, file, cluster, bump)
+            snapshot = _fill_backend(staging, contents, cluster, bump)
             _found_log(fs, staging, cluster, snapshot)
         finally:
             lock.release()
@@ -98,7 +100,7 @@ def refuse_used_target(fs: FileSystem, target: DataDir) -> None:
 
 
 def _is_free(fs: FileSystem, path: str) -> bool:
-    return not fs.exists(path) or (fs.is_dir(path) and not fs.listdir(path))
+    return not fs.exists(path) or (fs.is_dir(path) and set(fs.listdir(path)) <= {LOST_AND_FOUND})
 
 
 def _has_own_log_directory(target: DataDir) -> bool:
@@ -121,10 +123,11 @@ def _staging(fs: FileSystem, target: DataDir) -> Iterator[DataDir]:
         fs.rename(staging.member, target.member)
     except BaseException:
         _remove(fs, root)
-        if own_wal:
-            _remove(fs, target.wal)
-            if existed[target.wal]:
-                fs.make_dir(target.wal)
+        if own_wal and existed[own_wal]:  # it may be a mount point
+            for name in set(fs.listdir(own_wal)) - {LOST_AND_FOUND}:
+                fs.unlink(os.path.join(own_wal, name))
+        elif own_wal:
+            _remove(fs, own_wal)
         if not existed[target.root]:
             _remove(fs, target.root)
         raise
@@ -138,17 +141,17 @@ def _remove(fs: FileSystem, path: str) -> None:
 
 
 def _fill_backend(
-    place: DataDir, file: SnapshotFile, cluster: NewCluster, bump: Bump | None
+    place: DataDir, contents: Contents, cluster: NewCluster, bump: Bump | None
 ) -> RaftSnapshot:
     """The tables, durable; returns the raft snapshot that stands for them."""
     members = cluster.members()
     index = len(members)
     conf_state = ConfState(voters=tuple(member.id for member in members))
-    map_bytes = max(BACKEND_MAP_BYTES_MIN, 2 * file.image.size_bytes + BACKEND_HEADROOM_BYTES)
+    map_bytes = max(BACKEND_MAP_BYTES_MIN, 2 * contents.size_bytes + BACKEND_HEADROOM_BYTES)
     backend = LmdbBackend(place.database, map_bytes)
     try:
         importer = Importer(backend)
-        importer.run(file.image.tables(), bump)
+        importer.run(contents.tables(), bump)
         for member in members:
             backend.put(MEMBERS, format_id(member.id).encode(), encode_member(member))
         backend.commit_marks(index, FIRST_TERM, encode_conf_state(conf_state))

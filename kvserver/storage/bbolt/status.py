@@ -10,7 +10,7 @@ from google_crc32c import extend as extend_crc
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY, META, STORAGE_VERSION
 from kvserver.storage.bbolt.format import ImageError
-from kvserver.storage.bbolt.reader import Image, PageMap
+from kvserver.storage.bbolt.tables import Contents
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
 
 
@@ -31,21 +31,20 @@ class Status:
     """The storage version; "" from before 3.6."""
 
 
-def image_status(image: Image) -> Status:
+def image_status(image: Contents) -> Status:
     """One pass over everything, which also proves that the image is sound (S3)."""
-    used = PageMap(image.meta.high_water)
     checksum = revision = 0
     keys: set[bytes] = set()
     version = b""
-    for bucket in image.buckets(used):
-        checksum = extend_crc(checksum, bucket.name)
-        for pairs in bucket.items(used):
+    for name, slices in image.tables():
+        checksum = extend_crc(checksum, name)
+        for pairs in slices:
             checksum = extend_crc(checksum, b"".join([part for pair in pairs for part in pair]))
-            if bucket.name == KEY.encode() and pairs:
+            if name == KEY.encode() and pairs:
                 revision = _revision(pairs[-1][0])
                 for place, record in pairs:
                     (keys.discard if is_tombstone(place) else keys.add)(_key(place, record))
-            if bucket.name == META.encode():
+            if name == META.encode():
                 version = dict(pairs).get(STORAGE_VERSION, version)
     return Status(checksum, revision, len(keys), image.size_bytes, version.decode(errors="replace"))
 

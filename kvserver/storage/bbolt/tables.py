@@ -29,6 +29,15 @@ class View(Protocol):
     def items(self, table: str) -> Iterator[list[Pair]]: ...
 
 
+class Contents(Protocol):
+    """An image, or a database that is read like one."""
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    def tables(self) -> Tables: ...
+
+
 def storage_version(view: View) -> str:
     """The version that the image announces; "" when the cluster has none yet."""
     for rows in view.items(CLUSTER):

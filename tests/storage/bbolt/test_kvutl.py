@@ -280,6 +280,19 @@ def test_rejected_file_leaves_no_directory(
         assert not is_there or os.listdir(name) == []
 
 
+def test_restore_accepts_mount_points(place: Path) -> None:
+    for directory in ("d", "w"):
+        os.makedirs(f"{directory}/lost+found")
+    inode = os.stat("w").st_ino
+    arguments = ["--data-dir", "d", "--wal-dir", "w"]
+    broken = saved(place, {"key": [(b"no revision", b"")]})
+    assert run(["snapshot", "restore", broken, *arguments]) == 1
+    assert os.listdir("d") == os.listdir("w") == ["lost+found"]
+    assert run(["snapshot", "restore", saved(place), *arguments]) == 0
+    assert os.stat("w").st_ino == inode, "a mount point can't be replaced"
+    assert len(os.listdir("w")) == 2
+
+
 def test_no_hash_check_on_request(place: Path) -> None:
     (place / "raw").write_bytes(store_image({"key": RECORDS}) + bytes(4096))
     for number, switch in enumerate(("--skip-hash-check", "--skip-hash-check=true")):

@@ -1,0 +1,42 @@
+"""Opens what can be restored: a snapshot, or the database of a member of etcd or Keydeck."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from kvserver.storage.backend.file_reader import FileReader, is_lmdb_file, open_file
+from kvserver.storage.bbolt.digest import NO_DIGEST, open_snapshot_file
+from kvserver.storage.bbolt.format import ImageError
+from kvserver.storage.bbolt.tables import BUCKETS, Contents, Tables, bucket_slices, storage_version
+
+
+class _MemberDatabase:
+    """The contents that a snapshot of an LMDB file would have."""
+
+    def __init__(self, reader: FileReader) -> None:
+        self._reader = reader
+
+    @property
+    def size_bytes(self) -> int:
+        return self._reader.size_bytes
+
+    def tables(self) -> Tables:
+        return bucket_slices(self._reader, storage_version(self._reader))
+
+
+@contextmanager
+def open_backup(path: str, *, needs_digest: bool) -> Iterator[Contents]:
+    """Raises `ImageError` or `FatalError` for a damaged file. Only snapshots have a digest."""
+    if not is_lmdb_file(path):
+        with open_snapshot_file(path) as file:
+            if needs_digest:
+                file.verify_digest()
+            yield file.image
+        return
+    if needs_digest:
+        raise ImageError(NO_DIGEST)
+    with open_file(path) as reader:
+        if tuple(reader.tables) != BUCKETS:
+            raise ImageError(f"{path!r} is no database of a member")
+        yield _MemberDatabase(reader)
