@@ -51,6 +51,7 @@ start a process are marked where they are written."""
 ALONE_DIRECTORIES = ("tests/bench/", "tests/e2e/chaos/")
 """Tests in these directories get the marker `alone` if they start processes."""
 LONGEST_FIRST = (
+    "tests/compat/test_takeover.py",
     "tests/operator/test_clusters.py",
     "tests/e2e/test_image.py",
     "tests/operator/test_maintenance.py",

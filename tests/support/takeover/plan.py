@@ -1,0 +1,48 @@
+"""The choices of one run."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+RELEASES = ("3.4", "3.5.16", "3.6", "3.7")
+"""3.5.16 writes an outdated table of members; later patch releases repair it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    seed: int
+    release: str
+    is_restored: bool
+    """From a backup of a cluster with other members."""
+    promoted: int
+    """Members that were added as learners, as kubeadm does."""
+    changed_urls: int
+    has_removed_member: bool
+    has_auth: bool
+    snapshot_count: int
+    """0: the default, with which no snapshot is taken."""
+    has_guest: bool
+    """A Keydeck learner joins the etcd cluster with an empty directory, and leaves."""
+    kill_chance: float
+    """With which a member is killed instead of stopped."""
+    last_release: str
+    """Replaces Keydeck after that has run on all members and raised the cluster version."""
+
+
+def plan_of(seed: int) -> Plan:
+    rng = random.Random(seed)
+    release = RELEASES[seed % len(RELEASES)]
+    return Plan(
+        seed=seed,
+        release=release,
+        is_restored=rng.random() < 0.5,
+        promoted=rng.randint(0, 2),
+        changed_urls=rng.randint(0, 2),
+        has_removed_member=rng.random() < 0.5,
+        has_auth=rng.random() < 0.8,
+        snapshot_count=rng.choice((0, 0, 10, 100)),
+        has_guest=rng.random() < 0.5,
+        kill_chance=rng.choice((0, 0.5)),
+        last_release=release if release in ("3.6", "3.7") else rng.choice(("3.6", "3.7")),
+    )
