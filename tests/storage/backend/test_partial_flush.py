@@ -61,7 +61,7 @@ def backend(request: pytest.FixtureRequest, open_lmdb: Callable[..., LmdbBackend
 
 def files_during_flush(backend: LmdbBackend) -> list[str]:
     """Copies of the file as a crash before each slice would leave it."""
-    path = backend.file.path
+    path = backend._environment.path
     copies: list[str] = []
     apply_entries(backend)
     flush_calling(backend, lambda: copies.append(shutil.copy(path, f"{path}.{len(copies)}")))
