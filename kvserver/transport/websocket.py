@@ -83,13 +83,14 @@ class WebSocketConnection(asyncio.Protocol):
             max_size=endpoint.limits.http_body_bytes_max,
         )
         self._protocol.receive_data(head)
-        (handshake,) = self._protocol.events_received()
-        assert isinstance(handshake, Request)
-        answer = self._protocol.accept(handshake)
-        self._protocol.send_response(answer)
         self._task: asyncio.Task[None] | None = None
-        if answer.status_code == 101:
-            self._task = endpoint.loop.create_task(self._serve())
+        # There is none if this stricter parser rejects the head; the connection is then closed.
+        for handshake in self._protocol.events_received():
+            assert isinstance(handshake, Request)
+            answer = self._protocol.accept(handshake)
+            self._protocol.send_response(answer)
+            if answer.status_code == 101:
+                self._task = endpoint.loop.create_task(self._serve())
         self._flush()
 
     # Connection, for the server

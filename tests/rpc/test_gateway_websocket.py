@@ -165,3 +165,21 @@ async def test_token_can_be_in_the_subprotocol_or_a_cookie(tmp_path: Path) -> No
         async with socket(member, "/v3/kv/put") as connection:
             await connection.send(json.dumps({"key": b64(b"a")}))
             assert (await told(connection))["code"] == 3
+
+
+@pytest.mark.parametrize("extra", ["Content-Length: 1", "A: " + "a" * 9000])
+async def test_handshake_that_only_one_parser_accepts_closes_the_connection(
+    tmp_path: Path, extra: str
+) -> None:
+    head = (
+        "GET /v3/watch HTTP/1.1\r\nHost: m\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {b64(bytes(16))}\r\n{extra}\r\n\r\n"
+    )
+    async with running(tmp_path) as member:
+        host, _, port = member.address.rpartition(":")
+        reader, writer = await asyncio.open_connection(host, int(port))
+        writer.write(head.encode())
+        async with asyncio.timeout(60):
+            assert b" 101 " not in await reader.read()
+        writer.close()
+        await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
