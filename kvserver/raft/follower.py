@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvserver.raft import commits, confchange, election
-from kvserver.raft.errors import DropReason, ProposalDropped
+from kvserver.raft.errors import DropReason, InvariantViolation, ProposalDropped
 from kvserver.raft.state import Raft
 from kvserver.raft.types import EARLY_COMMIT, NO_ID, Message, MessageType, ReadState, Snapshot
 
@@ -27,8 +27,12 @@ def handle_append(raft: Raft, message: Message) -> None:
     raft.leader = message.from_
     log = raft.log
     entries = message.entries
-    if entries and entries[-1].index != message.index + len(entries):
-        return  # Malformed: entries that do not follow each other.
+    index, term = message.index, message.log_term or 1
+    for entry in entries:
+        index += 1
+        if entry.index != index or not term <= entry.term <= message.term:
+            return  # Malformed. The WAL would refuse such entries at the next start.
+        term = entry.term
     if message.index < log.committed:
         _acknowledge(raft, message.from_, log.committed)
     elif log.storage.term(message.index) == message.log_term:
@@ -101,8 +105,15 @@ def _restore(raft: Raft, snapshot: Snapshot) -> bool:
     if log.matches(snapshot.index, snapshot.term):
         log.commit_to(snapshot.index)
         return False
+    # Malformed snapshots are ignored: the member couldn't start again after recording them.
+    if not (log.term(log.committed) or 0) <= snapshot.term <= raft.term:
+        return False
+    try:
+        configuration = confchange.restore(state)
+    except InvariantViolation:
+        return False
     log.restore(snapshot)
-    raft.tracker.adopt(confchange.restore(state), log.last_index)
+    raft.tracker.adopt(configuration, log.last_index)
     return True
 
 

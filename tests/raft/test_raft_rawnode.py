@@ -455,3 +455,40 @@ class TestStatus:
     def test_followers_show_no_progress(self) -> None:
         status = node(1, 2, 3).status()
         assert (status.role, status.leader, status.progress) == (Role.FOLLOWER, 0, {})
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        [(3, 2), (3, 2)],
+        [(2, 2), (7, 2), (4, 2)],
+        [(2, 0)],
+        [(2, 2), (3, 1)],
+        [(2, 99)],
+    ],
+)
+def test_append_with_impossible_indexes_or_terms_is_ignored(entries: list[tuple[int, int]]) -> None:
+    member = node(1, 2, 3)
+    last = member.last_index
+    member.step(append(*(normal(index, term) for index, term in entries))._replace(term=2))
+    assert member.last_index == last
+    member.step(append(normal(2, 2))._replace(term=2))
+    assert member.last_index == 2
+
+
+@pytest.mark.parametrize(
+    ("term", "conf_state", "committed"),
+    [
+        (2, ConfState((1, 2, 3)), 9),
+        (0, ConfState((1, 2, 3)), 1),
+        (99, ConfState((1, 2, 3)), 1),
+        (2, ConfState((1, 2), learners=(1,)), 1),
+        (2, ConfState(learners=(1,)), 1),
+    ],
+)
+def test_snapshot_with_an_impossible_term_or_configuration_is_ignored(
+    term: int, conf_state: ConfState, committed: int
+) -> None:
+    member = node(1, 2, 3)
+    member.step(Message(MessageType.SNAPSHOT, 1, 2, 2, snapshot=Snapshot(9, term, conf_state)))
+    assert member.committed == committed
