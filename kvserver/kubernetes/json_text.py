@@ -10,7 +10,7 @@ from decimal import Decimal
 from json.encoder import encode_basestring
 from typing import Any, Final
 
-from kvserver.kubernetes.errors import ObjectError
+from kvserver.kubernetes.errors import ObjectError, limited_nesting
 
 Json = Any
 """None, bool, int, float, str, list or dict: a value as `json.loads` returns it."""
@@ -35,6 +35,10 @@ def parse(text: str) -> Json:
         value = json.loads(text, parse_constant=_reject)
     except json.JSONDecodeError as error:
         raise ObjectError(f"invalid JSON, line {error.lineno}: {error.msg}") from None
+    except ObjectError:
+        raise
+    except ValueError:
+        raise ObjectError("a number has too many digits") from None
     except RecursionError:
         raise ObjectError("the JSON text is nested too deeply") from None
     return Embedded(value, text) if isinstance(value, dict) else value
@@ -51,6 +55,7 @@ def compact(value: Json) -> str:
     return "".join(_pieces(value, "", "", is_sorted=False))
 
 
+@limited_nesting()
 def pretty(value: Json) -> str:
     """What `kubectl get -o json` prints: members by name, indented by four spaces."""
     return "".join(_pieces(value, "\n", KUBECTL_INDENT, is_sorted=True)) + "\n"

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvserver.kubernetes.codecs import read_text, write_text
-from kvserver.kubernetes.errors import ObjectError
+from kvserver.kubernetes.errors import ObjectError, limited_nesting
 from kvserver.kubernetes.json_text import Json, compact, parse
 from kvserver.kubernetes.table import table
 from kvserver.kubernetes.unknown import read_unknown
@@ -44,6 +44,7 @@ def type_of(value: bytes) -> tuple[str, str]:
     return str(content.get("apiVersion", "")), str(content.get("kind", ""))
 
 
+@limited_nesting()
 def decode(value: bytes) -> dict[str, Json]:
     """The object as `kubectl get -o json` shows it. Raises ObjectError."""
     if value.startswith(MAGIC):
@@ -60,6 +61,7 @@ def decode(value: bytes) -> dict[str, Json]:
     return content
 
 
+@limited_nesting()
 def encode(content: Mapping[str, Json]) -> bytes:
     """The value that an apiserver stores for an object. Raises ObjectError."""
     version, kind = content.get("apiVersion"), content.get("kind")

@@ -33,13 +33,15 @@ from kvserver.kubernetes.wire import (
 
 NAME: Final = re.compile(r"field([1-9][0-9]{0,8})(?:\.(.+))?")
 CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
+DEPTH_MAX: Final = 32
+"""Deeper messages are shown as bytes: every level writes all levels below it again."""
 
 
-def read_unknown(fields: Iterable[WireField]) -> dict[str, Json]:
+def read_unknown(fields: Iterable[WireField], depth: int = 0) -> dict[str, Json]:
     found: dict[str, list[Json]] = {}
     for number, wire_type, value in sorted(fields, key=lambda field: field[0]):
         if isinstance(value, bytes):
-            shown = _read_bytes(value)
+            shown = _read_bytes(value, depth)
         elif wire_type == VARINT:
             shown = signed(value)
         else:
@@ -48,7 +50,7 @@ def read_unknown(fields: Iterable[WireField]) -> dict[str, Json]:
     return {name: values if len(values) > 1 else values[0] for name, values in found.items()}
 
 
-def _read_bytes(value: bytes) -> Json:
+def _read_bytes(value: bytes, depth: int) -> Json:
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -57,7 +59,7 @@ def _read_bytes(value: bytes) -> Json:
     if is_text and not value.startswith(b"\n"):  # a message often begins with its field 1: 0x0a
         return text
     try:
-        message = read_unknown(read_fields(value))
+        message = read_unknown(read_fields(value), depth + 1) if depth < DEPTH_MAX else {}
     except ObjectError:
         message = {}
     if message and b"".join(write_unknown(name, message[name]) for name in message) == value:

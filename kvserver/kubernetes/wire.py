@@ -68,17 +68,16 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
     """The number at the position `at`, and the position after it."""
     number = shift = 0
     while True:
-        if at == len(data):
+        if at >= len(data):
             raise ObjectError("a number is cut off")
         byte = data[at]
         at += 1
         number |= (byte & 0x7F) << shift
+        if number > UINT64_MAX:
+            raise ObjectError("a number has more than 64 bits")
         if byte < 0x80:
-            break
+            return number, at
         shift += 7
-    if number > UINT64_MAX:
-        raise ObjectError("a number has more than 64 bits")
-    return number, at
 
 
 def write_field(number: int, wire_type: int, value: Value) -> bytes:

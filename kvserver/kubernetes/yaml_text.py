@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import yaml
 
-from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.json_text import Json, valid_text
+from kvserver.kubernetes.errors import ObjectError, limited_nesting
+from kvserver.kubernetes.json_text import Json, compact, valid_text
 from kvserver.platform.yaml_values import YamlLoader
+
+VALUES_MAX: Final = 2_000_000
+"""More than a stored object can have. A few lines of aliases can stand for billions."""
 
 
 class _Dumper(yaml.SafeDumper):
@@ -27,18 +31,41 @@ _Dumper.add_representer(str, _text)
 _Dumper.add_multi_representer(dict, yaml.SafeDumper.represent_dict)
 
 
+@limited_nesting()
 def to_yaml(value: Json) -> str:
     text: str = yaml.dump(value, Dumper=_Dumper, allow_unicode=True, width=2**31)
     return text
 
 
+@limited_nesting()
 def from_yaml(text: str) -> Json:
     """Raises ObjectError."""
     try:
-        return yaml.load(text, YamlLoader)
+        value = yaml.load(text, YamlLoader)
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         where = f", line {mark.line + 1}" if mark is not None else ""
         raise ObjectError(
             f"invalid YAML{where}: {getattr(error, 'problem', None) or error}"
         ) from None
+    except (ValueError, KeyError, IndexError, AttributeError) as error:
+        # PyYAML doesn't check that a scalar fits its tag, as in `!!bool x`.
+        raise ObjectError(f"invalid YAML: {error}") from None
+    return _as_json(value, iter(range(VALUES_MAX)))
+
+
+def _as_json(value: object, budget: Iterator[int]) -> Json:
+    """Keys become strings, as with kubectl. Values that JSON doesn't have are refused."""
+    if next(budget, None) is None:
+        raise ObjectError(f"the YAML has more than {VALUES_MAX} values")
+    if isinstance(value, dict):
+        keys = [_as_json(key, budget) for key in value]
+        names = [key if isinstance(key, str) else compact(key) for key in keys]
+        return dict(zip(names, _as_json(list(value.values()), budget), strict=True))
+    if isinstance(value, list):
+        return [_as_json(item, budget) for item in value]
+    if isinstance(value, str):
+        return valid_text(value)
+    if isinstance(value, float | None) or (isinstance(value, int) and abs(value) < 1e308):
+        return value
+    raise ObjectError(f"JSON has no such {type(value).__name__} value")

@@ -1,0 +1,55 @@
+"""Any stored value and any YAML gives an object or an `ObjectError`."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvserver.kubernetes.errors import ObjectError
+from kvserver.kubernetes.objects import MAGIC, decode, embedded, encode
+from kvserver.kubernetes.wire import BYTES, write_field
+from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
+
+ALIASES = "a0: &a0 [1]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(40))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a: &a [*a]",
+        "a: !!set {b}",
+        "a: !!bool x",
+        "a: !!timestamp x",
+        "a: !!binary YQ==",
+        pytest.param("a: " + "9" * 5000, id="digits"),
+        pytest.param("[" * 1000, id="deep"),
+        pytest.param(ALIASES, id="aliases"),
+    ],
+)
+def test_yaml_that_json_cannot_express_is_refused(
+    text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvserver.kubernetes.yaml_text.VALUES_MAX", 10_000)
+    with pytest.raises(ObjectError):
+        from_yaml(text)
+
+
+def test_yaml_keys_become_strings() -> None:
+    assert from_yaml("9000: a\ntrue: b") == {"9000": "a", "true": "b"}
+
+
+def test_deeply_nested_unknown_field_is_kept() -> None:
+    body = b""
+    for _ in range(2000):
+        body = write_field(99, BYTES, body)
+    value = MAGIC + write_field(1, BYTES, b"\n\2v1\x12\3Pod") + write_field(2, BYTES, body)
+    assert body in encode(decode(value))
+
+
+def test_deeply_nested_json_is_refused() -> None:
+    with pytest.raises(ObjectError, match="nested too deeply"):
+        to_yaml(decode(b'{"a":' * 600 + b"1" + b"}" * 600))
+
+
+def test_envelope_that_is_cut_off_is_refused() -> None:
+    with pytest.raises(ObjectError, match="cut off"):
+        embedded(MAGIC + b"\n\x20")
