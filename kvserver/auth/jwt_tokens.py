@@ -8,7 +8,6 @@ signs.
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import isfinite
 from typing import Any
 
 import jwt
@@ -82,12 +81,13 @@ class JwtTokens:
     def _check(self, token: str) -> tuple[Identity, float]:
         try:
             claims = self._jwt.decode(token, self._verify_key, algorithms=[self._method])
-        except (jwt.PyJWTError, ValueError):
+        except (jwt.PyJWTError, ValueError, RecursionError):
             raise errors.InvalidAuthToken from None
         username = claims.get("username")
         revision, expires = _number(claims, "revision"), _number(claims, "exp")
         if not isinstance(username, str) or not 0 <= revision < 2**64:
             raise errors.InvalidAuthToken
+        username = username.encode(errors="replace").decode()  # JSON allows lone surrogates
         return Identity(username, int(revision)), float(expires)
 
     def drop_user(self, username: str) -> None:
@@ -98,7 +98,7 @@ class JwtTokens:
 
 def _number(claims: Any, name: str) -> float:
     value = claims.get(name)
-    if not isinstance(value, int | float) or isinstance(value, bool) or not isfinite(value):
+    if not isinstance(value, int | float) or isinstance(value, bool) or not abs(value) < 1e300:
         raise errors.InvalidAuthToken
     return value
 

@@ -149,6 +149,7 @@ GOOD: dict[str, Any] = {"username": "alice", "revision": 7, "exp": 2000}
         GOOD | {"revision": True},
         GOOD | {"revision": -1},
         GOOD | {"revision": 2**64},
+        GOOD | {"revision": 10**400},
         GOOD | {"exp": "2000"},
         GOOD | {"exp": float("nan")},
         GOOD | {"exp": 999},

@@ -72,6 +72,10 @@ def test_enums_by_name_and_number() -> None:
         assert message == rpc_pb2.RangeRequest()
 
 
+def test_enum_name_with_a_lone_surrogate_is_ignored() -> None:
+    assert decode(rpc_pb2.RangeRequest, b'{"sort_order":"\\ud800"}') == rpc_pb2.RangeRequest()
+
+
 def test_second_field_of_a_union_is_rejected() -> None:
     one = '{"key": "Zm9v", "create_revision": "0"}'
     compare = decode(rpc_pb2.Compare, one.encode())

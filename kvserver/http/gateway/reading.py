@@ -152,7 +152,9 @@ def _integer(name: str, value: Any) -> int:
 def _is_unknown_name(field: FieldDescriptor, value: Any) -> bool:
     """Whether `value` is a name that the field's enum lacks. etcd ignores such values."""
     enum = field.enum_type
-    return enum is not None and isinstance(value, str) and value not in enum.values_by_name
+    if enum is None or not isinstance(value, str):
+        return False
+    return not value.isascii() or value not in enum.values_by_name  # it fails at a lone surrogate
 
 
 def _enum(field: FieldDescriptor, value: Any) -> int:
