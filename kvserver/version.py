@@ -23,7 +23,7 @@ __all__ = [
     "minor_version",
 ]
 
-_SEMVER = re.compile(r"(\d+)\.(\d+)\.(\d+)(?:[-+].*)?")
+_SEMVER = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})\.[0-9]+(?:[-+].*)?")
 
 
 def minor_version(text: str) -> tuple[int, int] | None:

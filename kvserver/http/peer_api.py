@@ -18,6 +18,7 @@ from kvserver.member.loop import MemberLoop
 from kvserver.membership.ids import format_id
 from kvserver.membership.types import Member
 from kvserver.platform import failpoints
+from kvserver.platform.json_object import JsonObject
 from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.rafthttp.identity import Identity, RefusedPeer
 from kvserver.rpc.lease import LeaseService
@@ -27,6 +28,7 @@ from kvserver.transport import HttpRequest, HttpResponse
 
 JSON = {"Content-Type": "application/json"}
 PROTOBUF = {"Content-Type": "application/protobuf"}
+ID_DIGITS_MAX = 20
 NOT_CAUGHT_UP = "waiting for node to catch up its applied index has timed out"
 PRECONDITIONS = (
     errors.MemberNotLearner,
@@ -65,7 +67,7 @@ class PeerApi:
         if request.method != "POST":
             return _text(405, "Method Not Allowed", Allow="POST")
         text = request.path.rpartition("/")[2]
-        if not text.isdecimal():
+        if not (text.isascii() and text.isdecimal() and len(text) <= ID_DIGITS_MAX):
             return _text(404, f"member {text} not found in cluster")
         try:
             await self._changes.promote_here(int(text))
@@ -152,10 +154,8 @@ class PeerApi:
             except RefusedPeer as refusal:
                 return _text(refusal.status, refusal.text)
         try:
-            revision = json.loads(request.body)["revision"]
-        except (ValueError, KeyError, TypeError):
-            revision = None
-        if not isinstance(revision, int) or isinstance(revision, bool):
+            revision = JsonObject.parse(request.body).number("revision")
+        except ValueError:
             return _text(400, "error unmarshalling request")
         try:
             found = await hash_here(self._member, self._background, revision)

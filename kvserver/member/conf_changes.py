@@ -55,7 +55,7 @@ def change_membership(change: ConfChange, index: int, membership: Membership) ->
 def _decode(change: ConfChange, index: int) -> tuple[Member, bool]:
     try:
         member, is_promote = decode_conf_context(change.context)
-    except (ValueError, KeyError) as error:
+    except ValueError as error:
         raise FatalError(f"the conf change in log entry {index} is unreadable: {error}") from None
     if member.id != change.node_id:
         raise FatalError(

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from kvserver import errors
-from kvserver.membership.codec import decode_member, encode_member
+from kvserver.membership.codec import decode_downgrade, decode_member, encode_member
 from kvserver.membership.ids import format_id
 from kvserver.membership.types import Member
 from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
@@ -63,9 +63,9 @@ class Membership:
         version = self._tables.get_from("cluster", b"clusterVersion")
         self.version = version.decode() if version else None
         self._check_version()
-        downgrade = json.loads(self._tables.get_from("cluster", b"downgrade") or b"{}")
-        is_enabled = bool(downgrade.get("enabled"))
-        self.downgrade_target = str(downgrade.get("target-version", "")) if is_enabled else ""
+        self.downgrade_target = decode_downgrade(
+            self._tables.get_from("cluster", b"downgrade") or b""
+        )
 
     # -- reading
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvserver.membership.types import Member
+from kvserver.platform.json_object import UINT64, JsonObject
 
 _GO_ESCAPES = {"<": "\\u003c", ">": "\\u003e", "&": "\\u0026", "\u2028": "\\u2028"}
 _GO_ESCAPES["\u2029"] = "\\u2029"
@@ -42,18 +43,21 @@ def encode_conf_context(
 
 def decode_conf_context(context: bytes) -> tuple[Member, bool]:
     """A conf change's member and whether it is a promotion. Raises ValueError."""
-    raw = json.loads(context)
-    if not isinstance(raw, dict):
-        raise ValueError("a conf change's context is no JSON object")
-    fields = {key.lower(): value for key, value in raw.items()}
-    member = Member(
-        id=int(fields["id"]),
-        name=str(fields.get("name") or ""),
-        peer_urls=tuple(fields.get("peerurls") or ()),
-        client_urls=tuple(fields.get("clienturls") or ()),
-        is_learner=bool(fields.get("islearner")),
+    fields = JsonObject.parse(context)
+    return member_of(fields), fields.flag("isPromote")
+
+
+def member_of(fields: JsonObject) -> Member:
+    """Raises ValueError."""
+    if "id" not in fields:
+        raise ValueError("a member has no ID")
+    return Member(
+        id=fields.number("id", UINT64),
+        name=fields.text("name"),
+        peer_urls=fields.texts("peerURLs"),
+        client_urls=fields.texts("clientURLs"),
+        is_learner=fields.flag("isLearner"),
     )
-    return member, bool(fields.get("ispromote"))
 
 
 def encode_member(member: Member) -> bytes:
@@ -95,11 +99,14 @@ def encode_conf_state(conf_state: Any) -> bytes:
 
 
 def decode_conf_state(record: bytes) -> dict[str, Any]:
-    fields = json.loads(record)
-    return {
-        "voters": tuple(fields.get("voters") or ()),
-        "learners": tuple(fields.get("learners") or ()),
-        "voters_outgoing": tuple(fields.get("voters_outgoing") or ()),
-        "learners_next": tuple(fields.get("learners_next") or ()),
-        "auto_leave": bool(fields.get("auto_leave")),
-    }
+    """Raises ValueError."""
+    fields = JsonObject.parse(record)
+    names = ("voters", "learners", "voters_outgoing", "learners_next")
+    lists = {name: fields.numbers(name, UINT64) for name in names}
+    return {**lists, "auto_leave": fields.flag("auto_leave")}
+
+
+def decode_downgrade(record: bytes) -> str:
+    """The target version of a downgrade, or "". Raises ValueError."""
+    fields = JsonObject.parse(record or b"{}")
+    return fields.text("target-version") if fields.flag("enabled") else ""

@@ -20,6 +20,14 @@ def cluster_id(member_ids: Iterable[int]) -> int:
     return int.from_bytes(hashlib.sha1(text).digest()[:8], "big")
 
 
+def parse_id(text: str) -> int:
+    """The opposite of `format_id`. Raises ValueError."""
+    number = int(text, 16)
+    if number < 0 or number.bit_length() > 64:
+        raise ValueError(f"{text[:40]!r} is no member ID")
+    return number
+
+
 def format_id(number: int) -> str:
     """Ids are shown as lower-case hex without padding."""
     return f"{number:x}"

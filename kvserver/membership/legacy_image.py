@@ -12,9 +12,10 @@ from typing import Any, NamedTuple
 from kvserver.errors import KeydeckError
 from kvserver.membership.cluster import Membership, Tables
 from kvserver.membership.codec import encode_attributes, encode_member, encode_peer_attributes
-from kvserver.membership.ids import format_id
+from kvserver.membership.ids import format_id, parse_id
 from kvserver.membership.legacy_requests import KEYS_DIRECTORY
 from kvserver.membership.types import Member
+from kvserver.platform.json_object import JsonObject
 
 
 class LegacyMembership(NamedTuple):
@@ -60,18 +61,19 @@ def _directory(path: str, files: dict[str, str]) -> dict[str, Any]:
 def decode_legacy_image(image: bytes) -> LegacyMembership:
     """Decode an image of any release. Raises KeydeckError for invalid data."""
     try:
-        root = json.loads(image)["Root"]["Children"]
-        zero = root["0"]["Children"]
-        nodes = zero.get("members", {}).get("Children") or {}
-        removed = zero.get("removed_members", {}).get("Children") or {}
+        root = _children(JsonObject.parse(image), "Root")
+        if "0" not in root:
+            raise ValueError("it has no directory /0")
+        zero = _children(root, "0")
+        nodes = _children(zero, "members")
         return LegacyMembership(
-            tuple(_member(int(number, 16), node["Children"]) for number, node in nodes.items()),
-            tuple(int(number, 16) for number in removed),
-            str(zero.get("version", {}).get("Value", "")),
-            tuple(_keys(root["1"])) if "1" in root else (),
+            tuple(_member(parse_id(name), _children(nodes, name)) for name in nodes.names()),
+            tuple(map(parse_id, _children(zero, "removed_members").names())),
+            zero.inner("version").text("Value"),
+            tuple(_keys(root.inner("1"))) if "1" in root else (),
         )
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise KeydeckError(f"the snapshot's membership is unreadable: {error!r}") from None
+    except (ValueError, RecursionError) as error:
+        raise KeydeckError(f"the snapshot's membership is unreadable: {error}") from None
 
 
 def store_legacy_membership(tables: Tables, found: LegacyMembership) -> None:
@@ -87,21 +89,25 @@ def store_legacy_membership(tables: Tables, found: LegacyMembership) -> None:
         membership.add_v2_key(key)
 
 
-def _keys(node: dict[str, Any]) -> Iterator[str]:
-    if node.get("Children") is None:
-        yield node["Path"].removeprefix(KEYS_DIRECTORY)
-    else:
-        for child in node["Children"].values():
-            yield from _keys(child)
+def _children(parent: JsonObject, name: str) -> JsonObject:
+    return parent.inner(name).inner("Children")
 
 
-def _member(number: int, files: dict[str, Any]) -> Member:
-    raft = json.loads(files["raftAttributes"]["Value"])
-    shown = json.loads(files["attributes"]["Value"]) if "attributes" in files else {}
+def _keys(node: JsonObject) -> Iterator[str]:
+    if "Children" not in node:
+        yield node.text("Path").removeprefix(KEYS_DIRECTORY)
+    children = node.inner("Children")
+    for name in children.names():
+        yield from _keys(children.inner(name))
+
+
+def _member(number: int, files: JsonObject) -> Member:
+    raft = JsonObject.parse(files.inner("raftAttributes").text("Value"))
+    shown = JsonObject.parse(files.inner("attributes").text("Value") or "{}")
     return Member(
         number,
-        tuple(raft.get("peerURLs") or ()),
-        str(shown.get("name") or ""),
-        tuple(shown.get("clientURLs") or ()),
-        bool(raft.get("isLearner")),
+        raft.texts("peerURLs"),
+        shown.text("name"),
+        shown.texts("clientURLs"),
+        raft.flag("isLearner"),
     )

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from kvserver.errors import FatalError
 from kvserver.membership.cluster import Membership
 from kvserver.membership.ids import format_id
+from kvserver.platform.json_object import JsonObject
 from kvserver.proto import legacy_pb2
 
 ATTRIBUTES_PATH = re.compile("/0/members/([0-9a-f]{1,16})/attributes")
@@ -27,9 +28,9 @@ def apply_legacy(request: legacy_pb2.Request, membership: Membership) -> None:
     if is_put and path == "/0/version":
         membership.set_version(request.Val)
     elif is_put and (member := ATTRIBUTES_PATH.fullmatch(path)):
-        fields = json.loads(request.Val)
-        urls = fields.get("clientURLs") or ()
-        membership.set_attributes(int(member[1], 16), fields.get("name", ""), urls)
+        fields = JsonObject.parse(request.Val)
+        urls = fields.texts("clientURLs")
+        membership.set_attributes(int(member[1], 16), fields.text("name"), urls)
     elif path.startswith(KEYS_DIRECTORY):
         key = path.removeprefix(KEYS_DIRECTORY)
         if request.Method in ("PUT", "POST") and not request.Dir:

@@ -7,7 +7,7 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import NamedTuple, cast
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import httptools
 
@@ -176,7 +176,7 @@ class HttpClient:
         on_head: Callable[[int, Mapping[str, str]], Callable[[bytes], None] | None] | None = None,
     ) -> HttpConnection:
         """A connection to the member at `url`. Raises `PeerUnreachable`."""
-        parts = urlsplit(url)
+        parts = _split(url)
 
         def make() -> HttpConnection:
             return HttpConnection(self._loop, on_head)
@@ -201,7 +201,7 @@ class HttpClient:
                     )
         except TimeoutError:
             raise PeerUnreachable(f"dial {url}: timed out") from None
-        except (OSError, ssl.SSLError) as error:
+        except (OSError, ValueError) as error:  # ValueError: an invalid port or host name
             raise PeerUnreachable(f"dial {url}: {error}") from None
         if is_secure and not self._is_allowed(transport):
             transport.abort()
@@ -302,8 +302,16 @@ def close(exchange: HttpConnection) -> None:
         exchange.transport.abort()
 
 
+def _split(url: str) -> SplitResult:
+    """Members can have any text as a URL."""
+    try:
+        return urlsplit(url)
+    except ValueError as error:
+        raise PeerUnreachable(f"dial {url}: {error}") from None
+
+
 def request_head(url: str, method: str, path: str, headers: Mapping[str, str]) -> bytes:
-    host = urlsplit(url).netloc or "localhost"
+    host = _split(url).netloc or "localhost"
     lines = [f"{method} {path} HTTP/1.1", f"Host: {host}"]
     lines += [f"{name}: {value}" for name, value in headers.items()]
-    return "\r\n".join([*lines, "", ""]).encode("latin-1")
+    return "\r\n".join([*lines, "", ""]).encode()

@@ -4,18 +4,20 @@
 from __future__ import annotations
 
 import http.client
-import json
 import socket
 import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from email.message import Message
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from kvserver.errors import FatalError
 from kvserver.limits import JOIN_SECONDS_MAX, PRESENCE_SECONDS_MAX
 from kvserver.membership import Member
-from kvserver.membership.ids import format_id
+from kvserver.membership.codec import member_of
+from kvserver.membership.ids import format_id, parse_id
+from kvserver.platform.json_object import JsonObject
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
 from kvserver.rafthttp.tls import DialTls
 from kvserver.tls import client_context
@@ -44,27 +46,26 @@ def fetch_members(
     found = _get(url, "/members", timeout_seconds, tls)
     if found is None:
         return None
-    headers, members = found
+    headers, body = found
     try:
-        return int(headers.get("X-Etcd-Cluster-ID", ""), 16), tuple(map(_member, members))
-    except (ValueError, KeyError, TypeError):
+        members = tuple(map(member_of, JsonObject.parse_list(body)))
+        return parse_id(headers.get("X-Etcd-Cluster-ID", "")), members
+    except ValueError:
         return None
 
 
 def _get(
     url: str, path: str, timeout_seconds: float, tls: DialTls | None
-) -> tuple[Message, Any] | None:
-    """Headers and JSON body of a successful response, or None."""
-    connection = _Connection(url, timeout_seconds, tls)
+) -> tuple[Message, bytes] | None:
+    """Headers and body of a successful response, or None."""
     try:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        body = response.read()
-        return (response.headers, json.loads(body)) if response.status == 200 else None
+        with closing(_Connection(url, timeout_seconds, tls)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            body = response.read()
+            return (response.headers, body) if response.status == 200 else None
     except (OSError, http.client.HTTPException, ValueError):
         return None
-    finally:
-        connection.close()
 
 
 class _Connection(http.client.HTTPConnection):
@@ -92,16 +93,6 @@ class _Connection(http.client.HTTPConnection):
         self.sock = secured
         if tls is not None and not tls.is_allowed(secured):
             raise ssl.SSLError("its certificate is not one of those allowed")
-
-
-def _member(fields: Mapping[str, Any]) -> Member:
-    return Member(
-        int(fields["id"]),
-        tuple(fields.get("peerURLs") or ()),
-        str(fields.get("name") or ""),
-        tuple(fields.get("clientURLs") or ()),
-        bool(fields.get("isLearner")),
-    )
 
 
 def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: DialTls | None) -> None:
@@ -138,15 +129,12 @@ def join(
 def _check_versions(others: Sequence[Member], tls: DialTls | None) -> None:
     """At least one member must report the cluster version, and no version may be one that this
     release can't join."""
-    versions = {
-        version
-        for told in _first_answers(others, "/version", tls)
-        if (version := minor_version(str(told.get("etcdcluster", "")))) is not None
-    }
+    versions = set(filter(None, map(_cluster_version, _first_answers(others, "/version", tls))))
     lowest, highest = CLUSTER_VERSION_MIN, OWN_MINOR
     # The response needs a quorum, which a cluster that waits for this very member may lack: it is
     # not asked for where it would change nothing.
-    if versions != {OWN_MINOR} and next(_first_answers(others, "/downgrade/enabled", tls), False):
+    downgrades = _first_answers(others, "/downgrade/enabled", tls)
+    if versions != {OWN_MINOR} and next(downgrades, b"").strip() == b"true":
         lowest = highest = OWN_MINOR[0], OWN_MINOR[1] + 1
     if not versions or min(versions) < lowest or max(versions) > highest:
         shown = ", ".join(f"{major}.{minor}" for major, minor in sorted(versions)) or "not decided"
@@ -156,7 +144,14 @@ def _check_versions(others: Sequence[Member], tls: DialTls | None) -> None:
         )
 
 
-def _first_answers(members: Iterable[Member], path: str, tls: DialTls | None) -> Iterator[Any]:
+def _cluster_version(body: bytes) -> tuple[int, int] | None:
+    try:
+        return minor_version(JsonObject.parse(body).text("etcdcluster"))
+    except ValueError:
+        return None
+
+
+def _first_answers(members: Iterable[Member], path: str, tls: DialTls | None) -> Iterator[bytes]:
     """The first response of each member, from any of its URLs."""
     for member in members:
         answers = (_get(url, path, JOIN_SECONDS_MAX, tls) for url in member.peer_urls)

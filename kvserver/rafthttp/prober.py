@@ -4,8 +4,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from kvserver.errors import KeydeckError
@@ -13,6 +12,7 @@ from kvserver.limits import CLOCK_DRIFT_SECONDS_WARN, PEER_PROBE_REPORT_SECONDS,
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger, seconds_of
 from kvserver.platform.clock import Clock
+from kvserver.platform.json_object import JsonObject
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_reader import Urls
@@ -73,8 +73,8 @@ class Prober:
                 "/raft/probing",
                 timeout_seconds=PEER_PROBE_SECONDS,
             )
-            told = _time_told(answer.body)
-        except (KeydeckError, ValueError, KeyError, TypeError) as error:
+            told = seconds_of(JsonObject.parse(answer.body).text("Now"))
+        except (KeydeckError, ValueError) as error:
             self._errors[peer.id] = str(error)
             return
         took = self._clock.monotonic() - started
@@ -96,9 +96,3 @@ class Prober:
                     remote_peer_id=format_id(number),
                     clock_drift=drift,
                 )
-
-
-def _time_told(body: bytes) -> float:
-    """Seconds since 1970. Raises ValueError, KeyError or TypeError."""
-    fields: Mapping[str, str] = json.loads(body)
-    return seconds_of(fields["Now"])

@@ -4,12 +4,12 @@ falls (spec/cluster.md §6.1), unless a downgrade takes it down by one minor ver
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable, Iterable, Mapping
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import VERSION_POLL_SECONDS
 from kvserver.membership.types import Member
+from kvserver.platform.json_object import JsonObject
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.version import SERVER_VERSION, minor_version
 
@@ -121,9 +121,9 @@ class VersionMonitor:
                 answer = await self._client.request(
                     url, "GET", "/version", timeout_seconds=self._client.dial_seconds_max
                 )
-                found = json.loads(answer.body)["etcdserver"]
-            except (KeydeckError, ValueError, KeyError, TypeError):
+                found = JsonObject.parse(answer.body).text("etcdserver")
+            except (KeydeckError, ValueError):
                 continue
-            if isinstance(found, str):
+            if found:
                 return found
         return None

@@ -4,7 +4,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Final, TypeVar
+
+from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
 from kvserver.errors import KeydeckError
@@ -14,6 +16,7 @@ from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.rafthttp.http_client import Answer
 from kvserver.rafthttp.network import PeerNetwork
 
+M = TypeVar("M", bound=Message)
 PROTOBUF: Final = {"Content-Type": "application/protobuf"}
 RENEW: Final = "/leases"
 
@@ -32,7 +35,7 @@ class LeaseForwarder:
             return None
         if answer.status == 404:
             return 0
-        return int(rpc_pb2.LeaseKeepAliveResponse.FromString(answer.body).TTL)
+        return int(_parsed(rpc_pb2.LeaseKeepAliveResponse, answer).TTL)
 
     async def time_to_live(
         self, request: rpc_pb2.LeaseTimeToLiveRequest
@@ -43,8 +46,7 @@ class LeaseForwarder:
             return None
         if answer.status == 404:
             return rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
-        found = lease_pb2.LeaseInternalResponse.FromString(answer.body)
-        return found.LeaseTimeToLiveResponse
+        return _parsed(lease_pb2.LeaseInternalResponse, answer).LeaseTimeToLiveResponse
 
     async def _ask(self, path: str, body: bytes) -> Answer | None:
         """The leader's response with status 200 or 404; None if this member is the leader now.
@@ -100,3 +102,11 @@ class LeaseForwarder:
                 if answer.status in (200, 404):
                     return answer
             await asyncio.sleep(LEADER_ASK_SECONDS)
+
+
+def _parsed(kind: type[M], answer: Answer) -> M:
+    try:
+        return kind.FromString(answer.body)
+    except DecodeError:
+        text = "keydeck: the leader's response can't be decoded"
+        raise errors.RequestError(text, errors.Code.UNAVAILABLE) from None

@@ -4,7 +4,6 @@ side of the question is `http/peer_api.py`. Owner: the loop."""
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Iterable
 
 from kvserver import errors
@@ -16,6 +15,7 @@ from kvserver.member.loop import MemberLoop
 from kvserver.membership.ids import format_id
 from kvserver.membership.types import Member
 from kvserver.observability.logs import Logger
+from kvserver.platform.json_object import JsonObject
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.mvcc.hash import KVHash
 
@@ -67,7 +67,7 @@ class PeerHashes:
                 if answer.status == 200:
                     return _decode(answer.body)
                 reason = answer.text
-            except (KeydeckError, ValueError, KeyError, TypeError) as error:
+            except (KeydeckError, ValueError) as error:
                 reason = str(error)
         self._log.warn(
             "cannot fetch hash from a peer",
@@ -79,9 +79,8 @@ class PeerHashes:
 
 
 def _decode(body: bytes) -> PeerHash:
-    fields = json.loads(body)
-    return PeerHash(
-        int(fields.get("hash", 0)),
-        int(fields.get("compact_revision", 0)),
-        int(fields["header"]["revision"]),
-    )
+    fields = JsonObject.parse(body)
+    if "header" not in fields:
+        raise ValueError("the response has no header")
+    revision = fields.inner("header").number("revision")
+    return PeerHash(fields.number("hash"), fields.number("compact_revision"), revision)

@@ -1,0 +1,19 @@
+"""The HTTP client for other members, with URLs that a member list can contain."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["http://a..b:1", f"http://{'a' * 64}:1", "http://[", "http://a:99999", "unix://a\0\u0100:1"],
+)
+async def test_request_to_an_invalid_url_fails_as_unreachable(url: str) -> None:
+    client = HttpClient(asyncio.get_running_loop())
+    with pytest.raises(PeerUnreachable):
+        await client.request(url, "GET", "/version")
