@@ -24,6 +24,7 @@ from typing import Any, NoReturn, TypeVar
 import click
 from click.core import ParameterSource
 from click.shell_completion import get_completion_class
+from google.protobuf.message import DecodeError
 
 from kvserver.cli.terminal import escape_terminal_output
 from kvserver.errors import KeydeckError
@@ -331,7 +332,7 @@ def run(
         return code if isinstance(code, int) else 0
     except CommandFailed as failure:
         message, status = str(failure), failure.code
-    except (KeydeckError, ValueError) as error:
+    except (KeydeckError, ValueError, DecodeError) as error:
         message, status = str(error), EXIT_FAILED
     except OSError as error:
         reason = (error.strerror or str(error)).lower()

@@ -28,7 +28,7 @@ from kvserver.storage.datadir import (
 )
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.hash import STEP_RECORDS, HashScan, KVHash
-from kvserver.storage.mvcc.kv_codec import key_of
+from kvserver.storage.mvcc.kv_codec import decode_kv
 from kvserver.storage.mvcc.revision import bound_after, is_tombstone, main_of
 
 RETRY_SECONDS = 0.1
@@ -162,14 +162,14 @@ class Live:
             for place, record in pairs:
                 if place >= bound:
                     return
-                self._newest[key_of(record)] = place
+                self._newest[decode_kv(record).key] = place
 
     def __call__(self, pairs: list[Pair]) -> list[Pair]:
         newest = self._newest
         return [
             pair
             for pair in pairs
-            if newest.get(key_of(pair[1])) == pair[0] and not is_tombstone(pair[0])
+            if newest.get(decode_kv(pair[1]).key) == pair[0] and not is_tombstone(pair[0])
         ]
 
 

@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from kvserver.limits import FLUSH_BYTES_MAX, FLUSH_RECORDS_MAX
-from kvserver.proto import kv_pb2
+from kvserver.membership.codec import decode_conf_state, decode_downgrade, decode_member
+from kvserver.membership.ids import parse_id
+from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.backend.api import NO_GRANT, Backend, Pair
 from kvserver.storage.backend.long_names import stored_key, whole_name
 from kvserver.storage.backend.tables import (
@@ -22,18 +24,27 @@ from kvserver.storage.backend.tables import (
     AUTH_ROLES,
     AUTH_USERS,
     CLUSTER,
+    CONF_STATE,
     FINISHED_COMPACT_REVISION,
     KEY,
     LEASE,
+    MEMBERS,
+    MEMBERS_REMOVED,
     META,
     SCHEDULED_COMPACT_REVISION,
 )
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.tables import CLUSTER_VERSION_KEY, Tables
+from kvserver.storage.mvcc.kv_codec import numbers_of
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, main_of, revision_key
 from kvserver.version import CLUSTER_VERSION
 
 PASSED_TABLES = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, LEASE)
+ROW_MESSAGES: dict[str, type[Message]] = {
+    AUTH_ROLES: auth_pb2.Role,
+    AUTH_USERS: auth_pb2.User,
+    LEASE: lease_pb2.Lease,
+}
 PASSED_META = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
 
 
@@ -108,6 +119,9 @@ class Importer:
                     raise ImageError(
                         f"the record of revision {main_of(revision)} is no KeyValue"
                     ) from None
+                create_revision, version, _ = numbers_of(record)
+                if revision[0] >> 7 or create_revision >> 63 or version >> 62:
+                    raise ImageError(f"the record at {_short(revision)} has a number out of range")
                 append(revision, record)
             yield pairs
         if revision:
@@ -117,11 +131,13 @@ class Importer:
         for key, value in rows:
             if whole_name(stored_key(key), value) != key:
                 raise ImageError(f"{table} holds a key of {len(key)} bytes that is no name")
+            _check_row(table, key, value)
             self._backend.put(table, key, value)
         self._flush_when_due()
 
     def _meta(self, rows: Iterable[Pair]) -> None:
         for key, value in rows:
+            _check_row(META, key, value)
             if key not in PASSED_META:
                 continue
             if len(value) != PUT_LENGTH:
@@ -138,6 +154,25 @@ class Importer:
         revision = revision_key(self._last_main + bump.revisions, 0)
         self._backend.append(revision, b"")
         self._backend.put(META, SCHEDULED_COMPACT_REVISION, revision)
+
+
+def _check_row(table: str, key: bytes, value: bytes) -> None:
+    """Read a row as a starting member does. Raises ImageError."""
+    try:
+        if table in ROW_MESSAGES:
+            ROW_MESSAGES[table].FromString(value)
+        elif table == ALARM:
+            rpc_pb2.AlarmMember.FromString(key)
+        elif table == MEMBERS:
+            decode_member(value)
+        elif table == MEMBERS_REMOVED:
+            parse_id(key.decode())
+        elif (table, key) == (CLUSTER, b"downgrade"):
+            decode_downgrade(value)
+        elif (table, key) == (META, CONF_STATE) and value:
+            decode_conf_state(value)
+    except (DecodeError, ValueError):
+        raise ImageError(f"{table} holds an unreadable record at {_short(key)}") from None
 
 
 def _is_known(version: bytes) -> bool:
