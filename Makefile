@@ -14,7 +14,7 @@ PACKAGES := -c constraints.txt --config-settings editable_mode=compat -e '.[test
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run cluster tools test quick processes alone check lock compile bench bench-kubernetes chaos takeover sim proto image manifests clean
+.PHONY: run cluster tools test quick processes alone check lock compile bench bench-kubernetes chaos takeover sim fuzz proto image manifests clean
 
 # uv takes a tenth of pip's time, but doesn't read pip's configuration: if it fails, pip is tried.
 $(STAMP): pyproject.toml constraints.txt
@@ -93,6 +93,13 @@ sim: $(STAMP) $(if $(COMPILED),compile)
 	  $(if $(HOURS),--minutes $$(($(HOURS) * 60))) $(if $(MINUTES),--minutes $(MINUTES)) \
 	  $(if $(RUNS),--runs $(RUNS)) $(if $(FIRST),--first $(FIRST)) $(if $(JOBS),--jobs $(JOBS)) \
 	  $(if $(GO_ON),--go-on)
+
+# Odd input for everything that reads foreign bytes: MINUTES=5 SEED=… TARGET=peers,wal; INPUT=file replays
+# a failure. On platforms for which atheris has no wheel, inputs are random instead of guided by coverage.
+fuzz: $(STAMP)
+	-$(PY) -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt atheris
+	$(PY) -m tests.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
+	  $(if $(TARGET),--target $(TARGET)) $(if $(INPUT),--input $(INPUT))
 
 proto: $(STAMP)
 	$(PY) -m grpc_tools.protoc -I. --python_out=. --pyi_out=. kvserver/proto/*.proto

@@ -1,0 +1,253 @@
+"""A complete member with real files on a `VirtualLoop`, and clients for both of its ports."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+import re
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import hpack
+from google.protobuf.message import Message
+
+from kvserver.app import server
+from kvserver.config import complete
+from kvserver.errors import Code, KeydeckError
+from kvserver.observability.logs import Level, Logger
+from kvserver.storage.backend.api import NO_GRANT
+from kvserver.transport import frames
+from kvserver.transport.accept import Acceptor
+from tests.fuzz.loop import Wire, until, virtual_loop
+
+OWN_URL = "http://m0:2380"
+THREE_MEMBERS = f"m0={OWN_URL},m1=http://m1:2380,m2=http://m2:2380"
+HELLO = frames.PREFACE + frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, 2**30)])
+HELLO += frames.window_update(0, 2**30)
+
+
+class WalThread:
+    """Runs the jobs on the loop, in their order."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, *_: object) -> None:
+        self._loop = loop
+
+    def submit(self, job: Any, done: Callable[[Any], None]) -> None:
+        self._loop.call_soon(self._run, job, done)
+
+    def _run(self, job: Any, done: Callable[[Any], None]) -> None:
+        job()
+        done(0.0)
+
+    def start(self, *_: object) -> None:
+        """There is no thread."""
+
+    stop = let_run = run_inline = start
+
+
+class FlushThread(WalThread):
+    def _run(self, job: Any, done: Callable[[Any], None]) -> None:
+        job.run(NO_GRANT)
+        done(job)
+
+    async def close(self) -> None:
+        await asyncio.sleep(0.01)
+
+
+class InlineExecutor(ThreadPoolExecutor):
+    def submit(self, work: Any) -> None:
+        work()
+
+
+class Log:
+    """A log sink. An error that is logged with an exception is a failure, although the member
+    continues."""
+
+    def write(self, line: str) -> None:
+        error = sys.exception()
+        if error is not None and line.startswith('{"level":"error"'):
+            virtual_loop().failures.append(error)
+
+    def close(self) -> None:
+        """Nothing to close."""
+
+
+class Answer(NamedTuple):
+    """`code` is None while the call hasn't ended."""
+
+    code: int | None
+    text: str
+    bodies: list[bytes]
+
+
+def grpc_message(body: bytes) -> bytes:
+    return b"\0" + len(body).to_bytes(4) + body
+
+
+def grpc_headers(path: str) -> list[tuple[str, str]]:
+    start = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "m0")]
+    return [*start, ("content-type", "application/grpc"), ("te", "trailers")]
+
+
+def http_request(method: str, path: str, headers: Mapping[str, str], body: bytes = b"") -> bytes:
+    fields = {"Host": "m0", "Content-Length": str(len(body)), **headers}
+    lines = [f"{method} {path} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
+    return "\r\n".join([*lines, "", ""]).encode() + body
+
+
+def _frames(data: bytes) -> Iterator[tuple[int, bytes]]:
+    at = 0
+    while at < len(data):
+        end = at + frames.HEADER_BYTES + int.from_bytes(data[at : at + 3])
+        yield data[at + 3], data[at + frames.HEADER_BYTES : end]
+        at = end
+
+
+def _answer(output: bytes) -> Answer:
+    found = list(_frames(output))
+    decoder, fields = hpack.Decoder(2**30), {}
+    for block in _header_blocks(found):
+        fields.update(decoder.decode(block))
+    data, bodies = b"".join(payload for kind, payload in found if kind == frames.DATA), []
+    while data:
+        end = 5 + int.from_bytes(data[1:5])
+        bodies.append(data[5:end])
+        data = data[end:]
+    code = int(fields["grpc-status"]) if "grpc-status" in fields else None
+    return Answer(code, fields.get("grpc-message", ""), bodies)
+
+
+def _header_blocks(found: list[tuple[int, bytes]]) -> list[bytes]:
+    blocks = []
+    for kind, payload in found:
+        if kind == frames.HEADERS:
+            blocks.append(payload)
+        elif kind == frames.CONTINUATION:
+            blocks[-1] += payload
+    return blocks
+
+
+class Member:
+    """A running member."""
+
+    def __init__(self, running: server.MemberServer) -> None:
+        self.core = running._core
+        self.node = self.core.member.node
+        self._clients = running._serving.clients
+        self.token = ""
+        """Sent with every call."""
+
+    def connect(self, port: str = "client", *, is_tls: bool = False) -> Wire:
+        """With `is_tls`, the connection is served as if a TLS handshake had been done."""
+        accept = virtual_loop().listeners[f"{port}:0"].accept
+        if is_tls:
+            accept = Acceptor(self._clients.acceptor(tls=object()).secure, None, None)
+        return Wire(accept())
+
+    async def expect_closed(self, wire: Wire) -> None:
+        """End a connection. The member must forget it, and serve others."""
+        await asyncio.sleep(0.01)
+        wire.send(None)
+        await until(wire.is_closing, 0.1)
+        wire.close()
+        await self.ask("Maintenance/Status")
+        assert await until(lambda: not self._clients.open_connections, 1), "a connection is left"
+
+    async def call(self, path: str, *requests: Message | bytes, seconds: float = 0.1) -> Answer:
+        """Make a gRPC call. If it doesn't end within `seconds`, it stays open."""
+        headers = grpc_headers(path) + [("token", self.token)] * bool(self.token)
+        block = hpack.Encoder().encode(headers, huffman=False)
+        parts = [HELLO, frames.frame(frames.HEADERS, frames.END_HEADERS, 1, block)]
+        bodies = [r if isinstance(r, bytes) else r.SerializeToString() for r in requests]
+        data, size = b"".join(map(grpc_message, bodies)), frames.FRAME_BYTES_DEFAULT
+        for at in range(0, len(data), size):
+            parts.append(frames.frame(frames.DATA, 0, 1, data[at : at + size]))
+        wire = self.connect()
+        wire.send(b"".join(parts) + frames.frame(frames.DATA, frames.END_STREAM, 1))
+        await until(lambda: b"grpc-status" in wire.output, seconds)
+        answer = _answer(bytes(wire.output))
+        assert answer.code != Code.INTERNAL or answer.text.startswith("grpc: "), answer.text
+        if answer.code is not None:
+            wire.close()
+        return answer
+
+    async def ask(self, name: str, request: Message | bytes = b"") -> bytes:
+        """Make a call that has to succeed. `name` is like `KV/Put`."""
+        answer = await self.call(f"/etcdserverpb.{name}", request, seconds=5)
+        assert answer.code == Code.OK, f"{name}: {answer.code} {answer.text}"
+        return answer.bodies[0]
+
+    async def post(self, path: str, body: bytes, seconds: float = 0.05) -> bytes:
+        """Send a request as another member would. Returns the whole response."""
+        wire = self.connect("peer")
+        wire.send(http_request("POST", path, self.core.network.identity.request_headers(), body))
+        await until(lambda: wire.output, seconds)
+        wire.close()
+        return bytes(wire.output)
+
+
+@asynccontextmanager
+async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
+    """Start a member, and stop it as SIGTERM does. Raises the error that has stopped it earlier.
+    A member without a quorum doesn't open its client port."""
+    loop = virtual_loop()
+    given = {
+        "name": "m0",
+        "data-dir": str(directory),
+        "listen-client-urls": ("unix://client:0",),
+        "listen-peer-urls": ("unix://peer:0",),
+        "advertise-client-urls": ("http://m0:2379",),
+        "initial-advertise-peer-urls": (OWN_URL,),
+        "initial-cluster": f"m0={OWN_URL}",
+        "unsafe-no-fsync": True,
+        "bcrypt-cost": 4,
+    }
+    config = complete(given | {name.replace("_", "-"): value for name, value in flags.items()})
+    loop.listeners.clear()
+    with (
+        patch.multiple(
+            server,
+            WalThread=WalThread,
+            FlushThread=FlushThread,
+            random=SimpleNamespace(SystemRandom=partial(random.Random, 0)),
+            freeze_gc=gc.enable,
+        ),
+        patch("kvserver.rafthttp.snapshot_receiver.ThreadPoolExecutor", InlineExecutor),
+        patch("kvserver.rafthttp.snapshot_sender.ThreadPoolExecutor", InlineExecutor),
+        patch("kvserver.rafthttp.joining.refuse_if_bootstrapped"),
+    ):
+        log = Logger((Log(),), Level.WARN, clock=loop.clock)
+        instance = server.MemberServer(config, log, loop, loop.clock)
+        starting = loop.create_task(instance.start())
+        try:
+            await asyncio.wait([starting], timeout=0.2)
+            if starting.done():
+                starting.result()
+            yield Member(instance)
+        finally:
+            gc.enable()
+            starting.cancel()
+            await instance.stop(0.01)
+            if instance._fatal.done():
+                raise instance._fatal.exception()
+
+
+@contextmanager
+def stopped_by(pattern: str) -> Iterator[None]:
+    """Allow a member to stop with an explanation that matches the pattern."""
+    loop = virtual_loop()
+    try:
+        yield
+    except KeydeckError as error:
+        if not re.search(pattern, str(error)):
+            raise
+        if error in loop.failures:  # later ones are its consequences
+            del loop.failures[loop.failures.index(error) :]

@@ -1,0 +1,74 @@
+"""Runs one input of one target, with limits for time and memory."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pkgutil
+import random
+import resource
+import signal
+import tempfile
+from importlib import import_module
+from pathlib import Path
+from types import FrameType, ModuleType
+from unittest.mock import patch
+
+from kvserver.storage.filesystem import RealFileSystem
+from tests.fuzz import targets
+from tests.fuzz.choices import Choices
+from tests.fuzz.loop import VirtualLoop
+
+TARGETS = tuple(module.name for module in pkgutil.iter_modules(targets.__path__))
+INPUT_BYTES = 4096
+CPU_SECONDS_MAX = 20
+"""Processor time doesn't depend on the load of the machine. Most inputs take milliseconds."""
+MEMORY_GROWTH_KILOBYTES_MAX = 300_000
+
+
+class Hang(KeyboardInterrupt):
+    """An input takes too long. Neither the server nor asyncio handles this kind of exception."""
+
+
+def load(target: str) -> ModuleType:
+    return import_module(f"{targets.__name__}.{target}")
+
+
+def random_input(seed: int) -> bytes:
+    return random.Random(seed).randbytes(INPUT_BYTES)
+
+
+def run(target: str, data: bytes) -> None:
+    """Raises the first exception that the target or a callback of its loop hasn't handled."""
+    module, loop, memory_before = load(target), VirtualLoop(), _peak_kilobytes()
+    handler = signal.signal(signal.SIGPROF, _hang)
+    signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX, 1)
+    try:
+        with (
+            tempfile.TemporaryDirectory(prefix="keydeck-fuzz-") as directory,
+            patch.object(RealFileSystem, "allocate", _allocate_less),
+            asyncio.Runner(loop_factory=lambda: loop) as runner,
+        ):
+            runner.run(module.run(Choices(data), Path(directory)))
+    except Exception as error:
+        loop.failures.append(error)
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, handler)
+    if loop.failures:
+        raise loop.failures[0]
+    growth = _peak_kilobytes() - memory_before
+    assert growth < MEMORY_GROWTH_KILOBYTES_MAX, f"the input takes {growth} kB of memory"
+
+
+def _allocate_less(fs: RealFileSystem, handle: int, size: int) -> None:
+    """Reserving and reading whole WAL segments would take most of the time."""
+    os.ftruncate(handle, max(fs.size(handle), min(size, 65_536)))
+
+
+def _hang(number: int, frame: FrameType | None) -> None:
+    raise Hang(f"more than {CPU_SECONDS_MAX} s of processor time")
+
+
+def _peak_kilobytes() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

@@ -1,0 +1,1 @@
+"""One module per target; each has `async def run(choose, directory)`."""

@@ -1,0 +1,43 @@
+"""gRPC requests of every service. A member that only has the log must reach the same state."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+from kvserver.storage.backend import tables
+from tests.fuzz import api
+from tests.fuzz.choices import Choices
+from tests.fuzz.member import Member, running
+
+COMPARED = (tables.LEASE, tables.ALARM, tables.AUTH, tables.AUTH_USERS, tables.AUTH_ROLES)
+
+
+async def run(choose: Choices, directory: Path) -> None:
+    level = choose.one_of(("info", "debug"))
+    async with running(directory, log_level=level, max_txn_ops=500) as member:
+        await api.fill(member)
+        if choose.one_in(3):
+            await member.ask("Auth/AuthEnable")
+        for _ in choose.up_to(60):
+            if choose.one_in(6):
+                await api.log_in(member, choose.one_of(("root", "user", "nobody")))
+            path, known = api.choose_method(choose), api.known_values(member)
+            method = api.METHODS[path]
+            count = 1 + choose.below(4) if method.client_streaming else 1
+            bodies = [api.request(choose, method.input_type, known) for _ in range(count)]
+            await member.call(path, *bodies, seconds=0.02)
+        expected, applied = state(member), member.node.applied_index
+    (directory / "member/snap/db").unlink()
+    shutil.rmtree(directory / "member/authors")
+    async with running(directory) as follower:
+        if member.node.applied_index == applied:  # else a lease has expired meanwhile
+            assert state(follower) == expected, "the log leads to another state"
+
+
+def state(member: Member) -> dict[str, Any]:
+    store, backend = member.core.state.store, member.core.storage.backend
+    everything = api.rpc.RangeRequest(**api.EVERYTHING)
+    rows = {table: list(backend.items(table)) for table in COMPARED}
+    return {"revision": store.revision, "keys": store.range_(everything), **rows}

@@ -1,0 +1,54 @@
+"""A short run of every target with fixed inputs, and proof that the runner notices failures."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.fuzz import runner
+from tests.fuzz.choices import Choices
+
+INPUTS = 40
+
+
+@pytest.mark.parametrize("target", runner.TARGETS)
+def test_target_survives_fixed_inputs(target: str, tmp_path: Path) -> None:
+    for seed in range(INPUTS):
+        saved = tmp_path / f"{target}-input"
+        saved.write_bytes(runner.random_input(seed))
+        try:
+            runner.run(target, saved.read_bytes())
+        except (Exception, runner.Hang) as error:
+            raise AssertionError(f"replay it with: make fuzz INPUT={saved}") from error
+
+
+async def fail_in_callback(choose: Choices, directory: Path) -> None:
+    asyncio.get_running_loop().call_soon(divmod, 1, 0)
+    await asyncio.sleep(1)
+
+
+async def fail_in_task(choose: Choices, directory: Path) -> None:
+    await asyncio.wait([asyncio.create_task(asyncio.to_thread(divmod, 1, 0))])
+
+
+async def hang(choose: Choices, directory: Path) -> None:
+    while True:  # noqa: ASYNC110
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    ("run", "error"),
+    [(fail_in_callback, ZeroDivisionError), (fail_in_task, ZeroDivisionError), (hang, runner.Hang)],
+)
+def test_runner_reports_failure(
+    run: Any, error: type[BaseException], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runner, "load", lambda target: SimpleNamespace(run=run))
+    if run is hang:
+        monkeypatch.setattr(runner, "CPU_SECONDS_MAX", 0.2)
+    with pytest.raises(error):
+        runner.run("planted", b"")
