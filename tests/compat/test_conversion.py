@@ -19,6 +19,7 @@ from tests.support.cluster_proc import (
     cluster_of,
 )
 from tests.support.etcd_binaries import etcd_release
+from tests.support.servers_proc import wait_until
 
 SHORT_LOG = ("--snapshot-count=50",)
 PUTS = 230
@@ -130,6 +131,16 @@ def test_member_does_not_join_a_cluster_with_v2_keys(tmp_path: Path) -> None:
         assert "v2 API, such as '/k'" in refusal(ours, *ours.process.flags)
         ours.process.log_path.unlink()
         assert "v2 API, such as '/k'" in refusal(ours), "a second start"
+
+
+def test_running_member_reports_a_v2_write_and_continues(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, command("3.4"), flags=("--enable-v2",)) as cluster:
+        old, ours = cluster[0], cluster.joiner("ours")
+        old.add(ours.peer_url)
+        ours.process.start()
+        put_v2(old, "k")
+        wait_until(lambda: "such as '/k'" in ours.process.log(), SECONDS_MAX, "it is logged")
+        ours.put(b"k", b"v")
 
 
 def test_conversion_that_would_exceed_the_quota_is_refused(tmp_path: Path) -> None:

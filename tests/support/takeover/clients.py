@@ -14,7 +14,12 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.support.cluster_proc import PASSING, ClusterMember
 
-LOGIN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
+LOGIN_ERRORS = (
+    "invalid auth token",
+    "user name is empty",
+    "revision of auth store is old",
+    "revision in header is old",
+)
 WRITE_SECONDS_MAX = 2.0
 WRITE_PAUSE_SECONDS = 0.03
 

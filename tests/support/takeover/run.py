@@ -84,7 +84,8 @@ class Run:
             except ConnectionError:
                 return False
             except grpc.RpcError as error:
-                if not is_passing(error):
+                # A promoted learner may not have applied its promotion yet.
+                if not is_passing(error) and "for learner" not in error.details():
                     raise
                 return False
 
