@@ -12,6 +12,7 @@ from console.keys.paging import prefix_range
 
 RULES = b"keydeck/rules/"
 RULES_MAX = 200
+RULE_BYTES_MAX = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,21 +27,24 @@ class PrefixRule:
 
 def rules_for(reader: Reader, key: bytes) -> list[PrefixRule]:
     """Empty if there are none or they may not be read: they are an addition to a page."""
+    if key.startswith(RULES):  # rules don't apply to rules
+        return []
     try:
         part = reader.part(prefix_range(RULES), RULES_MAX, has_values=True)
     except ClusterError:
         return []
     found = []
     for rule in part.keys:
+        if len(rule.value or b"") > RULE_BYTES_MAX:
+            continue
         try:
             content = yaml.safe_load(rule.value or b"")
-        except (yaml.YAMLError, ValueError):
+            # Lists of aliases could be endless as text; members refuse them, etcd stores them.
+            fields = {name: str(it) for name, it in content.items() if isinstance(it, (str, int))}
+            prefix = fields.get("prefix", "").encode()
+        except Exception:  # the value may be anything; members ignore such a rule, too
             continue
-        if not isinstance(content, dict):
-            continue
-        # Lists of aliases could be endlessly long as text; members refuse them, etcd stores them.
-        fields = {name: str(it) for name, it in content.items() if isinstance(it, (str, int))}
-        if key.startswith(fields.get("prefix", "").encode()):
+        if key.startswith(prefix):
             limits = ", ".join(_limits(fields, has_schema=bool(content.get("schema"))))
             owner, note = fields.get("owner", ""), fields.get("note", "")
             found.append(PrefixRule(rule.key, limits, owner, note))

@@ -199,6 +199,7 @@ class MemberServer:
             self._fatal.result()
         if self._removed.done():
             return
+        await serving.rules.start()  # now that the log has been replayed
         self._log.info(
             "configuring client listeners", listen_client_urls=self._config.listen_client_urls
         )

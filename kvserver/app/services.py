@@ -229,9 +229,9 @@ class Serving:
             member.counters,
             config.warning_apply_duration,
         )
-        self._rules = PrefixRules(self._loop, self._clock, member.store, access, self._log)
+        self.rules = PrefixRules(member, self._log)
         kv = KVService(
-            member, background, gate, access, config.max_txn_ops, times, self._turns, self._rules
+            member, background, gate, access, config.max_txn_ops, times, self._turns, self.rules
         )
         yield from kv.methods(size)
         guard = LeaderGuard(member, self._loop, config.election_timeout / 1000)
@@ -246,7 +246,7 @@ class Serving:
             self._tracing.watch_created if self._tracing else None,
         ).methods(size)
         forwarded = LeaseForwarder(member, self._network)
-        lease = LeaseService(member, gate, guard, forwarded, access.permit_lease_keys)
+        lease = LeaseService(member, gate, guard, forwarded, access.permit_lease_keys, self.rules)
         self._leases = lease
         yield from lease.methods(size)
         queues = LockQueue(LocalClient(member, kv, lease, access))
@@ -285,7 +285,6 @@ class Serving:
 
     def start(self) -> None:
         """Start what runs periodically for clients and other members."""
-        self._rules.start()
         config = self._config
         is_comparing = config.has_feature("CompactHashCheck")
         self.corruption.start(
@@ -300,7 +299,7 @@ class Serving:
 
     def stop(self) -> None:
         """Stop what works for clients."""
-        self._rules.stop()
+        self.rules.stop()
         self._hashing.stop()
         self._snapshots.stop()
         if self._tracing is not None:

@@ -115,18 +115,20 @@ class Applier:
     ) -> Result:
         """Apply one command, proposed by `identity`, of the entry at `index`. The monotonic time
         `now` is used for lease deadlines only."""
-        if self.alarms.has_corrupt and kind in REFUSED_WHEN_CORRUPT:
-            raise errors.Corrupt
-        if self._auth_store.is_enabled:
-            self._refuse_by_alarm_or_permission(kind, request, identity)
+        if self.alarms.has_corrupt or self._auth_store.is_enabled:
+            self.check_allowed(kind, request, identity)
         handler = self._handlers.get(kind)
         if handler is None:
             return self.store.revision, self.auth.apply(kind, request, index)
         return handler(request, now)
 
-    def _refuse_by_alarm_or_permission(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """A client without permission to write still gets the error for a full backend first
-        (spec/kv.md §4 step 9)."""
+    def check_allowed(self, kind: Kind, request: Any, identity: Identity) -> None:
+        """Raise the error for a missing permission. Those for alarms come first (spec/kv.md §4
+        step 9)."""
+        if self.alarms.has_corrupt and kind in REFUSED_WHEN_CORRUPT:
+            raise errors.Corrupt
+        if not self._auth_store.is_enabled:
+            return
         if self.alarms.has_nospace and (
             kind is Kind.PUT or (kind is Kind.TXN and txn_cost(request) > 0)
         ):

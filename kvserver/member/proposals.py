@@ -156,6 +156,12 @@ class ProposalQueue:
         self.new.append(Proposal(kind, request, data, request_id, waiter, now, identity))
         self._wakeup.request()
 
+    def check_size(self, kind: Kind, request: Any, identity: Identity) -> None:
+        """Raise `RequestTooLarge` if `propose` would."""
+        header = self._header_encoder.encode_with(self._request_ids.next(), identity)
+        if len(encode_command(kind, request, header)) > self._request_bytes_max:
+            raise errors.RequestTooLarge
+
     def propose_as_leader(
         self, kind: Kind, request: Any, waiter: Waiter | None, identity: Identity
     ) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Any, Final
 
 from kvserver import errors
 from kvserver.apply.command import Kind
@@ -17,6 +17,7 @@ from kvserver.auth.identity import NOBODY
 from kvserver.member.background import Background
 from kvserver.member.compaction_runner import PhysicalWaiter
 from kvserver.member.loop import MemberLoop
+from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import answer_late
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
@@ -24,7 +25,7 @@ from kvserver.proto.plain import plain_get, plain_put, plain_txn
 from kvserver.rpc.access import Access
 from kvserver.rpc.in_process import AnyCall, AnyStream
 from kvserver.rpc.interceptors import Interceptor, UnaryHandler, parse
-from kvserver.rpc.prefix_rules import WRITES, PrefixRules
+from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.rpc.read_times import ReadTimes
 from kvserver.storage.mvcc.range import check_range
 from kvserver.storage.mvcc.range_stream import check_range_stream
@@ -70,22 +71,18 @@ class KVService:
         self._quick_seconds = times.quick_seconds
         self._turns = turns
         self._rules = rules
+        self._writes: PrefixRules | ProposalQueue = member.proposals if rules is None else rules
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        rules = self._rules
-        unary = {
+        unary: dict[str, UnaryHandler] = {
             "Put": self.put,
             "DeleteRange": self.delete_range,
             "Txn": self.txn,
             "Compact": self.compact,
         }
-        for name, unguarded in unary.items():
-            handler: UnaryHandler = unguarded
-            if rules is not None and name in WRITES:
-                handler = rules.guard(name, unguarded)
+        for name, handler in unary.items():
             yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
-        read = self.range_ if rules is None else rules.guard_read(self.range_)
-        guarded = self._gate.unary(read, learner_ok=True)
+        guarded = self._gate.unary(self.range_, learner_ok=True)
         yield Method(PREFIX + "Range", "unary", guarded, request_bytes_max)
         yield Method(PREFIX + "RangeStream", "stream", self.range_stream, request_bytes_max)
 
@@ -99,13 +96,13 @@ class KVService:
         if isinstance(request, rpc_pb2.PutRequest):
             check_put(request)
         identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
-        self._member.proposals.propose(Kind.PUT, request, call, identity)
+        self._writes.propose(Kind.PUT, request, call, identity)
 
     def delete_range(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.DeleteRangeRequest, body)
         check_delete(request)
         identity = self._access.identity(call)
-        self._member.proposals.propose(Kind.DELETE_RANGE, request, call, identity)
+        self._writes.propose(Kind.DELETE_RANGE, request, call, identity)
 
     def compact(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.CompactionRequest, body)
@@ -117,7 +114,7 @@ class KVService:
         plain = plain_txn(body) if self._txn_ops_max > 0 else None
         if plain is not None and not self._applier.is_near_quota:
             identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
-            self._member.proposals.propose(Kind.TXN, plain, call, identity)
+            self._writes.propose(Kind.TXN, plain, call, identity)
             return None
         arrived = self._times.now()
         request = parse(rpc_pb2.TxnRequest, body)
@@ -129,12 +126,12 @@ class KVService:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))
-        self._member.proposals.propose(Kind.TXN, request, call, self._access.identity(call))
+        self._writes.propose(Kind.TXN, request, call, self._access.identity(call))
         return None
 
     def _read_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest, arrived: float) -> bytes | None:
         try:
-            self._access.permit(call, request)
+            self._permit_read(call, request)
             revision, body = self._member.store.txn(request)
         except errors.RequestError as error:
             self._times.note_failure(request, arrived, error)
@@ -155,6 +152,7 @@ class KVService:
             and (is_serializable or member.reads.is_immediate)
             and not self._auth.is_enabled
             and not self._read_ahead.is_active
+            and not (self._rules is not None and self._rules.limits_reads)
         ):
             return self._get(key, body, arrived)
         request = parse(rpc_pb2.RangeRequest, body)
@@ -191,13 +189,12 @@ class KVService:
         return self._member.reads.read(call, answer_in_turn)
 
     def _read_range(
-        self, call: AnyCall, request: rpc_pb2.RangeRequest, arrived: float
+        self, call: AnyCall, request: rpc_pb2.RangeRequest, arrived: float, is_new: bool = True
     ) -> bytes | None:
         member, times = self._member, self._times
         began = times.now()
         try:
-            if self._auth.is_enabled:
-                self._access.permit(call, request)
+            self._permit_read(call, request, is_new)
             if not request.range_end and not self._read_ahead.is_active:  # needs no cursor
                 revision, found = member.store.range_(request)
                 reply = member.header(revision) + found
@@ -205,7 +202,9 @@ class KVService:
                 return reply
             if self._background.is_full and member.store.is_long_range(request):
                 self._background.when_free(
-                    lambda: answer_late(call, lambda: self._read_range(call, request, arrived))
+                    lambda: answer_late(
+                        call, lambda: self._read_range(call, request, arrived, False)
+                    )
                 )
                 return None
             cursor = member.store.range_cursor(request)
@@ -228,6 +227,13 @@ class KVService:
         self._background.run(cursor, call, answer, is_long=is_long)
         return None
 
+    def _permit_read(self, call: AnyCall | AnyStream, request: Any, is_new: bool = True) -> None:
+        """Authorization, then the rules. These count a read once, when it `is_new`."""
+        if self._auth.is_enabled:
+            self._access.permit(call, request)
+        if self._rules is not None and self._rules.limits_reads and is_new:
+            self._rules.check_read(request, self._access.identity(call).username)
+
     def _check_revision(self, revision: int) -> None:
         """Discard a result that was read in slices if permissions may have changed meanwhile
         (spec/kv.md §4.7)."""
@@ -239,12 +245,10 @@ class KVService:
         async for body in stream:
             request = parse(rpc_pb2.RangeRequest, body)
             check_range_stream(request)
-            if self._rules is not None:
-                self._rules.check_read(stream, request)
             if not request.serializable:
                 await self._member.reads.readable()
             await self._access.settle(stream)
-            self._access.permit(stream, request)
+            self._permit_read(stream, request)
             auth_revision = self._auth.revision
             for chunk in self._member.store.range_stream(request, self._member.header):
                 self._check_revision(auth_revision)

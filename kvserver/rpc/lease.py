@@ -17,6 +17,7 @@ from kvserver.apply.command import Kind
 from kvserver.lease.errors import NotPrimary
 from kvserver.limits import LEASE_COST_BYTES
 from kvserver.member.loop import MemberLoop
+from kvserver.member.proposals import ProposalQueue
 from kvserver.platform import failpoints
 from kvserver.platform.varint import varint
 from kvserver.proto import internal_pb2, rpc_pb2
@@ -24,6 +25,7 @@ from kvserver.proto.plain import plain_keep_alive
 from kvserver.rpc.in_process import AnyCall, AnyStream
 from kvserver.rpc.interceptors import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
+from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.transport import Method, Stream
 
 PREFIX: Final = "/etcdserverpb.Lease/"
@@ -61,7 +63,9 @@ class LeaseService:
         guard: LeaderGuard,
         leader: LeaderLeases | None = None,
         authorize: Authorize | None = None,
+        rules: PrefixRules | None = None,
     ) -> None:
+        self._writes: PrefixRules | ProposalQueue = member.proposals if rules is None else rules
         self._member = member
         self._gate = gate
         self._guard = guard
@@ -96,7 +100,7 @@ class LeaseService:
         request = parse(rpc_pb2.LeaseRevokeRequest, body)
         self._permit(call, "write", ())
         identity = self._gate.identity(call)
-        self._member.proposals.propose(Kind.LEASE_REVOKE, request, call, identity)
+        self._writes.propose(Kind.LEASE_REVOKE, request, call, identity)
 
     # -- reads
 

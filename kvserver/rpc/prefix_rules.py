@@ -7,340 +7,352 @@ A rule is an ordinary key under `keydeck/rules/` whose value is YAML or JSON, fo
     max_value_bytes: 65536
     owner: payments
 
-So rules are replicated, backed up and protected by roles like all keys. Each Keydeck member
-enforces them for the requests of its clients. The rules don't apply to keys that are deleted
-because their lease has expired. Owner: the event loop; formats and schemas are checked in another
-thread.
+So rules are replicated and backed up like all keys. Each Keydeck member enforces them for the
+requests of its clients, after authorization and before it proposes them. They can't be checked when
+an entry is applied, because members of etcd would get another result.
 
-`rule` is imported only when there is one, because its libraries take a while.
+`rule` and `rule_checker` are imported only when there is a rule, because that takes a while.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Coroutine
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from kvserver import errors
+from kvserver.apply.command import Kind
+from kvserver.auth.identity import Identity
+from kvserver.limits import SLICE_SECONDS_MAX
+from kvserver.member.loop import MemberLoop
+from kvserver.member.proposals import Proposal
 from kvserver.observability.logs import Logger
-from kvserver.platform.clock import Clock
-from kvserver.proto import kv_pb2, rpc_pb2
-from kvserver.rpc.access import Access
-from kvserver.rpc.in_process import AnyCall, AnyStream
-from kvserver.rpc.interceptors import UnaryHandler, parse
-from kvserver.rpc.operations import Operation, operations_of
-from kvserver.storage.mvcc.range import interval_end
-from kvserver.storage.mvcc.store import Store
+from kvserver.proto.plain import PlainPut, PlainTxn
+from kvserver.rpc.in_process import AnyCall
+from kvserver.rpc.rule_limits import (
+    PUT,
+    READ,
+    RULES,
+    RULES_END,
+    RULES_PREFIX,
+    Budget,
+    KeyAccess,
+    RuleLimits,
+    branches_of,
+    shown,
+)
+from kvserver.storage.mvcc.kv_codec import decode_kv
 
 if TYPE_CHECKING:
-    from kvserver.rpc.rule import Rule
+    from kvserver.rpc.rule_checker import RuleChecker
 
-RULES_PREFIX: Final = b"keydeck/rules/"
-RULES_END: Final = b"keydeck/rules0"
 RELOAD_SECONDS: Final = 1.0
 """A rule is enforced so long after it was written, at the latest. The member that a rule is written
 through enforces it at once."""
-
 RULES_MAX: Final = 200
-"""The event loop reads new rules, so their number is limited."""
-CHECKING_THREADS: Final = 2
+COMPARISONS_MAX: Final = 100_000
+"""Operations of a request times rules. Enough for 128 compares and operations per branch, with all
+rules."""
+INLINE_BYTES_MAX: Final = 2048
+"""The format of so many bytes of a request is checked on the event loop."""
 
-WRITES: Final[dict[str, Any]] = {
-    "Put": rpc_pb2.PutRequest,
-    "DeleteRange": rpc_pb2.DeleteRangeRequest,
-    "Txn": rpc_pb2.TxnRequest,
-}
-
-
-class Budget:
-    """Allows a number of requests per second, and those of one second at once."""
-
-    __slots__ = ("_at", "_left", "per_second")
-
-    def __init__(self, per_second: int, now: float) -> None:
-        self.per_second = per_second
-        self._left = float(per_second)
-        self._at = now
-
-    def take(self, count: int, now: float) -> bool:
-        earned = (now - self._at) * self.per_second
-        self._left, self._at = min(self._left + earned, self.per_second), now
-        if count > self._left:
-            return False
-        self._left -= count
-        return True
+Branches = list[list[KeyAccess]]
+Concerned = list[tuple[RuleLimits, Branches]]
+"""The rules for a request, each with the accesses to its keys."""
+ValueCheck = tuple[RuleLimits | None, bytes, bytes]
+"""A rule, a key and its value. Without a rule, the value has to be one."""
 
 
 class PrefixRules:
-    """The rules of the cluster as this member knows them."""
+    """The rules of the cluster as this member knows them. Owner: the event loop."""
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        clock: Clock,
-        store: Store,
-        access: Access,
-        log: Logger,
-    ) -> None:
-        self.is_active = False
-        """Whether there is any rule."""
-        self._loop = loop
-        self._now = clock.monotonic
-        self._store = store
-        self._access = access
+    def __init__(self, member: MemberLoop, log: Logger) -> None:
+        self.limits_reads = False
+        """Whether reads have to pass `check_read`."""
+        self._is_active = False
+        self._member = member
+        self._proposals = member.proposals
+        self._auth = member.applier.auth.store
+        self._now = member.clock.monotonic
         self._log = log
-        self._rules: dict[bytes, Rule] = {}
-        self._writes: dict[str, Budget] = {}
-        """By rule, as `_reads`."""
-        self._reads: dict[str, Budget] = {}
-        self._revisions: dict[bytes, Any] = {}
+        self._rules: dict[bytes, RuleLimits] = {}
+        self._revisions: dict[bytes, bytes] = {}
         """Of the rules' keys, as they were read."""
         self._changing_until = 0.0
-        """Rules may have been written through this member: it looks at them for each request."""
+        """A proposal of this member may change rules: they are loaded for each request."""
         self._timer: asyncio.TimerHandle | None = None
-        self._threads = ThreadPoolExecutor(CHECKING_THREADS, "rules")
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._checker: RuleChecker | None = None
 
-    def start(self) -> None:
-        """Load the rules, and again every second."""
-        self.load()
-        self._timer = self._loop.call_later(RELOAD_SECONDS, self.start)
+    # -- loading
+
+    async def start(self) -> None:
+        """Load all rules, and again every second."""
+        while not self._load():  # noqa: ASYNC110 (each call is a slice of work)
+            await asyncio.sleep(0)
+        self._reload()
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        for task in self._tasks:
+            task.cancel()
+        if self._checker is not None:
+            self._checker.stop()
 
-    def load(self) -> None:
-        """Read the rules that have changed from the store."""
-        index = self._store.index
+    def _reload(self) -> None:
+        self._timer = self._member.loop.call_later(
+            RELOAD_SECONDS if self._load() else 0, self._reload
+        )
+
+    def _load(self) -> bool:
+        """Read changed rules from the store for one slice. True if none is left."""
+        now, index = self._now(), self._member.store.index
         limit = RULES_MAX + index.pending_count(RULES_PREFIX, RULES_END)
         revisions, following = index.page(RULES_PREFIX, RULES_END, limit)
         keys = index.keys(RULES_PREFIX, following or RULES_END)
         found = dict(zip(keys[:RULES_MAX], revisions, strict=False))
-        if found != self._revisions:
-            for key in self._revisions.keys() - found.keys():
-                self._rules.pop(key, None)
-                self._limit(_name(key), None)
-            for key, revision in found.items():
-                if self._revisions.get(key) != revision:
-                    self._load_rule(key, self._store.record(revision))
-            self._revisions = found
-        self.is_active = bool(self._rules) or self._now() < self._changing_until
-
-    def _load_rule(self, key: bytes, record: bytes) -> None:
-        from kvserver.rpc.rule import BadRule, parse_rule
-
-        name = _name(key)
-        self._limit(name, None)
-        try:
-            rule = self._rules[key] = parse_rule(name, kv_pb2.KeyValue.FromString(record).value)
-            self._limit(name, rule)
-        except BadRule as error:  # written through a member that doesn't know rules
+        for key in self._revisions.keys() - found.keys():
+            del self._revisions[key]
             self._rules.pop(key, None)
-            self._log.warn("ignoring an invalid rule", rule=name, error=str(error))
+        for key, revision in found.items():
+            if self._revisions.get(key) != revision:
+                self._revisions[key] = revision
+                self._load_rule(key, revision)
+                if self._now() > now + SLICE_SECONDS_MAX:
+                    break
+        is_changing = now < self._changing_until
+        self._is_active = is_changing or bool(self._rules)
+        self.limits_reads = is_changing or any(
+            limits.rule.max_reads_per_second is not None for limits in self._rules.values()
+        )
+        return self._revisions == found
 
-    def _limit(self, name: str, rule: Rule | None) -> None:
-        """Begin new budgets for a rule, or end those of a rule that is gone."""
-        writes = None if rule is None else rule.max_writes_per_second
-        reads = None if rule is None else rule.max_reads_per_second
-        for budgets, per_second in ((self._writes, writes), (self._reads, reads)):
-            budgets.pop(name, None)
-            if per_second is not None:
-                budgets[name] = Budget(per_second, self._now())
+    def _load_rule(self, key: bytes, revision: bytes) -> None:
+        """The value may be anything, because etcd and older releases store rules unchecked."""
+        from kvserver.rpc.rule import parse_rule
 
-    def guard_read(self, handler: UnaryHandler) -> UnaryHandler:
-        """The handler of a Range that first checks the rules."""
-
-        def guarded(call: AnyCall, body: bytes) -> Any:
-            if self._reads:  # hot
-                self.check_read(call, parse(rpc_pb2.RangeRequest, body))
-            return handler(call, body)
-
-        return guarded
-
-    def check_read(self, call: AnyCall | AnyStream, request: rpc_pb2.RangeRequest) -> None:
-        """Raises `RequestError` if there have been too many reads."""
-        if self._reads:
-            self._take_budgets([request], self._access.identity(call).username)
-
-    def guard(self, name: str, handler: UnaryHandler) -> UnaryHandler:
-        """The handler of a write that first checks the rules."""
-        request_type = WRITES[name]
-        is_put = name == "Put"
-
-        def guarded(call: AnyCall, body: bytes) -> Any:
-            is_quiet = not self.is_active
-            if is_quiet and is_put and _is_put_of_other_key(body):  # hot
-                return handler(call, body)
-            is_about_rules = body.find(RULES_PREFIX) >= 0  # `in` raises and drops a TypeError
-            if is_quiet and not is_about_rules:
-                return handler(call, body)
-            if is_about_rules:
-                self._changing_until = self._now() + RELOAD_SECONDS
-                self.is_active = True
-            elif self._now() < self._changing_until:
-                self.load()
-            request, identity = parse(request_type, body), self._access.identity(call)
-            slow_checks = self.check(request, identity.username)
-            if not slow_checks:
-                return handler(call, body)
-
-            def checked(future: asyncio.Future[None]) -> None:
-                if not call.cancelled:
-                    _go_on(future, call, body, handler)
-
-            checking = self._loop.run_in_executor(self._threads, _run_all, slow_checks)
-            checking.add_done_callback(checked)
-            return None
-
-        return guarded
-
-    def check(self, request: Any, user: str) -> list[Callable[[], None]]:
-        """Raises `RequestError` if a rule forbids the request. Returns the checks that may take
-        long."""
-        slow_checks: list[Callable[[], None]] = []
-        # Which branch of a transaction runs is not known yet: both have to be allowed.
-        for operations in _branches(request):
-            puts = [each for each in operations if isinstance(each, rpc_pb2.PutRequest)]
-            for put in puts:
-                if put.key.startswith(RULES_PREFIX):
-                    slow_checks.append(_rule_check(put))
-            for rule in self._rules.values():
-                if rule.user is None or rule.user == user:
-                    slow_checks += self._check_puts(rule, puts)
-                    self._check_deletes(rule, operations)
-            self._take_budgets(operations, user)
-        return slow_checks
-
-    def _check_puts(
-        self, rule: Rule, puts: Iterable[rpc_pb2.PutRequest]
-    ) -> Iterator[Callable[[], None]]:
-        index, start = self._store.index, rule.start()
-        new_keys = set()
-        for put in puts:
-            if not put.key.startswith(start):
-                continue
-            size, key = len(put.value), put.key.decode(errors="backslashreplace")
-            if rule.max_value_bytes is not None and size > rule.max_value_bytes:
-                raise rule.refuse(
-                    f"the value of {key} has {size} bytes, more than {rule.max_value_bytes}"
-                )
-            if (rule.format or rule.schema is not None) and not put.ignore_value:
-                yield _value_check(rule, key, put.value)
-            if rule.max_keys is not None and not index.is_live(put.key):
-                new_keys.add(put.key)
-        if rule.max_keys is not None and new_keys:
-            count = index.count(start, _end(start))
-            if count + len(new_keys) > rule.max_keys:
-                raise rule.refuse(
-                    f"{rule.prefix or 'the cluster'} may hold {rule.max_keys} keys and has {count}"
-                )
-
-    def _check_deletes(self, rule: Rule, operations: Iterable[Operation]) -> None:
-        if rule.max_deletes is None:
+        self._rules.pop(key, None)
+        try:
+            rule = parse_rule(_name(key), decode_kv(self._member.store.record(revision)).value)
+            limits = RuleLimits(rule, self._now())
+        except Exception as error:
+            self._log.warn("ignoring an invalid rule", rule=_name(key), error=str(error))
             return
-        start, end = rule.start(), _end(rule.start())
-        count = 0
-        for each in operations:
-            if isinstance(each, rpc_pb2.DeleteRangeRequest):
-                each_end = interval_end(each.key, each.range_end)
-                low = max(start, each.key)
-                high = min(end, each_end) if end and each_end else end or each_end
-                count += self._store.index.count(low, high)
-        if count > rule.max_deletes:
-            raise rule.refuse(
-                f"{count} keys under {rule.prefix or 'the cluster'} would be deleted at once, more "
-                f"than {rule.max_deletes}"
-            )
+        self._rules[key] = limits
+        if rule.schema is not None:
+            self._spawn(self._check_schema(limits))
 
-    def _take_budgets(self, operations: Iterable[Operation], user: str) -> None:
-        reads: list[Operation] = []
-        writes: list[Operation] = []
-        for each in operations:
-            (reads if isinstance(each, rpc_pb2.RangeRequest) else writes).append(each)
-        for rule in self._rules.values():
-            if rule.user is None or rule.user == user:
-                self._take_budget(rule, self._reads, reads, "reads")
-                self._take_budget(rule, self._writes, writes, "writes")
+    async def _check_schema(self, limits: RuleLimits) -> None:
+        from kvserver.rpc.rule import BadRule, check_schema
+        from kvserver.rpc.rule_checker import CheckAborted
 
-    def _take_budget(
-        self, rule: Rule, budgets: dict[str, Budget], operations: list[Operation], kind: str
+        try:
+            await self._child().run("", 0, check_schema, limits.rule.schema)
+        except (BadRule, CheckAborted) as error:
+            self._ignore(limits, error)
+        except Exception as error:
+            self._log.error("failed to check a rule", rule=limits.rule.name, error=repr(error))
+
+    def _ignore(self, limits: RuleLimits, error: Exception) -> None:
+        if limits in self._rules.values():
+            self._rules = {key: each for key, each in self._rules.items() if each is not limits}
+            self._log.warn("ignoring an invalid rule", rule=limits.rule.name, error=str(error))
+
+    # -- requests
+
+    def check_read(self, request: Any, user: str) -> None:
+        """Count an authorized read. Raises `RequestError` if there have been too many."""
+        self._take_rates(self._concerned(self._branches(request), user))
+
+    def propose(self, kind: Kind, request: Any, call: AnyCall, identity: Identity) -> None:
+        """`ProposalQueue.propose` for a request that the rules allow. Every request of a client
+        that changes keys passes here, also those of locks, elections and leases."""
+        if not self._is_active and not self._may_change_rules(request):  # hot
+            self._proposals.propose(kind, request, call, identity)
+            return
+        checks = None
+        if self._is_authorized(request, identity):
+            branches = self._branches(request)
+            concerned = self._concerned(branches, identity.username)
+            checks = self._check_request(branches, concerned)
+            if not checks:
+                self._propose_checked(kind, request, call, identity, concerned)
+                return
+        task = self._spawn(self._propose_later(kind, request, call, identity, checks))
+        call.on_cancel = lambda: _cancel(task)
+
+    async def _propose_later(
+        self,
+        kind: Kind,
+        request: Any,
+        call: AnyCall,
+        identity: Identity,
+        checks: list[ValueCheck] | None,
     ) -> None:
-        budget = budgets.get(rule.name)
-        if budget is None:
+        """`checks` is None if the request is not authorized yet."""
+        user = identity.username
+        try:
+            if checks is None:
+                self._proposals.check_size(kind, request, identity)
+                await self._member.reads.readable()
+                self._authorize(kind, request, identity)
+                branches = self._branches(request)
+                checks = self._check_request(branches, self._concerned(branches, user))
+            for check in checks:
+                await self._check_value(check, user)
+            call.on_cancel = None
+            concerned = self._concerned(self._branches(request), user)
+            self._propose_checked(kind, request, call, identity, concerned)
+        except Exception as error:
+            call.fail_with(error)
+
+    def _propose_checked(
+        self, kind: Kind, request: Any, call: AnyCall, identity: Identity, concerned: Concerned
+    ) -> None:
+        """The limits on counts come last, so that no other proposal gets in between."""
+        index, queue = self._member.store.index, self._proposals
+        for limits, branches in concerned:
+            limits.check_deletes(branches, index)
+            waiting = chain(queue.new, queue.appended.values(), queue.forwarded.values())
+            limits.reserve_keys(branches, index, map(self._accesses_of, waiting))
+        queue.propose(kind, request, call, identity)
+        if self._may_change_rules(request):
+            seconds = self._member.request_timeout_seconds + RELOAD_SECONDS
+            self._changing_until = self._now() + seconds
+            self._is_active = self.limits_reads = True
+
+    # -- authorization
+
+    def _is_authorized(self, request: Any, identity: Identity) -> bool:
+        """False also if that is not certain: this member may lag behind the cluster. A permission
+        that has been revoked meanwhile is refused when the entry is applied."""
+        if not self._auth.is_enabled:
+            return True
+        try:
+            self._member.applier.auth.checker.permit(identity, request)
+        except errors.RequestError:
+            return False
+        return identity.revision <= self._auth.revision and (
+            self._auth.is_admin(identity.username) or not self._may_change_rules(request)
+        )
+
+    def _authorize(self, kind: Kind, request: Any, identity: Identity) -> None:
+        """Raise the error that applying the request would. Only root may change rules."""
+        self._member.applier.check_allowed(kind, request, identity)
+        if self._auth.is_enabled and not self._auth.is_admin(identity.username):
+            index = self._member.store.index
+            for access in self._writes_to_rules(request):
+                if access.key.startswith(RULES_PREFIX) or access.count_keys(index, RULES):
+                    raise errors.PermissionDenied
+
+    def _may_change_rules(self, request: Any) -> bool:
+        if isinstance(request, PlainPut):  # hot
+            return request.key.startswith(RULES_PREFIX)
+        if isinstance(request, PlainTxn):
+            put = request.put
+            return (request.deleted if put is None else put.key).startswith(RULES_PREFIX)
+        return bool(self._writes_to_rules(request))
+
+    def _writes_to_rules(self, request: Any) -> list[KeyAccess]:
+        accesses = chain.from_iterable(self._branches(request))
+        return [each for each in accesses if each.kind != READ and each.concerns(RULES)]
+
+    # -- checks
+
+    def _check_request(self, branches: Branches, concerned: Concerned) -> list[ValueCheck]:
+        """Check rates, sizes and the format of short values. Returns the checks for the child
+        process."""
+        self._take_rates(concerned)
+        checks: list[ValueCheck] = [
+            (None, key, value) for key, value in _values(branches) if key.startswith(RULES_PREFIX)
+        ]
+        for limits, selected in concerned:
+            for key, value in _values(selected):
+                limits.check_size(key, len(value))
+                if limits.rule.format is not None or limits.rule.schema is not None:
+                    checks.append((limits, key, value))
+        if sum(len(key) + len(value) for _, key, value in checks) > INLINE_BYTES_MAX:
+            return checks
+        return [check for check in checks if not _check_inline(check)]
+
+    async def _check_value(self, check: ValueCheck, user: str) -> None:
+        from kvserver.rpc.rule import BadRule, check_rule, check_value, not_a_rule
+        from kvserver.rpc.rule_checker import CheckAborted
+
+        limits, key, value = check
+        if limits is None:
+            try:
+                await self._child().run(user, 0, check_rule, _name(key), value)
+            except CheckAborted as error:
+                raise not_a_rule(_name(key), str(error)) from None
             return
-        start, end = rule.start(), _end(rule.start())
-        count = sum(_concerns(each, start, end) for each in operations)
-        if count and not budget.take(count, self._now()):
-            refusal = rule.refuse(f"more than {budget.per_second} {kind} per second")
-            refusal.code = errors.Code.RESOURCE_EXHAUSTED
-            raise refusal
+        try:
+            await self._child().run(user, len(value), check_value, limits.rule, shown(key), value)
+        except CheckAborted as error:
+            raise limits.rule.refuse(f"{shown(key)} can't be checked: {error}") from None
+        except BadRule as invalid:
+            self._ignore(limits, invalid)
+
+    def _concerned(self, branches: Branches, user: str) -> Concerned:
+        if self._now() < self._changing_until:
+            self._load()
+        rules = [each for each in self._rules.values() if each.rule.user in (None, user)]
+        if len(rules) * sum(map(len, branches)) > COMPARISONS_MAX:
+            raise errors.TooManyOps
+        selected = [(limits, limits.select(branches)) for limits in rules]
+        return [each for each in selected if each[1]]
+
+    def _take_rates(self, concerned: Concerned) -> None:
+        now = self._now()
+        costs: list[tuple[Budget, int]] = []
+        for limits, branches in concerned:
+            costs += limits.check_rates(branches, now)
+        for budget, count in costs:
+            budget.take(count)
+
+    def _branches(self, request: Any) -> Branches:
+        return branches_of(request, self._member.lease_keys)
+
+    def _accesses_of(self, proposal: Proposal) -> list[KeyAccess]:
+        return list(chain.from_iterable(self._branches(proposal.request)))
+
+    def _child(self) -> RuleChecker:
+        from kvserver.rpc.rule_checker import RuleChecker
+
+        if self._checker is None:
+            self._checker = RuleChecker()
+        return self._checker
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._member.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
 
-def _is_put_of_other_key(body: bytes) -> bool:
-    """Whether the first letter of the key shows that it is no rule. Clients encode the key first:
-    its tag, its length, and for a short one its first letter."""
-    return len(body) > 2 and body[0] == 0x0A and body[1] < 0x80 and body[2] != RULES_PREFIX[0]
+def _check_inline(check: ValueCheck) -> bool:
+    """False if the check involves a schema, and is left to the child process."""
+    from kvserver.rpc.rule import check_rule, check_value
+
+    limits, key, value = check
+    if limits is None:
+        return check_rule(_name(key), value, skips_schema=True).schema is None
+    if limits.rule.schema is None:
+        check_value(limits.rule, shown(key), value)
+    return limits.rule.schema is None
 
 
-def _rule_check(put: rpc_pb2.PutRequest) -> Callable[[], None]:
-    def check() -> None:
-        from kvserver.rpc.rule import check_rule
-
-        check_rule(_name(put.key), put.value)
-
-    return check
-
-
-def _value_check(rule: Rule, key: str, value: bytes) -> Callable[[], None]:
-    def check() -> None:
-        from kvserver.rpc.rule import check_value
-
-        check_value(rule, key, value)
-
-    return check
-
-
-def _run_all(checks: list[Callable[[], None]]) -> None:
-    for check in checks:
-        check()
-
-
-def _go_on(future: asyncio.Future[None], call: AnyCall, body: bytes, handler: UnaryHandler) -> None:
-    """After the checks: run the handler, or refuse the call."""
-    try:
-        future.result()
-        reply = handler(call, body)
-    except errors.RequestError as error:
-        call.fail(error.code, error.message)
-    except Exception as error:
-        call.fail(errors.Code.INTERNAL, f"keydeck: the rules can't be checked: {error!r}")
-    else:
-        if reply is not None:
-            call.reply(reply)
-
-
-def _branches(request: Any) -> list[list[Operation]]:
-    """The operations of a request. Nested transactions are counted with both branches."""
-    if not isinstance(request, rpc_pb2.TxnRequest):
-        return [[request]]
-    return [list(operations_of(branch)) for branch in (request.success, request.failure)]
-
-
-def _concerns(operation: Operation, start: bytes, end: bytes | None) -> bool:
-    """Whether the operation may read or write a key of [start, end)."""
-    if isinstance(operation, rpc_pb2.PutRequest):
-        return operation.key.startswith(start)
-    high = interval_end(operation.key, operation.range_end)
-    return (end is None or operation.key < end) and (high is None or high > start)
-
-
-def _end(prefix: bytes) -> bytes | None:
-    """The end of the prefix's range; None if there is none."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else None
+def _values(branches: Branches) -> list[tuple[bytes, bytes]]:
+    """The keys and values that are put."""
+    accesses = chain.from_iterable(branches)
+    return [(a.key, a.value) for a in accesses if a.kind == PUT and a.value is not None]
 
 
 def _name(key: bytes) -> str:
-    return key.removeprefix(RULES_PREFIX).decode(errors="backslashreplace")
+    return shown(key.removeprefix(RULES_PREFIX))
+
+
+def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()

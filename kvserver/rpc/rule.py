@@ -1,24 +1,28 @@
 """One rule for a prefix: how it is written, and whether a value obeys it.
 
-The functions here may take long, so they run outside of the event loop, except `parse_rule`.
+All functions take time linear in their input. That can still be seconds, so only `parse_rule` and
+checks of short values without a schema run on the event loop (rule_checker.py).
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-import regex
-import yaml
-
 from kvserver import errors
+from kvserver.rpc.rule_values import depth_of, load_json, load_yaml
 
 RULE_BYTES_MAX: Final = 64 * 1024
-"""The event loop reads new rules, so their size is limited."""
-PATTERN_SECONDS_MAX: Final = 0.1
-FastLoader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+RULE_NODES_MAX: Final = 5000
+"""Keys and values. The event loop reads new rules, so their size is limited."""
+NUMBER_MAX: Final = 2**53
+MESSAGE_CHARACTERS_MAX: Final = 500
+"""Messages quote keys and values, and clients limit the size of a status."""
+EXPLAINED_BYTES_MAX: Final = 64 * 1024
+EXPLAINED_DEPTH_MAX: Final = 16
+"""Beyond these, the error doesn't say where a value differs from its schema: the validator's report
+repeats the value and its path for each alternative at each level."""
 
 
 class BadRule(ValueError):
@@ -47,14 +51,10 @@ class Rule:
     owner: str | None = None
     note: str | None = None
 
-    def start(self) -> bytes:
-        return self.prefix.encode()
-
     def refuse(self, why: str) -> errors.RequestError:
         owner = f" (owner: {self.owner})" if self.owner else ""
-        return errors.RequestError(
-            f"keydeck: rule {self.name}{owner}: {why}", errors.Code.FAILED_PRECONDITION
-        )
+        message = _short(f"keydeck: rule {self.name}{owner}: {why}")
+        return errors.RequestError(message, errors.Code.FAILED_PRECONDITION)
 
 
 KINDS: Final[dict[str, type]] = {
@@ -70,16 +70,20 @@ KINDS: Final[dict[str, type]] = {
     "owner": str,
     "note": str,
 }
-KIND_NAMES: Final[dict[type, str]] = {str: "text", int: "a whole number", dict: "a mapping"}
+KIND_NAMES: Final[dict[type, str]] = {
+    str: "text",
+    int: f"a whole number from 0 to {NUMBER_MAX}",
+    dict: "a mapping",
+}
 
 
 def parse_rule(name: str, value: bytes) -> Rule:
-    """Raises `BadRule`. Whether the schema is one is up to `check_schema`."""
+    """Raises `BadRule`. The schema is checked by `check_schema`."""
     if len(value) > RULE_BYTES_MAX:
         raise BadRule(f"a rule has at most {RULE_BYTES_MAX} bytes")
     try:
-        content = load_without_aliases(value)
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
+        content = load_yaml(value, nodes_max=RULE_NODES_MAX)
+    except ValueError as error:
         raise BadRule(f"neither YAML nor JSON: {error}") from None
     if not isinstance(content, dict):
         raise BadRule("a rule is a mapping, such as {prefix: /config/, format: json}")
@@ -87,95 +91,65 @@ def parse_rule(name: str, value: bytes) -> Rule:
         kind = KINDS.get(field)
         if kind is None:
             raise BadRule(f"{field!r} is unknown; there are {', '.join(KINDS)}")
-        if type(given) is not kind or (isinstance(given, int) and given < 0):
+        if type(given) is not kind or (isinstance(given, int) and not 0 <= given <= NUMBER_MAX):
             raise BadRule(f"{field} is {KIND_NAMES[kind]}")
     rule = Rule(name, **content)
     if not rule.prefix and rule.user is None:
         raise BadRule("a rule has a prefix, a user or both")
     if rule.format not in (None, "json", "yaml"):
         raise BadRule("format is json or yaml")
-    if rule.schema is not None and "patternProperties" in _names(rule.schema):
-        raise BadRule("schema: patternProperties is not supported")
     return rule
 
 
-def load_without_aliases(value: bytes) -> Any:
-    """A few aliases of aliases would mean more values than anybody can look at. Raises what `yaml`
-    raises, and ValueError."""
-    if any(isinstance(event, yaml.AliasEvent) for event in yaml.parse(value, FastLoader)):
-        raise ValueError("aliases are not supported here")
-    return yaml.load(value, FastLoader)
-
-
-def check_schema(schema: dict[str, Any]) -> None:
-    """Raises `BadRule`."""
-    from jsonschema import SchemaError  # takes a while to import
+def check_schema(schema: dict[str, Any]) -> Any:
+    """Returns its validator. Raises `BadRule`."""
+    from kvserver.rpc.rule_schema import validator  # a large library
 
     try:
-        validator(schema).check_schema(schema)
-    except SchemaError as error:
-        raise BadRule(f"schema: {error.message}") from None
-
-
-def validator(schema: dict[str, Any]) -> Any:
-    """A validator that loads nothing from the network and spends little time on a pattern."""
-    from jsonschema import validators
-    from jsonschema_specifications import REGISTRY  # type: ignore[import-untyped]
-
-    extend: Any = validators.extend
-    kind = extend(validators.validator_for(schema), {"pattern": _match_pattern})
-    return kind(schema, registry=REGISTRY)
-
-
-def _match_pattern(validator: Any, pattern: str, value: Any, schema: Any) -> Iterator[Exception]:
-    from jsonschema import ValidationError
-
-    if not validator.is_type(value, "string"):
-        return
-    # Python's own `re` has no time limit, and keeps the event loop waiting meanwhile.
-    if not regex.search(pattern, value, timeout=PATTERN_SECONDS_MAX, concurrent=True):
-        yield ValidationError(f"{value!r} does not match {pattern!r}")
-
-
-def _names(schema: Any) -> set[str]:
-    """All keys of the mappings in a schema."""
-    if isinstance(schema, dict):
-        return set(schema).union(*map(_names, schema.values()))
-    return set().union(*map(_names, schema)) if isinstance(schema, list) else set()
+        return validator(json.dumps(schema))
+    except Exception as error:
+        raise BadRule(_short(f"schema: {getattr(error, 'message', error)}")) from None
 
 
 def check_value(rule: Rule, key: str, value: bytes) -> None:
-    """Format and schema. Raises `RequestError`."""
-    expected = rule.format or "json"
+    """Format and schema. Raises `RequestError`, or `BadRule` for an invalid schema."""
+    validator = None if rule.schema is None else check_schema(rule.schema)
+    load = load_yaml if rule.format == "yaml" else load_json
     try:
-        if expected == "json":
-            content = json.loads(value)
-        elif rule.schema is None:
-            content = yaml.load(value, FastLoader)
-        else:
-            content = load_without_aliases(value)
-    except (ValueError, yaml.YAMLError, RecursionError) as error:
-        where = " ".join(str(error).split())
-        raise rule.refuse(f"{key} is not valid {expected.upper()}: {where}") from None
-    if rule.schema is None:
-        return
-    from jsonschema import exceptions
-
+        content = load(value, is_read=validator is not None)
+    except ValueError as error:
+        expected, where = (rule.format or "json").upper(), " ".join(str(error).split())
+        raise rule.refuse(f"{key} is not valid {expected}: {where}") from None
     try:
-        found = exceptions.best_match(validator(rule.schema).iter_errors(content))
-    except Exception as error:  # a reference that leads nowhere, a pattern that takes too long
-        raise rule.refuse(f"its schema can't be applied: {error}") from None
-    if found is not None:
-        place = found.json_path.removeprefix("$").lstrip(".")
-        raise rule.refuse(f"{key}: {place}{': ' if place else ''}{found.message}")
+        if validator is None or validator.is_valid(content):
+            return
+        if len(value) <= EXPLAINED_BYTES_MAX and depth_of(content) <= EXPLAINED_DEPTH_MAX:
+            validator.validate(content)
+    except ValueError as error:  # a ValidationError, or half of a surrogate pair
+        place = ".".join(map(str, getattr(error, "instance_path", ())))
+        why = getattr(error, "message", error)
+        raise rule.refuse(f"{key}: {place}{': ' if place else ''}{why}") from None
+    raise rule.refuse(f"{key} does not match the schema")
 
 
-def check_rule(name: str, value: bytes) -> None:
+def check_rule(name: str, value: bytes, *, skips_schema: bool = False) -> Rule:
     """Whether a value may be stored as a rule. Raises `RequestError`."""
     try:
         rule = parse_rule(name, value)
-        if rule.schema is not None:
+        if rule.schema is not None and not skips_schema:
             check_schema(rule.schema)
     except BadRule as error:
-        message = f"keydeck: {name} is not a rule: {error}"
-        raise errors.RequestError(message, errors.Code.INVALID_ARGUMENT) from None
+        raise not_a_rule(name, str(error)) from None
+    return rule
+
+
+def not_a_rule(name: str, why: str) -> errors.RequestError:
+    message = _short(f"keydeck: {name} is not a rule: {why}")
+    return errors.RequestError(message, errors.Code.INVALID_ARGUMENT)
+
+
+def _short(message: str) -> str:
+    half = MESSAGE_CHARACTERS_MAX // 2
+    if len(message) > MESSAGE_CHARACTERS_MAX:
+        message = f"{message[:half]} ... {message[-half:]}"
+    return message.encode(errors="backslashreplace").decode()

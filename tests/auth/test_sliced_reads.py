@@ -47,6 +47,7 @@ def begin(rig: Rig) -> Callable[[], bytes]:
         store=store,
         header=lambda revision: b"header ",
         applier=None,
+        proposals=None,
         is_learner=False,
         reads=SimpleNamespace(is_immediate=True),
     )

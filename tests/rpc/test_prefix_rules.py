@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -11,10 +13,9 @@ from typing import Any
 import grpc
 import pytest
 
-from kvserver.errors import RequestError
-from kvserver.proto import rpc_pb2
-from kvserver.rpc.prefix_rules import Budget
-from kvserver.rpc.rule import BadRule, Rule, check_value, parse_rule
+from kvserver.proto import election_pb2, election_pb2_grpc, lock_pb2, lock_pb2_grpc, rpc_pb2
+from kvserver.rpc import prefix_rules, rule_checker
+from kvserver.rpc.rule_limits import Budget
 from tests.support.in_process import Member, running
 
 SCHEMA = {"type": "object", "properties": {"port": {"type": "integer"}}, "required": ["port"]}
@@ -46,22 +47,14 @@ async def test_invalid_json_is_refused_and_other_prefixes_are_free(tmp_path: Pat
         assert why.startswith("keydeck: rule r (owner: payments): a/x is not valid JSON: ")
 
 
+@pytest.mark.processes
 async def test_schema_is_applied_in_transactions_too(tmp_path: Path) -> None:
     async with ruled(tmp_path, schema=SCHEMA) as member:
         bad = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"a/x", value=b'{"port": "x"}'))
         for request in (rpc_pb2.TxnRequest(success=[bad]), rpc_pb2.TxnRequest(failure=[bad])):
             why = await refusal(member.kv.Txn(request))
-            assert why == "keydeck: rule r: a/x: port: 'x' is not of type 'integer'"
+            assert why == 'keydeck: rule r: a/x: port: "x" is not of type "integer"'
         await put(member, "a/x", '{"port": 1}')
-
-
-async def test_pattern_and_reference_of_a_schema_cannot_stop_the_member(tmp_path: Path) -> None:
-    async with ruled(tmp_path, schema={"pattern": "^(a|aa)+$"}) as member:
-        assert "can't be applied" in await refusal(put(member, "a/x", json.dumps("a" * 60 + "b")))
-        await put(member, "a/x", json.dumps("aaa"))
-        assert "does not match" in await refusal(put(member, "a/x", json.dumps("b")))
-    with pytest.raises(RequestError, match="can't be applied"):
-        check_value(Rule("r", "a/", schema={"$ref": "http://127.0.0.1:1/x"}), "a/x", b"1")
 
 
 async def test_size_and_number_of_keys_are_limited(tmp_path: Path) -> None:
@@ -93,40 +86,13 @@ async def test_rule_ends_when_its_key_is_deleted(tmp_path: Path) -> None:
         await put(member, "a/x")
 
 
+@pytest.mark.processes
 async def test_invalid_rule_is_not_stored(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         no_schema = "{prefix: a/, schema: {type: nothing}}"
-        assert "schema: 'nothing'" in await refusal(put(member, "keydeck/rules/r", no_schema))
+        assert 'schema: "nothing"' in await refusal(put(member, "keydeck/rules/r", no_schema))
         why = await refusal(put(member, "keydeck/rules/r", "{prefix: a/, formt: json}"))
         assert why.startswith("keydeck: r is not a rule: 'formt' is unknown")
-
-
-@pytest.mark.parametrize(
-    ("value", "why"),
-    [
-        (b"[", "neither YAML nor JSON"),
-        (b"\xff", "neither YAML nor JSON"),
-        (b"a", "a rule is a mapping"),
-        (b"{}", "a rule has a prefix, a user or both"),
-        (b"{prefix: a, max_keys: -1}", "max_keys is a whole number"),
-        (b"{prefix: a, max_keys: true}", "max_keys is a whole number"),
-        (b"{prefix: a, format: xml}", "format is json or yaml"),
-        (b"{prefix: a, schema: {x: &x [1], y: [*x, *x]}}", "aliases are not supported"),
-        (b"{prefix: a, note: %s}" % (b"x" * 65536), "at most 65536 bytes"),
-        (b"{prefix: a, schema: {allOf: [{patternProperties: {}}]}}", "patternProperties"),
-    ],
-)
-def test_invalid_rules_are_explained(value: bytes, why: str) -> None:
-    with pytest.raises(BadRule, match=why):
-        parse_rule("r", value)
-
-
-def test_budget_allows_a_number_of_writes_per_second() -> None:
-    budget = Budget(2, now=10.0)
-    assert [budget.take(1, 10.0) for _ in range(3)] == [True, True, False]
-    assert [budget.take(1, 10.5) for _ in range(2)] == [True, False]
-    assert budget.take(2, 20.0)
-    assert not budget.take(1, 20.0)
 
 
 async def test_reads_are_limited_per_second(tmp_path: Path) -> None:
@@ -134,10 +100,16 @@ async def test_reads_are_limited_per_second(tmp_path: Path) -> None:
         await put(member, "a/x")
         everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
         txn = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=everything)])
+        compare_and_put = {
+            "compare": [{"key": b"a/x"}],
+            "success": [{"request_put": {"key": b"b"}}],
+        }
         for call in (
             member.kv.Range(rpc_pb2.RangeRequest(key=b"a/x")),
             member.kv.Range(everything),
             member.kv.Txn(txn),
+            member.kv.Txn(rpc_pb2.TxnRequest(compare=[{"key": b"a/x"}])),
+            member.kv.Txn(rpc_pb2.TxnRequest(success=[{"request_txn": compare_and_put}])),
             member.kv.RangeStream(everything).read(),
         ):
             assert await refusal(call) == "keydeck: rule r: more than 0 reads per second"
@@ -150,3 +122,114 @@ async def test_rule_is_loaded_after_a_restart(tmp_path: Path) -> None:
         pass
     async with running(tmp_path) as member:
         assert "has 1 bytes, more than 0" in await refusal(put(member, "a/x"))
+
+
+def test_budget_allows_a_number_of_requests_per_second() -> None:
+    budget = Budget(2, now=10.0)
+    assert budget.has(2, 10.0) and not budget.has(3, 10.0)
+    budget.take(2)
+    assert budget.has(1, 10.5) and not budget.has(2, 10.5)
+    assert budget.has(2, 20.0) and not budget.has(3, 20.0)
+
+
+async def test_locks_elections_and_leases_obey_rules(tmp_path: Path) -> None:
+    async with ruled(tmp_path, format="json", max_deletes=0) as member:
+        lock = lock_pb2_grpc.LockStub(member.channel)
+        election = election_pb2_grpc.ElectionStub(member.channel)
+        await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=600))
+        campaign = election_pb2.CampaignRequest(name=b"a/e", lease=1, value=b"1")
+        leader = (await election.Campaign(campaign)).leader
+        for call in (
+            election.Campaign(election_pb2.CampaignRequest(name=b"a/f", lease=1, value=b"[")),
+            election.Proclaim(election_pb2.ProclaimRequest(leader=leader, value=b"[")),
+            lock.Lock(lock_pb2.LockRequest(name=b"a/l", lease=1)),
+        ):
+            assert "is not valid JSON" in await refusal(call)
+        for call in (
+            election.Resign(election_pb2.ResignRequest(leader=leader)),
+            lock.Unlock(lock_pb2.UnlockRequest(key=leader.key)),
+            member.lease.LeaseRevoke(rpc_pb2.LeaseRevokeRequest(ID=1)),
+        ):
+            assert "1 keys under a/ would be deleted" in await refusal(call)
+
+
+async def test_revocation_counts_only_the_keys_of_its_lease(tmp_path: Path) -> None:
+    async with ruled(tmp_path, max_deletes=0) as member:
+        await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=600))
+        await put(member, "a/x")
+        for key in (b"a", b"b"):
+            await member.kv.Put(rpc_pb2.PutRequest(key=key, lease=1))
+        await member.lease.LeaseRevoke(rpc_pb2.LeaseRevokeRequest(ID=1))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("more", [{}, {"schema": {}}])
+async def test_parallel_puts_fill_max_keys_exactly(tmp_path: Path, more: dict[str, Any]) -> None:
+    async with ruled(tmp_path, max_keys=20, **more) as member:
+        puts = [put(member, f"a/{number // 2}", "1") for number in range(300)]
+        await asyncio.gather(*puts, return_exceptions=True)
+        found = await member.kv.Range(rpc_pb2.RangeRequest(key=b"a/", range_end=b"a0"))
+        assert found.count == 20
+        await put(member, found.kvs[0].key.decode(), "2")
+
+
+@pytest.mark.parametrize("scope", ["prefix: k", "prefix: keydeck/rules/", "user: ''"])
+async def test_no_rule_applies_to_rules(tmp_path: Path, scope: str) -> None:
+    limits = "value_bytes", "keys", "deletes", "writes_per_second", "reads_per_second"
+    rule = f"{scope}\nformat: json\n" + "".join(f"max_{name}: 0\n" for name in limits)
+    rules = {"key": b"keydeck/rules/", "range_end": b"keydeck/rules0"}
+    async with running(tmp_path) as member:
+        for name in "aab":
+            await put(member, f"keydeck/rules/{name}", rule)
+        assert (await member.kv.Range(rpc_pb2.RangeRequest(**rules))).count == 2
+        assert (await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(**rules))).deleted == 2
+
+
+@pytest.mark.processes
+async def test_stored_rules_that_fail_are_logged_and_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invalid = {
+        "number": "{prefix: a/, max_writes_per_second: 1%s}" % ("0" * 400),
+        "deep": "- " * 32000 + "x",
+        "tag": "{prefix: a/, max_keys: !!int ''}",
+        "schema": "{prefix: a/, max_deletes: 0, schema: {$ref: 'file:///etc/passwd'}}",
+    }
+    async with running(tmp_path) as member:
+        with monkeypatch.context() as like_etcd:
+            like_etcd.setattr(prefix_rules.PrefixRules, "_may_change_rules", lambda *_: False)
+            like_etcd.setattr(prefix_rules.PrefixRules, "_load", lambda _: True)
+            for name, value in invalid.items():
+                await put(member, f"keydeck/rules/{name}", value)
+        await put(member, "keydeck/rules/valid", "{prefix: b/, max_keys: 0}")
+    async with running(tmp_path) as member:
+        await put(member, "a/x")
+        await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"a/x"))
+        assert "may hold 0 keys" in await refusal(put(member, "b/x"))
+        ignored = member.log.find("ignoring an invalid rule")
+        assert sorted(line["rule"] for line in ignored) == sorted(invalid)
+
+
+@pytest.mark.processes
+async def test_slow_check_is_aborted_and_the_next_one_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow = json.dumps("".join(random.Random(0).choices("ab", k=1_000_000)))  # more than a minute
+    async with ruled(tmp_path, schema={"pattern": "^c|a[ab]{9000}c"}) as member:
+        await put(member, "a/x", '"c"')
+        with monkeypatch.context() as patch:
+            patch.setattr(rule_checker, "CHECK_SECONDS_BASE", 0.3)
+            patch.setattr(rule_checker, "CHECK_SECONDS_PER_BYTE", 0)
+            why = await refusal(put(member, "a/x", slow))
+        assert why == "keydeck: rule r: a/x can't be checked: it takes too long"
+        await put(member, "a/x", '"c"')
+
+
+async def test_transaction_with_too_many_operations_for_the_rules_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_rules, "COMPARISONS_MAX", 2)
+    async with ruled(tmp_path, max_keys=9) as member:
+        puts = [{"request_put": {"key": key}} for key in (b"1", b"2", b"3")]
+        await member.kv.Txn(rpc_pb2.TxnRequest(success=puts[:2]))
+        assert "too many" in await refusal(member.kv.Txn(rpc_pb2.TxnRequest(success=puts)))

@@ -1,0 +1,129 @@
+"""Runs the checks of `rule.py` in a child process, which is started when it is first needed.
+
+A thread would not do: the JSON parser and the schema validator hold the GIL, for seconds if the
+value is large. The child also limits the processor time of each check, and a crash of a library
+fails only that check. It reads pickled jobs from its standard input until the member closes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from kvserver import errors
+
+CHECK_SECONDS_BASE: Final = 2.0
+CHECK_SECONDS_PER_BYTE: Final = 5e-6
+"""The limit of processor time; several times what parsing YAML takes."""
+WAIT_SECONDS_MAX: Final = 60.0
+
+_ABORTS: Final = {
+    -signal.SIGPROF: "it takes too long",
+    -signal.SIGSEGV: "it crashes the validator",
+    -signal.SIGABRT: "it crashes the validator",
+}
+
+
+class CheckAborted(Exception):
+    """The input has ended the child; the text says how."""
+
+
+class RuleChecker:
+    """Owner: the event loop; `_child` belongs to the thread, which waits for its answers."""
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, "rules")
+        self._child: subprocess.Popen[bytes] | None = None
+        self._is_stopped = False
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """Each user has one job in the thread's queue, so users take turns."""
+
+    async def run(self, user: str, size: int, check: Callable[..., Any], *arguments: Any) -> None:
+        """Call `check`, whose input has `size` bytes. Raises what it raises, `CheckAborted`, or
+        `RequestError` if too many checks wait."""
+        seconds = CHECK_SECONDS_BASE + CHECK_SECONDS_PER_BYTE * size
+        loop = asyncio.get_running_loop()
+        try:
+            async with (
+                asyncio.timeout(WAIT_SECONDS_MAX + seconds),
+                self._turns.setdefault(user, asyncio.Lock()),
+            ):
+                await loop.run_in_executor(self._thread, self._ask, (seconds, check, arguments))
+        except TimeoutError:
+            raise errors.RequestTooManyRequests from None
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        if (child := self._child) is not None:
+            child.kill()
+        self._thread.shutdown(cancel_futures=True)
+        self._end_child()
+
+    def _ask(self, job: tuple[Any, ...]) -> None:
+        if self._child is None or self._child.poll() is not None:
+            self._end_child()
+            self._child = _start_child()
+        requests, answers = self._child.stdin, self._child.stdout
+        assert requests is not None and answers is not None
+        if self._is_stopped:
+            raise errors.Stopped
+        try:
+            requests.write(pickle.dumps(job))
+            requests.flush()
+            error = pickle.load(answers)
+        except (OSError, EOFError, pickle.UnpicklingError):
+            status = self._end_child()
+            if status in _ABORTS:
+                raise CheckAborted(_ABORTS[status]) from None
+            raise RuntimeError(f"the process that checks rules ended with {status}") from None
+        if error is not None:
+            raise error
+
+    def _end_child(self) -> int:
+        """Returns its exit status."""
+        child, self._child = self._child, None
+        if child is None:
+            return 0
+        with suppress(BrokenPipeError), child:  # closes the pipes
+            child.kill()
+        return child.wait()
+
+
+def _start_child() -> subprocess.Popen[bytes]:
+    """It imports from where this process does, and not from the working directory (`-P`)."""
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", __name__],
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,  # Ctrl-C is for the member
+    )
+
+
+def _serve() -> None:
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)  # ends the process
+    while sys.stdin.buffer.peek(1):  # type: ignore[union-attr]
+        seconds, check, arguments = pickle.load(sys.stdin.buffer)
+        signal.setitimer(signal.ITIMER_PROF, seconds)
+        answer: Exception | None = None
+        try:
+            check(*arguments)
+        except Exception as error:
+            answer = error
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        sys.stdout.buffer.write(pickle.dumps(answer))
+        sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    _serve()

@@ -1,0 +1,199 @@
+"""The limits of one rule on sizes, counts and rates, and the accesses to keys that they count."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from kvserver import errors
+from kvserver.auth.required_permissions import LeaseKeys
+from kvserver.proto import rpc_pb2
+from kvserver.proto.plain import PlainPut, PlainTxn
+from kvserver.storage.mvcc.index import Index
+from kvserver.storage.mvcc.range import interval_end
+
+if TYPE_CHECKING:
+    from kvserver.rpc.rule import Rule
+
+RULES_PREFIX: Final = b"keydeck/rules/"
+RULES_END: Final = b"keydeck/rules0"
+
+Interval = tuple[bytes, bytes | None]
+"""The first key and the exclusive end; None means no end."""
+RULES: Final[Interval] = (RULES_PREFIX, RULES_END)
+READ, PUT, DELETE = range(3)
+
+
+class KeyAccess(NamedTuple):
+    """A read, a compare, a put, a deletion or the revocation of a lease."""
+
+    kind: int
+    key: bytes
+    end: bytes | None
+    value: bytes | None = None
+    """Of a put, unless it keeps the value."""
+    lease_keys: Sequence[bytes] | None = None
+    """Of a revocation, ascending. It deletes only these keys of the interval."""
+
+    def concerns(self, interval: Interval) -> bool:
+        start, end = interval
+        if (end is not None and self.key >= end) or (self.end is not None and self.end <= start):
+            return False
+        return self.lease_keys is None or _count_in(self.lease_keys, interval) > 0
+
+    def count_keys(self, index: Index, interval: Interval) -> int:
+        """The number of live keys that it accesses in the interval."""
+        if self.lease_keys is not None:
+            return _count_in(self.lease_keys, interval)
+        start, end = interval
+        start = max(start, self.key)
+        end = min(end, self.end) if end and self.end else end or self.end
+        return index.count(start, end) if end is None or start < end else 0
+
+
+def _count_in(keys: Sequence[bytes], interval: Interval) -> int:
+    start, end = interval
+    return (len(keys) if end is None else bisect_left(keys, end)) - bisect_left(keys, start)
+
+
+def branches_of(request: Any, lease_keys: LeaseKeys) -> list[list[KeyAccess]]:
+    """The accesses of a request, for each way that it can go. A nested transaction counts with both
+    of its branches."""
+    if isinstance(request, PlainTxn):
+        request = request.message()
+    if isinstance(request, rpc_pb2.TxnRequest):
+        compares = list(_accesses(request.compare))
+        return [[*compares, *_accesses(ops)] for ops in (request.success, request.failure)]
+    if isinstance(request, rpc_pb2.LeaseRevokeRequest) and (keys := lease_keys(request.ID)):
+        return [[KeyAccess(DELETE, keys[0], keys[-1] + b"\0", lease_keys=keys)]]
+    return [list(_accesses([request]))]
+
+
+def _accesses(messages: Iterable[Any]) -> Iterator[KeyAccess]:
+    waiting = list(messages)
+    for each in waiting:  # grows meanwhile
+        if isinstance(each, PlainPut | rpc_pb2.PutRequest):
+            value = None if getattr(each, "ignore_value", False) else each.value
+            yield KeyAccess(PUT, each.key, each.key + b"\0", value)
+        elif isinstance(each, rpc_pb2.RangeRequest | rpc_pb2.Compare):
+            yield KeyAccess(READ, each.key, interval_end(each.key, each.range_end))
+        elif isinstance(each, rpc_pb2.DeleteRangeRequest):
+            yield KeyAccess(DELETE, each.key, interval_end(each.key, each.range_end))
+        elif isinstance(each, rpc_pb2.TxnRequest):
+            waiting += [*each.compare, *each.success, *each.failure]
+        elif isinstance(each, rpc_pb2.RequestOp) and (name := each.WhichOneof("request")):
+            waiting.append(getattr(each, name))
+
+
+class Budget:
+    """Allows a number of requests per second, and those of one second at once."""
+
+    __slots__ = ("_at", "_left", "per_second")
+
+    def __init__(self, per_second: int, now: float) -> None:
+        self.per_second = per_second
+        self._left = float(per_second)
+        self._at = now
+
+    def has(self, count: int, now: float) -> bool:
+        earned = (now - self._at) * self.per_second
+        self._left, self._at = min(self._left + earned, self.per_second), now
+        return count <= self._left
+
+    def take(self, count: int) -> None:
+        self._left -= count
+
+
+class RuleLimits:
+    """A rule and what this member has counted for it. Owner: the event loop.
+
+    The methods get the branches of a request as `select` returns them. Which branch runs is not
+    known yet, so each has to be allowed. They raise `RequestError`.
+    """
+
+    def __init__(self, rule: Rule, now: float) -> None:
+        self.rule = rule
+        self._intervals = _intervals_of(rule.prefix.encode())
+        self._place = rule.prefix or "the cluster"
+        rates = {"reads": rule.max_reads_per_second, "writes": rule.max_writes_per_second}
+        self._budgets = {name: Budget(n, now) for name, n in rates.items() if n is not None}
+        self._unapplied_max = rule.max_keys or 0
+        """An upper bound of the keys that proposed puts may still create. At first it is so high
+        that they are counted."""
+
+    def select(self, branches: list[list[KeyAccess]]) -> list[list[KeyAccess]]:
+        """The accesses to keys of this rule, without branches that have none."""
+        selected = ([a for a in each if any(map(a.concerns, self._intervals))] for each in branches)
+        return [each for each in selected if each]
+
+    def check_rates(self, branches: list[list[KeyAccess]], now: float) -> list[tuple[Budget, int]]:
+        """Returns how much to take from which budget if no other rule refuses the request."""
+        costs = []
+        for name, budget in self._budgets.items():
+            is_read = name == "reads"
+            count = max(sum((a.kind == READ) == is_read for a in each) for each in branches)
+            if not budget.has(count, now):
+                refusal = self.rule.refuse(f"more than {budget.per_second} {name} per second")
+                refusal.code = errors.Code.RESOURCE_EXHAUSTED
+                raise refusal
+            costs.append((budget, count))
+        return costs
+
+    def check_size(self, key: bytes, size: int) -> None:
+        limit = self.rule.max_value_bytes
+        if limit is not None and size > limit:
+            raise self.rule.refuse(f"the value of {shown(key)} has {size} bytes, more than {limit}")
+
+    def check_deletes(self, branches: list[list[KeyAccess]], index: Index) -> None:
+        limit = self.rule.max_deletes
+        if limit is None:
+            return
+        for branch in branches:
+            deletes = [access for access in branch if access.kind == DELETE]
+            count = sum(
+                each.count_keys(index, part) for each in deletes for part in self._intervals
+            )
+            if count > limit:
+                raise self.rule.refuse(
+                    f"{count} keys under {self._place} would be deleted at once, more than {limit}"
+                )
+
+    def reserve_keys(
+        self, branches: list[list[KeyAccess]], index: Index, unapplied: Iterable[list[KeyAccess]]
+    ) -> None:
+        """Check `max_keys` for a request that is proposed next. `unapplied` are the accesses of
+        earlier proposals; they are read only near the limit."""
+        limit = self.rule.max_keys
+        if limit is None:
+            return
+        puts = [{access.key for access in each if access.kind == PUT} for each in branches]
+        if all(index.is_live(key) for keys in puts for key in keys):
+            self._unapplied_max += sum(map(len, puts))
+            return
+        count = sum(index.count(*interval) for interval in self._intervals)
+        if count < limit < count + self._unapplied_max + sum(map(len, puts)):
+            accesses = chain.from_iterable(self.select(list(unapplied)))
+            earlier = {access.key for access in accesses if access.kind == PUT}
+            self._unapplied_max = len(earlier)
+            count += sum(not index.is_live(key) for key in earlier)
+        else:
+            earlier = set()
+        if count + max(sum(not index.is_live(k) for k in keys - earlier) for keys in puts) > limit:
+            raise self.rule.refuse(f"{self._place} may hold {limit} keys and has {count}")
+        self._unapplied_max += sum(map(len, puts))
+
+
+def _intervals_of(prefix: bytes) -> list[Interval]:
+    """The keys of a prefix that are not rules. The last byte of UTF-8 is never 0xff."""
+    end = prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
+    if prefix.startswith(RULES_PREFIX):
+        return []
+    if RULES_PREFIX.startswith(prefix):
+        return [(prefix, RULES_PREFIX), (RULES_END, end)]
+    return [(prefix, end)]
+
+
+def shown(key: bytes) -> str:
+    return key.decode(errors="backslashreplace")
