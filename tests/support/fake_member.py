@@ -115,6 +115,9 @@ class FakeMember:
         if self.hub.step():
             self.schedule_hub()
 
+    def is_blocked(self, now: float) -> bool:
+        return False
+
     def is_active_leader(self, now: float) -> bool:
         return not self.has_stalled
 
