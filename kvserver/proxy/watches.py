@@ -130,7 +130,7 @@ class Watches:
             least = min(watches, key=lambda watch: watch.next_revision)
             header = rpc_pb2.ResponseHeader()
             header.CopyFrom(least.header)
-            header.revision = least.next_revision - 1
+            header.revision = min(header.revision, least.next_revision - 1)
             response = rpc_pb2.WatchResponse(header=header, watch_id=NO_WATCH)
             stream.send(response.SerializeToString())
 
