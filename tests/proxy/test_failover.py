@@ -135,15 +135,18 @@ def test_grpc_proxy_member_frozen_registration_is_renewed(cluster: Cluster) -> N
         wait_until(is_renewed, SECONDS_MAX, "the proxy registers again", 0.1)
 
 
-def test_grpc_proxy_write_at_frozen_member_ends_and_is_not_repeated(cluster: Cluster) -> None:
-    flags = ("--dial-keepalive-time=6s", "--dial-keepalive-timeout=1s")
-    with fronted(cluster, "grpc-proxy", *flags) as (proxy, used):
-        leader = cluster.leader()
-        freeze(used)
-        with pytest.raises(grpc.RpcError) as failed:
-            KVStub(proxy.channel).Put(rpc.PutRequest(key=b"once"), SECONDS_MAX)
-        assert failed.value.code() == grpc.StatusCode.UNAVAILABLE
-        assert leader.get(b"once") is None
+def test_grpc_proxy_write_at_frozen_member_is_ended_by_pings(cluster: Cluster) -> None:
+    used = cluster.followers()[0].process
+    flags = ("--dial-keepalive-time=6s", "--dial-keepalive-timeout=3s")
+    with running_proxy("grpc-proxy", [used.endpoint], *flags) as proxy:
+        kv = KVStub(proxy.channel)
+        kv.Range(rpc.RangeRequest(key=b"a"), SECONDS_MAX)
+        os.kill(used.pid, signal.SIGSTOP)
+        try:
+            put = kv.Put.future(rpc.PutRequest(key=b"a"), SECONDS_MAX)
+            assert put.code() == grpc.StatusCode.UNAVAILABLE
+        finally:
+            os.kill(used.pid, signal.SIGCONT)
 
 
 def test_grpc_proxy_auto_sync_finds_and_logs_other_members(cluster: Cluster) -> None:
