@@ -10,10 +10,10 @@ import random
 import secrets
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 from kvserver.app.bootstrap import map_bytes
-from kvserver.app.file_limits import connections_max, raise_limit
 from kvserver.app.member import Core, Dependencies
 from kvserver.config import Config
 from kvserver.http.endpoints import HealthCounters, HttpApp, MonitoringApp
@@ -28,6 +28,7 @@ from kvserver.member.hashing import HashWorker
 from kvserver.observability.logs import Logger
 from kvserver.observability.metrics import Registry
 from kvserver.platform.clock import Clock
+from kvserver.platform.file_limits import connections_max, raise_limit
 from kvserver.platform.processors import available_cores
 from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
@@ -145,8 +146,9 @@ class Serving:
         if pprof is not None:
             log.info("pprof is enabled", path=PPROF_ROOT)
         app = HttpApp(member, registry, health, log, pprof)
+        shares = connections_max(raise_limit())
         limits = TransportLimits(
-            connections_max=connections_max(raise_limit()),
+            connections_max=shares.clients,
             concurrent_streams_max=min(config.max_concurrent_streams, 2**31 - 1),
             ping_interval_seconds_min=config.grpc_keepalive_min_time,
             keepalive_seconds=config.grpc_keepalive_interval,
@@ -162,14 +164,20 @@ class Serving:
         self.peers = Transport(
             (),
             peers,
-            limits,
+            replace(limits, connections_max=shares.peers),
             self._transport_log,
             wants_body_stream=wants_body_stream,
             kind="peer",
             turns=Turns(loop, clock.monotonic),
         )
         self.corruption = CorruptionChecks(member, member.background, PeerHashes(network, log), log)
-        self.monitoring = Transport((), MonitoringApp(app), limits, self._transport_log)
+        self.monitoring = Transport(
+            (),
+            MonitoringApp(app),
+            replace(limits, connections_max=shares.metrics),
+            self._transport_log,
+            turns=Turns(loop, clock.monotonic),
+        )
         register_metrics(
             registry,
             member=member,

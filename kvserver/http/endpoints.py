@@ -245,7 +245,7 @@ class HttpApp:
 
 def accepts_gzip(accepted: str) -> bool:
     """Whether an Accept-Encoding header accepts gzip, that is, with a weight other than 0."""
-    for choice in accepted.split(","):
+    for choice in accepted[:1024].split(","):
         coding, _, weight = choice.replace(" ", "").partition(";q=")
         if coding == "gzip":
             return not weight or weight.strip("0.") != ""

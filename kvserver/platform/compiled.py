@@ -55,8 +55,8 @@ MODULES = {
     "transport": """
         call connection control control_frame_limiter counters deadlines endpoint frames
         grpc grpc_stream handler_turns head header_blocks hpack_cache http2_exchange
-        http2_stream huffman keepalive limits method outbox output paced_input stream
-        stream_layer timed_call traffic turns
+        http2_stream huffman keepalive limits method open_block outbox output paced_input
+        stream stream_layer timed_call traffic turns
     """,
     "watch": """
         encoded held_output hub long_revision messages ranges slice stream synced unsynced watcher

@@ -6,6 +6,7 @@ import asyncio
 import os
 import ssl
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from kvserver.errors import FatalError
 from kvserver.limits import GRPC_OVERHEAD_BYTES
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
+from kvserver.platform.file_limits import connections_max, raise_limit
 from kvserver.proxy.grpc_proxy import Advertised, GrpcProxy, fetch_metrics
 from kvserver.proxy.registration import Registration
 from kvserver.proxy.upstream import Upstream
@@ -30,6 +32,7 @@ from kvserver.tls import ServerTls, TlsSettings, client_context
 from kvserver.tls.self_signed import self_signed_pair
 from kvserver.transport import Server as Transport
 from kvserver.transport import TransportLimits, address_to_listen_at
+from kvserver.transport.turns import Turns
 
 Options = Mapping[str, Any]
 DRAIN_SECONDS = 1.0
@@ -91,7 +94,12 @@ async def run_server(options: Options, log: Logger) -> None:
         options["max_send_bytes"] + GRPC_OVERHEAD_BYTES,
         partial(fetch_metrics, context=context),
     )
+    try:
+        shares = connections_max(raise_limit())
+    except FatalError as error:
+        raise CommandFailed(str(error)) from None
     limits = TransportLimits(
+        connections_max=shares.clients + shares.peers,
         concurrent_streams_max=min(options["max_concurrent_streams"], 2**31 - 1),
         ping_interval_seconds_min=options["grpc_keepalive_min_time"],
         keepalive_seconds=options["grpc_keepalive_interval"],
@@ -103,8 +111,11 @@ async def run_server(options: Options, log: Logger) -> None:
 
     methods = list(proxy.methods())
     mark_writes(methods)
-    server = Transport(methods, proxy, limits, tell, error_status)
-    monitoring = Transport((), proxy, limits, tell)
+    turns = Turns(asyncio.get_running_loop(), SystemClock().monotonic)
+    server = Transport(methods, proxy, limits, tell, error_status, turns=turns)
+    monitoring = Transport(
+        (), proxy, replace(limits, connections_max=shares.metrics), tell, turns=turns
+    )
     tls = _server_tls(options, log)
     host, port = _address(options["listen_addr"])
     await server.listen_tcp(await address_to_listen_at(host), port, tls)

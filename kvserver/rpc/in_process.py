@@ -70,7 +70,7 @@ class LocalCall:
         assert self.method is not None
         counters, on_handled = self.method.counters, self.method.on_handled
         counters.started += 1
-        counters.messages_received += 1
+        counters.received(1, len(body))
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         try:
@@ -84,7 +84,7 @@ class LocalCall:
             raise error from None
         else:
             counters.ok += 1
-            counters.messages_sent += 1
+            counters.sent(1, len(reply))
             return reply
         finally:
             if on_handled is not None:
@@ -144,7 +144,7 @@ class LocalStream:
             raise StopAsyncIteration
         body = await anext(self._requests)
         if self.method is not None:
-            self.method.counters.messages_received += 1
+            self.method.counters.received(1, len(body))
         return body
 
     @property
@@ -155,7 +155,7 @@ class LocalStream:
         if self.done:
             return
         if self.method is not None:
-            self.method.counters.messages_sent += 1
+            self.method.counters.sent(1, len(body))
         self._replies.append(body)
         self.queued_bytes += len(body)
         self._is_full = self._is_full or not self.writable

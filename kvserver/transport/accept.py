@@ -2,8 +2,9 @@
 
 Without TLS it is the HTTP/2 preface or something else (spec/wire-api.md §3.4). With TLS, ALPN names
 the protocol; if the client sent none, the first bytes decide. A listener that accepts both
-recognises TLS by the first byte. Handshake and preface have deadlines, and the number of concurrent
-handshakes is limited.
+recognises TLS by the first byte. Handshake and preface have deadlines. If there are too many
+connections or handshakes, an older one makes room (`admission.py`). Handshakes take turns, so that
+a burst doesn't block the event loop.
 
 TLS starts after the first bytes have arrived, and they are then passed to the loop's TLS layer:
 uvloop can't pause reading in `connection_made`, so bytes of the handshake may arrive before
@@ -17,11 +18,13 @@ import ssl
 from typing import Any
 
 from kvserver.transport import frames
+from kvserver.transport.admission import Evictable
 from kvserver.transport.connection import Http2Connection
-from kvserver.transport.endpoint import Endpoint
+from kvserver.transport.endpoint import Connection, Endpoint
 from kvserver.transport.http1 import Http1Connection
 from kvserver.transport.peer import address_of, host_of, peer_of
 from kvserver.transport.tls import TlsRefused, TlsSource, server_name_of, start_tls
+from kvserver.transport.turns import Turns
 
 _TLS_HANDSHAKE = 0x16
 _ENDED = "EOF"
@@ -30,7 +33,7 @@ _ENDED = "EOF"
 class Acceptor:
     """Makes the protocol of each connection that one listener accepts."""
 
-    __slots__ = ("handshakes", "plain", "secure", "tls")
+    __slots__ = ("handshakes", "plain", "secure", "tls", "turns")
 
     def __init__(
         self, plain: Endpoint | None, secure: Endpoint | None, tls: TlsSource | None
@@ -39,8 +42,10 @@ class Acceptor:
         self.plain = plain
         self.secure = secure
         self.tls = tls
-        self.handshakes = 0
+        self.handshakes = Evictable()
         """TLS handshakes in progress."""
+        self.turns = None if secure is None else secure.turns.separate()
+        """For the steps of handshakes."""
 
     def __call__(self) -> ProtocolDetector:
         return ProtocolDetector(self)
@@ -57,7 +62,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._data = b""
         self._deadline: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
-        self._counted = False
+        self._has_hello = False
         self._pending = False
         self._rejected = False
         self._address = ""
@@ -77,17 +82,21 @@ class ProtocolDetector(asyncio.Protocol):
         counters.connections_accepted += 1
         counters.connections_pending += 1
         self._pending = True
-        if counters.connections_open + counters.connections_pending > limits.connections_max:
-            self._reject("too many open connections")
-        elif self._acceptor.plain is not None:
+        if self._acceptor.plain is not None:
             self._await_preface()
         else:
-            self._count_handshake()
+            seconds = limits.handshake_seconds
+            self._deadline = endpoint.loop.call_later(seconds, self._reject, "i/o timeout")
+        endpoint.unused.add(self, self._host, self._reject)
+        if counters.connections_open + counters.connections_pending > limits.connections_max:
+            endpoint.unused.evict("too many open connections")
 
     def data_received(self, data: bytes) -> None:
+        if self._rejected:
+            return
         self._data += data
         acceptor = self._acceptor
-        if not self._is_readable and self._task is None and self._transport is not None:
+        if not self._is_readable and not self._has_hello and self._transport is not None:
             if data[0] == _TLS_HANDSHAKE:
                 self._begin_handshake(data)
             elif acceptor.plain is not None:
@@ -98,48 +107,45 @@ class ProtocolDetector(asyncio.Protocol):
         if self._is_readable:
             self._sniff()
 
-    def _count_handshake(self) -> None:
-        """Reject the connection if too many are in progress."""
-        acceptor, endpoint = self._acceptor, self._endpoint
-        if acceptor.handshakes >= endpoint.limits.handshakes_max:
-            self._reject("too many TLS handshakes in progress")
-            return
-        acceptor.handshakes += 1
-        self._counted = True
-        seconds = endpoint.limits.handshake_seconds
-        self._deadline = endpoint.loop.call_later(seconds, self._reject, "i/o timeout")
-
     def _begin_handshake(self, hello: bytes) -> None:
         acceptor = self._acceptor
-        assert self._transport is not None and acceptor.tls is not None and acceptor.secure
+        assert self._transport is not None and acceptor.turns is not None and acceptor.secure
         self._transport.pause_reading()
+        self._has_hello = True
         self._endpoint = acceptor.secure
-        if not self._counted:  # until now this could have been a connection without TLS
-            self._cancel_deadline()
-            self._count_handshake()
-        if self._counted:
-            self._server_name = server_name_of(hello)
-            self._task = self._endpoint.loop.create_task(self._handshake(acceptor.tls))
+        self._cancel_deadline()
+        self._server_name = server_name_of(hello)
+        acceptor.turns.add(self._start_task)
+
+    def _start_task(self) -> None:
+        acceptor = self._acceptor
+        assert acceptor.tls is not None and acceptor.turns is not None
+        acceptor.turns.charge_task()
+        self._task = self._endpoint.loop.create_task(self._handshake(acceptor.tls, acceptor.turns))
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        self._cancel_deadline()
         self._no_longer_pending()
-        if self._counted and self._task is None:
+        if self._tls is None and (self._has_hello or self._acceptor.plain is None):
             self._reject(_ENDED)
-        self._handshake_over()
 
-    async def _handshake(self, tls: TlsSource) -> None:
-        self._cancel_deadline()
-        transport = self._transport
-        if transport is None:
+    async def _handshake(self, tls: TlsSource, turns: Turns) -> None:
+        transport, limits = self._transport, self._endpoint.limits
+        if transport is None or transport.is_closing():
             return
+        handshakes = self._acceptor.handshakes
+        if len(handshakes) >= limits.handshakes_max:
+            handshakes.evict("too many TLS handshakes in progress")
+        handshakes.add(self, self._host, self._reject)
         hello, self._data = self._data, b""
         try:
-            secured = await self._secure(tls, transport, hello)
-            if secured is None or secured.is_closing():
+            seconds = limits.handshake_seconds
+            secured = await start_tls(transport, self, tls.context(), hello, seconds, turns)
+            if secured is None or secured.is_closing() or self._rejected:
                 self._no_longer_pending()
                 return
+            self._transport = secured
+            self._tls = secured.get_extra_info("ssl_object")
             await self._check(tls, secured)
         except TlsRefused as refusal:
             self._reject(str(refusal))
@@ -147,9 +153,8 @@ class ProtocolDetector(asyncio.Protocol):
         except (OSError, ValueError) as error:
             self._reject(tls.explain(error))
             return
-        finally:
-            self._handshake_over()
-        if secured.is_closing():
+        handshakes.discard(self)
+        if secured.is_closing() or self._rejected:
             self._no_longer_pending()
             return
         self._is_readable = True
@@ -160,16 +165,6 @@ class ProtocolDetector(asyncio.Protocol):
         else:
             self._sniff()
 
-    async def _secure(
-        self, tls: TlsSource, transport: asyncio.Transport, hello: bytes
-    ) -> asyncio.Transport | None:
-        seconds = self._endpoint.limits.handshake_seconds
-        secured = await start_tls(transport, self, tls.context(), hello, seconds)
-        if secured is not None:
-            self._transport = secured
-            self._tls = secured.get_extra_info("ssl_object")
-        return secured
-
     async def _check(self, tls: TlsSource, secured: asyncio.Transport) -> None:
         """Check the client's certificate. That may need name look-ups; data that arrives meanwhile
         stays in the socket."""
@@ -179,11 +174,6 @@ class ProtocolDetector(asyncio.Protocol):
             await tls.check(self._tls, self._host)
         if not secured.is_closing():
             secured.resume_reading()
-
-    def _handshake_over(self) -> None:
-        if self._counted:
-            self._counted = False
-            self._acceptor.handshakes -= 1
 
     def _cancel_deadline(self) -> None:
         if self._deadline is not None:
@@ -230,6 +220,7 @@ class ProtocolDetector(asyncio.Protocol):
             return
         connection = Http2Connection(self._endpoint, transport, peer_of(self._address, self._tls))
         transport.set_protocol(connection)
+        self._await_request(connection)
         connection.start()
         rest = self._data[len(frames.PREFACE) :]
         if rest:
@@ -242,17 +233,24 @@ class ProtocolDetector(asyncio.Protocol):
             return
         connection = Http1Connection(self._endpoint, transport, peer_of(self._address, self._tls))
         transport.set_protocol(connection)
+        self._await_request(connection)
         connection.start()
         if self._data:
             connection.data_received(self._data)
 
     def _handed_over(self) -> asyncio.Transport:
         assert self._transport is not None
-        self._cancel_deadline()
         self._no_longer_pending()
         return self._transport
 
+    def _await_request(self, connection: Connection) -> None:
+        """A preface or half a request doesn't protect a connection from being replaced."""
+        self._endpoint.unused.add(connection, self._host, lambda reason: connection.abort())
+
     def _no_longer_pending(self) -> None:
+        self._cancel_deadline()
+        self._endpoint.unused.discard(self)
+        self._acceptor.handshakes.discard(self)
         if self._pending:
             self._pending = False
             self._endpoint.counters.connections_pending -= 1

@@ -28,7 +28,7 @@ class Call(GrpcStream):
         """The request is complete: runs the handler."""
         self.request = body
         method = self.method
-        method.counters.messages_received += 1
+        method.counters.received(1, len(body))
         if method.is_task:
             self._run(body)
             return
@@ -46,7 +46,7 @@ class Call(GrpcStream):
         if self.done:
             return
         super()._settle(OK)
-        self.method.counters.messages_sent += 1
+        self.method.counters.sent(1, len(body) + sum(map(len, more)) if more else len(body))
         if self.on_end is not None:
             self.on_end(OK, (body, *more))
         connection = self.connection

@@ -48,7 +48,6 @@ class Http2Connection(ConnectionControl, asyncio.Protocol):
     # Called by the event loop
 
     def data_received(self, data: bytes) -> None:
-        self.counters.bytes_received += len(data)
         self.bytes_received += len(data)
         self.keepalive.heard()
         if self._held:

@@ -7,7 +7,15 @@ class MethodCounters:
     """Counters of one method. `handled` counts by gRPC status code; OK has its own integer for
     speed."""
 
-    __slots__ = ("failed", "messages_received", "messages_sent", "ok", "started")
+    __slots__ = (
+        "bytes_received",
+        "bytes_sent",
+        "failed",
+        "messages_received",
+        "messages_sent",
+        "ok",
+        "started",
+    )
 
     def __init__(self) -> None:
         self.started = 0
@@ -15,6 +23,17 @@ class MethodCounters:
         self.failed: dict[int, int] = {}
         self.messages_received = 0
         self.messages_sent = 0
+        self.bytes_received = 0
+        """Of the messages, without compression and framing."""
+        self.bytes_sent = 0
+
+    def received(self, count: int, size: int) -> None:
+        self.messages_received += count
+        self.bytes_received += size
+
+    def sent(self, count: int, size: int) -> None:
+        self.messages_sent += count
+        self.bytes_sent += size
 
     @property
     def handled(self) -> dict[int, int]:
@@ -23,8 +42,6 @@ class MethodCounters:
 
 class Counters:
     __slots__ = (
-        "bytes_received",
-        "bytes_sent",
         "connections_accepted",
         "connections_open",
         "connections_pending",
@@ -35,8 +52,6 @@ class Counters:
 
     def __init__(self) -> None:
         self.methods: dict[str, MethodCounters] = {}
-        self.bytes_received = 0
-        self.bytes_sent = 0
         self.connections_open = 0
         self.connections_pending = 0
         """Accepted, and their protocol not known yet."""

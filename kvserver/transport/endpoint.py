@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
+from kvserver.transport.admission import Evictable
 from kvserver.transport.counters import Counters
 from kvserver.transport.deadlines import DeadlineWheel
 from kvserver.transport.errors import INTERNAL, RpcError
@@ -56,6 +57,7 @@ class Endpoint:
         "sending_threads",
         "serve_grpc",
         "turns",
+        "unused",
         "wants_body_stream",
         "websocket_refusal",
         "wheel",
@@ -70,6 +72,7 @@ class Endpoint:
         turns: Turns,
         wheel: DeadlineWheel,
         heads: HeadFactory,
+        unused: Evictable,
         http_handler: HttpHandler | None,
         log: Log,
         error_status: ErrorStatus | None = None,
@@ -86,6 +89,8 @@ class Endpoint:
         self.turns = turns
         self.wheel = wheel
         self.heads = heads
+        self.unused = unused
+        """The server's connections that have sent no request yet."""
         self.http_handler = http_handler
         self.log = log
         self.error_status = error_status
@@ -108,6 +113,7 @@ class Endpoint:
             connection.begin_drain()
 
     def lost(self, connection: Connection) -> None:
+        self.unused.discard(connection)
         if connection in self.connections:
             self.connections.discard(connection)
             self.counters.connections_open -= 1

@@ -17,6 +17,7 @@ from typing import Any, Final, Literal
 from kvserver.transport import header_blocks
 from kvserver.transport.errors import INTERNAL, RESOURCE_EXHAUSTED, UNIMPLEMENTED
 from kvserver.transport.grpc import ENCODINGS
+from kvserver.transport.limits import TransportLimits
 from kvserver.transport.method import Method
 
 Field = tuple[bytes, bytes]
@@ -25,6 +26,8 @@ MetadataValue = str | bytes
 
 _FIELD_OVERHEAD_BYTES: Final = 32
 _LENGTH_DIGITS_MAX: Final = 18
+_ECHOED_BYTES_MAX: Final = 256
+"""Of a field that an error message repeats."""
 _CONNECTION_FIELDS: Final = frozenset(
     (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 )
@@ -37,6 +40,7 @@ class RequestHead:
     __slots__ = (
         "_metadata",
         "content_length",
+        "counted_bytes",
         "encoding",
         "fields",
         "kind",
@@ -60,6 +64,8 @@ class RequestHead:
         self.refusal = refusal
         self.encoding = encoding
         self.content_length = content_length
+        self.counted_bytes = 0
+        """The size of the fields beyond `TransportLimits.uncounted_head_bytes`."""
         self._metadata: Mapping[str, MetadataValue] | None = None
         self.note: Any = None
         """Cached result of the interceptor for these fields."""
@@ -138,29 +144,37 @@ MALFORMED_TIMEOUT: Final = _refused(INTERNAL, "malformed grpc-timeout", status=4
 class HeadFactory:
     """Builds heads for the connections of one listener."""
 
-    __slots__ = ("_list_bytes_max", "_methods", "_serve_grpc", "_serve_http", "_services")
+    __slots__ = ("_limits", "_methods", "_serve_grpc", "_serve_http", "_services")
 
     def __init__(
         self,
         methods: Mapping[str, Method],
-        list_bytes_max: int,
+        limits: TransportLimits,
         serve_grpc: bool = True,
         serve_http: bool = False,
     ) -> None:
         self._methods = methods
         self._services = {path.rpartition("/")[0] for path in methods}
-        self._list_bytes_max = list_bytes_max
+        self._limits = limits
         self._serve_grpc = serve_grpc
         self._serve_http = serve_http
 
     def __call__(self, fields: Sequence[Field]) -> RequestHead:
+        limits = self._limits
         size = list_bytes(fields)
-        if size > self._list_bytes_max:
-            return _refused(
-                RESOURCE_EXHAUSTED,
-                f"header list larger than max ({size} vs. {self._list_bytes_max})",
-                status=431,
-            )
+        for name, found, most in (
+            ("header list", size, limits.header_list_bytes_max),
+            ("number of header fields", len(fields), limits.header_fields_max),
+            ("path", len(_first(fields, b":path")), limits.target_bytes_max),
+        ):
+            if found > most:
+                message = f"{name} larger than max ({found} vs. {most})"
+                return _refused(RESOURCE_EXHAUSTED, message, status=431)
+        head = self._head(fields)
+        head.counted_bytes = max(0, size - limits.uncounted_head_bytes)
+        return head
+
+    def _head(self, fields: Sequence[Field]) -> RequestHead:
         pseudo = _pseudo_fields(fields)
         length = _first(fields, b"content-length")
         if pseudo is None or (
@@ -185,7 +199,7 @@ class HeadFactory:
         if not is_grpc(content_type):
             return _refused(
                 INTERNAL,
-                f"content-type {content_type.decode('latin-1')!r} is not gRPC",
+                f"content-type {content_type[:_ECHOED_BYTES_MAX].decode('latin-1')!r} is not gRPC",
                 status=415,
             )
         path = pseudo[b":path"].decode("utf-8", "replace")
@@ -194,7 +208,7 @@ class HeadFactory:
             return _refused(UNIMPLEMENTED, self._unknown(path))
         encoding = _first(fields, b"grpc-encoding", b"identity")
         if encoding not in ENCODINGS:
-            text = encoding.decode("latin-1")
+            text = encoding[:_ECHOED_BYTES_MAX].decode("latin-1")
             return _refused(
                 UNIMPLEMENTED,
                 f'grpc: Decompressor is not installed for grpc-encoding "{text}"',

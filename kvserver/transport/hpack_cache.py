@@ -47,7 +47,7 @@ _TIMEOUT: Final = b"grpc-timeout"
 _VARINT_SHIFT_MAX: Final = 21
 
 
-def _integer(block: bytes, position: int, value: int) -> tuple[int, int]:
+def long_integer(block: bytes, position: int, value: int) -> tuple[int, int]:
     """The continuation bytes of an integer whose prefix was full (RFC 7541 §5.1)."""
     shift = 0
     while True:
@@ -66,7 +66,7 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
     position += 1
     length = first & 0x7F
     if length == 0x7F:
-        length, position = _integer(block, position, 0x7F)
+        length, position = long_integer(block, position, 0x7F)
     end = position + length
     if end > len(block):
         raise ConnectionFault(COMPRESSION_ERROR, "string runs past the header block")
@@ -152,7 +152,7 @@ class HeaderDecoder:
             if first >= 0x80:
                 index = first & 0x7F
                 if index == 0x7F:
-                    index, position = _integer(block, position, 0x7F)
+                    index, position = long_integer(block, position, 0x7F)
                 if index > 61:
                     index = base - index
                     if index < oldest:
@@ -170,7 +170,7 @@ class HeaderDecoder:
                 oldest = self._oldest
                 continue
             if index == prefix:
-                index, position = _integer(block, position, prefix)
+                index, position = long_integer(block, position, prefix)
             if index > 61:
                 index = base - index
                 if index < oldest:
@@ -212,7 +212,7 @@ class HeaderDecoder:
 
     def _resize(self, block: bytes, position: int, size: int, late: bool) -> int:
         if size == 0x1F:
-            size, position = _integer(block, position, 0x1F)
+            size, position = long_integer(block, position, 0x1F)
         if late or size > TABLE_BYTES:
             raise ConnectionFault(COMPRESSION_ERROR, "header table update out of place")
         self._bytes_max = size

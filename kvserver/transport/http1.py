@@ -32,6 +32,8 @@ from kvserver.transport.peer import Peer
 from kvserver.transport.turns import LOOK_BYTES
 
 WEBSOCKET = "kvserver.transport.websocket"
+OPTIONS_MAX = 32
+"""Parts of a `Connection` header that are looked at."""
 Queued = tuple[HttpRequest | HttpResponse, bool]
 """A request, or the refusal that stands in for one; and whether the connection stays open."""
 
@@ -56,8 +58,8 @@ class Http1Connection(asyncio.Protocol):
         self._stream: BodyStream | None = None
         self._handshake: HttpRequest | None = None
         self._asks_upgrade = False
-        self._in_head = True
         self._head_bytes = 0
+        """Input since the last head or part of a body. The parser may hold all of it."""
         self._reset_message()
 
     def start(self) -> None:
@@ -81,7 +83,6 @@ class Http1Connection(asyncio.Protocol):
     # asyncio.Protocol
 
     def data_received(self, data: bytes) -> None:
-        self.endpoint.counters.bytes_received += len(data)
         if not self._refused:
             self._input.feed(data)
 
@@ -98,8 +99,7 @@ class Http1Connection(asyncio.Protocol):
     def _parse(self, data: bytes) -> None:
         if self._refused:
             return
-        if self._in_head:
-            self._head_bytes += len(data)
+        self._head_bytes += len(data)
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
@@ -111,7 +111,7 @@ class Http1Connection(asyncio.Protocol):
             return
         except httptools.HttpParserError:
             self._refuse(400, "Bad Request")
-        if self._in_head and self._head_bytes > self.endpoint.limits.http_header_bytes_max:
+        if self._head_bytes > self.endpoint.limits.header_list_bytes_max:
             self._refuse(431, "Request Header Fields Too Large")
 
     def _decline_upgrade(self, rest: bytes) -> None:
@@ -123,7 +123,7 @@ class Http1Connection(asyncio.Protocol):
             self._refuse(405, "Method Not Allowed")
             return
         headers = {name: value for name, value in self._headers.items() if name != "upgrade"}
-        options = [part.strip() for part in headers.pop("connection", "").split(",")]
+        options = [part.strip() for part in headers.pop("connection", "").split(",", OPTIONS_MAX)]
         headers["connection"] = ", ".join(part for part in options if part.lower() != "upgrade")
         head = _head(f"{method} {self._url.decode('latin-1')}", self._parser, headers)
         self._parser = httptools.HttpRequestParser(self)
@@ -171,21 +171,22 @@ class Http1Connection(asyncio.Protocol):
         self._body_bytes = 0
         self._body_left = 0
         self._fields_bytes = 0
+        self._field_count = 0
 
     def on_message_begin(self) -> None:
         self._reset_message()
-        self._in_head = True
 
     def on_url(self, url: bytes) -> None:
         self._url += url
         self._count_field(len(url))
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        self._field_count += 1
         self._count_field(len(name) + len(value) + 4)
         self._fields.setdefault(name.decode("latin-1").lower(), []).append(value.decode("latin-1"))
 
     def on_headers_complete(self) -> None:
-        self._in_head = False
+        self.endpoint.unused.discard(self)
         self._head_bytes = 0
         if self._refused:
             return
@@ -209,12 +210,13 @@ class Http1Connection(asyncio.Protocol):
             self._refuse(413, "Request Entity Too Large")
             return
         if self._headers.get("expect", "").lower() == "100-continue" and not self.open_streams:
-            self._write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         if streamed:
             self._stream = BodyStream(self.endpoint.loop, self._body_taken)
             self._enqueue(self._request(b"", self._stream))
 
     def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
         self._body_left = max(0, self._body_left - len(body))
         if self._stream is not None:
             self._stream.feed(body)
@@ -226,7 +228,6 @@ class Http1Connection(asyncio.Protocol):
             self._body.append(body)
 
     def on_message_complete(self) -> None:
-        self._in_head = True
         self._head_bytes = 0
         if self._handshake is not None or self._asks_upgrade:
             return
@@ -239,7 +240,12 @@ class Http1Connection(asyncio.Protocol):
 
     def _count_field(self, size: int) -> None:
         self._fields_bytes += size
-        if self._fields_bytes > self.endpoint.limits.http_header_bytes_max:
+        limits = self.endpoint.limits
+        if (
+            self._fields_bytes > limits.header_list_bytes_max
+            or self._field_count > limits.header_fields_max
+            or len(self._url) > limits.target_bytes_max
+        ):
             self._refuse(431, "Request Header Fields Too Large")
 
     def _body_taken(self, size: int) -> None:
@@ -274,7 +280,7 @@ class Http1Connection(asyncio.Protocol):
         importing.add_done_callback(imported)
 
     def _become_websocket(self, request: HttpRequest, rest: bytes) -> None:
-        from kvserver.transport.websocket import WebSocketConnection, as_post
+        from kvserver.transport.websocket import WebSocketConnection, as_post, handshake_fields
 
         assert self.endpoint.websocket_refusal is not None
         refusal = self.endpoint.websocket_refusal(as_post(request))
@@ -284,7 +290,7 @@ class Http1Connection(asyncio.Protocol):
             return
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        head = _head(f"GET {self._url.decode('latin-1')}", self._parser, request.headers)
+        head = _head("GET /", self._parser, handshake_fields(request))
         socket = WebSocketConnection(self.endpoint, self.transport, request, head)
         self.endpoint.opened(socket)
         self.endpoint.lost(self)
@@ -339,7 +345,9 @@ class Http1Connection(asyncio.Protocol):
             response, head_only = item, False
         keep_alive = keep_alive and not self._draining and not self.endpoint.draining
         if isinstance(response.body, bytes):
-            self._write(self._head(response, head_only, keep_alive) + _shown(response, head_only))
+            self.transport.write(
+                self._head(response, head_only, keep_alive) + _shown(response, head_only)
+            )
         else:
             keep_alive = await self._stream_body(response, head_only, keep_alive)
         if self._paused_writing:
@@ -350,7 +358,7 @@ class Http1Connection(asyncio.Protocol):
 
     async def _stream_body(self, response: HttpResponse, head_only: bool, keep_alive: bool) -> bool:
         assert not isinstance(response.body, bytes)
-        self._write(self._head(response, head_only, keep_alive))
+        self.transport.write(self._head(response, head_only, keep_alive))
         self._is_streaming = True
         try:
             if not head_only:
@@ -358,10 +366,10 @@ class Http1Connection(asyncio.Protocol):
                     response.on_streaming(self._write_piece)
                 async for piece in response.body:
                     if piece:
-                        self._write(b"%x\r\n%b\r\n" % (len(piece), piece))
+                        self.transport.write(b"%x\r\n%b\r\n" % (len(piece), piece))
                     if self._paused_writing:
                         await self._wait_writable()
-                self._write(b"0\r\n\r\n")
+                self.transport.write(b"0\r\n\r\n")
         except Exception as error:
             self.endpoint.log("error", "http handler failed", {"error": repr(error)})
             return False  # without the last chunk the client sees that something is missing
@@ -380,18 +388,12 @@ class Http1Connection(asyncio.Protocol):
             lines.append("Connection: close")
         return "\r\n".join([*lines, "", ""]).encode("latin-1", "replace")
 
-    def _write(self, data: bytes) -> None:
-        self.endpoint.counters.bytes_sent += len(data)
-        self.transport.write(data)
-
     def _write_piece(self, piece: bytes) -> bool:
         """Writes a part of a streamed body directly, before its iterator continues."""
         # Hot: once per message between members.
         if self._paused_writing or not self._is_streaming or self.transport.is_closing():
             return False
-        data = b"%x\r\n%b\r\n" % (len(piece), piece)
-        self.endpoint.counters.bytes_sent += len(data)
-        self.transport.write(data)
+        self.transport.write(b"%x\r\n%b\r\n" % (len(piece), piece))
         return True
 
     async def _wait_writable(self) -> None:

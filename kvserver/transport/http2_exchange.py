@@ -83,13 +83,14 @@ class HttpExchange(Http2Stream):
             drained.set_result(None)
 
     def _run(self, body: bytes) -> None:
-        headers: dict[str, str] = {}
+        fields: dict[str, list[str]] = {}
         for name, value in self.head.fields:
             key, text = name.decode("latin-1"), value.decode("latin-1")
             if key == ":authority":
                 key = "host"
             if not key.startswith(":"):
-                headers[key] = f"{headers[key]}, {text}" if key in headers else text
+                fields.setdefault(key, []).append(text)
+        headers = {key: ", ".join(texts) for key, texts in fields.items()}
         request = HttpRequest(
             self._method, self._path, self._query, headers, body, self.peer, self._chunks
         )

@@ -42,7 +42,11 @@ def _compose(state: int, byte: int) -> Step:
 
 
 def decode(data: bytes) -> bytes:
-    state = 0
+    return decode_part(data, 0, True)[0]
+
+
+def decode_part(data: bytes, state: int, is_last: bool) -> tuple[bytes, int]:
+    """The text, and the state for the next part of the string. The first part begins with 0."""
     complete = True
     parts = []
     for byte in data:
@@ -56,6 +60,6 @@ def decode(data: bytes) -> bytes:
         if state < 0:
             raise HuffmanError("invalid Huffman code")
         parts.append(emitted)
-    if not complete:
+    if is_last and not complete:
         raise HuffmanError("invalid Huffman padding")
-    return b"".join(parts)
+    return b"".join(parts), state

@@ -18,10 +18,18 @@ class TransportLimits:
     received_bytes_max: int = 64 * 1024 * 1024
     """Request bytes of one connection that no handler has taken yet; streams beyond are refused."""
     concurrent_streams_max: int = 65_536
-    header_list_bytes_max: int = 16 * 1024
-    """Decoded size as RFC 9113 §6.5.2 counts it; a longer list refuses its stream."""
-    header_block_bytes_max: int = 32 * 1024
+    header_list_bytes_max: int = 1024 * 1024 + 4096
+    """Decoded size as RFC 9113 §6.5.2 counts it; a longer list refuses its stream. Also the limit
+    of an HTTP/1.1 head, where it is the same as etcd's."""
+    header_block_bytes_max: int = 2 * 1024 * 1024
     """Encoded size with CONTINUATIONs; a longer block ends the connection while it is read."""
+    header_fields_max: int = 4096
+    """The fields of a request are checked in one step, which must be short."""
+    target_bytes_max: int = 32 * 1024
+    """Path and query, which handlers parse in one step."""
+    uncounted_head_bytes: int = 16 * 1024
+    """What the header lists of open streams have beyond this size is limited to
+    `received_bytes_max` per connection."""
 
     # Sending
     stream_high_water_bytes: int = 256 * 1024
@@ -41,13 +49,15 @@ class TransportLimits:
     """Output that a thread gets at a time. Other messages of the connection wait for it."""
 
     connections_max: int = 2**31 - 1
-    """Connections of one server, on all its listeners together."""
+    """Connections of one server, on all its listeners together. A further one replaces one that has
+    sent no request yet, if there is any."""
 
     # Time
     preface_seconds: float = 10.0
     handshake_seconds: float = 10.0
-    handshakes_max: int = 256
-    """TLS handshakes in progress at once, per listener."""
+    handshakes_max: int = 4096
+    """TLS handshakes in progress at once, per listener; each takes about 50 kB. A further one
+    replaces an older one."""
     ping_interval_seconds_min: float = 5.0
     ping_without_stream: bool = False
     keepalive_seconds: float = 7200.0
@@ -58,7 +68,6 @@ class TransportLimits:
     nuisance_frames_per_second: float = 200.0
 
     # HTTP/1.1, and plain HTTP over HTTP/2
-    http_header_bytes_max: int = 32 * 1024
     http_body_bytes_max: int = 64 * 1024 * 1024
     http_idle_seconds: float = 300.0
     http_pipelined_max: int = 16

@@ -18,7 +18,6 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from kvserver.transport import frames, header_blocks
-from kvserver.transport.counters import Counters
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.sending_threads import PARTS_MAX, SendingThreads
@@ -49,14 +48,12 @@ class FrameWriter:
         self,
         loop: asyncio.AbstractEventLoop,
         limits: TransportLimits,
-        counters: Counters,
         outbox: Outbox,
         threads: SendingThreads | None = None,
     ) -> None:
         self.loop = loop
         self._outbox = outbox
         self.limits = limits
-        self.counters = counters
         self.transport: asyncio.Transport | None = None
         self.send_window = frames.WINDOW_BYTES_DEFAULT
         self.initial_window = frames.WINDOW_BYTES_DEFAULT
@@ -199,13 +196,9 @@ class FrameWriter:
         data = out[0] if len(out) == 1 else b"".join(out)
         out.clear()
         self._out_bytes = 0
-        self._count_sent(len(data))
+        self.bytes_sent += len(data)
         if self.transport is not None and not self.closing:
             self.transport.write(data)
-
-    def _count_sent(self, size: int) -> None:
-        self.bytes_sent += size
-        self.counters.bytes_sent += size
 
     def _send_in_thread(self) -> bool:
         """Like `flush`; False if the event loop has to send."""
@@ -222,7 +215,7 @@ class FrameWriter:
             return False
         parts, self._out = self._out, []
         self._out_bytes = 0
-        self._count_sent(sum(map(len, parts)))
+        self.bytes_sent += sum(map(len, parts))
         self._thread_sends = True
         self.pause_writing()
         return True
@@ -242,7 +235,7 @@ class FrameWriter:
             size = sum(map(len, returned))
             self._out[:0] = returned
             self._out_bytes += size
-            self._count_sent(-size)
+            self.bytes_sent -= size
             # The transport calls `resume_writing` as soon as the socket has taken this part.
             transport.set_write_buffer_limits(high=0)
             transport.write(rest[0])

@@ -18,6 +18,8 @@ Part = bytes | memoryview
 Done = Callable[[list[Part]], None]
 
 PARTS_MAX: Final = os.sysconf("SC_IOV_MAX")
+QUEUED_MAX: Final = 16
+"""Each queued send holds a descriptor, from those that are reserved for the server."""
 
 
 class SendingThreads:
@@ -34,6 +36,8 @@ class SendingThreads:
         """Send `parts`, at most PARTS_MAX, then call `done` with the rest that the socket hasn't
         accepted. Until then, nothing else may be sent. False if the process can't have another
         thread or descriptor: nothing is sent."""
+        if self._queue.qsize() >= QUEUED_MAX:
+            return False
         try:
             if self._threads < self._threads_max:
                 threading.Thread(target=self._work, name="send", daemon=True).start()

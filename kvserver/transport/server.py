@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvserver.transport.accept import Acceptor
+from kvserver.transport.admission import Evictable
 from kvserver.transport.counters import Counters
 from kvserver.transport.deadlines import DeadlineWheel
 from kvserver.transport.endpoint import (
@@ -71,6 +72,7 @@ class Server:
         self._websocket_refusal = websocket_refusal
         self._wheel: DeadlineWheel | None = None
         self._turns = turns
+        self._unused = Evictable()
         self._outbox = None if traffic is None else traffic.outbox
         self._sending_threads: SendingThreads | None = None
         self._listeners: list[asyncio.Server] = []
@@ -204,7 +206,7 @@ class Server:
         # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
         heads = HeadFactory(
             self._methods,
-            self._limits.header_list_bytes_max,
+            self._limits,
             serve_grpc,
             serve_http and secure and self._http_handler is not None,
         )
@@ -216,6 +218,7 @@ class Server:
             self._turns,
             self._wheel,
             heads,
+            self._unused,
             self._http_handler if serve_http else None,
             self._log,
             self._error_status,

@@ -90,7 +90,8 @@ class Stream(GrpcStream):
         except RpcError as error:
             self._cancel_with(error.code, error.message)
             return
-        self.method.counters.messages_received += len(messages)
+        size = sum(map(len, messages))
+        self.method.counters.received(len(messages), size)
         self.connection.messages_moved += len(messages)
         self._messages.extend(messages)
         self._uncredited += len(payload)
@@ -100,7 +101,7 @@ class Stream(GrpcStream):
         if not self._messages:
             # Part of a message: the handler cannot take it before the rest has come.
             self._credit(self._uncredited)
-        growth = sum(map(len, messages)) + reader.held_bytes - before
+        growth = size + reader.held_bytes - before
         self._held_bytes += growth
         if not self.connection.hold(self, growth, ENHANCE_YOUR_CALM):
             return
@@ -131,7 +132,7 @@ class Stream(GrpcStream):
         """Sends one message, or queues it. Nothing happens once the stream has ended."""
         if self.done:
             return
-        self.method.counters.messages_sent += 1
+        self.method.counters.sent(1, len(body))
         if not self.headers_sent:
             self.send_headers()
         if not self.connection.emit_message(self, body):
@@ -143,7 +144,7 @@ class Stream(GrpcStream):
         if size < UNJOINED_BYTES_MIN * len(parts):
             self.send(b"".join(parts))
         elif not self.done:
-            self.method.counters.messages_sent += 1
+            self.method.counters.sent(1, size)
             self.send_headers()
             self._queue_message([message_head(size), *filter(None, parts)])
 
@@ -159,7 +160,7 @@ class Stream(GrpcStream):
         if not self.headers_sent:
             self.send_headers()
         if self.connection.emit_messages(self, bodies):
-            self.method.counters.messages_sent += len(bodies)
+            self.method.counters.sent(len(bodies), sum(map(len, bodies)))
             return
         for body in bodies:
             self.send(body)

@@ -30,6 +30,7 @@ from kvserver.transport.head import MALFORMED_TIMEOUT, RequestHead
 from kvserver.transport.hpack_cache import HeaderDecoder
 from kvserver.transport.http2_exchange import HttpExchange
 from kvserver.transport.http2_stream import Http2Stream
+from kvserver.transport.open_block import OpenBlock
 from kvserver.transport.output import FrameWriter
 from kvserver.transport.peer import Peer
 from kvserver.transport.stream import Stream
@@ -46,7 +47,6 @@ class StreamManager(FrameWriter):
         super().__init__(
             endpoint.loop,
             endpoint.limits,
-            endpoint.counters,
             endpoint.outbox,
             endpoint.sending_threads,
         )
@@ -62,7 +62,10 @@ class StreamManager(FrameWriter):
         self.receive_window = limits.connection_window_bytes
         self.receive_window_low = limits.connection_window_bytes // 2
         self.flush_bytes = limits.flush_bytes
-        self.open_block: tuple[int, int, bytearray] | None = None
+        self.open_block: OpenBlock | None = None
+        self._large_heads: dict[int, int] = {}
+        """Counted bytes by stream ID. Streams that have ended are removed when room is needed."""
+        self._large_head_bytes = 0
         self._decoder = HeaderDecoder(endpoint.heads)
         self.handlers = HandlerTurns(endpoint.loop, endpoint.turns)
         self._accepting = True
@@ -97,20 +100,19 @@ class StreamManager(FrameWriter):
             return
         if not payload:
             self.count_control_frame()
-        self.open_block = (stream_id, flags, bytearray(payload))
+        self.open_block = OpenBlock(stream_id, flags, self.limits)
+        self.open_block.feed(payload)
 
     def on_continuation(self, stream_id: int, flags: int, payload: bytes) -> None:
-        if self.open_block is None or self.open_block[0] != stream_id:
+        block = self.open_block
+        if block is None or block.stream_id != stream_id:
             raise ConnectionFault(PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         if len(payload) < 64:
             self.count_control_frame()
-        _, first_flags, block = self.open_block
-        block += payload
-        if len(block) > self.limits.header_block_bytes_max:
-            raise ConnectionFault(ENHANCE_YOUR_CALM, "header block too long")
+        block.feed(payload)
         if flags & frames.END_HEADERS:
             self.open_block = None
-            self.on_header_block(stream_id, first_flags, bytes(block))
+            self.on_header_block(stream_id, block.flags, block.finish())
 
     def on_header_block(self, stream_id: int, flags: int, block: bytes) -> None:
         head, timeout = self._decoder.decode(block)
@@ -118,11 +120,14 @@ class StreamManager(FrameWriter):
         if stream_id <= self.last_stream_id or not stream_id & 1:
             self._on_later_headers(stream_id, ended)
             return
+        if not self.last_stream_id:
+            self.endpoint.unused.discard(self)
         self.last_stream_id = stream_id
         if (
             not self._accepting
             or len(self.streams) >= self.limits.concurrent_streams_max
             or self.unsent_bytes > self.limits.unsent_bytes_max
+            or (head.counted_bytes and not self._hold_head(stream_id, head.counted_bytes))
         ):
             self._refuse(stream_id, ended)
             return
@@ -146,6 +151,19 @@ class StreamManager(FrameWriter):
             call.start()
         elif ended:
             self._deliver(call, b"", True)
+
+    def _hold_head(self, stream_id: int, size: int) -> bool:
+        """Counts a large header list; False if the open streams have too many."""
+        bytes_max = self.limits.received_bytes_max
+        held = self._large_heads
+        if self._large_head_bytes + size > bytes_max or len(held) > 2 * len(self.streams):
+            held = self._large_heads = {key: held[key] for key in held if key in self.streams}
+            self._large_head_bytes = sum(held.values())
+            if self._large_head_bytes + size > bytes_max:
+                return False
+        held[stream_id] = size
+        self._large_head_bytes += size
+        return True
 
     def _on_later_headers(self, stream_id: int, ended: bool) -> None:
         """A header block for a stream that is not new: request trailers, or a fault."""

@@ -8,6 +8,8 @@ import asyncio
 import ssl
 from typing import Any, Protocol
 
+from kvserver.transport.turns import Turns
+
 _CLIENT_HELLO = 1
 _SERVER_NAME = 0
 _RECORD_AND_MESSAGE_BYTES = 5 + 4
@@ -37,31 +39,76 @@ async def start_tls(
     context: ssl.SSLContext,
     received: bytes,
     seconds_max: float,
+    turns: Turns,
 ) -> asyncio.Transport | None:
     """The server's side of a handshake. `transport` is paused, `received` came before that."""
     loop = asyncio.get_running_loop()
-    starting = loop.create_task(
-        loop.start_tls(
-            transport, protocol, context, server_side=True, ssl_handshake_timeout=seconds_max
-        )
+    paced = _PacedHandshake(transport, received, turns)
+    loop.call_soon(paced.begin)  # after `start_tls` has installed the TLS layer, before any input
+    secured = await loop.start_tls(
+        transport, protocol, context, server_side=True, ssl_handshake_timeout=seconds_max
     )
-    await asyncio.sleep(0)  # `starting` has scheduled the TLS layer's connection_made
-    loop.call_soon(_replay, transport, received)
-    return await starting
+    paced.end()
+    return secured
 
 
-def _replay(transport: asyncio.Transport, data: bytes) -> None:
-    """Passes the data that has already been received to the new protocol."""
-    if transport.is_closing():
-        return
-    protocol: Any = transport.get_protocol()  # a BufferedProtocol, on either loop
-    view = memoryview(data)
-    while view:
-        buffer = protocol.get_buffer(len(view))
-        size = min(len(buffer), len(view))
-        buffer[:size] = view[:size]
-        protocol.buffer_updated(size)
-        view = view[size:]
+class _PacedHandshake(asyncio.Protocol):
+    """Stands between a socket and the loop's TLS layer during the handshake, and passes input on
+    in turns: a step takes up to several milliseconds, and any number may arrive at once."""
+
+    def __init__(self, transport: asyncio.Transport, received: bytes, turns: Turns) -> None:
+        self._transport = transport
+        self._held = received
+        self._turns = turns
+        self._layer: Any = None
+        """A BufferedProtocol, on either loop."""
+
+    def begin(self) -> None:
+        if not self._transport.is_closing():
+            self._layer = self._transport.get_protocol()
+            self._transport.set_protocol(self)
+            self._turns.add(self._take_turn)
+
+    def end(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.set_protocol(self._layer)
+            self._pass_on()
+
+    def data_received(self, data: bytes) -> None:
+        if not self._held:
+            self._turns.add(self._take_turn)
+        self._held += data
+        self._transport.pause_reading()
+
+    def eof_received(self) -> bool:
+        self._pass_on()
+        return bool(self._layer.eof_received())
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._layer.connection_lost(error)
+
+    def pause_writing(self) -> None:
+        self._layer.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._layer.resume_writing()
+
+    def _take_turn(self) -> None:
+        try:
+            self._pass_on()
+        except Exception:  # as for any protocol, this ends the connection and not the server
+            self._transport.abort()
+
+    def _pass_on(self) -> None:
+        view, self._held = memoryview(self._held), b""
+        if view and not self._transport.is_closing():
+            self._transport.resume_reading()
+        while view and not self._transport.is_closing():
+            buffer = self._layer.get_buffer(len(view))
+            size = min(len(buffer), len(view))
+            buffer[:size] = view[:size]
+            self._layer.buffer_updated(size)
+            view = view[size:]
 
 
 def server_name_of(hello: bytes) -> str:

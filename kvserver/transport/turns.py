@@ -57,6 +57,10 @@ class Turns:
         self._is_scheduled = False
         self._waiting: deque[Callable[[], None]] = deque()
 
+    def separate(self) -> Turns:
+        """Turns with the same clock, for work that these connections should not queue behind."""
+        return Turns(self._loop, self.clock)
+
     def count(self) -> bool:
         """Counts about one request. Returns whether it is time for others."""
         self.arrivals += 1

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Sequence
 
 from websockets.exceptions import WebSocketException
@@ -32,7 +33,9 @@ CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND = 20, 1.0
 """Without content. Clients send a ping every few seconds, and each costs as much as a request."""
 NORMAL, GOING_AWAY, POLICY_VIOLATION, TOO_BIG, INTERNAL = 1000, 1001, 1008, 1009, 1011
 BEARER = "Bearer"
-TOKEN_COOKIE = "token"
+TOKEN_COOKIE = re.compile(r";[ \t]*token=([^;]*)")
+HANDSHAKE_FIELDS = ("host", "connection", "upgrade", "sec-websocket-key", "sec-websocket-version")
+HANDSHAKE_FIELD_BYTES_MAX = 1024
 PASSED = ("host", "origin", "referer", "sec-fetch-site")
 """The headers of the handshake that reach the handler; a page can't set any others."""
 
@@ -48,15 +51,30 @@ def as_post(request: HttpRequest) -> HttpRequest:
     return HttpRequest("POST", request.path, request.query, headers, b"", request.peer)
 
 
+def handshake_fields(request: HttpRequest) -> dict[str, str]:
+    """The fields that `websockets` needs. It can't parse long ones, such as a token."""
+    headers = request.headers
+    fields = {
+        name: headers[name][:HANDSHAKE_FIELD_BYTES_MAX]
+        for name in HANDSHAKE_FIELDS
+        if name in headers
+    }
+    if BEARER in _subprotocols(request):
+        fields["sec-websocket-protocol"] = BEARER
+    return fields
+
+
+def _subprotocols(request: HttpRequest) -> list[str]:
+    offered = request.headers.get("sec-websocket-protocol", "")
+    return [part.strip() for part in offered.split(",", 8)]
+
+
 def _token(request: HttpRequest) -> str:
-    named = [part.strip() for part in request.headers.get("sec-websocket-protocol", "").split(",")]
+    named = _subprotocols(request)
     if len(named) == 2 and named[0] == BEARER:
         return named[1]
-    for pair in request.headers.get("cookie", "").split(";"):
-        name, _, value = pair.strip().partition("=")
-        if name == TOKEN_COOKIE:
-            return value
-    return ""
+    cookie = TOKEN_COOKIE.search(";" + request.headers.get("cookie", ""))
+    return cookie[1].rstrip() if cookie else ""
 
 
 class WebSocketConnection(asyncio.Protocol):
@@ -108,7 +126,6 @@ class WebSocketConnection(asyncio.Protocol):
     # asyncio.Protocol
 
     def data_received(self, data: bytes) -> None:
-        self._endpoint.counters.bytes_received += len(data)
         self._input.feed(data)
 
     def _wanted(self) -> int:
@@ -226,7 +243,6 @@ class WebSocketConnection(asyncio.Protocol):
     def _flush(self) -> None:
         for data in self._protocol.data_to_send():
             if data:
-                self._endpoint.counters.bytes_sent += len(data)
                 self._transport.write(data)
             else:
                 self._transport.close()  # behind what has been written

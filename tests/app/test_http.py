@@ -362,3 +362,17 @@ async def test_metrics_page_is_compressed_only_on_request(tmp_path: Path) -> Non
             assert (b"content-encoding: gzip" in head.lower()) is (encoding == "gzip")
             page = gzip.decompress(body) if encoding else body
             assert b"# TYPE etcd_server_has_leader gauge" in page
+
+
+async def test_grpc_byte_counters_count_only_messages(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+
+        async def counted() -> list[int]:
+            lines = (await member.get("/metrics"))[1].splitlines()
+            found = sorted(line for line in lines if line.startswith("etcd_network_client_grpc_"))
+            return [int(line.split()[1]) for line in found]
+
+        received, sent = await counted()
+        request = rpc_pb2.PutRequest(key=b"k", value=b"v" * 1000)
+        response = await member.kv.Put(request)
+        assert await counted() == [received + request.ByteSize(), sent + response.ByteSize()]

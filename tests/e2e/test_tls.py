@@ -213,8 +213,11 @@ def test_revoked_certificate_is_rejected_on_every_listener(guarded: Guarded) -> 
         guarded.crl.write_bytes(guarded.authority.revoke(guarded.carol).public_bytes(Encoding.PEM))
         for listener in listeners:
             assert guarded.status(listener, guarded.carol) == 0
-        with guarded.channel(guarded.carol) as revoked, pytest.raises(grpc.RpcError):
-            services.KVStub(revoked).Range(READ, timeout=2)
+        for _ in range(10):
+            with guarded.channel(guarded.carol) as revoked, pytest.raises(grpc.RpcError) as refusal:
+                # Less than the 20 s after which the client gives a connection up by itself.
+                services.KVStub(revoked).Range(READ, timeout=15)
+            assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
         kv.Range(READ, timeout=SECONDS_MAX)
     assert guarded.status("http", guarded.alice) == 200
     text = f"transport: certificate serial {serial_text(guarded.carol.serial)} revoked"

@@ -167,13 +167,10 @@ async def test_token_can_be_in_the_subprotocol_or_a_cookie(tmp_path: Path) -> No
             assert (await told(connection))["code"] == 3
 
 
-@pytest.mark.parametrize("extra", ["Content-Length: 1", "A: " + "a" * 9000])
-async def test_handshake_that_only_one_parser_accepts_closes_the_connection(
-    tmp_path: Path, extra: str
-) -> None:
+async def test_handshake_that_only_one_parser_accepts_closes_the_connection(tmp_path: Path) -> None:
     head = (
-        "GET /v3/watch HTTP/1.1\r\nHost: m\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
-        f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {b64(bytes(16))}\r\n{extra}\r\n\r\n"
+        "GET /v3/watch HTTP/1.0\r\nHost: m\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {b64(bytes(16))}\r\n\r\n"
     )
     async with running(tmp_path) as member:
         host, _, port = member.address.rpartition(":")
@@ -183,3 +180,12 @@ async def test_handshake_that_only_one_parser_accepts_closes_the_connection(
             assert b" 101 " not in await reader.read()
         writer.close()
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
+
+
+async def test_handshake_with_long_and_many_headers_is_accepted(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        cookie = f"other={'x' * 100_000}; token={await enable_auth(member)}"
+        headers = {"Cookie": cookie} | {f"X-{number}": "x" for number in range(200)}
+        async with socket(member, "/v3/watch", additional_headers=headers) as connection:
+            await connection.send(CREATE)
+            assert not (await told(connection))["result"].get("canceled")

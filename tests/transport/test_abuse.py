@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from kvserver.transport import TransportLimits, frames
+from kvserver.transport import TransportLimits, frames, header_blocks
 from kvserver.transport.errors import ENHANCE_YOUR_CALM, REFUSED_STREAM
 from tests.transport.raw import RawClient, block, replaced, slow_socket
 from tests.transport.running import Running, message, running, wait_for
@@ -67,9 +67,9 @@ async def test_continuation_flood_is_stopped(run: Running) -> None:
 
 async def test_endless_header_block_is_stopped(run: Running) -> None:
     client = await RawClient.connect(run.port)
-    field = block(("token", "t" * 15_000))
+    field = header_blocks.field(b"token", b"t" * 15_000)
     client.send(frames.frame(frames.HEADERS, 0, 1, field))
-    for _ in range(5):
+    for _ in range(SMALL.header_block_bytes_max // len(field)):
         client.send(frames.frame(frames.CONTINUATION, 0, 1, field))
     await calmed(client, b"header block too long")
 

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from kvserver.transport import frames
-from kvserver.transport.counters import Counters
 from kvserver.transport.handler_turns import HandlerTurns
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
@@ -129,7 +128,7 @@ class Waiting:
 
 async def test_streams_without_window_are_not_looked_at_again() -> None:
     loop = asyncio.get_running_loop()
-    output = FrameWriter(loop, TransportLimits(), Counters(), Outbox(loop))
+    output = FrameWriter(loop, TransportLimits(), Outbox(loop))
     Waiting.looks = 0
     for number in range(1000):
         output.enqueue(Waiting(number), 10)  # type: ignore[arg-type]

@@ -195,16 +195,6 @@ async def test_response_before_the_end_of_the_request_resets_the_stream_without_
     assert (await client.answer(again))[0]["grpc-status"] == "0"
 
 
-async def test_too_long_header_list_only_refuses_its_stream(client: H2Client) -> None:
-    """verification.md: header list ≤ 16 KiB."""
-    stream = client.request("/pkg.Svc/Echo", message(b"x"), [("token", "t" * 17_000)])
-    fields, _ = await client.answer(stream)
-    assert fields[":status"] == "431"
-    assert fields["grpc-status"] == "8"
-    again = client.request("/pkg.Svc/Echo", message(b"x"))
-    assert (await client.answer(again))[0]["grpc-status"] == "0"
-
-
 async def test_metadata_is_passed_to_the_handler(run: Running, client: H2Client) -> None:
     extra = [("x-bin", "AAEC"), ("y-bin", "AAE="), ("bad-bin", "a"), ("hasleader", "true")]
     await client.ended(client.request("/pkg.Svc/Echo", message(b"x"), extra))

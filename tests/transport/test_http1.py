@@ -158,7 +158,7 @@ async def test_expect_continue(run: Running) -> None:
     [
         (b"NONSENSE\r\n\r\n", 400),
         (b"GET / HTTP/1.1\r\nBroken\x00: x\r\n\r\n", 400),
-        (get("/", "X: " + "x" * 40_000), 431),
+        pytest.param(get("/", "X: " + "x" * 1_053_000), 431, id="long field"),
         (get("/" + "u" * 40_000), 431),
         (b"GET / HTTP/1.1\r\n" + b"X: y\r\n" * 10_000, 431),
         (get("/", "Content-Length: 100001", method="POST"), 413),

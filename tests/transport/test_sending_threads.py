@@ -105,7 +105,7 @@ async def test_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatc
         (connection,) = run.server._endpoints[0].connections
         await run.until(lambda: connection.transport.get_write_buffer_size())  # type: ignore[attr-defined]
         received = bytearray()
-        while run.server.open_streams or len(received) < run.server.counters.bytes_sent:
+        while run.server.open_streams or len(received) < connection.bytes_sent:  # type: ignore[attr-defined]
             received += await asyncio.wait_for(loop.sock_recv(sock, 1 << 20), WAIT_SECONDS)
         client = RawClient(None, None)  # type: ignore[arg-type]
         client._cut(bytes(received))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
-from contextlib import suppress
+import time
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,8 +17,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.transport import ALPN_PROTOCOLS, TransportLimits
+from kvserver.platform.file_limits import raise_limit
+from kvserver.transport import ALPN_PROTOCOLS, TransportLimits, frames
 from kvserver.transport.tls import server_name_of
+from kvserver.transport.turns import TURN_SECONDS, Turns
 from tests.support.certificates import Authority
 from tests.transport.raw import RawClient
 from tests.transport.running import WAIT_SECONDS, FixedTls, H2Client, Running, message, running
@@ -175,22 +179,138 @@ async def test_handshake_has_a_deadline(certificates: Certificates) -> None:
         await client.close()
 
 
-async def test_stalled_handshakes_are_limited(certificates: Certificates) -> None:
-    limits = TransportLimits(handshakes_max=2)
+HALF_A_HELLO = b"\x16\x03\x01\x02\x00\x01"
+
+
+async def served(run: Running, context: ssl.SSLContext | None) -> H2Client:
+    client = await H2Client.connect(run.port, context)
+    call = client.request("/pkg.Svc/Echo", message(b"x"))
+    assert (await client.answer(call))[0]["grpc-status"] == "0"
+    return client
+
+
+async def test_oldest_stalled_handshake_makes_room(certificates: Certificates) -> None:
+    limits = TransportLimits(handshakes_max=2, handshake_seconds=2 * WAIT_SECONDS)
     async with running(limits, ssl=server_context(certificates)) as run:
-        stalled = [await RawClient.connect(run.port, b"") for _ in range(2)]
-        await run.until(lambda: run.server.counters.connections_accepted == 2)
-        third = await RawClient.connect(run.port, b"")
-        await third.until_closed()
-        assert "too many" in str((await rejected(run))["error"])
-        await stalled[0].close()
-        await run.until(lambda: len(run.log) == 2)
-        client = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
-        call = client.request("/pkg.Svc/Echo", message(b"x"))
-        assert (await client.answer(call))[0]["grpc-status"] == "0"
-        for each in (client, third, stalled[1]):
+        stalled = [await RawClient.connect(run.port, HALF_A_HELLO) for _ in range(3)]
+        assert (await rejected(run))["error"] == "too many TLS handshakes in progress"
+        client = await served(run, client_context(certificates, ["h2"]))
+        await run.until(lambda: run.server.counters.connections_pending == 1)
+        for each in (client, *stalled):
             await each.close()
-        await run.until(lambda: len(run.log) == 3)
+        await run.until(lambda: run.server.counters.connections_pending == 0)
+
+
+@pytest.mark.parametrize("sent", [b"", HALF_A_HELLO, b"GET / H", frames.PREFACE])
+async def test_connection_without_a_request_makes_room(
+    certificates: Certificates, sent: bytes
+) -> None:
+    seconds = 2 * WAIT_SECONDS
+    limits = TransportLimits(connections_max=2, handshake_seconds=seconds, preface_seconds=seconds)
+    async with running(limits, ssl=server_context(certificates), accept_plain=True) as run:
+        first = await served(run, None)
+        stalled = await RawClient.connect(run.port, sent)
+        second = await served(run, client_context(certificates, ["h2"]))
+        await stalled.until_closed()
+        call = first.request("/pkg.Svc/Echo", message(b"x"))
+        assert (await first.answer(call))[0]["grpc-status"] == "0"
+        for each in (first, second, stalled):
+            await each.close()
+
+
+async def test_address_with_most_stalled_connections_makes_room() -> None:
+    limits = TransportLimits(connections_max=3, preface_seconds=2 * WAIT_SECONDS)
+    async with running(limits) as run:
+        address = ("127.0.0.1", run.port)
+        slow = H2Client(*await asyncio.open_connection(*address, local_addr=("127.0.0.2", 0)))
+        flood = [await RawClient.connect(run.port, b"") for _ in range(10)]
+        await run.until(lambda: len(run.log) == 8)
+        slow.h2.initiate_connection()
+        call = slow.request("/pkg.Svc/Echo", message(b"x"))
+        assert (await slow.answer(call))[0]["grpc-status"] == "0"
+        for each in (slow, *flood):
+            await each.close()
+
+
+async def test_burst_of_1000_handshakes_is_served(certificates: Certificates) -> None:
+    raise_limit()
+    context = client_context(certificates, ["http/1.1"])
+
+    def burst(port: int) -> set[bytes]:
+        with ExitStack() as stack:
+            sockets = [socket.create_connection(("127.0.0.1", port)) for _ in range(1000)]
+            clients = [
+                stack.enter_context(context.wrap_socket(each, do_handshake_on_connect=False))
+                for each in sockets
+            ]
+            for client in clients:
+                client.setblocking(False)
+                with suppress(ssl.SSLWantReadError):
+                    client.do_handshake()
+            for client in clients:
+                client.settimeout(WAIT_SECONDS)
+                client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            return {client.recv(12) for client in clients}
+
+    limits = TransportLimits(handshake_seconds=5 * WAIT_SECONDS)
+    async with running(limits, ssl=server_context(certificates)) as run:
+        assert await asyncio.to_thread(burst, run.port) == {b"HTTP/1.1 200"}
+
+
+@pytest.mark.parametrize("sent_before", [0, 6], ids=["whole", "in two parts"])
+async def test_event_loop_runs_between_the_handshakes_of_a_burst(
+    certificates: Certificates, sent_before: int
+) -> None:
+    iteration, seen = 0, []
+
+    def slow_step(*_: object) -> None:
+        seen.append(iteration)
+        time.sleep(2 * TURN_SECONDS)  # the work of a large key
+
+    context = server_context(certificates)
+    context.sni_callback = slow_step
+    outgoing = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        client_context(certificates, []).wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
+    hello = outgoing.read()
+    turns = Turns(asyncio.get_running_loop(), time.monotonic)
+    async with running(ssl=context, turns=turns) as run:
+        clients = [socket.create_connection(("127.0.0.1", run.port)) for _ in range(30)]
+        for client in clients:
+            client.send(hello[:sent_before])
+        await run.until(lambda: run.server.counters.connections_accepted == len(clients))
+        for _ in range(10 * len(clients)):
+            await asyncio.sleep(0)
+        for client in clients:
+            client.send(hello[sent_before:])
+        async with asyncio.timeout(WAIT_SECONDS):
+            while len(seen) < len(clients):
+                iteration += 1
+                await asyncio.sleep(0)
+        assert len(set(seen)) == len(clients)
+        for client in clients:
+            client.close()
+        await run.until(lambda: run.server.counters.connections_pending == 0)
+
+
+async def test_connections_that_end_at_any_step_leave_nothing(certificates: Certificates) -> None:
+    context = client_context(certificates, ["h2"])
+    async with running(TransportLimits(connections_max=3), server_context(certificates)) as run:
+
+        async def connect(iterations: int) -> None:
+            connecting = asyncio.create_task(RawClient.connect(run.port, ssl=context))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            connecting.cancel()
+            with suppress(asyncio.CancelledError, OSError):
+                (await connecting).writer.transport.abort()
+
+        for iterations in range(30):
+            await connect(iterations)
+            await asyncio.gather(*(connect(iterations + more) for more in range(6)))
+        await (await served(run, context)).close()
+        await run.until(lambda: run.server.counters.connections_pending == 0)
+        await run.until(lambda: not run.server._unused)
 
 
 async def test_open_connections_are_limited(certificates: Certificates) -> None:
@@ -198,16 +318,12 @@ async def test_open_connections_are_limited(certificates: Certificates) -> None:
     limits = TransportLimits(connections_max=2)
     async with running(limits, ssl=server_context(certificates)) as run:
         counters = run.server.counters
-        client = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
-        call = client.request("/pkg.Svc/Echo", message(b"x"))
-        assert (await client.answer(call))[0]["grpc-status"] == "0"
-        pending = await RawClient.connect(run.port, b"")
-        await run.until(lambda: counters.connections_pending == 1)
+        client, second = [await served(run, client_context(certificates, ["h2"])) for _ in range(2)]
         third = await RawClient.connect(run.port, b"")
         await third.until_closed()
         assert (await rejected(run))["error"] == "too many open connections"
-        await pending.close()
-        await run.until(lambda: counters.connections_pending == 0)
+        await second.close()
+        await run.until(lambda: counters.connections_open == 1)
         # Whoever fails the handshake, or is refused after it, makes room as well.
         for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x00\x04junk"):
             failed = await RawClient.connect(run.port, garbage)

@@ -124,13 +124,13 @@ def register_grpc(registry: Registry, transport: Transport, methods: Sequence[Me
         "etcd_network_client_grpc_sent_bytes_total",
         "counter",
         "The total number of bytes sent to grpc clients.",
-        lambda: transport.counters.bytes_sent,
+        lambda: sum(each.bytes_sent for each in transport.counters.methods.values()),
     )
     registry.single(
         "etcd_network_client_grpc_received_bytes_total",
         "counter",
         "The total number of bytes received from grpc clients.",
-        lambda: transport.counters.bytes_received,
+        lambda: sum(each.bytes_received for each in transport.counters.methods.values()),
     )
 
 

@@ -1,4 +1,4 @@
-"""Limits for open files, and for those of clients.
+"""The limit for open files, and its division among the listeners.
 
 A rejected connection affects one client, but a log segment that can't be opened stops the member.
 So some file descriptors are reserved, as many as in etcd.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import resource
+from typing import NamedTuple
 
 from kvserver.errors import FatalError
 
@@ -24,12 +25,21 @@ def raise_limit() -> int:
     return soft if soft != resource.RLIM_INFINITY else 2**31 - 1
 
 
-def connections_max(limit: int) -> int:
-    """The number of connections that clients may open. Raises `FatalError` if the limit leaves
-    none."""
+class ConnectionsMax(NamedTuple):
+    """Each kind of listener has a separate share, so that clients can't shut members out."""
+
+    clients: int
+    peers: int
+    metrics: int
+
+
+def connections_max(limit: int) -> ConnectionsMax:
+    """Raises `FatalError` if the limit leaves no descriptors for connections."""
     if limit <= RESERVED:
         raise FatalError(
             "file descriptor limit of etcd process is too low; please set higher: "
             f"limit {limit}, recommended more than {RESERVED}"
         )
-    return limit - RESERVED
+    total = limit - RESERVED
+    peers, metrics = max(1, total // 8), max(1, total // 32)
+    return ConnectionsMax(max(1, total - peers - metrics), peers, metrics)

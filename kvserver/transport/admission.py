@@ -1,0 +1,47 @@
+"""Chooses the connection that is closed when a limit is reached.
+
+Rejecting the newest one would let a client that stalls its connections shut all others out. The
+address with the most connections loses its oldest one instead. Owner: the event loop.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from itertools import islice
+
+HOSTS_COMPARED_MAX = 64
+"""Only the addresses that have been here longest are compared, so that a choice takes constant
+time."""
+
+Close = Callable[[str], None]
+"""Closes a connection; the argument is the reason, for the log."""
+
+
+class Evictable:
+    """Connections that may be closed to make room, by remote address and age."""
+
+    def __init__(self) -> None:
+        self._by_host: OrderedDict[str, OrderedDict[object, Close]] = OrderedDict()
+        self._hosts: dict[object, str] = {}
+
+    def __len__(self) -> int:
+        return len(self._hosts)
+
+    def add(self, connection: object, host: str, close: Close) -> None:
+        self._hosts[connection] = host
+        self._by_host.setdefault(host, OrderedDict())[connection] = close
+
+    def discard(self, connection: object) -> None:
+        host = self._hosts.pop(connection, None)
+        if host is not None:
+            del self._by_host[host][connection]
+            if not self._by_host[host]:
+                del self._by_host[host]
+
+    def evict(self, reason: str) -> None:
+        """Close one connection. There must be one."""
+        connections = max(islice(self._by_host.values(), HOSTS_COMPARED_MAX), key=len)
+        connection, close = next(iter(connections.items()))
+        self.discard(connection)
+        close(reason)

@@ -1,0 +1,84 @@
+"""A member at its limit of file descriptors."""
+
+from __future__ import annotations
+
+import os
+import resource
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from kvserver.platform.file_limits import RESERVED, raise_limit
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.transport.frames import PREFACE
+from tests.support.certificates import Authority
+from tests.support.ports import free_port
+from tests.support.servers_proc import ServerProcess, keydeck_command, running, wait_until
+
+pytestmark = pytest.mark.processes
+
+SECONDS_MAX = 60
+FILES_MAX = 400
+HALF_A_HELLO = b"\x16\x03\x01\x02\x00\x01"
+
+
+@contextmanager
+def member(directory: Path, *flags: str) -> Iterator[ServerProcess]:
+    """With TLS for clients."""
+    raise_limit()
+    authority = Authority()
+    cert, key = authority.issue("member", "127.0.0.1").write(directory, "member")
+    command = ["sh", "-c", f'ulimit -n {FILES_MAX} && exec "$@"', "sh", *keydeck_command()]
+    flags = (f"--cert-file={cert}", f"--key-file={key}", *flags)
+    server = ServerProcess(
+        command, directory / "data", flags=flags, authority=authority.certificate
+    )
+    with running(server):
+        yield server
+
+
+def connect(stack: ExitStack, port: int, data: bytes = b"") -> socket.socket:
+    client = stack.enter_context(socket.create_connection(("127.0.0.1", port), SECONDS_MAX))
+    with suppress(ConnectionError):
+        client.sendall(data)
+    return client
+
+
+def put(server: ServerProcess) -> None:
+    with server.channel([("grpc.use_local_subchannel_pool", 1)]) as channel:
+        services.KVStub(channel).Put(rpc.PutRequest(key=b"k"), timeout=SECONDS_MAX)
+
+
+def test_stalled_connections_on_all_ports_leave_room_for_others_and_for_files(
+    tmp_path: Path,
+) -> None:
+    metrics = free_port()
+    flag = f"--listen-metrics-urls=http://127.0.0.1:{metrics}"
+    with member(tmp_path, flag) as server, ExitStack() as stack:
+        for data in (b"", HALF_A_HELLO):
+            for _ in range(FILES_MAX):
+                connect(stack, server.client_port, data)
+            put(server)
+        for port in (server.peer_port, metrics):
+            for data in (b"", b"GET / HT", PREFACE):
+                for _ in range(FILES_MAX // 4):
+                    connect(stack, port, data)
+                client = connect(stack, port, b"GET /nothing HTTP/1.1\r\nHost: x\r\n\r\n")
+                assert client.recv(12) == b"HTTP/1.1 404"
+        assert len(os.listdir(f"/proc/{server.pid}/fd")) < FILES_MAX - RESERVED // 2
+
+
+def test_member_accepts_again_after_it_had_no_descriptors(tmp_path: Path) -> None:
+    with member(tmp_path) as server:
+        used = len(os.listdir(f"/proc/{server.pid}/fd"))
+        resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (used + 10, FILES_MAX))
+        with ExitStack() as stack:
+            clients = [connect(stack, server.client_port) for _ in range(50)]
+            with suppress(ConnectionResetError):
+                assert clients[-1].recv(1) == b""
+        wait_until(server.answers, SECONDS_MAX, "the member accepts connections")
+        put(server)
