@@ -72,6 +72,7 @@ async def test_watches_work_after_a_restore_with_bumped_revisions(tmp_path: Path
         assert await until(stream, b"next") == []
         request = rpc_pb2.RangeRequest(**EVERYTHING, keys_only=True, min_create_revision=1)
         assert [kv.key for kv in (await member.kv.Range(request)).kvs] == [b"k", b"next"]
+    assert run(["check", str(tmp_path / "new")]) == 0
 
 
 @pytest.mark.parametrize("reader", ["events_from", "kv_at"])

@@ -94,6 +94,8 @@ def check_records(database: Database, *, tells_sizes: bool = False) -> Iterator[
                 continue
             main = main_of(place)
             revision = max(revision, main)
+            if not record and main <= compacted:  # of a bumped restore (spec/bbolt.md R5)
+                continue
             try:
                 kv = kv_pb2.KeyValue.FromString(record)
             except DecodeError:
