@@ -92,7 +92,7 @@ class AuthorLog:
     def _open(self) -> None:
         os.makedirs(self._directory, mode=0o700, exist_ok=True)
         names = [name for name in os.listdir(self._directory) if name.endswith(".log")]
-        self._starts = sorted(int(name[:-4]) for name in names)
+        self._starts = sorted(int(name[:-4]) for name in names if name[:-4].isdecimal())
         if self._starts:
             entries = self._read(self._starts[-1])
             self._last = entries[-2] if entries else 0

@@ -153,3 +153,13 @@ async def test_error_in_a_read_that_has_waited_fails_only_its_call(
     assert failure.value.code() == grpc.StatusCode.INTERNAL
     await put(member, b"k")
     assert logged(member) == ["handler failed"]
+
+
+async def test_damaged_author_log_does_not_stop_the_member(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await put(member, b"k")
+    authors = tmp_path / "member" / "authors"
+    for name in ("copy.log", f"{2:020}.log", f"{2:020}.json"):
+        (authors / name).write_bytes(b"\xff" * 21)
+    async with running(tmp_path) as member:
+        assert await put(member, b"k") == 3
