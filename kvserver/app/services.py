@@ -146,7 +146,7 @@ class Serving:
         if pprof is not None:
             log.info("pprof is enabled", path=PPROF_ROOT)
         app = HttpApp(member, registry, health, log, pprof)
-        shares = connections_max(raise_limit())
+        shares = self._shares = connections_max(raise_limit())
         limits = TransportLimits(
             connections_max=shares.clients,
             concurrent_streams_max=min(config.max_concurrent_streams, 2**31 - 1),
@@ -253,7 +253,7 @@ class Serving:
             access.permit_watch,
             self._tracing.watch_created if self._tracing else None,
         ).methods(size)
-        forwarded = LeaseForwarder(member, self._network)
+        forwarded = LeaseForwarder(member, self._network, self._shares.forwarded)
         lease = LeaseService(member, gate, guard, forwarded, access.permit_lease_keys, self.rules)
         self._leases = lease
         yield from lease.methods(size)

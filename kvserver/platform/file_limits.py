@@ -31,6 +31,8 @@ class ConnectionsMax(NamedTuple):
     clients: int
     peers: int
     metrics: int
+    forwarded: int
+    """Outgoing connections for calls that only the leader can answer."""
 
 
 def connections_max(limit: int) -> ConnectionsMax:
@@ -41,5 +43,5 @@ def connections_max(limit: int) -> ConnectionsMax:
             f"limit {limit}, recommended more than {RESERVED}"
         )
     total = limit - RESERVED
-    peers, metrics = max(1, total // 8), max(1, total // 32)
-    return ConnectionsMax(max(1, total - peers - metrics), peers, metrics)
+    peers, small = max(1, total // 8), max(1, total // 32)
+    return ConnectionsMax(max(1, total - peers - 2 * small), peers, small, small)

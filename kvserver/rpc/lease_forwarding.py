@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -24,9 +25,13 @@ RENEW: Final = "/leases"
 class LeaseForwarder:
     """The leader's lessor, for a member that does not lead."""
 
-    def __init__(self, member: MemberLoop, network: PeerNetwork) -> None:
+    def __init__(self, member: MemberLoop, network: PeerNetwork, connections_max: int = 64) -> None:
+        """Each request needs a connection; `connections_max` is per member that is asked."""
         self._member = member
         self._network = network
+        self._slots: dict[int, asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(connections_max)
+        )
 
     async def renew(self, lease_id: int) -> int | None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
@@ -92,11 +97,13 @@ class LeaseForwarder:
 
     async def _ask_member(self, number: int, path: str, body: bytes) -> Answer:
         """Repeat the request until the member gives a final response."""
+        client = self._network.client
         while True:
             known = self._member.membership.get(number)
             for url in known.peer_urls if known else ():
                 try:
-                    answer = await self._network.client.request(url, "POST", path, PROTOBUF, body)
+                    async with self._slots[number]:
+                        answer = await client.request(url, "POST", path, PROTOBUF, body)
                 except KeydeckError:
                     continue
                 if answer.status in (200, 404):

@@ -12,7 +12,7 @@ from kvserver.platform.file_limits import RESERVED, connections_max, raise_limit
 
 def test_some_file_descriptors_are_reserved_for_the_server() -> None:
     assert sum(connections_max(1024)) == 1024 - RESERVED
-    assert connections_max(RESERVED + 1) == (1, 1, 1)
+    assert connections_max(RESERVED + 1) == (1, 1, 1, 1)
     with pytest.raises(FatalError, match="file descriptor limit of etcd process is too low"):
         connections_max(RESERVED)
 

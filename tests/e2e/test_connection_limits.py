@@ -16,6 +16,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.transport.frames import PREFACE
 from tests.support.certificates import Authority
+from tests.support.cluster_proc import cluster_of
 from tests.support.ports import free_port
 from tests.support.servers_proc import ServerProcess, keydeck_command, running, wait_until
 
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60
 FILES_MAX = 400
+LIMITED = ("sh", "-c", f'ulimit -n {FILES_MAX} && exec "$@"', "sh", *keydeck_command())
 HALF_A_HELLO = b"\x16\x03\x01\x02\x00\x01"
 
 
@@ -32,10 +34,9 @@ def member(directory: Path, *flags: str) -> Iterator[ServerProcess]:
     raise_limit()
     authority = Authority()
     cert, key = authority.issue("member", "127.0.0.1").write(directory, "member")
-    command = ["sh", "-c", f'ulimit -n {FILES_MAX} && exec "$@"', "sh", *keydeck_command()]
     flags = (f"--cert-file={cert}", f"--key-file={key}", *flags)
     server = ServerProcess(
-        command, directory / "data", flags=flags, authority=authority.certificate
+        LIMITED, directory / "data", flags=flags, authority=authority.certificate
     )
     with running(server):
         yield server
@@ -82,3 +83,19 @@ def test_member_accepts_again_after_it_had_no_descriptors(tmp_path: Path) -> Non
                 assert clients[-1].recv(1) == b""
         wait_until(server.answers, SECONDS_MAX, "the member accepts connections")
         put(server)
+
+
+def test_calls_forwarded_to_the_leader_leave_descriptors_for_files(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, LIMITED, LIMITED) as cluster:
+        _, (follower,) = cluster.roles()
+        request = rpc.LeaseTimeToLiveRequest(ID=1)
+        ask = follower.lease.LeaseTimeToLive
+        calls = [ask.future(request, timeout=SECONDS_MAX) for _ in range(FILES_MAX)]
+        used = []
+
+        def are_answered() -> bool:
+            used.append(len(os.listdir(f"/proc/{follower.process.pid}/fd")))
+            return all(call.done() for call in calls)
+
+        wait_until(are_answered, SECONDS_MAX, "all calls end")
+        assert max(used) < RESERVED // 2
