@@ -248,6 +248,7 @@ class MemberServer:
             await asyncio.wait((waiting, self._fatal), return_when=asyncio.FIRST_COMPLETED)
             waiting.cancel()
             await self._flush_thread.close()
+        self._core.storage.authors.flush()
         self._wal_thread.stop()
         self._core.storage.read_ahead.stop()
         self._recovered.backend.close()

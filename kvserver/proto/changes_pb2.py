@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ckvserver/proto/changes.proto\x12\tkeydeckpb\"#\n\x0e\x41uthorsRequest\x12\x11\n\trevisions\x18\x01 \x03(\x03\"X\n\x06\x41uthor\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04time\x18\x02 \x01(\x03\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x0f\n\x07request\x18\x05 \x01(\t\"5\n\x0f\x41uthorsResponse\x12\"\n\x07\x61uthors\x18\x01 \x03(\x0b\x32\x11.keydeckpb.Author\"!\n\x11RevisionAtRequest\x12\x0c\n\x04time\x18\x01 \x01(\x03\"&\n\x12RevisionAtResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x32\x96\x01\n\x07\x43hanges\x12@\n\x07\x41uthors\x12\x19.keydeckpb.AuthorsRequest\x1a\x1a.keydeckpb.AuthorsResponse\x12I\n\nRevisionAt\x12\x1c.keydeckpb.RevisionAtRequest\x1a\x1d.keydeckpb.RevisionAtResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ckvserver/proto/changes.proto\x12\tkeydeckpb\"#\n\x0e\x41uthorsRequest\x12\x11\n\trevisions\x18\x01 \x03(\x03\"X\n\x06\x41uthor\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04time\x18\x02 \x01(\x03\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x0f\n\x07request\x18\x05 \x01(\t\"5\n\x0f\x41uthorsResponse\x12\"\n\x07\x61uthors\x18\x01 \x03(\x0b\x32\x11.keydeckpb.Author\"!\n\x11RevisionAtRequest\x12\x0c\n\x04time\x18\x01 \x01(\x03\"@\n\x12RevisionAtResponse\x12\x14\n\x0crevision_min\x18\x01 \x01(\x03\x12\x14\n\x0crevision_max\x18\x02 \x01(\x03\x32\x96\x01\n\x07\x43hanges\x12@\n\x07\x41uthors\x12\x19.keydeckpb.AuthorsRequest\x1a\x1a.keydeckpb.AuthorsResponse\x12I\n\nRevisionAt\x12\x1c.keydeckpb.RevisionAtRequest\x1a\x1d.keydeckpb.RevisionAtResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,7 +40,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REVISIONATREQUEST']._serialized_start=225
   _globals['_REVISIONATREQUEST']._serialized_end=258
   _globals['_REVISIONATRESPONSE']._serialized_start=260
-  _globals['_REVISIONATRESPONSE']._serialized_end=298
-  _globals['_CHANGES']._serialized_start=301
-  _globals['_CHANGES']._serialized_end=451
+  _globals['_REVISIONATRESPONSE']._serialized_end=324
+  _globals['_CHANGES']._serialized_start=327
+  _globals['_CHANGES']._serialized_end=477
 # @@protoc_insertion_point(module_scope)

@@ -39,7 +39,9 @@ class RevisionAtRequest(_message.Message):
     def __init__(self, time: _Optional[int] = ...) -> None: ...
 
 class RevisionAtResponse(_message.Message):
-    __slots__ = ("revision",)
-    REVISION_FIELD_NUMBER: _ClassVar[int]
-    revision: int
-    def __init__(self, revision: _Optional[int] = ...) -> None: ...
+    __slots__ = ("revision_min", "revision_max")
+    REVISION_MIN_FIELD_NUMBER: _ClassVar[int]
+    REVISION_MAX_FIELD_NUMBER: _ClassVar[int]
+    revision_min: int
+    revision_max: int
+    def __init__(self, revision_min: _Optional[int] = ..., revision_max: _Optional[int] = ...) -> None: ...

@@ -46,8 +46,12 @@ class ChangesService:
 
     def revision_at(self, call: AnyCall, body: bytes) -> None:
         seconds = parse(changes_pb2.RevisionAtRequest, body).time
-        answer = changes_pb2.RevisionAtResponse
-        self._reply_later(call, lambda: answer(revision=self._authors.revision_at(seconds)))
+
+        def bounds() -> changes_pb2.RevisionAtResponse:
+            lowest, highest = self._authors.revision_at(seconds)
+            return changes_pb2.RevisionAtResponse(revision_min=lowest, revision_max=highest)
+
+        self._reply_later(call, bounds)
 
     def _reply_later(self, call: AnyCall, read: Callable[[], Message]) -> None:
         self._authors.flush()

@@ -7,8 +7,14 @@ Nothing of it is replicated. For entries of other members' clients a member only
     <data-dir>/member/authors/<first revision>.json  the authors: address, user, request
 
 Revisions only grow, so a file is searched by halves. It is written once a second without a sync: a
-power failure costs the last seconds. The oldest file is deleted when the log is too large or too
-old. Owner: the event loop; `find` may run in another thread.
+crash costs the last second. A snapshot from the leader leaves a gap, too. The oldest file is
+deleted when the log is too large or too old.
+
+A record has the time at which this member applied the revision. That is the time of the write for
+the leader and for the member that the client wrote through. Others may be catching up, so their
+records are marked as late.
+
+Owner: the event loop; `find` and `revision_at` may run in another thread.
 """
 
 from __future__ import annotations
@@ -24,8 +30,11 @@ ENTRY_BYTES: Final = 16
 FILES: Final = 8
 """The log consists of so many files; the oldest is deleted as a whole."""
 AUTHOR_BITS: Final = 32
-AUTHOR_MASK: Final = (1 << AUTHOR_BITS) - 1
-FLUSH_SECONDS: Final = 1.0
+LATE: Final = 1 << (AUTHOR_BITS - 1)
+"""The revision may have been written long before its recorded time."""
+AUTHOR_MASK: Final = LATE - 1
+LATE_SKIPPED_MAX: Final = 1000
+"""Late records that `revision_at` passes to find an upper bound."""
 
 
 class Author(NamedTuple):
@@ -101,7 +110,7 @@ class AuthorLog:
 
     # Writing
 
-    def note(self, revision: int, peer: Any, user: str, kind: int) -> None:
+    def note(self, revision: int, peer: Any, user: str, kind: int, is_late: bool = False) -> None:
         """Hot path. `peer` is None if the client isn't known. A revision that is known stays as it
         is: after a crash its entry is applied again, without its client."""
         if not self._entries or revision != self._last + 1:
@@ -117,14 +126,15 @@ class AuthorLog:
             or known.user != user
         ):
             known = self._known(peer, user, kind)
-        self._entries.append(known.entry)
+        self._entries.append(known.entry | LATE if is_late else known.entry)
 
     def _begin_batch(self) -> None:
         """Its revisions follow each other: they only don't after a snapshot."""
         self.flush()
         assert self._wall is not None and self._call_later is not None
-        self._seconds = int(self._wall())
-        self._call_later(FLUSH_SECONDS, self.flush)
+        now = self._wall()
+        self._seconds = int(now)
+        self._call_later(self._seconds + 1 - now, self.flush)
 
     def _known(self, peer: Any, user: str, kind: int) -> KnownAuthor:
         author = ("" if peer is None else peer.address, user, self._requests[kind])
@@ -222,18 +232,20 @@ class AuthorLog:
                     found.append(Author(revision, seconds, address, user, request))
         return found
 
-    def revision_at(self, seconds: int) -> int:
-        """The last revision that was written at or before this time; 0 if it isn't known. Call
-        `flush` first."""
-        newest = 0
+    def revision_at(self, seconds: int) -> tuple[int, int]:
+        """The lowest and the highest revision that may have been the newest at the end of this
+        second; 0 for a bound that isn't known. Call `flush` first."""
+        lowest = 0
         for start in list(self._starts):
             entries = self._read(start)
-            times = array("q", [number >> AUTHOR_BITS for number in entries[1::2]])
-            place = bisect_right(times, seconds)
-            if not place:
-                break
-            newest = entries[2 * (place - 1)]
-        return newest
+            numbers = entries[1::2]
+            place = bisect_left(numbers, (seconds + 1) << AUTHOR_BITS)
+            if place:
+                lowest = max(lowest, entries[2 * (place - 1)])
+            for later in range(place, min(len(numbers), place + LATE_SKIPPED_MAX)):
+                if not numbers[later] & LATE and numbers[later] >> AUTHOR_BITS > seconds:
+                    return lowest, entries[2 * later] - 1
+        return lowest, 0
 
     def _read(self, start: int) -> array[int]:
         entries = array("q")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -14,9 +15,11 @@ import pytest
 
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.client.concurrency import Claim, Session
+from kvserver.storage.author_log import ENTRY_BYTES
 from tests.cli.conftest import Result, call
+from tests.support.cluster_proc import cluster_of
 from tests.support.servers import KEYDECK, Server, running
-from tests.support.servers_proc import wait_until
+from tests.support.servers_proc import ServerProcess, keydeck_command, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -27,10 +30,16 @@ Done = Callable[..., str]
 def moment() -> str:
     """A time after all writes so far and before all later ones, which are recorded in whole
     seconds."""
-    time.sleep(1.1)
-    text = time.strftime("%Y-%m-%d %H:%M:%S")
-    time.sleep(1.1)
-    return text
+    second = int(time.time()) + 1
+    wait_until(lambda: time.time() > second + 1, 60, "the next second is over")
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
+
+
+def get_at(member: ServerProcess, at: str) -> str:
+    """The value of `k`, or the error."""
+    flags = (f"--endpoints={member.endpoint}", "--command-timeout=60s")
+    result = call(*flags, "get", "k", "--print-value-only", f"--at={at}")
+    return result.err if result.code else result.out.strip()
 
 
 def test_author_of_each_change_is_shown(done: Done) -> None:
@@ -85,6 +94,57 @@ def test_keys_are_read_as_they_were(kvctl: Run, done: Done) -> None:
     assert before.code == 1 and "don't go back" in before.err
     nonsense = kvctl("get", "at/a", "--at=whenever")
     assert nonsense.code != 0 and "is not a time" in nonsense.err
+
+
+def test_last_write_before_a_shutdown_is_recorded(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, keydeck_command()) as cluster:
+        member = cluster[0]
+        member.put(b"k", b"old")
+        before = moment()
+        member.put(b"k", b"new")
+        member.process.terminate()
+        member.process.start()
+        assert get_at(member.process, before) == "old"
+        assert get_at(member.process, moment()) == "new"
+
+
+def test_revision_whose_record_a_crash_has_lost_is_not_known(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, keydeck_command()) as cluster:
+        member = cluster[0]
+        member.put(b"k", b"old")
+        assert get_at(member.process, moment()) == "old"
+        member.put(b"k", b"new")
+        after = moment()
+        member.process.kill()
+        (log,) = member.process.data_dir.glob("member/authors/*.log")
+        os.truncate(log, ENTRY_BYTES)  # as if it had been killed before it wrote the second record
+        member.process.start()
+        assert "is not known: it is between 2 and 3" in get_at(member.process, after)
+        assert get_at(member.process, "now") == "new"
+        member.put(b"k", b"newest")
+        assert "is not known: it is between 2 and 3" in get_at(member.process, after)
+
+
+def test_only_the_present_is_known_without_the_author_log(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, keydeck_command(), flags=["--author-log-bytes=0"]) as cluster:
+        cluster[0].put(b"k", b"v")
+        assert "don't go back" in get_at(cluster[0].process, "1 second ago")
+        assert get_at(cluster[0].process, "now") == "v"
+
+
+def test_member_that_has_caught_up_does_not_date_the_writes_it_missed(tmp_path: Path) -> None:
+    """The other members record nothing, like etcd or a member that is unreachable."""
+    command = keydeck_command()
+    silent = [*command, "--author-log-bytes=0"]
+    with cluster_of(tmp_path, command, silent, silent) as cluster:
+        recording, other = cluster[0], cluster[1]
+        recording.put(b"k", b"old")
+        recording.process.terminate()
+        other.put(b"k", b"new")
+        after = moment()
+        recording.process.start()
+        assert "is not known" in get_at(recording.process, after)
+        assert get_at(recording.process, moment()) == "new"
 
 
 def test_holder_of_a_lock_and_who_waits_are_shown(server: Server, done: Done) -> None:

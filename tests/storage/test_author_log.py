@@ -92,10 +92,23 @@ def test_revision_at_a_time(tmp_path: Path, time: Time) -> None:
         time.pass_(60)
         log.note(revision, peer(""), "", 1)
     log.flush()
-    assert log.revision_at(1_000_000) == 0
-    assert log.revision_at(1_000_060) == 10
-    assert log.revision_at(1_000_000 + 3 * 60 + 59) == 12
-    assert log.revision_at(2_000_000) == 15
+    assert log.revision_at(1_000_000) == (0, 9)
+    assert log.revision_at(1_000_060) == (10, 10)
+    assert log.revision_at(1_000_000 + 2 * 60 + 59) == (11, 11)
+    assert log.revision_at(1_000_000 + 3 * 60 + 59) == (12, 12)
+    assert log.revision_at(2_000_000) == (15, 0)
+    assert log.revision_at(2**63 - 1) == (15, 0)
+
+
+def test_revision_in_a_gap_or_before_a_late_record_is_not_exact(tmp_path: Path, time: Time) -> None:
+    log = opened(tmp_path, time, entries=2)
+    for revision, is_late in ((10, False), (20, False), (21, True), (22, False)):
+        log.note(revision, peer(""), "ann", 1, is_late)
+        time.pass_(60)
+    assert log.revision_at(1_000_030) == (10, 19)
+    assert log.revision_at(1_000_090) == (20, 21)
+    assert log.revision_at(1_000_150) == (21, 21)
+    assert log.find([21]) == [Author(21, 1_000_120, "", "ann", "Put")]
 
 
 def test_damaged_end_of_a_file_is_ignored(tmp_path: Path, time: Time) -> None:

@@ -7,7 +7,6 @@ client's address, so all members are asked.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from datetime import datetime
 
 import click
@@ -20,7 +19,7 @@ from kvserver.cli.kvctl.connection import (
     command_failure,
 )
 from kvserver.cli.kvctl.history import read_changes
-from kvserver.cli.kvctl.times import NOT_RECORDED, Unrecorded, every_member, revision_at, shown
+from kvserver.cli.kvctl.times import NOT_RECORDED, every_member, parse_time, revision_bounds, shown
 from kvserver.cli.terminal import one_line
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2, kv_pb2
@@ -81,8 +80,8 @@ def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
     if since:
         is_span = since[:-1].isdecimal() and since[-1] in UNITS
         text = f"{int(since[:-1]) * UNITS[since[-1]] + 1} seconds ago" if is_span else since
-        with suppress(Unrecorded):  # then from the beginning
-            start = revision_at(settings, text) + 1
+        # Changes in a gap of the records are shown: they may be recent enough.
+        start = revision_bounds(settings, parse_time(text))[0] + 1
     _show(settings, (prefix,), is_prefix=True, start=start, limit=limit)
 
 

@@ -100,7 +100,8 @@ def export(
     if len(arguments) != 1:
         bad_arguments("export needs one prefix; an empty one stands for all keys")
     connection = Connection(settings)
-    kvs = all_keys(connection, os.fsencode(arguments[0]), revision_at(settings, at) if at else rev)
+    prefix = os.fsencode(arguments[0])
+    kvs = all_keys(connection, prefix, revision_at(settings, at, prefix) if at else rev)
     if output == "-":
         _write(kvs, kind, sys.stdout.buffer)
         return

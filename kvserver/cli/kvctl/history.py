@@ -116,11 +116,11 @@ def diff(
 ) -> None:
     if len(arguments) != 1:
         bad_arguments("diff needs one prefix; an empty one stands for all keys")
+    prefix = os.fsencode(arguments[0])
     if at:
-        from_rev = revision_at(settings, at)
+        from_rev = revision_at(settings, at, prefix)
     if from_rev <= 0:
         bad_arguments("diff needs --from-rev or --at")
-    prefix = os.fsencode(arguments[0])
     connection = Connection(settings)
     later = to_rev or current_revision(connection, prefix)
     old = all_keys(connection, prefix, from_rev)

@@ -155,7 +155,7 @@ def get(
 ) -> None:
     request = range_request(**options)
     if at:
-        request.revision = revision_at(settings, at)
+        request.revision = revision_at(settings, at, request.key)
     connection = Connection(settings)
     output = connection.output
     if request.count_only and output.format != "fields":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 
 from kvserver.cli.arguments import CommandFailed, bad_arguments
 from kvserver.cli.kvctl.connection import Connection, CtlSettings, endpoint_texts
@@ -10,10 +10,6 @@ from kvserver.proto import changes_pb2, rpc_pb2
 
 AT = "as they were at this time, such as `yesterday 17:00` or `2 hours ago`"
 NOT_RECORDED = "this cluster doesn't record when and by whom keys are changed: only Keydeck does"
-
-
-class Unrecorded(CommandFailed):
-    """The records don't go back so far."""
 
 
 def every_member(settings: CtlSettings) -> Connection:
@@ -24,17 +20,38 @@ def every_member(settings: CtlSettings) -> Connection:
     return Connection(settings, list(dict.fromkeys([*endpoint_texts(settings), *urls])))
 
 
-def revision_at(settings: CtlSettings, text: str) -> int:
-    """The newest revision at a time. Raises `CommandFailed` if it isn't known."""
+def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
+    """The newest revision at a time. `key` is one that the user may read. Raises `CommandFailed`
+    if the revision isn't known exactly."""
+    now = datetime.now(UTC)
     moment = parse_time(text)
+    # Read first: a later write then can't look like a gap at the end of the records.
+    request = rpc_pb2.RangeRequest(key=key or b"\0", count_only=True)
+    current = int(Connection(settings).read(lambda stubs: stubs.kv.Range, request).header.revision)
+    if moment >= now:
+        return current
+    lowest, highest = revision_bounds(settings, moment)
+    if not lowest:
+        raise CommandFailed(f"the records of the cluster don't go back to {shown(moment)}")
+    highest = min(highest or current, current)
+    if lowest < highest:
+        raise CommandFailed(
+            f"the revision at {shown(moment)} is not known: it is between {lowest} and {highest}, "
+            "and no member that responds has recorded when these were written"
+        )
+    return lowest
+
+
+def revision_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
+    """The lowest and the highest revision that may have been the newest then, from the records of
+    all members that respond; 0 for a bound that isn't known."""
     request = changes_pb2.RevisionAtRequest(time=int(moment.timestamp()))
     answers = every_member(settings).ask_each(lambda stubs: stubs.changes.RevisionAt, request)
-    known = [answer.response.revision for answer in answers if answer.response is not None]
+    known = [answer.response for answer in answers if answer.response is not None]
     if not known:
         raise CommandFailed(NOT_RECORDED)
-    if not max(known):
-        raise Unrecorded(f"the records of the cluster don't go back to {shown(moment)}")
-    return int(max(known))
+    highest = min((each.revision_max for each in known if each.revision_max), default=0)
+    return max(each.revision_min for each in known), highest
 
 
 def parse_time(text: str) -> datetime:
