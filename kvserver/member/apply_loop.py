@@ -31,10 +31,10 @@ from kvserver.transport.call import reply_or_join
 from kvserver.watch import WatchHub
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
-LONG_DELETES_MAX: Final = 64
+LONG_DELETES_MAX = 64  # not Final: the simulator changes it
 """Entries wait while so many are unfinished: each slows the look-up of keys, and takes a place in
 the output of its watchers."""
-DELETION_PAUSE_SECONDS: Final = 0.001
+DELETION_PAUSE_SECONDS = 0.001  # not Final: the simulator changes it
 """Between two steps, so that a write, which takes several iterations, doesn't wait for several."""
 
 

@@ -136,7 +136,7 @@ class LockQueue:
         """Leave the queue if the block fails or is cancelled (B5)."""
         try:
             yield
-        except BaseException as error:
+        except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, errors.RequestError) and error.message in REPEATED_TEXTS:
                 await self._leave_before_retry(call, ticket, has_own_lease)
             else:

@@ -10,7 +10,7 @@ from kvserver.watch.encoded import CachedResponse, send_large
 from kvserver.watch.watcher import Sink, Watcher
 
 HELD_BYTES_MAX: Final = 16 * 1024 * 1024
-RESERVED_REVISIONS_MAX: Final = 128
+RESERVED_REVISIONS_MAX = 128  # not Final: the simulator changes it
 """Above either limit, watchers become unsynced as with any full stream."""
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
 from kvserver.watch.encoded import CachedResponse, EncodedEvents, History
 from kvserver.watch.synced import LiveIndex
 from kvserver.watch.watcher import Watcher
 
-STEP_EVENTS: Final = 100
+STEP_EVENTS = 100  # not Final: the simulator changes it
 
 
 class LongRevision:

@@ -15,11 +15,11 @@ SLICE_EVENTS_MAX: Final = 10_000
 """Its keys are sorted at once."""
 SLICE_BYTES_MAX: Final = 8 * 1024 * 1024
 """A slice ends early when its records are long."""
-REVISION_EVENTS_MAX: Final = 500
+REVISION_EVENTS_MAX = 500  # not Final: the simulator changes it
 """A slice ends before a revision of which it has read more, because it encodes each at once."""
 READ_EVENTS_MAX: Final = 250
 """Events asked of the store at a time: a part of a slice, for a millisecond or less."""
-READ_EVENTS_FIRST: Final = 8
+READ_EVENTS_FIRST = 8  # not Final: the simulator changes it
 """Asked first, to learn how long the records are."""
 READ_BYTES: Final = 192 * 1024
 """Size of one read from the store; a single event may be larger."""

@@ -9,13 +9,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from typing import Any
 
 import pytest
 
-from kvserver.member import apply_loop
-from kvserver.storage.mvcc import long_delete, store
-from kvserver.watch import long_revision
-from kvserver.watch import slice as slice_module
+from kvserver.proto.election_pb2 import ResignResponse
+from kvserver.proto.lock_pb2 import LockResponse, UnlockResponse
+from kvserver.rpc.lock_queue import LockQueue
+from kvserver.watch import WatchHub
+from kvserver.watch.held_output import HeldOutput
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.hunt import explain, run_seed
@@ -41,19 +43,53 @@ def test_random_run_has_no_violation(first: int) -> None:
         assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
 
 
-def test_random_run_with_deletions_in_steps_has_no_violation(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(store, "LONG_KEYS", 0)
-    monkeypatch.setattr(long_delete, "STEP_KEYS", 1)
-    monkeypatch.setattr(long_revision, "STEP_EVENTS", 1)
-    monkeypatch.setattr(slice_module, "READ_EVENTS_FIRST", 2)
-    monkeypatch.setattr(slice_module, "REVISION_EVENTS_MAX", 1)
-    monkeypatch.setattr(apply_loop, "LONG_DELETES_MAX", 3)
-    monkeypatch.setattr(apply_loop, "DELETION_PAUSE_SECONDS", 0.5)
-    for seed in SEEDS[:GROUP]:
-        outcome = run_seed(seed, SECONDS)
-        assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
+def test_fixed_seeds_reach_every_feature(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise their runs say nothing about it."""
+    places = {
+        "long deletion": (WatchHub, "notify_deletion"),
+        "output held behind a long deletion": (HeldOutput, "send"),
+        "waiting in a queue": (LockQueue, "_gone"),
+    }
+    missing = {*places, "repeated call", "lock", "election", "watch at a bumped compact revision"}
+
+    def observe(feature: str, owner: type, name: str) -> None:
+        method = getattr(owner, name)
+
+        def observed(*arguments: Any) -> Any:
+            missing.discard(feature)
+            return method(*arguments)
+
+        monkeypatch.setattr(owner, name, observed)
+
+    for feature, place in places.items():
+        observe(feature, *place)
+    for seed in SEEDS:
+        cluster = Cluster(seed, seconds=SECONDS)
+        cluster.run()
+        missing -= features_of(cluster)
+        if not missing:
+            break
+    assert missing == set()
+
+
+def features_of(cluster: Cluster) -> set[str]:
+    responses = {type(operation.response) for operation in cluster.history.operations}
+    resumed_at = {
+        log.interest.first_revision
+        for watch in cluster.watches
+        for session in watch.sessions
+        for log in session.watchers
+        if log.events
+    }
+    reached = {
+        "repeated call": cluster.history.repeated,
+        "lock": {LockResponse, UnlockResponse} <= responses,
+        "election": ResignResponse in responses and any(c.observed for c in cluster.contenders),
+        "watch at a bumped compact revision": (
+            cluster.profile.bump and cluster.start.revision in resumed_at
+        ),
+    }
+    return {feature for feature, is_reached in reached.items() if is_reached}
 
 
 @pytest.mark.parametrize("seed", sorted(FOUND))

@@ -7,8 +7,6 @@ lost leader (spec/kv.md E3 to E6), and a full quota, which may be noticed after 
 
 from __future__ import annotations
 
-import grpc
-
 REFUSING_CODES = frozenset(
     {
         "FAILED_PRECONDITION",
@@ -36,7 +34,3 @@ def is_refusal(code: str, text: str) -> bool:
     if code in REFUSING_CODES or text in REFUSING_TEXTS:
         return True
     return code == "UNAVAILABLE" and NEVER_SENT in text
-
-
-def is_refused(error: grpc.RpcError) -> bool:
-    return is_refusal(error.code().name, error.details() or "")

@@ -14,12 +14,12 @@ that; a server refuses it without the rest.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from kvserver.errors import KeydeckError
-from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN
+from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, WAL_SEGMENT_BYTES
 from kvserver.membership import Member, Membership, cluster_id, member_id
 from kvserver.membership.codec import encode_conf_context, encode_conf_state, encode_member
 from kvserver.membership.ids import format_id
@@ -28,6 +28,7 @@ from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
 from kvserver.raft import Snapshot as RaftSnapshot
 from kvserver.raft.codec import encode_conf_change
+from kvserver.storage.backend.api import FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import MEMBERS
 from kvserver.storage.bbolt.backup_file import open_backup
@@ -74,9 +75,11 @@ def restore(
     skip_hash_check: bool = False,
     bump: Bump | None = None,
     log: Logger = NULL_LOGGER,
+    open_backend: Callable[[str, int], FileBackend] = LmdbBackend,
+    segment_bytes: int = WAL_SEGMENT_BYTES,
 ) -> None:
     """Raises `RestoreRefused`, `ImageError` for a file that is no sound snapshot, or `OSError`;
-    then the target is as it was before."""
+    then the target is as it was before. Only the simulator changes the last two arguments."""
     refuse_used_target(fs, target)
     with (
         open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents,
@@ -84,8 +87,8 @@ def restore(
     ):
         lock = prepare(fs, staging, log)
         try:
-            snapshot = _fill_backend(staging, contents, cluster, bump)
-            _found_log(fs, staging, cluster, snapshot)
+            snapshot = _fill_backend(staging, contents, cluster, bump, open_backend)
+            _found_log(fs, staging, cluster, snapshot, segment_bytes)
         finally:
             lock.release()
 
@@ -141,14 +144,18 @@ def _remove(fs: FileSystem, path: str) -> None:
 
 
 def _fill_backend(
-    place: DataDir, contents: Contents, cluster: NewCluster, bump: Bump | None
+    place: DataDir,
+    contents: Contents,
+    cluster: NewCluster,
+    bump: Bump | None,
+    open_backend: Callable[[str, int], FileBackend],
 ) -> RaftSnapshot:
     """The tables, durable; returns the raft snapshot that stands for them."""
     members = cluster.members()
     index = len(members)
     conf_state = ConfState(voters=tuple(member.id for member in members))
     map_bytes = max(BACKEND_MAP_BYTES_MIN, 2 * contents.size_bytes + BACKEND_HEADROOM_BYTES)
-    backend = LmdbBackend(place.database, map_bytes)
+    backend = open_backend(place.database, map_bytes)
     try:
         importer = Importer(backend)
         importer.run(contents.tables(), bump)
@@ -163,12 +170,14 @@ def _fill_backend(
         backend.close()
 
 
-def _found_log(fs: FileSystem, place: DataDir, cluster: NewCluster, snapshot: RaftSnapshot) -> None:
+def _found_log(
+    fs: FileSystem, place: DataDir, cluster: NewCluster, snapshot: RaftSnapshot, segment_bytes: int
+) -> None:
     """A log in which the members were added one by one, and the snapshot after them (R4)."""
     members = cluster.members()
     ids = [member.id for member in members]
     metadata = WalMetadata(cluster.local_id, cluster_id(ids))
-    wal = Wal.create(fs, place.wal, encode_metadata(metadata))
+    wal = Wal.create(fs, place.wal, encode_metadata(metadata), segment_bytes=segment_bytes)
     try:
         wal.save(
             HardState(FIRST_TERM, ids[0], snapshot.index),

@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import compress, count, repeat
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.mvcc.event import Event, event_of
@@ -21,9 +21,9 @@ from kvserver.storage.mvcc.revision import RevisionKey, bound_after, tombstone_k
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store
 
-LONG_KEYS: Final = 500
+LONG_KEYS = 500  # not Final: the simulator changes it
 """Up to so many keys are removed from the index at once."""
-STEP_KEYS: Final = 100
+STEP_KEYS = 100  # not Final: the simulator changes it
 """Removed in about half a millisecond."""
 
 

@@ -1,7 +1,7 @@
 """Clients that read and write, one call at a time, and record the responses.
 
-A client stays with a member until a call fails, then uses another one. A failed call is never sent
-again: its outcome is unknown, or it was rejected (outcomes.py).
+A client stays with a member until a call fails, then uses another one. It repeats a failed call
+exactly when etcd's Go client does (retries.py).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Sequence
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any
 
 import grpc
@@ -19,9 +19,14 @@ from kvserver.proto import rpc_pb2_grpc as services
 from tests.support.chaos.cluster import ChaosCluster, ChaosMember
 from tests.support.linearizability import Operation
 from tests.support.linearizability.history import kvs_shown
-from tests.support.outcomes import is_refused
+from tests.support.retries import Attempts
 
 CALL_SECONDS_MAX = 2.0
+SHORT_SECONDS = (0.005, 0.02, 0.2)
+SHORT_SHARE = 0.05
+"""Of the calls, so that deadlines pass while entries are on their way."""
+ROUNDING_SECONDS = 0.002
+"""grpcio counts in milliseconds, so its own timer may end a call this much before the deadline."""
 KEYS = [b"k%02d" % number for number in range(12)]
 ALL_KEYS = (b"k", b"l")
 PAUSE_SECONDS_MAX = 0.03
@@ -94,25 +99,34 @@ class Caller:
             self._channels[endpoint] = grpc.insecure_channel(endpoint, options=options)
         return self._channels[endpoint]
 
-    def call(self, pick: Callable[[grpc.Channel], Any], request: Any) -> Any:
-        """Send a request and record it; returns the response, or None if it failed."""
-        method, label = pick(self.channel()), self.member.label
-        member, invoked = self.member, self.history.now()
-        try:
-            answer = method(request, timeout=CALL_SECONDS_MAX)
-        except grpc.RpcError as error:
+    def call(
+        self, pick: Callable[[grpc.Channel], Any], request: Any, seconds: float = CALL_SECONDS_MAX
+    ) -> Any:
+        """Send a request and record all attempts as one operation; returns the response, or None if
+        it failed."""
+        invoked = self.history.now()
+        attempts = Attempts(request, len(self._cluster.members))
+        while True:
+            method, member, label = pick(self.channel()), self.member, self.member.label
+            try:
+                answer = method(request, timeout=invoked + seconds - self.history.now())
+                break
+            except grpc.RpcError as error:
+                is_repeated = attempts.repeats(error.code().name, error.details() or "")
             self.move_on()
-            if not isinstance(request, READS):
-                self._note_failure(label, request, invoked, error)
-            return None
+            if is_repeated:
+                sleep(attempts.backoff_seconds)
+            if not is_repeated or self.history.now() >= invoked + seconds - ROUNDING_SECONDS:
+                if not isinstance(request, READS):
+                    self._note_failure(label, request, invoked, attempts.is_refused)
+                return None
         completed = self.history.now()
         if member.label != label:
             label = f"{label} or {member.label} {invoked}"
         self.history.add(Operation(self.name, label, request, invoked, completed, answer))
         return answer
 
-    def _note_failure(self, label: str, request: Any, invoked: float, error: grpc.RpcError) -> None:
-        refused = is_refused(error)
+    def _note_failure(self, label: str, request: Any, invoked: float, refused: bool) -> None:
         ended = self.history.now() if refused else None
         self.history.add(Operation(self.name, label, request, invoked, ended, is_refused=refused))
 
@@ -137,7 +151,7 @@ class Client(threading.Thread):
         try:
             while not self._stopping.is_set():
                 pick, request = self._invent()
-                answer = self._caller.call(pick, request)
+                answer = self._caller.call(pick, request, self._timeout_seconds())
                 if answer is None:
                     self._stopping.wait(FAILURE_PAUSE_SECONDS)
                     continue
@@ -146,6 +160,10 @@ class Client(threading.Thread):
                 self._stopping.wait(self._dice.random() * PAUSE_SECONDS_MAX)
         finally:
             self._caller.close()
+
+    def _timeout_seconds(self) -> float:
+        is_short = self._dice.random() < SHORT_SHARE
+        return self._dice.choice(SHORT_SECONDS) if is_short else CALL_SECONDS_MAX
 
     def _learn(self, answer: Any) -> None:
         for kv in kvs_shown(answer):

@@ -9,6 +9,9 @@
     machine    a machine and its current member process
     calls      unary and streaming calls of clients
     clients, leases, watching, admin    clients, and what each of them checks
+    locks      clients of the Lock and Election services
+    backup     the backup from which some runs are restored
+    thresholds          sizes above which the server works in steps, lowered by some seeds
     users, hashing      clients that log in while their rights change; password hashes without cost
     faults     the faults and settings of a seed, and the nemesis that injects them
     invariants          checks after every step of every member

@@ -30,7 +30,7 @@ class Admin(Caller):
         history: History,
         cluster: Cluster,
     ) -> None:
-        super().__init__(world, fabric, loop, name, history)
+        super().__init__(world, fabric, loop, name, history, cluster.serving_names)
         self._cluster = cluster
         self._is_busy = False
         self.timeout_seconds = 8.0

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from kvserver.errors import RequestError
 from kvserver.rpc.in_process import LocalStream
 from kvserver.transport import Peer
+from kvserver.transport.deadlines import expiry_seconds, expiry_status
 from tests.support.sim.network import Fabric, Link
 
 if TYPE_CHECKING:
@@ -71,10 +72,42 @@ class ServerCall:
     def cancel(self) -> None:
         """The client has cancelled the call."""
         if not self.done:
-            self.done = self.cancelled = True
-            on_cancel, self.on_cancel = self.on_cancel, None
-            if on_cancel is not None:
-                on_cancel()
+            self.done = True
+            self._stop_handler()
+
+    def expire(self) -> None:
+        """The deadline has passed (called by the wheel)."""
+        if not self.done:
+            self.fail(*expiry_status(self.method))
+            self._stop_handler()
+
+    def _stop_handler(self) -> None:
+        self.cancelled = True
+        on_cancel, self.on_cancel = self.on_cancel, None
+        if on_cancel is not None:
+            on_cancel()
+
+    def dispatch(self, loop: SimLoop, body: bytes) -> None:
+        """Run the handler, as the transport does."""
+        try:
+            reply = self.method.handler(self, body)
+        except RequestError as error:
+            self.fail(error.code, error.message)
+            return
+        if self.method.is_task:
+            task = loop.create_task(reply)
+            task.add_done_callback(self._task_done)
+            self.on_cancel = task.cancel  # type: ignore[assignment]
+        elif reply is not None:
+            self.reply(reply)
+
+    def _task_done(self, task: asyncio.Task[bytes]) -> None:
+        if task.cancelled():
+            assert self.done, "a handler was cancelled, but not by its client"
+        elif (error := task.exception()) is not None:
+            self.fail_with(error)
+        else:
+            self.reply(task.result())
 
 
 class Refused(Exception):
@@ -93,7 +126,8 @@ def call(
     path: str,
     body: bytes,
     settle: Callable[[Any, str], None],
-    token: str | None = None,
+    token: str | None,
+    timeout_seconds: float,
 ) -> Callable[[], None]:
     """Send a request and return a function that cancels it.
 
@@ -122,13 +156,9 @@ def call(
         server_call = ServerCall(method, answer, token)
         served.append((process, server_call))
         process.open_calls[server_call] = broke
-        try:
-            reply = method.handler(server_call, body)
-        except RequestError as error:
-            server_call.fail(error.code, error.message)
-        else:
-            if reply is not None:
-                server_call.reply(reply)
+        wheel = process.deadlines
+        wheel.add(wheel.clock() + expiry_seconds(method, timeout_seconds), server_call)
+        server_call.dispatch(process.loop, body)
 
     def cancel() -> None:
         for process, server_call in served:

@@ -9,9 +9,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvserver.errors import Code, RequestError
+from kvserver.proto import election_pb2 as election
+from kvserver.proto import lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.linearizability import Operation
-from tests.support.outcomes import is_refusal
+from tests.support.outcomes import NEVER_SENT
+from tests.support.retries import Attempts
 from tests.support.sim.calls import Refused, call
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.network import Fabric
@@ -21,7 +24,17 @@ KV = "/etcdserverpb.KV/"
 LEASE = "/etcdserverpb.Lease/"
 CLUSTER = "/etcdserverpb.Cluster/"
 AUTH = "/etcdserverpb.Auth/"
-ANSWERS: dict[type, tuple[str, type]] = {
+LOCK = "/v3lockpb.Lock/"
+ELECTION = "/v3electionpb.Election/"
+SHORT_TIMEOUT_SHARE = 0.2
+"""Of the writes, so that deadlines pass while entries are on their way."""
+ANSWERS: dict[type, tuple[str, Any]] = {
+    lock_pb2.LockRequest: (LOCK + "Lock", lock_pb2.LockResponse),
+    lock_pb2.UnlockRequest: (LOCK + "Unlock", lock_pb2.UnlockResponse),
+    election.CampaignRequest: (ELECTION + "Campaign", election.CampaignResponse),
+    election.ProclaimRequest: (ELECTION + "Proclaim", election.ProclaimResponse),
+    election.LeaderRequest: (ELECTION + "Leader", election.LeaderResponse),
+    election.ResignRequest: (ELECTION + "Resign", election.ResignResponse),
     rpc.PutRequest: (KV + "Put", rpc.PutResponse),
     rpc.RangeRequest: (KV + "Range", rpc.RangeResponse),
     rpc.DeleteRangeRequest: (KV + "DeleteRange", rpc.DeleteRangeResponse),
@@ -62,27 +75,68 @@ class History:
 
     operations: list[Operation] = field(default_factory=list)
     acknowledged: int = 0
+    repeated: int = 0
+    """Attempts after the first one of a call."""
 
 
 class Caller:
-    """A client with a name and a request timeout."""
+    """A client with a name and a request timeout. With `targets`, it repeats calls at these as
+    etcd's Go client does."""
 
     def __init__(
-        self, world: World, fabric: Fabric, loop: SimLoop, name: str, history: History
+        self,
+        world: World,
+        fabric: Fabric,
+        loop: SimLoop,
+        name: str,
+        history: History,
+        targets: Callable[[], list[str]] | None = None,
     ) -> None:
         self.world = world
         self.fabric = fabric
         self.loop = loop
         self.name = name
         self.history = history
+        self._targets = targets or list
+        self._repeats = targets is not None
         self.rng = world.rng(name)
         self.is_stopped = False
         self.timeout_seconds = 3.0
         self.token: str | None = None
         """None: use root's certificate."""
 
+    async def sign_in(self) -> bool:
+        """Get a new token; returns whether that has succeeded."""
+        raise NotImplementedError
+
     async def ask(self, target: str, request: Any) -> Any:
-        """Send a request; returns the response or the exception, after recording it."""
+        """Send a request, first to `target`; returns the response or the last exception, after
+        recording all attempts as one operation."""
+        invoked, deadline = self.world.now, self.loop.time() + self.timeout_seconds
+        endpoints = self._targets() or [target]
+        attempts = Attempts(request, len(endpoints), has_password=bool(self.token))
+        while True:
+            outcome, life = await self._attempt(target, request, deadline)
+            if not isinstance(outcome, Exception):
+                self.history.acknowledged += 1
+                operation = Operation(self.name, life, request, invoked, self.world.now, outcome)
+                break
+            is_repeated = attempts.repeats(*status_of(outcome)) and self._repeats
+            if is_repeated and not isinstance(outcome, TimeoutError):
+                await asyncio.sleep(attempts.backoff_seconds)
+                has_token = not attempts.needs_token or await self.sign_in()
+                if has_token and self.loop.time() < deadline:
+                    self.history.repeated += 1
+                    target = self.rng.choice([e for e in endpoints if e != target] or endpoints)
+                    continue
+            ended = self.world.now if attempts.is_refused else None
+            operation = Operation(self.name, life, request, invoked, ended, None, ended is not None)
+            break
+        self.history.operations.append(operation)
+        return outcome
+
+    async def _attempt(self, target: str, request: Any, deadline: float) -> tuple[Any, str]:
+        """The response or the exception, and the process that it came from."""
         path, kind = ANSWERS[type(request)]
         future: asyncio.Future[tuple[Any, str]] = self.loop.create_future()
 
@@ -90,7 +144,6 @@ class Caller:
             if not future.done():
                 future.set_result((outcome, life))
 
-        invoked = self.world.now
         self.world.trace(self.name, f"to {target}: {brief(request)}")
         cancel = call(
             self.fabric,
@@ -101,33 +154,28 @@ class Caller:
             request.SerializeToString(),
             settle,
             self.token,
+            deadline - self.loop.time(),
         )
         try:
-            async with asyncio.timeout(self.timeout_seconds):
+            async with asyncio.timeout_at(deadline):
                 outcome, life = await future
         except TimeoutError as late:
             cancel()
             outcome, life = late, target
-        answer = kind.FromString(outcome) if isinstance(outcome, bytes) else None
-        is_refused = answer is None and is_surely_refused(outcome)
-        completed = None if answer is None and not is_refused else self.world.now
-        self.history.operations.append(
-            Operation(self.name, life, request, invoked, completed, answer, is_refused)
-        )
-        shown = brief(answer) if answer is not None else repr(outcome)
+        if isinstance(outcome, bytes):
+            outcome = kind.FromString(outcome)
+        shown = repr(outcome) if isinstance(outcome, Exception) else brief(outcome)
         self.world.trace(self.name, f"{life} answers: {shown}")
-        if answer is None:
-            return outcome
-        self.history.acknowledged += 1
-        return answer
+        return outcome, life
 
 
-def is_surely_refused(outcome: Any) -> bool:
-    if isinstance(outcome, Refused):
-        return True
-    if not isinstance(outcome, RequestError):
-        return False
-    return is_refusal(Code(outcome.code).name, outcome.message)
+def status_of(failure: Exception) -> tuple[str, str]:
+    """The name of the status code and the text that gRPC gives a client."""
+    if isinstance(failure, RequestError):
+        return Code(failure.code).name, failure.message
+    if isinstance(failure, TimeoutError):
+        return "DEADLINE_EXCEEDED", "context deadline exceeded"
+    return "UNAVAILABLE", NEVER_SENT if isinstance(failure, Refused) else "connection reset"
 
 
 def brief(message: Any) -> str:
@@ -149,8 +197,7 @@ class Client(Caller):
         pause_seconds: float,
         keys: int,
     ) -> None:
-        super().__init__(world, fabric, loop, name, history)
-        self._targets = targets
+        super().__init__(world, fabric, loop, name, history, targets)
         self._pause_seconds = pause_seconds
         self._keys = [b"k%d" % number for number in range(keys)]
         self._count = 0
@@ -176,7 +223,15 @@ class Client(Caller):
             await asyncio.sleep(self.rng.expovariate(1 / self._pause_seconds))
             if self.is_stopped:
                 return
-            answer = await self.ask(target, self._next())
+            request = self._next()
+            is_read = isinstance(request, rpc.RangeRequest)
+            is_short = not is_read and self.rng.random() < SHORT_TIMEOUT_SHARE
+            self.timeout_seconds = self.rng.choice((0.02, 0.2, 1.0)) if is_short else 3.0
+            if isinstance(request, rpc.DeleteRangeRequest) and request.range_end:
+                # Writes right behind a long deletion make watch streams hold their output.
+                for _ in range(2):
+                    self.loop.create_task(self.ask(target, self._put(self.rng)))
+            answer = await self.ask(target, request)
             if isinstance(answer, Exception):
                 await asyncio.sleep(self.rng.uniform(0, 0.2))
                 target = self.rng.choice(self._targets())
@@ -214,7 +269,7 @@ class Client(Caller):
 
     def _delete(self, rng: random.Random) -> Any:
         key = rng.choice(self._keys)
-        end = key + b"\xff" if rng.random() < 0.3 else b""
+        end = rng.choice((b"", b"", b"", key + b"\xff", b"l"))
         return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=rng.random() < 0.3)
 
     def _compare_and_swap(self, rng: random.Random) -> Any:

@@ -11,12 +11,15 @@ from typing import Any
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft import Role
-from tests.support.linearizability import Operation, check
+from tests.support.linearizability import Operation, Start, check
+from tests.support.sim import thresholds
 from tests.support.sim.admin import Admin
+from tests.support.sim.backup import Backup
 from tests.support.sim.clients import Client, History
 from tests.support.sim.faults import Nemesis, Profile, profile_of
 from tests.support.sim.invariants import Invariants
 from tests.support.sim.leases import LeaseClient, lease_faults
+from tests.support.sim.locks import Contender, queue_faults
 from tests.support.sim.loop import SimClock, SimLoop
 from tests.support.sim.machine import Machine, Process, name_of
 from tests.support.sim.network import Fabric
@@ -61,6 +64,7 @@ class Cluster:
         self.names_given = self.profile.size
         for name in self.founders:
             self.add_machine(name)
+        self.start = Start() if self.profile.bump is None else self._restore(self.profile.bump)
         self.loop = SimLoop(self.world, SimClock(self.world), self._client_failed, self._raise)
         around = self.world, self.fabric, self.loop
         self.clients = [
@@ -78,9 +82,19 @@ class Cluster:
             LeaseClient(*around, f"l{number}", self.history, self.serving_names)
             for number in (1, 2)
         ]
+        self.contenders = [
+            Contender(*around, f"q{number}", self.history, self.serving_names, self.invariants)
+            for number in range(1, self.profile.contenders + 1)
+        ]
+        # After a restore, watchers resume at revisions of the old cluster.
+        resumed = 0 if self.profile.bump is None else 2
         self.watches = [
             ResumingWatch(
-                *around, f"w{number}", self.serving_names, lambda: self.invariants.compacted
+                *around,
+                f"w{number}",
+                self.serving_names,
+                lambda: self.invariants.compacted,
+                resumed,
             )
             for number in range(1, 4)
         ]
@@ -92,10 +106,20 @@ class Cluster:
             self._add_users()
         self.client_names = [
             *(caller.name for caller in (*self.clients, *self.lease_clients, *self.users)),
+            *(contender.name for contender in self.contenders),
             *(watch.name for watch in self.watches),
         ]
         self.nemesis = Nemesis(self, self.profile)
         self._healed = 0.0
+
+    def _restore(self, bump: int) -> Start:
+        backup = Backup(self.world.rng("backup"), self.profile.keys, bump)
+        backup.restore(list(self.machines.values()))
+        self.invariants.restored(backup.events(), backup.start.revision, len(self.founders))
+        return backup.start
+
+    def _callers(self) -> list[Any]:
+        return [*self.clients, *self.lease_clients, *self.operators, *self.users, *self.contenders]
 
     def _add_users(self) -> None:
         around = self.world, self.fabric, self.loop
@@ -158,7 +182,8 @@ class Cluster:
         was_enabled = gc.isenabled()
         gc.disable()
         try:
-            self._run()
+            with thresholds.applied(self.profile.thresholds):
+                self._run()
         finally:
             self.close()
             if was_enabled:
@@ -177,7 +202,7 @@ class Cluster:
         for machine in self.machines.values():
             machine.start()
         world.run_until(FIRST_SECONDS)
-        for client in (*self.clients, *self.lease_clients, *self.operators, *self.users):
+        for client in self._callers():
             world.call_soon(self.loop, self.loop.create_task, client.run())
         for watch in self.watches:
             world.call_soon(self.loop, watch.open)
@@ -220,7 +245,7 @@ class Cluster:
             raise Violation("there is no leader although no fault is left")
 
     def _come_to_rest(self) -> None:
-        for client in (*self.clients, *self.lease_clients, *self.operators, *self.users):
+        for client in self._callers():
             client.is_stopped = True
         self.world.run_until(self.world.now + QUIET_SECONDS)
         for _ in range(20):  # a lease may expire at any time and create a revision
@@ -235,13 +260,14 @@ class Cluster:
         faults = [*self._unequal(leader), *self.invariants.transfers.faults(self._healed)]
         faults += self._unanswered_reads()
         truth = self.invariants.truth()
-        last = max(truth, default=1)
+        last = self.invariants.revision
         for watch in self.watches:
             faults += watch.faults(truth, self.invariants.compacted, last)
         faults += lease_faults(self.lease_clients, self.invariants, self._healed)
+        faults += queue_faults(self.contenders, self.history, self.start, truth)
         if faults:
             raise Violation("\n".join(faults[:5]))
-        report = check(self._operations(), events=truth)
+        report = check(self._operations(), start=self.start, events=truth)
         if not report.is_linearizable:
             raise Violation(str(report)[:4000])
 

@@ -12,6 +12,7 @@ from kvserver.app.member import RaftLimits
 from kvserver.platform import failpoints
 from tests.support.sim.machine import Machine, Settings
 from tests.support.sim.network import LinkConditions, split
+from tests.support.sim.thresholds import Thresholds, low_thresholds
 from tests.support.sim.transfer import LIMITS
 from tests.support.sim.transfer_faults import SHARE, TransferFaults
 from tests.support.sim.world import Death
@@ -63,6 +64,9 @@ AUTH_SHARE = 0.25
 DISTANCE_SHARE = 0.15
 """Share of the seeds with distant members: a round trip exceeds `READ_RETRY_SECONDS`."""
 DISTANCE_SECONDS = (0.26, 0.3, 0.35)
+LOW_THRESHOLDS_SHARE = 0.5
+CONTENDERS_SHARE = 0.35
+RESTORED_SHARE = 0.25
 
 
 @dataclass(frozen=True)
@@ -80,6 +84,11 @@ class Profile:
     """Minimum delay of a message between members during the whole run; not counted as a fault."""
     has_auth: bool = False
     """Whether authentication is enabled early, and users log in while rights change (users.py)."""
+    thresholds: Thresholds = ()
+    contenders: int = 0
+    """Clients of the Lock and Election services."""
+    bump: int | None = None
+    """None: a new cluster. Else it is restored from a backup, with revisions bumped by this."""
 
 
 def focused(seed: int, *faults: str, **changes: Any) -> Profile:
@@ -117,6 +126,7 @@ def profile_of(seed: int) -> Profile:
         quick_disk_chance=extra.choice((0.0, 0.5, 1.0)),
         transfer_limits=LIMITS._replace(transfers_max=1) if tiny else LIMITS,
     )
+    features = random.Random(f"{seed}/features")
     return Profile(
         size=rng.choice((3, 3, 5)),
         faults=tuple(steady + sudden),
@@ -127,6 +137,9 @@ def profile_of(seed: int) -> Profile:
         encodes=rng.random() < 0.2,
         distance_seconds=distance.choice(DISTANCE_SECONDS) if is_distant else 0.0,
         has_auth=random.Random(f"{seed}/auth").random() < AUTH_SHARE,
+        thresholds=low_thresholds(features) if features.random() < LOW_THRESHOLDS_SHARE else (),
+        contenders=3 if features.random() < CONTENDERS_SHARE else 0,
+        bump=features.choice((0, 1, 1000)) if features.random() < RESTORED_SHARE else None,
     )
 
 
@@ -370,7 +383,10 @@ class Nemesis:
                 storage.defragment(lambda failure: None)
 
     def _break_databases(self) -> None:
-        TransferFaults(self._cluster, self._rng, self._later, self._restart_later).inject()
+        def later(seconds: float, act: Callable[[], None]) -> None:
+            self._later(seconds, lambda: None if self._is_over else act())
+
+        TransferFaults(self._cluster, self._rng, later, self._restart_later).inject()
 
     # -- the end
 

@@ -139,6 +139,8 @@ class Invariants:
         self.durable: dict[str, Durable] = {}
         self.events: dict[int, list[Event]] = {}
         """The events of every revision, as the first member applied them."""
+        self.revision = 1
+        """The newest revision that any member has."""
         self.digests: dict[int, tuple[Any, ...]] = {}
         """A digest of the state machines after the entry at an index."""
         self.hashes: dict[tuple[int, int], tuple[int, str]] = {}
@@ -148,6 +150,12 @@ class Invariants:
         self.compacted = 0
         self.auth = AuthInvariants(world)
         self.transfers = TransferInvariants(world)
+
+    def restored(self, events: dict[int, list[Event]], revision: int, founders: int) -> None:
+        """The cluster begins with these events, and a snapshot after one entry per founder."""
+        self.events, self.revision = events, revision
+        self.raft.chain[founders] = 0
+        self.raft.applied_max = founders
 
     # -- start and end of a process
 
@@ -317,9 +325,9 @@ class Invariants:
         revision = events[0].main
         known = self.events.get(revision)
         if known is None:
-            if revision != len(self.events) + 2:
-                raise Violation(f"{process.name}: revision {revision} after {len(self.events) + 1}")
-            self.events[revision] = events
+            if revision != self.revision + 1:
+                raise Violation(f"{process.name}: revision {revision} after {self.revision}")
+            self.events[revision], self.revision = events, revision
         elif known != events:
             raise Violation(
                 f"{process.name}: revision {revision} is {events} here and {known} elsewhere"

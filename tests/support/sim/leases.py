@@ -34,14 +34,13 @@ class LeaseClient(Caller):
         history: History,
         targets: Callable[[], list[str]],
     ) -> None:
-        super().__init__(world, fabric, loop, name, history)
+        super().__init__(world, fabric, loop, name, history, targets)
         self.lasts_until: dict[int, float] = {}
         """Until when each lease must last, in true seconds."""
         self.ttls: dict[int, int] = {}
         self.revoked_ids: set[int] = set()
         """Leases that a revoke was sent for."""
         self.renewals = 0
-        self._targets = targets
 
     async def run(self) -> None:
         count = 0

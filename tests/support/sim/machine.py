@@ -33,17 +33,23 @@ from kvserver.rpc.access import Access
 from kvserver.rpc.auth import AuthService
 from kvserver.rpc.cluster import ClusterService
 from kvserver.rpc.corruption import CorruptionChecks
+from kvserver.rpc.election import ElectionService
 from kvserver.rpc.interceptors import Interceptor
 from kvserver.rpc.kv import KVService
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.lease import LeaseService
 from kvserver.rpc.lease_forwarding import LeaseForwarder
+from kvserver.rpc.local_client import LocalClient
+from kvserver.rpc.lock import LockService
+from kvserver.rpc.lock_queue import LockQueue
 from kvserver.rpc.member_changes import MemberChanges
 from kvserver.rpc.peer_hashes import PeerHashes
 from kvserver.rpc.read_times import ReadTimes
+from kvserver.rpc.retries import mark_writes
 from kvserver.rpc.watch import WatchService
 from kvserver.storage.datadir import DataDir, prepare
 from kvserver.transport import HttpRequest, HttpResponse, Method
+from kvserver.transport.deadlines import DeadlineWheel
 from kvserver.transport.traffic import Traffic
 from kvserver.transport.turns import Turns
 from kvserver.version import SERVER_VERSION
@@ -193,6 +199,7 @@ class Process:
         self.clock = machine.clock
         self.rng = random.Random(machine.rng.getrandbits(64))
         self.loop = SimLoop(self.world, machine.clock, self.on_death, self.on_failure)
+        self.deadlines = DeadlineWheel(self.loop, machine.clock.monotonic)
         self.log = Log(self.world, machine.name)
         self.steps_left: int | None = None
         """Raft steps until this process dies; None: it doesn't."""
@@ -337,8 +344,12 @@ class Process:
         interval = 1.0
         times = ReadTimes(self.clock, self.log, member.request_times, member.counters, 1.0)  # type: ignore[arg-type]
         turns = Turns(loop, self.clock.monotonic)  # type: ignore[arg-type]
+        kv = KVService(member, member.background, gate, access, config.max_txn_ops, times, turns)
+        queues = LockQueue(LocalClient(member, kv, leases, access))
         services = (
-            KVService(member, member.background, gate, access, config.max_txn_ops, times, turns),
+            kv,
+            LockService(queues, gate),
+            ElectionService(queues, gate, guard),
             WatchService(member, gate, guard, self.rng.random, interval, access.permit_watch),
             leases,
             ClusterService(member, gate, changes),
@@ -356,6 +367,7 @@ class Process:
         self.methods: dict[str, Method] = {
             method.path: method for service in services for method in service.methods(size)
         }
+        mark_writes(self.methods.values())
         hashes = PeerHashes(self.network, self.log)  # type: ignore[arg-type]
         self.corruption = CorruptionChecks(member, member.background, hashes, self.log)  # type: ignore[arg-type]
         side = PeerApi(member, member.background, self.network.identity, changes, leases)

@@ -71,8 +71,7 @@ class Operator(Caller):
         targets: Callable[[], list[str]],
         accounts: Accounts,
     ) -> None:
-        super().__init__(world, fabric, loop, name, history)
-        self._targets = targets
+        super().__init__(world, fabric, loop, name, history, targets)
         self._accounts = accounts
         self._passwords = 0
         self.changes = 0
@@ -175,8 +174,7 @@ class User(Caller):
         accounts: Accounts,
         invariants: AuthInvariants,
     ) -> None:
-        super().__init__(world, fabric, loop, name, history)
-        self._targets = targets
+        super().__init__(world, fabric, loop, name, history, targets)
         self._user = user
         self._accounts = accounts
         self._invariants = invariants
@@ -192,6 +190,12 @@ class User(Caller):
                 await self._log_in()
             if self._tokens:
                 await self._work()
+
+    async def sign_in(self) -> bool:
+        self._is_logged_in = False
+        await self._log_in()
+        self.token = self._tokens[-1][0]
+        return self._is_logged_in
 
     async def _log_in(self) -> None:
         given = self._accounts.given[self._user]
@@ -222,10 +226,10 @@ class User(Caller):
         asked = self.world.now
         request, is_forbidden = self._request()
         answer = await self.ask(self.rng.choice(self._targets()), request)
+        if self.token != used[0]:  # the call was repeated with a new one
+            _, since, revision = self._tokens[-1]
         if isinstance(answer, errors.RequestError):
             self._accounts.denied += answer.message == errors.PermissionDenied.message
-            if answer.message == errors.InvalidAuthToken.message:
-                self._is_logged_in &= used != self._tokens[-1]
         if isinstance(answer, Exception):
             return
         self._accounts.allowed += 1

@@ -26,8 +26,10 @@ class ResumingWatch:
         name: str,
         targets: Callable[[], list[str]],
         compacted: Callable[[], int],
+        start: int = 0,
     ) -> None:
-        """`compacted()` returns the compact revision, for watchers that start in the past."""
+        """`compacted()` returns the compact revision, for watchers that start in the past. `start`
+        is the revision of the first watcher."""
         self.world = world
         self.fabric = fabric
         self.loop = loop
@@ -41,7 +43,7 @@ class ResumingWatch:
         self._compacted = compacted
         self._pipe: StreamPipe | None = None
         self._template = self._choose()
-        self._start = 0
+        self._start = start
         self._is_settled = False
 
     def _choose(self) -> rpc.WatchCreateRequest:

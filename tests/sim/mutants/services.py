@@ -1,0 +1,82 @@
+"""Bugs in deadlines, locks and elections, long deletions and restored data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvserver.rpc import lock_queue
+from kvserver.storage.mvcc import event
+from kvserver.storage.mvcc.kv_codec import read_varint
+from kvserver.watch.held_output import HeldOutput
+from tests.sim.mutants.plant import Mutant, by_name
+from tests.support.sim import machine
+
+EVERY_DELETION_IS_LONG = (
+    ("storage.mvcc.store.LONG_KEYS", 0),
+    ("watch.long_revision.STEP_EVENTS", 1),
+)
+
+
+def ends_writes_with_deadline_exceeded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the client's own deadline hasn't passed yet, it repeats the write."""
+    monkeypatch.setattr(machine, "mark_writes", lambda methods: None)
+
+
+def waits_only_for_the_direct_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A waiter that leaves the middle of the queue passes the lock to the next one."""
+
+    async def wait(self: lock_queue.LockQueue, call: Any, ticket: Any, **options: Any) -> None:
+        order = lock_queue.rpc_pb2.RangeRequest.DESCEND
+        request = lock_queue._ranked(ticket.prefix, order, max_create_revision=ticket.revision - 1)
+        response = await self.client.range_(call, request)
+        if response.kvs:
+            await self._gone(call, response.kvs[0].key, response.header.revision)
+
+    monkeypatch.setattr(lock_queue.LockQueue, "wait", wait)
+
+
+def sends_later_events_before_those_of_a_long_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(HeldOutput, "send", lambda self, body: self.sink.send(body))
+
+
+def assumes_that_every_record_has_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restore with bumped revisions leaves an empty record."""
+
+    def create_revision_of(record: bytes) -> int:
+        size, at = read_varint(record, 1)
+        return read_varint(record, at + size + 1)[0]
+
+    monkeypatch.setattr(event, "create_revision_of", create_revision_of)
+
+
+MUTANTS = by_name(
+    Mutant(
+        ends_writes_with_deadline_exceeded,
+        1,
+        "applied twice",
+        faults=("clock drift", "slow disk", "delay"),
+    ),
+    Mutant(
+        waits_only_for_the_direct_predecessor,
+        1,
+        "queue",
+        faults=("delay",),
+        changes={"contenders": 4},
+    ),
+    Mutant(
+        sends_later_events_before_those_of_a_long_deletion,
+        1,
+        "not ordered",
+        faults=("slow disk",),
+        changes={"thresholds": EVERY_DELETION_IS_LONG},
+    ),
+    Mutant(
+        assumes_that_every_record_has_a_key,
+        1,
+        "IndexError",
+        faults=("delay",),
+        changes={"bump": 1000},
+    ),
+)

@@ -1,0 +1,41 @@
+"""Sizes above which the server works in steps. A run has few keys, so its seed may lower them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
+
+CHOICES = {
+    "storage.mvcc.store.LONG_KEYS": (0, 0, 1, 2),
+    "storage.mvcc.long_delete.STEP_KEYS": (1, 1, 2),
+    "watch.long_revision.STEP_EVENTS": (1, 1, 2),
+    "watch.slice.READ_EVENTS_FIRST": (1, 2, 8),
+    "watch.slice.REVISION_EVENTS_MAX": (1, 2, 500),
+    "watch.held_output.RESERVED_REVISIONS_MAX": (1, 3, 128),
+    "member.apply_loop.LONG_DELETES_MAX": (1, 3, 64),
+    "member.apply_loop.DELETION_PAUSE_SECONDS": (0.001, 0.05, 0.5),
+}
+"""These constants aren't `Final`, which would compile their values in."""
+
+Thresholds = tuple[tuple[str, float], ...]
+
+
+def low_thresholds(rng: random.Random) -> Thresholds:
+    return tuple((name, rng.choice(values)) for name, values in CHOICES.items())
+
+
+@contextmanager
+def applied(thresholds: Thresholds) -> Iterator[None]:
+    before = []
+    try:
+        for path, value in thresholds:
+            module_name, _, name = path.rpartition(".")
+            module = import_module(f"kvserver.{module_name}")
+            before.append((module, name, getattr(module, name)))
+            setattr(module, name, value)
+        yield
+    finally:
+        for module, name, value in before:
+            setattr(module, name, value)
