@@ -280,9 +280,12 @@ class HttpClient:
             fields = {"Transfer-Encoding": "chunked", **headers}
             await exchange.write(request_head(url, "POST", path, fields), stall_seconds)
             async for piece in pieces:
+                if exchange.answer.done():  # a refusal may come at any time
+                    break
                 if piece:
                     await exchange.write(b"%x\r\n%b\r\n" % (len(piece), piece), stall_seconds)
-            await exchange.write(b"0\r\n\r\n", stall_seconds)
+            if not exchange.answer.done():
+                await exchange.write(b"0\r\n\r\n", stall_seconds)
             async with asyncio.timeout(answer_seconds):
                 return await exchange.answer
         except TimeoutError:
