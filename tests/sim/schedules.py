@@ -77,6 +77,25 @@ def ask_with_only_an_early_commit_hint(scripted: Scripted, by: Process, request:
     return answered[0]
 
 
+def leader_replaced_after_a_lost_early_commit_hint(scripted: Scripted) -> bool:
+    """An entry and its hint reach no follower. The next leader commits another entry there."""
+    old, by = scripted.leader, scripted.followers[0]
+    scripted.run(1.0)
+    node = old.core.member.node
+    before = node.last_index
+    scripted.begin(by.name, put(b"lost"))
+    scripted.until(lambda: node.last_index > before)
+    scripted.isolate(old.name)
+    scripted.until(lambda: node.observable_commit_index > before)
+    scripted.until(lambda: by.core.member.applied_index > before)
+    scripted.heal()
+    try:
+        scripted.run(3.0)
+    except Violation:
+        return True
+    return False
+
+
 def read_at_a_new_leader(scripted: Scripted) -> bool:
     """A leader acknowledges a write and dies before the others learn of the commit. The new leader
     has the entry and is sent a read before its own first entry is on its slow disk (thesis §6.4,

@@ -40,7 +40,11 @@ MUTANTS = by_name(
         cluster_size=3,
     ),
     Mutant(raft_mutants.sends_early_commit_hints_without_a_majority, 15, "lacks committed"),
-    Mutant(raft_mutants.keeps_the_early_commit_index_of_another_term, 79, "is committed"),
+    Mutant(
+        raft_mutants.keeps_the_early_commit_index_of_another_term,
+        schedule=schedules.leader_replaced_after_a_lost_early_commit_hint,
+        cluster_size=3,
+    ),
     Mutant(
         raft_mutants.truncates_committed_entries,
         1,
