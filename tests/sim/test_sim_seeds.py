@@ -32,7 +32,7 @@ FOUND = {
 }
 """Seeds that once found a bug, with their simulated seconds."""
 
-REPLAYED = (3, 8, 54, 56)
+REPLAYED = (13, 18, 54, 56)
 """Seeds without and with authentication, and with transfers of whole databases."""
 
 
