@@ -33,7 +33,7 @@ _ENDED = "EOF"
 class Acceptor:
     """Makes the protocol of each connection that one listener accepts."""
 
-    __slots__ = ("handshakes", "plain", "secure", "tls", "turns")
+    __slots__ = ("handshakes", "plain", "secure", "starts", "steps", "tls")
 
     def __init__(
         self, plain: Endpoint | None, secure: Endpoint | None, tls: TlsSource | None
@@ -44,8 +44,10 @@ class Acceptor:
         self.tls = tls
         self.handshakes = Evictable()
         """TLS handshakes in progress."""
-        self.turns = None if secure is None else secure.turns.separate()
-        """For the steps of handshakes."""
+        self.starts = None if secure is None else secure.turns.separate()
+        """Handshakes that wait to begin. Their time limit doesn't run yet."""
+        self.steps = None if secure is None else secure.turns.separate()
+        """Input of handshakes in progress, which doesn't wait for those."""
 
     def __call__(self) -> ProtocolDetector:
         return ProtocolDetector(self)
@@ -109,19 +111,19 @@ class ProtocolDetector(asyncio.Protocol):
 
     def _begin_handshake(self, hello: bytes) -> None:
         acceptor = self._acceptor
-        assert self._transport is not None and acceptor.turns is not None and acceptor.secure
+        assert self._transport is not None and acceptor.starts is not None and acceptor.secure
         self._transport.pause_reading()
         self._has_hello = True
         self._endpoint = acceptor.secure
         self._cancel_deadline()
         self._server_name = server_name_of(hello)
-        acceptor.turns.add(self._start_task)
+        acceptor.starts.add(self._start_task)
 
     def _start_task(self) -> None:
         acceptor = self._acceptor
-        assert acceptor.tls is not None and acceptor.turns is not None
-        acceptor.turns.charge_task()
-        self._task = self._endpoint.loop.create_task(self._handshake(acceptor.tls, acceptor.turns))
+        assert acceptor.tls is not None and acceptor.starts and acceptor.steps
+        acceptor.starts.is_over = True  # one per iteration, as connections are accepted
+        self._task = self._endpoint.loop.create_task(self._handshake(acceptor.tls, acceptor.steps))
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
