@@ -13,6 +13,7 @@ from typing import Any
 import jwt
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509 import load_pem_x509_certificate
+from jwt.utils import base64url_decode
 
 from kvserver import errors
 from kvserver.auth.identity import Identity
@@ -80,6 +81,11 @@ class JwtTokens:
 
     def _check(self, token: str) -> tuple[Identity, float]:
         try:
+            # PyJWT parses before it verifies, and a forged megabyte would block the event loop.
+            signed, _, signature = token.encode().rpartition(b".")
+            algorithm = jwt.get_algorithm_by_name(self._method)
+            if not algorithm.verify(signed, self._verify_key, base64url_decode(signature)):
+                raise errors.InvalidAuthToken
             claims = self._jwt.decode(token, self._verify_key, algorithms=[self._method])
         except (jwt.PyJWTError, ValueError, RecursionError):
             raise errors.InvalidAuthToken from None

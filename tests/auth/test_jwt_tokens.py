@@ -256,3 +256,16 @@ def test_public_key_can_be_in_a_certificate(make: Make, files: dict[str, bytes])
     files["cert"], files["cert.key"] = identity.certificate, identity.key
     tokens = make("jwt,sign-method=ES256,pub-key=cert,priv-key=cert.key")
     assert tokens.sign("alice", 1)
+
+
+def test_long_token_is_only_parsed_if_its_signature_is_valid(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokens = make("jwt,sign-method=HS256,priv-key=secret")
+    name = "u" * 100_000
+    token = tokens.sign(name, 1)
+    assert token is not None
+    assert tokens.resolve(token, 1, 0).username == name
+    monkeypatch.setattr(jwt.PyJWT, "decode", lambda *_, **__: pytest.fail("it was parsed"))
+    with pytest.raises(errors.InvalidAuthToken):
+        tokens.resolve("A" + token, 1, 0)
