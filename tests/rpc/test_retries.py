@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,12 +13,29 @@ from kvserver import errors
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.election_pb2 import CampaignRequest
 from kvserver.proto.lock_pb2 import LockRequest, UnlockRequest
+from kvserver.rpc.access import Access
+from kvserver.rpc.in_process import LocalCall
 from kvserver.rpc.retries import REPEATED_TEXTS
+from kvserver.transport import Peer
 from tests.rpc.member import SECONDS_MAX, Asker, refusal
 from tests.support.servers_proc import keydeck_server, running, wait_until
 from tests.transport.running import H2Client, message
 
 pytestmark = pytest.mark.processes
+
+
+async def test_timeout_of_a_write_that_waited_for_its_token_is_no_invalid_token() -> None:
+    async def readable() -> None:
+        """The token's entry is applied."""
+
+    async def write(call: Any, body: bytes) -> bytes:
+        raise errors.Timeout
+
+    member: Any = SimpleNamespace(reads=SimpleNamespace(readable=readable))
+    checker: Any = SimpleNamespace(store=None)
+    call = LocalCall({}, Peer("test"))
+    await Access(checker, member, False, None)._run_later(write, call, b"")
+    assert str(call.future.exception()) == errors.Timeout.message
 
 
 async def test_lock_that_is_not_cancelled_at_its_deadline_ends_with_unavailable(

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvserver.app import bootstrap
+from kvserver.app import bootstrap, services
 from kvserver.apply.applier import Applier
 from kvserver.member.loop import MemberLoop
 from kvserver.member.reads import ReadIndexQueue
@@ -22,6 +22,7 @@ from kvserver.raft.plan import AppendEntries
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.event import Event
 from kvserver.storage.mvcc.store import Store
+from kvserver.transport import grpc_stream
 from kvserver.watch.hub import WatchHub
 from kvserver.watch.watcher import Watcher
 from tests.sim.mutants.plant import Plant
@@ -116,6 +117,12 @@ def entry_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bootstrap, "_reopen", one_too_early)
 
 
+def early_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Writes end with DEADLINE_EXCEEDED before their deadline, so that clients repeat them."""
+    monkeypatch.setattr(services, "mark_writes", lambda methods: None)
+    monkeypatch.setattr(grpc_stream, "expiry_seconds", lambda method, seconds: seconds - 0.015)
+
+
 MEMBER_MUTANTS: dict[str, Plant] = {
     plant.__name__: plant
     for plant in (
@@ -127,5 +134,6 @@ MEMBER_MUTANTS: dict[str, Plant] = {
         watch_past_compaction,
         returning_lease,
         entry_applied_twice,
+        early_deadlines,
     )
 }
