@@ -6,7 +6,7 @@ from kvserver.errors import FatalError
 
 WAYS_OUT = (
     "Remove this member from its cluster and add it again with an empty data directory, or restore "
-    "a backup. If you have neither, `kvutl snapshot restore DATA-DIR/member/snap/db "
+    "a snapshot. If you can do neither, `kvutl snapshot restore DATA-DIR/member/snap/db "
     "--skip-hash-check --data-dir NEW` makes a new cluster of this member's database, which may "
     "lack the latest writes."
 )
