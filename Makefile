@@ -14,7 +14,7 @@ PACKAGES := -c constraints.txt --config-settings editable_mode=compat -e '.[test
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run cluster tools test quick processes alone check lock compile bench bench-kubernetes chaos takeover sim fuzz proto image manifests clean
+.PHONY: run cluster tools test quick processes alone check lock compile bench bench-kubernetes chaos differential takeover sim fuzz proto image manifests clean
 
 # uv takes a tenth of pip's time, but doesn't read pip's configuration: if it fails, pip is tried.
 $(STAMP): pyproject.toml constraints.txt
@@ -85,6 +85,11 @@ chaos: $(STAMP)
 # Clusters of etcd 3.4 to 3.7 replaced by Keydeck and back: MINUTES=10 with new seeds; SEED=n replays one.
 takeover: $(STAMP)
 	$(PY) -m tests.support.takeover $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
+
+# Odd requests for a cluster of etcd and Keydeck, whose members must stay equal: MINUTES=5 SEED=… ETCD=3.5
+differential: $(STAMP)
+	$(PY) -m tests.support.differential $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
+		$(if $(ETCD),--etcd $(ETCD))
 
 # SEED=n replays one run; HOURS=1, MINUTES=5 or RUNS=100 hunt over fresh seeds until one fails (GO_ON=1:
 # and beyond), JOBS=2 on two cores. COMPILED=1 compiles the server's busiest modules and runs them.

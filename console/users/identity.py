@@ -24,4 +24,4 @@ def certificate_name(cluster: Cluster) -> str:
     except ValueError:
         return ""
     names = subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return str(names[0].value) if names else ""
+    return str(names[-1].value) if names else ""

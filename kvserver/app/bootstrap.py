@@ -8,7 +8,7 @@ entries after the applied index again, like any others.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -318,7 +318,7 @@ def _conf_state(backend: FileBackend, snapshot: Snapshot | None) -> ConfState:
 
 
 def make_state(
-    backend: FileBackend, auth: AuthStore, config: Config, joined_members: Iterable[Member]
+    backend: FileBackend, membership: Membership, auth: AuthStore, config: Config
 ) -> StateMachines:
     """The state machines, without their contents."""
     lessor = Lessor(
@@ -327,5 +327,4 @@ def make_state(
     )
     store = Store(backend, lessor)
     store.compactions.batch_revisions = config.compaction_batch_limit
-    membership = Membership(backend, config.max_learners, joined_members)
     return StateMachines(store, lessor, Alarms(backend), membership, auth)

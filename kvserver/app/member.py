@@ -83,8 +83,9 @@ class Core:
         self.recovered = recovered
         self.bcrypt_cost = config.bcrypt_cost if config.bcrypt_cost in COSTS else COST_DEFAULT
         runtime = Runtime(deps.loop, deps.clock, deps.log, config, Wakeup(deps.loop))
-        auth = self._make_auth(deps)
-        state = make_state(recovered.backend, auth, config, recovered.known_members)
+        membership = Membership(recovered.backend, config.max_learners, recovered.known_members)
+        auth = self._make_auth(deps, membership)
+        state = make_state(recovered.backend, membership, auth, config)
         interrupted_compaction = state.restore(recovered.backend)
         node = self._make_node(deps)
         disk = Disk(
@@ -110,7 +111,7 @@ class Core:
         self.cluster = ClusterMember(runtime, member, network)
         self.periodic = PeriodicTasks(runtime, member, storage, deps.lag_probe_seconds)
 
-    def _make_auth(self, deps: Dependencies) -> AuthStore:
+    def _make_auth(self, deps: Dependencies, membership: Membership) -> AuthStore:
         config, cost = self.config, self.bcrypt_cost
         tokens = make_tokens(
             config.auth_token,
@@ -122,7 +123,10 @@ class Core:
             warn=deps.log.warn,
         )
         return AuthStore(
-            self.recovered.backend, tokens, lambda password: deps.hash_password(password, cost)
+            self.recovered.backend,
+            tokens,
+            lambda password: deps.hash_password(password, cost),
+            membership.rules_version,
         )
 
     def _make_node(self, deps: Dependencies) -> RawNode:

@@ -10,13 +10,15 @@ of etcd members.
 from __future__ import annotations
 
 import base64
-import binascii
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
 from kvserver.apply.command import Kind
 from kvserver.auth import AuthStore, Checker, Identity
+from kvserver.auth.passwords import PasswordTooLong
 from kvserver.proto import internal_pb2, rpc_pb2
+from kvserver.storage.mvcc.kv_codec import length_delimited
 
 ADMIN_KINDS: Final = frozenset(
     {
@@ -36,6 +38,7 @@ ADMIN_KINDS: Final = frozenset(
     }
 )
 KEY_KINDS: Final = frozenset({Kind.PUT, Kind.DELETE_RANGE, Kind.TXN, Kind.LEASE_REVOKE})
+BASE64: Final = re.compile("[A-Za-z0-9+/]*={0,2}")
 
 
 class AuthApplier:
@@ -125,11 +128,10 @@ class AuthApplier:
         return b""
 
     def _user_get(self, request: rpc_pb2.AuthUserGetRequest) -> bytes:
-        roles = self.store.roles_of(request.name)
-        return rpc_pb2.AuthUserGetResponse(roles=roles).SerializeToString()
+        return _names(self.store.roles_of(request.name))
 
     def _user_list(self, request: rpc_pb2.AuthUserListRequest) -> bytes:
-        return rpc_pb2.AuthUserListResponse(users=self.store.user_names()).SerializeToString()
+        return _names(self.store.user_names())
 
     def _user_change_password(self, request: rpc_pb2.AuthUserChangePasswordRequest) -> bytes:
         hashed = self._hash(request.password, request.hashedPassword)
@@ -144,15 +146,16 @@ class AuthApplier:
         self.store.revoke_role(request.name, request.role)
         return b""
 
-    def _hash(self, password: str, hashed: str) -> bytes:
-        """The password hash in the entry. Entries of old releases contain the password instead,
-        which is hashed here (§1)."""
-        if password and not hashed:
-            return self.store.hash_password(password)
-        try:
-            return base64.b64decode(hashed)
-        except binascii.Error:
-            return b""  # matches no password
+    def _hash(self, password: str, hashed: str) -> bytes | None:
+        """The password hash in the entry; None if it is invalid. Entries of etcd 3.4 contain the
+        password instead, which may be empty and is hashed here (§1)."""
+        if not hashed and (password or self.store.rules_version() < (3, 5)):
+            try:
+                return self.store.hash_password(password)
+            except PasswordTooLong:
+                return None
+        text = hashed.replace("\r", "").replace("\n", "")  # all that Go's decoder skips
+        return base64.b64decode(text) if len(text) % 4 == 0 and BASE64.fullmatch(text) else None
 
     # -- roles
 
@@ -169,7 +172,7 @@ class AuthApplier:
         return rpc_pb2.AuthRoleGetResponse(perm=granted).SerializeToString()
 
     def _role_list(self, request: rpc_pb2.AuthRoleListRequest) -> bytes:
-        return rpc_pb2.AuthRoleListResponse(roles=self.store.role_names()).SerializeToString()
+        return _names(self.store.role_names())
 
     def _role_grant_permission(self, request: rpc_pb2.AuthRoleGrantPermissionRequest) -> bytes:
         given = request.perm if request.HasField("perm") else None
@@ -179,3 +182,9 @@ class AuthApplier:
     def _role_revoke_permission(self, request: rpc_pb2.AuthRoleRevokePermissionRequest) -> bytes:
         self.store.revoke_permission(request.role, request.key, request.range_end)
         return b""
+
+
+def _names(names: list[str]) -> bytes:
+    """Field 2 of a response. Protobuf would reject names that aren't UTF-8."""
+    encoded = [name.encode("utf-8", "surrogateescape") for name in names]
+    return b"".join([length_delimited(b"\x12", name) for name in encoded])

@@ -24,9 +24,8 @@ class Checker:
     def permit(self, identity: Identity, request: Any) -> None:
         """Raise an error unless every required range is granted.
 
-        A request that requires nothing needs valid credentials only. The revocation of a lease
-        follows etcd's rules for applied entries: a user with the role root is allowed at any
-        revision, and a lease without keys needs no permission.
+        A request that requires nothing, such as an empty transaction or the revocation of a lease
+        without keys, needs no credentials. A user with the role root may revoke at any revision.
         """
         store = self.store
         if not store.is_enabled:
@@ -38,8 +37,7 @@ class Checker:
             if not rights.is_root and not rights.allow(READ, request.key, request.range_end):
                 raise errors.PermissionDenied
             return
-        is_revocation = kind is rpc_pb2.LeaseRevokeRequest
-        if is_revocation and store.is_admin(identity.username):
+        if kind is rpc_pb2.LeaseRevokeRequest and store.is_admin(identity.username):
             return
         rights = None
         for is_write, key, range_end in demands(request, partial(self._keys_to_check, identity)):
@@ -49,8 +47,6 @@ class Checker:
                     return
             if not rights.allow(is_write, key, range_end):
                 raise errors.PermissionDenied
-        if rights is None and not is_revocation:
-            store.check_revision(identity)
 
     def _keys_to_check(self, identity: Identity, lease_id: int) -> Sequence[bytes]:
         """At most two keys of a lease. A user who may read or write them may do so with all."""

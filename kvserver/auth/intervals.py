@@ -20,11 +20,14 @@ class Intervals:
     __slots__ = ("_ends", "_firsts", "_open_from")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
-        """From (key, range_end) pairs. A range whose end comes before its key is empty."""
+        """From (key, range_end) pairs. Old releases stored grants without a key, and with an end
+        before their key; they contain nothing."""
         self._firsts: list[bytes] = []
         self._ends: list[bytes] = []
         self._open_from: bytes | None = None
         for first, end in sorted(ranges):
+            if not first:
+                continue
             if end == OPEN_END:
                 self._add_open(first)
             else:
@@ -48,8 +51,7 @@ class Intervals:
             self._ends.append(end)
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """Whether the set contains every key of [key, range_end). An inverted range contains no
-        key, but as in etcd its first key must be in the set."""
+        """Whether the set contains every key of [key, range_end), which isn't inverted."""
         if self._open_from is not None and key >= self._open_from:
             return True
         if range_end == OPEN_END:

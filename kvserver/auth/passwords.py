@@ -21,7 +21,7 @@ class PasswordTooLong(RequestError):
 
 def hash_password(password: str, cost: int) -> bytes:
     """Raises `PasswordTooLong`."""
-    encoded = password.encode()
+    encoded = password.encode("utf-8", "surrogateescape")
     if len(encoded) > PASSWORD_BYTES_MAX:
         raise PasswordTooLong
     return bcrypt.hashpw(encoded, bcrypt.gensalt(cost, b"2a"))

@@ -15,10 +15,12 @@ from typing import Protocol
 from kvserver import errors
 from kvserver.auth.identity import NOBODY, ROOT, Identity
 from kvserver.auth.intervals import OPEN_END, is_valid_grant
+from kvserver.auth.permission_order import with_permission
 from kvserver.auth.tokens import Tokens
 from kvserver.auth.user_permissions import READWRITE, Rights
 from kvserver.limits import AUTH_NAME_BYTES_MAX
 from kvserver.proto import auth_pb2
+from kvserver.version import OWN_MINOR
 
 FLAGS, USERS, ROLES = "auth", "authUsers", "authRoles"
 ENABLED, REVISION = b"authEnabled", b"authRevision"
@@ -50,8 +52,14 @@ class AuthStore:
     """`is_enabled` is a plain attribute, because every put reads it."""
 
     def __init__(
-        self, tables: Tables, tokens: Tokens, hash_password: Callable[[str], bytes]
+        self,
+        tables: Tables,
+        tokens: Tokens,
+        hash_password: Callable[[str], bytes],
+        rules_version: Callable[[], tuple[int, int]] = lambda: OWN_MINOR,
     ) -> None:
+        self.rules_version = rules_version
+        """The etcd release to follow where releases differ."""
         self.is_enabled = False
         self.revision = FIRST_REVISION
         self.tokens = tokens
@@ -98,7 +106,7 @@ class AuthStore:
 
     def has_role(self, name: str, role: str) -> bool:
         user = self._users.get(name)
-        return user is not None and role in user.roles
+        return user is not None and _bytes(role) in user.roles
 
     def user(self, name: str) -> auth_pb2.User | None:
         """The stored user. Callers must not change it."""
@@ -119,12 +127,11 @@ class AuthStore:
         return found
 
     def _rights_of(self, name: str) -> Rights:
-        user = self._users.get(name)
-        if user is None:
+        if name not in self._users:
             raise errors.PermissionDenied
-        granted = [self._roles[role] for role in user.roles if role in self._roles]
+        granted = [self._roles[role] for role in self.roles_of(name) if role in self._roles]
         permissions = (p for role in granted for p in role.keyPermission)
-        return Rights(ROOT in user.roles, permissions)
+        return Rights(self.is_admin(name), permissions, self.rules_version)
 
     # -- on and off
 
@@ -149,28 +156,27 @@ class AuthStore:
         self._bump()
 
     def authenticate(self, name: str, prefix: str, index: int) -> str:
-        """The token of a user whose password the proposing member has checked."""
+        """The token of a user whose password the proposing member has checked. It ends with the
+        index before the entry's, or in etcd 3.4 with that of the entry (§7.1)."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)
-        if user is None:
+        if user is None or user.options.no_password:
             raise errors.AuthFailed
-        if user.options.no_password:
-            raise NoPasswordUser
-        return self.tokens.assign(name, prefix, index)
+        return self.tokens.assign(name, prefix, index - (self.rules_version() >= (3, 5)))
 
     # -- users
 
-    def add_user(self, name: str, password_hash: bytes, no_password: bool) -> None:
+    def add_user(self, name: str, password_hash: bytes | None, no_password: bool) -> None:
+        """`password_hash` is None if the entry has an invalid one."""
         if not name:
             raise errors.UserEmpty
         if name in self._users:
             raise errors.UserAlreadyExist
-        _refuse_long(name)
+        check_name(name)
         user = auth_pb2.User(name=_bytes(name))
         user.options.no_password = no_password  # set even when false, as etcd stores it
-        if not no_password:
-            user.password = password_hash
+        _set_password(user, password_hash)
         self._save_user(name, user)
         self._bump()
 
@@ -183,10 +189,9 @@ class AuthStore:
         self.tokens.drop_user(name)
         self._bump()
 
-    def change_password(self, name: str, password_hash: bytes) -> None:
-        """A no-password user gets the hash but keeps its option (§1)."""
+    def change_password(self, name: str, password_hash: bytes | None) -> None:
         user = self._existing_user(name)
-        user.password = password_hash
+        _set_password(user, password_hash)
         self._save_user(name, user)
         self.tokens.drop_user(name)
         self._bump()
@@ -195,9 +200,9 @@ class AuthStore:
         user = self._existing_user(name)
         if role != ROOT and role not in self._roles:
             raise errors.RoleNotFound
-        if role in user.roles:
-            return  # no news, no revision
-        user.roles[:] = sorted([*user.roles, role])
+        if _bytes(role) in user.roles:
+            return  # no change, no revision
+        user.roles[:] = sorted([*user.roles, _bytes(role)])
         self._save_user(name, user)
         self._bump()
 
@@ -205,18 +210,17 @@ class AuthStore:
         if self.is_enabled and name == ROOT and role == ROOT:
             raise errors.InvalidAuthMgmt
         user = self._existing_user(name)
-        if role not in user.roles:
+        if _bytes(role) not in user.roles:
             raise errors.RoleNotGranted
-        user.roles.remove(role)
+        user.roles.remove(_bytes(role))
         self._save_user(name, user)
         self._bump()
 
     def roles_of(self, name: str) -> list[str]:
-        return list(self._existing_user(name).roles)
+        return list(map(_text, self._existing_user(name).roles))
 
     def user_names(self) -> list[str]:
-        """Sorted by code points, which is also the order of the names' bytes."""
-        return sorted(self._users)
+        return sorted(self._users, key=_bytes)
 
     # -- roles
 
@@ -225,7 +229,7 @@ class AuthStore:
             raise errors.RoleEmpty
         if name in self._roles:
             raise errors.RoleAlreadyExist
-        _refuse_long(name)
+        check_name(name)
         self._save_role(name, auth_pb2.Role(name=_bytes(name)))
         self._bump()
 
@@ -237,23 +241,23 @@ class AuthStore:
         del self._roles[name]
         self._tables.delete(ROLES, _bytes(name))
         for holder, user in self._users.items():
-            if name in user.roles:
-                user.roles.remove(name)
+            if _bytes(name) in user.roles:
+                user.roles.remove(_bytes(name))
                 self._save_user(holder, user)
         self._bump()
 
     def grant_permission(self, name: str, permission: auth_pb2.Permission | None) -> None:
-        """Grant a permission on a range. It replaces one on exactly the same range (spec/auth.md
-        §4)."""
-        if permission is None:
-            raise errors.PermissionNotGiven
+        """Grant a permission on a range. As in etcd, it replaces only the first permission with its
+        key, if that has the same end (spec/auth.md §4)."""
+        permission = checked_permission(permission)
         role = self._existing_role(name)
-        if not is_valid_grant(permission.key, permission.range_end):
-            raise errors.InvalidAuthMgmt
-        others = [p for p in role.keyPermission if _place(p) != _place(permission)]
-        granted = sorted([*others, permission], key=_place)
-        changed = auth_pb2.Role(name=role.name, keyPermission=granted)
-        self._save_role(name, changed)
+        granted = list(role.keyPermission)
+        first = next((p for p in granted if p.key == permission.key), None)
+        if first is not None and first.range_end == permission.range_end:
+            first.permType = permission.permType
+        else:
+            granted = with_permission(granted, permission)
+        self._save_role(name, auth_pb2.Role(name=role.name, keyPermission=granted))
         self._bump()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
@@ -273,7 +277,7 @@ class AuthStore:
         return list(role.keyPermission)
 
     def role_names(self) -> list[str]:
-        return sorted(self._roles)
+        return sorted(self._roles, key=_bytes)
 
     # -- the rest
 
@@ -306,7 +310,26 @@ class AuthStore:
         self._tables.put(FLAGS, REVISION, revision.to_bytes(8, "big"))
 
 
-def _refuse_long(name: str) -> None:
+def checked_permission(permission: auth_pb2.Permission | None) -> auth_pb2.Permission:
+    """A permission that may be granted, without unknown fields."""
+    if permission is None:
+        raise errors.PermissionNotGiven
+    key, range_end = _place(permission)
+    if not is_valid_grant(key, range_end):
+        raise errors.InvalidAuthMgmt
+    return auth_pb2.Permission(permType=permission.permType, key=key, range_end=range_end)
+
+
+def _set_password(user: auth_pb2.User, password_hash: bytes | None) -> None:
+    if user.options.no_password:
+        user.password = b""
+    elif password_hash is None:
+        raise NoPasswordUser  # etcd's error, although its text doesn't fit
+    else:
+        user.password = password_hash
+
+
+def check_name(name: str) -> None:
     if len(_bytes(name)) > AUTH_NAME_BYTES_MAX:
         raise NameTooLong
 

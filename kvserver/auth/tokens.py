@@ -61,7 +61,8 @@ class NoTokens:
 
 
 class SimpleTokens:
-    """Random letters, a dot and the index of the entry that made the token; in memory only.
+    """Random letters, a dot and a log index: that of the entry that made the token, or the one
+    before it. In memory only.
 
     The lifetime slides with each use on this member (§7.1). Use moves a token to the end of the
     table, so those that have expired are always at its beginning: no timer is needed.
@@ -103,7 +104,7 @@ class SimpleTokens:
         parts = token.split(".")
         digits = parts[-1]
         is_index = digits.isascii() and digits.isdigit() and len(digits) <= UINT64_DIGITS_MAX
-        if len(parts) == 2 and is_index and int(digits) > applied_index:
+        if len(parts) == 2 and is_index and int(digits) >= applied_index:
             return TokenAhead()
         return errors.InvalidAuthToken()
 

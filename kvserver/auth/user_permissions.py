@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
-from kvserver.auth.intervals import Intervals
+from kvserver.auth.intervals import OPEN_END, Intervals
+from kvserver.auth.inverted_ranges import GrantTree
 from kvserver.proto import auth_pb2
 
 READ, WRITE, READWRITE = 0, 1, 2
@@ -13,13 +14,33 @@ READ, WRITE, READWRITE = 0, 1, 2
 class Rights:
     """Derived from the auth store at one revision. WRITE never implies READ."""
 
-    __slots__ = ("is_root", "read", "write")
+    __slots__ = ("_grants", "_rules_version", "_trees", "is_root", "read", "write")
 
-    def __init__(self, is_root: bool, permissions: Iterable[auth_pb2.Permission]) -> None:
+    def __init__(
+        self,
+        is_root: bool,
+        permissions: Iterable[auth_pb2.Permission],
+        rules_version: Callable[[], tuple[int, int]],
+    ) -> None:
         self.is_root = is_root
         granted = [(p.permType, (p.key, p.range_end)) for p in permissions]
-        self.read = Intervals(pair for kind, pair in granted if kind in (READ, READWRITE))
-        self.write = Intervals(pair for kind, pair in granted if kind in (WRITE, READWRITE))
+        self._grants = {
+            False: [pair for kind, pair in granted if kind in (READ, READWRITE)],
+            True: [pair for kind, pair in granted if kind in (WRITE, READWRITE)],
+        }
+        self.read = Intervals(self._grants[False])
+        self.write = Intervals(self._grants[True])
+        self._rules_version = rules_version
+        self._trees: dict[tuple[bool, bool], GrantTree] = {}
 
     def allow(self, is_write: bool, key: bytes, range_end: bytes) -> bool:
+        if range_end and range_end <= key and range_end != OPEN_END:
+            return self._tree(is_write).allows(key, range_end)
         return (self.write if is_write else self.read).covers(key, range_end)
+
+    def _tree(self, is_write: bool) -> GrantTree:
+        orders_by_end = self._rules_version() >= (3, 7)
+        if (is_write, orders_by_end) not in self._trees:
+            tree = GrantTree(self._grants[is_write], orders_by_end=orders_by_end)
+            self._trees[is_write, orders_by_end] = tree
+        return self._trees[is_write, orders_by_end]

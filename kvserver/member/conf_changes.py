@@ -12,6 +12,7 @@ from kvserver.membership.codec import decode_conf_context
 from kvserver.membership.types import Member
 from kvserver.raft import ConfChange, ConfState, Entry, RawNode
 from kvserver.raft.codec import decode_conf_change
+from kvserver.raft.errors import MalformedMessage
 
 
 class AppliedConfChange(NamedTuple):
@@ -39,6 +40,17 @@ def apply_conf_change(entry: Entry, node: RawNode, membership: Membership) -> Ap
         refusal = error
         change = change._replace(node_id=0)
     return AppliedConfChange(change.id, node.apply_conf_change(change), refusal)
+
+
+def is_readable_conf_change(entry: Entry) -> bool:
+    """Whether `apply_conf_change` can decode the entry."""
+    try:
+        change = decode_conf_change(entry)
+        if isinstance(change, ConfChange) and int(change.type) != REMOVE:
+            _decode(change, entry.index)
+    except (FatalError, MalformedMessage, ValueError):
+        return False
+    return isinstance(change, ConfChange)
 
 
 def change_membership(change: ConfChange, index: int, membership: Membership) -> None:

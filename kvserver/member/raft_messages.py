@@ -12,11 +12,14 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, Protocol
 
+from kvserver.apply.command import decode_command
+from kvserver.errors import FatalError
 from kvserver.limits import PEER_FOREIGN_PROPOSALS_MAX, PEER_STREAM_MESSAGES_MAX
 from kvserver.member.commit_broadcast import CommitBroadcaster
+from kvserver.member.conf_changes import is_readable_conf_change
 from kvserver.member.runtime import Runtime
 from kvserver.platform import failpoints
-from kvserver.raft import Message, MessageType, ProposalDropped, RawNode, Snapshot
+from kvserver.raft import Entry, EntryType, Message, MessageType, ProposalDropped, RawNode, Snapshot
 from kvserver.raft.errors import DropReason
 from kvserver.raft.plan import InstallSnapshot, SendAfterPersist, SendMessages
 from kvserver.raft.types import SUPPORTS_EARLY_COMMIT
@@ -132,7 +135,14 @@ class RaftMessageQueue:
 
     def _step_proposal(self, message: Message, now: float) -> None:
         """Hold a forwarded proposal while there is no leader (spec/raft.md §8) or during a
-        leadership transfer. Nothing of it was taken, so the next leader may get it."""
+        leadership transfer. Nothing of it was taken, so the next leader may get it.
+
+        The leader drops entries that it can't decode: once committed, they would stop every member.
+        """
+        if self._node.is_leader and not all(map(_is_readable, message.entries)):
+            message = message._replace(entries=tuple(filter(_is_readable, message.entries)))
+            if not message.entries:
+                return
         try:
             self._node.step(message)
         except ProposalDropped as dropped:
@@ -197,3 +207,14 @@ class RaftMessageQueue:
         if messages:
             self._send_now(messages)
         return snapshots
+
+
+def _is_readable(entry: Entry) -> bool:
+    if entry.type != EntryType.NORMAL:
+        return is_readable_conf_change(entry)
+    try:
+        if entry.data:
+            decode_command(entry.data, entry.index)
+    except FatalError:
+        return False
+    return True

@@ -94,6 +94,12 @@ class Membership:
     def voters(self) -> list[Member]:
         return [member for member in self.members() if not member.is_learner]
 
+    def rules_version(self) -> tuple[int, int]:
+        """The etcd release to follow where releases apply an entry differently: the cluster's
+        version, or our own until that is decided."""
+        decided = minor_version(self.version or "") or (0, 0)
+        return decided if decided >= (3, 4) else OWN_MINOR
+
     # -- judging a change, before it is proposed and again when it is applied
 
     def check_change(self, kind: int, member: Member, *, is_promote: bool = False) -> None:

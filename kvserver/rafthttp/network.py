@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections.abc import Sequence
-from urllib.parse import urlsplit
+from ipaddress import IPv6Address
 
 from kvserver.limits import PEER_HEARTBEAT_SECONDS, PEER_IO_SECONDS_MIN, PEER_STABLE_SECONDS
 from kvserver.membership import Membership
@@ -33,6 +34,11 @@ from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_reader import PeerStreamReader, Urls
 
+PEER_URL = re.compile(
+    r"(?:https?|unixs?)://(?:[\w.-]+|\[(?P<ipv6>[\da-fA-F:.]+)(?:%25[\w.-]+)?\]):(?P<port>\d{1,5})"
+    r"|unixs?://[\w./-]+",
+    re.ASCII,
+)
 REMOTES_MAX = 64
 COMPLAINT_SECONDS = 30.0
 COMPLAINT_SECONDS_MIN = 1.0
@@ -348,17 +354,12 @@ def without_stale_acknowledgements(messages: Sequence[Message]) -> Sequence[Mess
 
 
 def is_peer_url(url: str) -> bool:
-    """Scheme, host and port and nothing more (spec/cluster.md §3.1)."""
+    """Scheme, host and port and nothing more (spec/cluster.md §3.1). This is stricter than Python's
+    parser, because etcd members stop at a URL that theirs rejects, such as one that ends in `/`."""
+    found = PEER_URL.fullmatch(url)
     try:
-        parts = urlsplit(url)
-        if parts.scheme in ("unix", "unixs"):
-            return bool(parts.netloc or parts.path)
-        return (
-            parts.scheme in ("http", "https")
-            and bool(parts.hostname)
-            and parts.port is not None
-            and parts.path in ("", "/")
-            and not parts.query
-        )
+        if found is not None and found["ipv6"]:
+            IPv6Address(found["ipv6"])
+        return found is not None and int(found["port"] or 0) <= 0xFFFF
     except ValueError:
         return False

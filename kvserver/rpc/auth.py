@@ -21,7 +21,7 @@ from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.passwords import hash_password, password_matches
-from kvserver.auth.store import NoPasswordUser
+from kvserver.auth.store import NoPasswordUser, check_name, checked_permission
 from kvserver.member.hashing import HashWorker
 from kvserver.member.loop import MemberLoop
 from kvserver.proto import auth_pb2, internal_pb2, rpc_pb2
@@ -100,11 +100,7 @@ class AuthService:
     def _write(self, kind: Kind, message: type[Message]) -> Handler:
         def handler(call: AnyCall, body: bytes) -> None:
             request = parse(message, body)
-            if isinstance(request, rpc_pb2.AuthRoleGrantPermissionRequest) and (
-                not request.HasField("perm")
-            ):
-                raise errors.PermissionNotGiven  # old releases die of such an entry (§4)
-            self._member.proposals.propose(kind, request, call, self._access.identity(call))
+            self._propose(kind, request, call, self._access.identity(call))
 
         return handler
 
@@ -141,8 +137,7 @@ class AuthService:
         kind = Kind.AUTH_USER_CHANGE_PASSWORD
         if request.password:
             self._start(call, self._hash_and_propose, kind, request, identity)
-        else:  # an empty hash: this user cannot log in any more (§1)
-            request.hashedPassword = ""
+        else:  # with the client's own hash; with an empty one, this user cannot log in (§1)
             self._propose(kind, request, call, identity)
 
     async def _hash_and_propose(
@@ -155,7 +150,17 @@ class AuthService:
         request.hashedPassword = base64.b64encode(hashed).decode()
         self._propose(kind, request, call, identity)
 
-    def _propose(self, kind: Kind, request: Message, call: AnyCall, identity: Identity) -> None:
+    def _propose(self, kind: Kind, request: Any, call: AnyCall, identity: Identity) -> None:
+        """Requests that stop etcd members, or that old ones apply although they are invalid, must
+        not reach the log (§4)."""
+        try:
+            if kind is Kind.AUTH_ROLE_GRANT_PERMISSION:
+                checked_permission(request.perm if request.HasField("perm") else None)
+            elif kind in (Kind.AUTH_USER_ADD, Kind.AUTH_ROLE_ADD):
+                check_name(request.name)
+        except errors.RequestError:
+            self._access.checker.permit_admin(identity)  # this error comes first
+            raise
         self._member.proposals.propose(kind, request, call, identity)
 
     # -- logging in

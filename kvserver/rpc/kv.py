@@ -21,7 +21,7 @@ from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import answer_late
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import plain_get, plain_put, plain_txn
+from kvserver.proto.plain import PlainTxn, plain_get, plain_put, plain_txn
 from kvserver.rpc.access import Access
 from kvserver.rpc.in_process import AnyCall, AnyStream
 from kvserver.rpc.interceptors import Interceptor, UnaryHandler, parse
@@ -29,6 +29,7 @@ from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.rpc.read_times import ReadTimes
 from kvserver.storage.mvcc.range import check_range
 from kvserver.storage.mvcc.range_stream import check_range_stream
+from kvserver.storage.mvcc.txn import check_revision
 from kvserver.storage.mvcc.txn_check import (
     check_delete,
     check_put,
@@ -114,6 +115,8 @@ class KVService:
         plain = plain_txn(body) if self._txn_ops_max > 0 else None
         if plain is not None and not self._applier.is_near_quota:
             identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
+            if identity is not NOBODY and plain.otherwise_get:
+                self._check_ranges(call, plain)
             self._writes.propose(Kind.TXN, plain, call, identity)
             return None
         arrived = self._times.now()
@@ -126,8 +129,21 @@ class KVService:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))
+        self._check_ranges(call, request)
         self._writes.propose(Kind.TXN, request, call, self._access.identity(call))
         return None
+
+    def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
+        """etcd members before 3.7 drop the ranges from a transaction of another member. They would
+        apply its writes although a range makes it fail here (spec/raft-wire.md W4)."""
+        if self._member.membership.rules_version() >= (3, 7):
+            return
+        txn = request.message() if isinstance(request, PlainTxn) else request
+        for op in (*txn.success, *txn.failure):
+            if op.HasField("request_range"):
+                read = op.request_range
+                self._access.permit(call, read)
+                check_revision(self._store, read.revision)
 
     def _read_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest, arrived: float) -> bytes | None:
         try:

@@ -71,10 +71,13 @@ class MemberChanges:
             await self._propose(ConfChangeType.REMOVE_NODE, number, b"")
 
     async def update(self, number: int, peer_urls: Sequence[str]) -> None:
-        changed = Member(number, _checked(peer_urls))
+        urls = _checked(peer_urls)
         async with self._lock:
-            if self._membership.get(number) is None:
+            known = self._membership.get(number)
+            if known is None:
                 raise errors.MemberNotFound
+            # Without the flag, older etcd members would list a learner as a voter.
+            changed = Member(number, urls, is_learner=known.is_learner)
             await self._propose(ConfChangeType.UPDATE_NODE, number, encode_conf_context(changed))
 
     async def promote(self, number: int) -> None:

@@ -14,17 +14,14 @@ from typing import Any
 
 from kvserver.tls.settings import TlsError, read_file
 from kvserver.transport import TlsRefused
+from kvserver.transport.peer import common_name_of
 
 Leaf = Mapping[str, Any]
 _PEM = b"-----BEGIN"
 
 
 def common_name(leaf: Leaf) -> str:
-    for relative_name in leaf.get("subject", ()):
-        for key, value in relative_name:
-            if key == "commonName":
-                return str(value)
-    return ""
+    return common_name_of(leaf) or ""
 
 
 def dns_names(leaf: Leaf) -> list[str]:

@@ -46,16 +46,17 @@ def _host(name: tuple[Any, ...]) -> str:
     return str(name[0]).removeprefix(_IPV4_IN_IPV6)
 
 
-def _common_name(certificate: Any) -> str | None:
-    for relative_name in (certificate or {}).get("subject", ()):
-        for key, value in relative_name:
-            if key == "commonName":
-                return str(value)
-    return None
+def common_name_of(certificate: Any) -> str | None:
+    """The last common name of the subject, which is the one that Go reads."""
+    subject = (certificate or {}).get("subject", ())
+    names = [
+        value for relative_name in subject for key, value in relative_name if key == "commonName"
+    ]
+    return str(names[-1]) if names else None
 
 
 def peer_of(address: str, tls: ssl.SSLObject | None) -> Peer:
     if tls is None:
         return Peer(address)
     certificate = tls.getpeercert() or None
-    return Peer(address, True, _common_name(certificate), certificate)
+    return Peer(address, True, common_name_of(certificate), certificate)

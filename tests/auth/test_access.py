@@ -48,6 +48,9 @@ class FakeCall:
     def fail(self, code: int, message: str) -> None:
         self.answers.append(message)
 
+    def fail_with(self, error: BaseException) -> None:
+        self.answers.append(str(error))
+
 
 def call_of(common_name: str | None = None, path: str = MEMBER_LIST, **metadata: str) -> Any:
     fields = {name.replace("_", "-"): value for name, value in metadata.items()}
@@ -154,7 +157,7 @@ async def test_lagging_member_waits_for_the_entry_of_a_token() -> None:
 
     async def readable() -> None:
         member.applied_index = 7
-        rig.store.tokens.assign("u", "x", 7)
+        rig.store.tokens.assign("u", "x", 6)
 
     member.readable = readable  # type: ignore[method-assign]
     assert await answered(member, rig, call) == [b"u"]

@@ -57,7 +57,7 @@ STEPS: list[tuple[Kind, Any, Any]] = [
     (
         Kind.AUTHENTICATE,
         internal_pb2.InternalAuthenticateRequest(name="n", simple_token="letters"),
-        rpc.AuthenticateResponse(token="letters.77"),
+        rpc.AuthenticateResponse(token="letters.76"),
     ),
     (Kind.AUTH_USER_REVOKE_ROLE, rpc.AuthUserRevokeRoleRequest(name="n", role="s"), None),
     (Kind.AUTH_ROLE_DELETE, rpc.AuthRoleDeleteRequest(role="s"), None),

@@ -129,9 +129,7 @@ class AuthMachine(RuleBasedStateMachine):
         for name, permissions in model.roles.items():
             if name != "root":
                 stored = store.permissions_of(name)
-                places = [(p.key, p.range_end) for p in stored]
-                assert places == sorted(permissions)
-                assert {(p.key, p.range_end): p.permType for p in stored} == permissions
+                assert [((p.key, p.range_end), p.permType) for p in stored] == permissions
         resolved = {}
         for token in list(model.tokens) + [f"t.{number}" for number in range(self.index + 1)]:
             try:

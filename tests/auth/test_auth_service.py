@@ -142,7 +142,7 @@ async def test_login_is_repeated_if_users_change_meanwhile(served: Served) -> No
     served.member.before_apply = change
     token = await served.token("u")
     assert len(served.member.proposed) == 3
-    assert token.endswith(f".{served.member.applied_index}")
+    assert token.endswith(f".{served.member.applied_index - 1}")
 
 
 async def test_password_changed_during_a_login_is_used(served: Served) -> None:

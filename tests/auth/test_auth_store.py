@@ -8,7 +8,6 @@ import pytest
 
 from kvserver import errors
 from kvserver.auth import AuthStore, Identity
-from kvserver.auth.store import NoPasswordUser
 from kvserver.proto import auth_pb2
 from tests.auth.rig import DictTables, Now, Rig, SimpleTokens, make_store, permission
 
@@ -94,7 +93,7 @@ REFUSALS: dict[str, tuple[Change, type[errors.RequestError]]] = {
     "permissions of no role": (lambda s: s.permissions_of("y"), errors.RoleNotFound),
     "no permission": (lambda s: s.grant_permission("y", None), errors.PermissionNotGiven),
     "permission for no role": (
-        lambda s: s.grant_permission("y", permission(READ, b"")),
+        lambda s: s.grant_permission("y", permission(READ, b"a")),
         errors.RoleNotFound,
     ),
     "permission on no key": (
@@ -153,12 +152,40 @@ def test_roles_of_a_user_are_sorted(store: AuthStore) -> None:
     assert store.roles_of("u") == ["a", "r", "z"]
 
 
-def test_a_grant_on_the_same_range_is_replaced(store: AuthStore) -> None:
+def test_order_of_equal_keys_is_that_of_etcd(store: AuthStore) -> None:
+    """Its sort isn't stable for 13 to 49 permissions."""
+    store.add_role("many")
+    for end in b"cdefghijklmn":
+        store.grant_permission("many", permission(READ, b"b", bytes([end])))
+    store.grant_permission("many", permission(READ, b"a"))
+    assert b"".join(p.range_end for p in store.permissions_of("many")) == b"iefghcjklmnd"
+
+
+def test_names_that_are_not_utf8_survive_a_restart() -> None:
+    tables = DictTables()
+    store = make_store(tables)
+    store.add_user("u", b"", False)
+    for role in ("\udcff", "\U0001f600"):
+        store.add_role(role)
+        store.grant_role("u", role)
+    store = make_store(tables)
+    assert store.roles_of("u") == store.role_names() == ["\U0001f600", "\udcff"]
+
+
+def test_token_has_the_index_that_the_clusters_release_uses(store: AuthStore) -> None:
+    assert store.authenticate("u", "x", 7) == "x.6"
+    store.rules_version = lambda: (3, 4)
+    assert store.authenticate("u", "x", 7) == "x.7"
+
+
+def test_grant_replaces_only_the_first_permission_with_its_key(store: AuthStore) -> None:
     store.grant_permission("r", permission(WRITE, b"a", b"b"))
+    store.grant_permission("r", permission(WRITE, b"a"))
     store.grant_permission("r", permission(READ, b"a"))
     assert store.permissions_of("r") == [
-        permission(READ, b"a"),
         permission(WRITE, b"a", b"b"),
+        permission(WRITE, b"a"),
+        permission(READ, b"a"),
         permission(READ, b"c", b"d"),
     ]
 
@@ -225,9 +252,10 @@ def test_password_change_keeps_the_no_password_option() -> None:
     store = Rig().store
     store.add_user("cert", b"", True)
     store.change_password("cert", b"hash")
-    with pytest.raises(NoPasswordUser) as refused:
+    user = store.user("cert")
+    assert user is not None and user.options.no_password and not user.password
+    with pytest.raises(errors.AuthFailed):
         store.authenticate("cert", "p", 1)
-    assert refused.value.code == errors.Code.UNKNOWN
 
 
 def test_tokens_of_a_deleted_user_are_invalid() -> None:
@@ -236,13 +264,13 @@ def test_tokens_of_a_deleted_user_are_invalid() -> None:
     rig = Rig()
     store = rig.store
     store.tokens = tokens
-    token = {name: store.authenticate(name, name, 7) for name in ("u", "root")}
+    token = {name: store.authenticate(name, name, 8) for name in ("u", "root")}
     assert token["u"] == "u.7"
     store.change_password("u", b"new")
     with pytest.raises(errors.InvalidAuthToken):
         tokens.resolve("u.7", store.revision, 9)
     assert tokens.resolve("root.7", store.revision, 9) == Identity("root", store.revision)
-    store.authenticate("u", "u", 8)
+    store.authenticate("u", "u", 9)
     store.delete_user("u")
     with pytest.raises(errors.InvalidAuthToken):
         tokens.resolve("u.8", store.revision, 9)
@@ -271,7 +299,7 @@ def test_received_state_invalidates_tokens_if_users_or_roles_differ() -> None:
     store.grant_role("root", "root")
     store.add_user("u", b"old", False)
     store.enable()
-    store.authenticate("u", "u", 8)
+    store.authenticate("u", "u", 9)
     store.restore()
     assert tokens.resolve("u.8", store.revision, 9).username == "u"
     make_store(tables).change_password("u", b"new")  # elsewhere

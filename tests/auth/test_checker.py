@@ -14,6 +14,7 @@ from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.auth import NOBODY, Identity
 from kvserver.auth.required_permissions import Demand, demands
+from kvserver.auth.store import NoPasswordUser
 from kvserver.proto import rpc_pb2
 from tests.auth.rig import Rig, permission
 
@@ -208,13 +209,10 @@ def test_internal_requests_have_no_user_while_auth_is_disabled() -> None:
     assert rig.store.internal_root == NOBODY
 
 
-def test_empty_transaction_only_requires_credentials() -> None:
+def test_empty_transaction_requires_no_credentials() -> None:
     rig = Rig()
     assert allows(rig, txn()) and allows(rig, txn(txn()))
-    with pytest.raises(errors.UserEmpty):
-        rig.checker.permit(NOBODY, txn())
-    with pytest.raises(errors.AuthOldRevision):
-        rig.checker.permit(Identity("u", 1), txn())
+    rig.checker.permit(NOBODY, txn())
 
 
 def test_permission_for_one_key_does_not_allow_an_open_ended_watch() -> None:
@@ -361,6 +359,10 @@ def test_old_entries_bring_passwords_to_be_hashed() -> None:
     assert stored("old", password="pw") == b"hashed at apply: pw"
     assert stored("new", hashedPassword="aGFzaA==") == b"hash"
     assert stored("empty") == b""
-    assert stored("broken", hashedPassword="a") == b""
+    assert stored("lines", hashedPassword="aGFz\r\naA=\n=") == b"hash"
+    for invalid in ("a", "aGFzaA", "aGF zaA=", "aA==aGFz", "====", "é", "-_-_"):
+        with pytest.raises(NoPasswordUser):
+            stored("invalid", hashedPassword=invalid)
+    assert not rig.store.has_user("invalid")
     options = {"no_password": True}
     assert stored("cert", password="pw", hashedPassword="aGFzaA==", options=options) == b""

@@ -7,6 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.auth.intervals import Intervals, is_valid_grant
+from kvserver.auth.user_permissions import Rights
+from tests.auth.rig import permission
 from tests.support.auth_model import AuthModel
 
 Place = tuple[bytes, bytes]
@@ -38,6 +40,7 @@ proper = places.filter(lambda place: place[1] in (POINT, OPEN) or place[0] < pla
         ([(b"a", OPEN)], (b"\x00", OPEN), False),
         ([], (b"a", POINT), False),
         ([(b"c", b"a")], (b"b", POINT), False),  # old releases stored inverted grants
+        ([(b"", OPEN), (b"", b"c")], (b"b", POINT), False),  # and grants without a key
         ([(b"a", b"c")], (b"c", POINT), False),
     ],
 )
@@ -61,21 +64,41 @@ def test_union_covers_adjacent_intervals(grants: list[Place], asked: Place, allo
 def test_inverted_ranges_need_their_first_key(
     grants: list[Place], asked: Place, allowed: bool
 ) -> None:
-    """They contain no key; only the response matters."""
-    assert Intervals(grants).covers(*asked) is allowed
+    assert allows(grants, asked) is allowed
+
+
+def allows(grants: list[Place], asked: Place, version: tuple[int, int] = (3, 7)) -> bool:
+    rights = Rights(False, [permission(0, *grant) for grant in grants], lambda: version)
+    return rights.allow(False, *asked)
+
+
+@pytest.mark.parametrize(
+    ("grants", "asked", "since_3_7", "before"),
+    [
+        ([(b"a", b"b"), (b"w", b"x")], (b"w", b"0"), False, False),
+        ([(b"w", b"x"), (b"a", b"b")], (b"w", b"0"), True, True),
+        ([(b"a", b"b"), (b"w", b"x")], (b"w", b"c"), True, True),
+        ([(b"c", b"e"), (b"c", POINT), (b"l", b"n")], (b"d", b"b"), True, False),
+        ([(b"d", b"f"), (b"f", b"h"), (b"f", POINT)], (b"g", b"a"), False, True),
+    ],
+)
+def test_verdict_on_an_inverted_range_is_that_of_etcds_tree(
+    grants: list[Place], asked: Place, since_3_7: bool, before: bool
+) -> None:
+    assert (allows(grants, asked), allows(grants, asked, (3, 6))) == (since_3_7, before)
 
 
 @given(st.lists(proper, max_size=6), proper)
 def test_range_is_covered_if_every_key_is(grants: list[Place], asked: Place) -> None:
-    model = AuthModel(users={"u": {"r"}}, roles={"r": dict.fromkeys(grants, 0)})
+    model = AuthModel(users={"u": {"r"}}, roles={"r": [(grant, 0) for grant in grants]})
     assert Intervals(grants).covers(*asked) is model.may("u", False, *asked)
 
 
 @given(st.lists(places, max_size=6), places)
 def test_range_is_allowed_only_if_all_its_keys_are(grants: list[Place], asked: Place) -> None:
     """For all sets and requests: an allowed range contains no key without permission."""
-    model = AuthModel(users={"u": {"r"}}, roles={"r": dict.fromkeys(grants, 0)})
-    if Intervals(grants).covers(*asked):
+    model = AuthModel(users={"u": {"r"}}, roles={"r": [(grant, 0) for grant in grants]})
+    if allows(grants, asked):
         assert model.may("u", False, *asked)
 
 

@@ -70,7 +70,7 @@ def test_token_of_an_unapplied_entry_can_be_awaited(
     tokens: SimpleTokens,
 ) -> None:
     """Trap 7; a caller that can't wait gets the error for an invalid token."""
-    for index, kind in ((APPLIED, errors.InvalidAuthToken), (APPLIED + 1, TokenAhead)):
+    for index, kind in ((APPLIED - 1, errors.InvalidAuthToken), (APPLIED, TokenAhead)):
         with pytest.raises(errors.InvalidAuthToken) as refused:
             tokens.resolve(f"x.{index}", 1, APPLIED)
         assert type(refused.value) is kind

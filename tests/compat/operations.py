@@ -39,7 +39,7 @@ def _avoid_panic(txn: rpc.TxnRequest) -> None:
 
     etcd doesn't notice that a delete to the end of the keyspace overlaps a put (spec/kv.md T4). If
     the put keeps the value or lease of a key deleted that way, it fails in the middle of the
-    transaction. `tests/e2e` sends such a request to Keydeck, which must keep serving.
+    transaction. `tests/e2e` sends such a request to Keydeck, which rejects it.
     """
     if any(delete.range_end == b"\x00" for delete in requests_of(txn, "request_delete_range")):
         for put in requests_of(txn, "request_put"):

@@ -1,9 +1,7 @@
 """Random operations on users, roles and keys give the same results on a real etcd and on Keydeck.
 
 Compared are status, message and response, except for values that name a member or a token;
-sometimes the auth revision; and at the end the keys by HashKV. Rules list the differences between
-releases (spec/auth.md, spec/wire-api.md §1.2). Requests that older releases accept by mistake would
-make the states differ permanently. They are left out here and tested in tests/auth.
+sometimes the auth revision; and at the end the keys by HashKV.
 """
 
 from __future__ import annotations
@@ -21,15 +19,13 @@ import pytest
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat.conftest import StartMember
-from tests.compat.differences import Version, has, parse_version
 from tests.support.auth_session import AuthSession, Caller, Refusal
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.servers_proc import ServerProcess
 
 pytestmark = pytest.mark.processes
 
-RUNS = [("3.4", 1), ("3.5", 2)]
-"""Releases and seeds."""
+SEEDS = (1, 2)
 OPERATIONS = int(os.environ.get("KEYDECK_AUTH_DIFFERENTIAL_OPERATIONS", "2500"))
 LOGINS_MAX = 20
 FLAGS = ["--bcrypt-cost=4"]
@@ -53,78 +49,6 @@ class Operation:
         return f"{self.caller}: {self.name} {self.fields}"
 
 
-# Differences between releases
-
-
-@dataclass(frozen=True)
-class Rule:
-    name: str
-    since: tuple[Version, ...]
-    explains: Callable[[Operation, Outcome, Outcome], bool]
-
-
-ASKED_OF_NOBODY = {(3, "user name is empty"), (16, "invalid auth token")}
-REFUSED = ASKED_OF_NOBODY | {(7, "permission denied")}
-
-
-def now_refused(*names: str, by: set[tuple[int, str]] = ASKED_OF_NOBODY) -> Any:
-    """Read-only methods that older releases allow without a token."""
-
-    def explains(operation: Operation, reference: Outcome, subject: Outcome) -> bool:
-        return operation.name in names and not reference[0] and subject[:2] in by
-
-    return explains
-
-
-def raw_texts(operation: Operation, reference: Outcome, subject: Outcome) -> bool:
-    """Maintenance calls that only root may send failed with `auth: …` and code Unknown."""
-    return (
-        operation.name.startswith("Maintenance/")
-        and reference[:2] == (2, f"auth: {subject[1]}")
-        and subject[:2] in REFUSED
-    )
-
-
-def tokens_ignored_while_off(operation: Operation, reference: Outcome, subject: Outcome) -> bool:
-    refused = {(16, "invalid auth token"), (2, "auth: invalid auth token")}
-    return reference[:2] in refused and subject[0] in (0, 9)
-
-
-def role_root_has_all(operation: Operation, reference: Outcome, subject: Outcome) -> bool:
-    return operation.name == "Auth/RoleGet" and operation.fields == {"role": "root"}
-
-
-def watch_reasons(operation: Operation, reference: Outcome, subject: Outcome) -> bool:
-    refusal = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
-    return operation.name == "Watch/Watch" and refusal in reference[2] and "cancel" in subject[2]
-
-
-def open_watches(operation: Operation, reference: Outcome, subject: Outcome) -> bool:
-    """Permission for the first key was sufficient to watch all following ones."""
-    create = operation.fields.get("create_request")
-    opened = create is not None and create.range_end == b"\0" and "cancel" not in reference[2]
-    return opened and "permission denied" in subject[2]
-
-
-RULES = (
-    Rule(
-        "spec/wire-api.md §1.2: any user",
-        ((3, 4, 43), (3, 5, 32), (3, 6, 12)),
-        now_refused("Cluster/MemberList", "Maintenance/Status", "Lease/LeaseTimeToLive"),
-    ),
-    Rule(
-        "spec/wire-api.md §1.2: attached keys",
-        ((3, 4, 42), (3, 5, 28), (3, 6, 9)),
-        now_refused("Lease/LeaseLeases", "Lease/LeaseTimeToLive", by=REFUSED),
-    ),
-    Rule("spec/wire-api.md §5.2", ((3, 6, 0),), raw_texts),
-    Rule("spec/auth.md §3", ((3, 4, 28), (3, 5, 10), (3, 6, 0)), tokens_ignored_while_off),
-    Rule("spec/auth.md §3: role root", ((3, 6, 0),), role_root_has_all),
-    Rule("spec/watch.md A2", ((3, 5, 33), (3, 6, 14), (3, 7, 1)), open_watches),
-    Rule("spec/wire-api.md §5.4", ((3, 4, 22), (3, 5, 6), (3, 6, 0)), watch_reasons),
-)
-
-
 # Random operations
 
 
@@ -135,7 +59,6 @@ class Generator:
         self.rng = random.Random(seed)
         self.enabled = False
         self.next_up: list[Operation] = []
-        self.ends: dict[tuple[str, bytes], bytes] = {}
         self._makers: dict[Callable[[], Operation], float] = {
             self.manage_user: 10,
             self.manage_role: 8,
@@ -186,14 +109,8 @@ class Generator:
         return str(self.pick("root", *("u", "v", "w") * 4, NOBODY, STRANGER))
 
     def reader(self) -> str:
-        """Older releases reject invalid tokens while auth is disabled, so none is used then."""
-        if not self.enabled:
-            return str(self.pick(*(NOBODY,) * 8, "root", "u"))
-        return self.any_caller()
-
-    def range_end(self, key: bytes) -> bytes:
-        later = [other for other in KEYS if other > key]
-        return bytes(self.pick(b"", b"", b"\0", *later))
+        """Tokens are ignored while auth is disabled."""
+        return self.any_caller() if self.enabled else str(self.pick(NOBODY, NOBODY, "root", "u"))
 
     # users, roles, tokens
 
@@ -222,26 +139,19 @@ class Generator:
     def _password_of(self, name: str) -> dict[str, str]:
         return {"name": "u" if name == "root" else name, "password": self.pick(*PASSWORDS)}
 
-    def _granted(self, role: str) -> dict[str, bytes]:
-        """A key with its range end in a role, always the same: older releases confuse several
-        ranges with the same first key (spec/auth.md §4 says that the later one replaces the
-        earlier)."""
-        key = self.pick(*KEYS)
-        return {"key": key, "range_end": self.ends.setdefault((role, key), self.range_end(key))}
-
     def manage_role(self) -> Operation:
         name = self.pick(*ROLES, "r", "", "gone")
         method, fields = self.pick(
             ("RoleAdd", {"name": name}),
             ("RoleAdd", {"name": name}),
             ("RoleDelete", {"role": self.pick(name, "gone", "gone")}),
-            ("RoleRevokePermission", {"role": name, **self._granted(name)}),
+            ("RoleRevokePermission", {"role": name, **self._range_fields()}),
         )
         return Operation(self.admin(), f"Auth/{method}", fields)
 
     def grant_permission(self) -> Operation:
         role = self.pick("r", "s", "t", "gone")
-        permission = auth_pb2.Permission(permType=self.pick(0, 1, 2), **self._granted(role))
+        permission = auth_pb2.Permission(permType=self.pick(0, 1, 2), **self._range_fields())
         fields = {"name": role, "perm": permission}
         return Operation(self.admin(), "Auth/RoleGrantPermission", fields)
 
@@ -276,7 +186,7 @@ class Generator:
 
     # keys and leases
 
-    def _put_fields(self, caller: str) -> dict[str, Any]:
+    def _put_fields(self) -> dict[str, Any]:
         return {
             "key": self.pick(*KEYS),
             "value": self.pick(b"1", b"2"),
@@ -286,12 +196,11 @@ class Generator:
 
     def put(self) -> Operation:
         caller = self.any_caller()
-        return Operation(caller, "KV/Put", self._put_fields(caller))
+        return Operation(caller, "KV/Put", self._put_fields())
 
     def _range_fields(self) -> dict[str, Any]:
-        """Never inverted ranges: whether etcd allows them depends on the shape of its tree."""
-        key = self.pick(*KEYS)
-        return {"key": key, "range_end": self.range_end(key)}
+        """Inverted ranges included."""
+        return {"key": self.pick(*KEYS), "range_end": self.pick(b"", b"", b"", b"\0", *KEYS)}
 
     def read(self) -> Operation:
         fields = self._range_fields() | {"serializable": self.rng.random() < 0.2}
@@ -302,41 +211,35 @@ class Generator:
         return Operation(self.any_caller(), "KV/DeleteRange", fields)
 
     def txn(self) -> Operation:
-        """Only root sends nested transactions and puts with options, whose permissions older
-        releases don't check (spec/kv.md T14). An empty transaction needs no permission."""
         caller = self.any_caller()
         compare = [
             rpc.Compare(key=self.pick(*KEYS), target=rpc.Compare.VERSION)
             for _ in range(self.pick(0, 0, 1, 1, 2))
         ]
-        success = self._branch(caller, 2) or [rpc.RequestOp(request_range={"key": b"a"})]
-        failure = self._branch(caller, 2)
+        success = self._branch(2)
+        failure = self._branch(2)
         fields = {"compare": compare, "success": success, "failure": failure}
         return Operation(caller, "KV/Txn", fields)
 
-    def _branch(self, caller: str, depth: int) -> list[rpc.RequestOp]:
+    def _branch(self, depth: int) -> list[rpc.RequestOp]:
         """Operations of a branch have different keys, because a key can be put only once."""
         ops = []
         for key in self.rng.sample(KEYS, self.pick(0, 1, 1, 2)):
             kind = self.pick("put", "put", "range", "delete", "txn")
             if kind == "put":
-                fields = self._put_fields(caller) | {"key": key}
-                if caller != "root":
-                    fields |= {"prev_kv": False, "lease": 0}
+                fields = self._put_fields() | {"key": key}
                 ops.append(rpc.RequestOp(request_put=rpc.PutRequest(**fields)))
             elif kind == "range":
                 ops.append(rpc.RequestOp(request_range=self._range_fields()))
             elif kind == "delete":
                 request = rpc.DeleteRangeRequest(key=key, prev_kv=self.rng.random() < 0.3)
                 ops.append(rpc.RequestOp(request_delete_range=request))
-            elif caller == "root" and depth:
-                nested = rpc.TxnRequest(success=self._branch(caller, depth - 1))
+            elif depth:
+                nested = rpc.TxnRequest(success=self._branch(depth - 1))
                 ops.append(rpc.RequestOp(request_txn=nested))
         return ops
 
     def lease(self) -> Operation:
-        """Only users send these: older releases allow them without a token."""
-        user = "root" if self.enabled else NOBODY
         lease = self.pick(*LEASES)
         name, fields = self.pick(
             ("LeaseGrant", {"ID": lease, "TTL": 3600}),
@@ -344,9 +247,7 @@ class Generator:
             ("LeaseTimeToLive", {"ID": lease, "keys": self.pick(True, False)}),
             ("LeaseLeases", {}),
         )
-        if name in ("LeaseTimeToLive", "LeaseLeases"):
-            user = self.reader()
-        return Operation(user, f"Lease/{name}", fields)
+        return Operation(self.reader(), f"Lease/{name}", fields)
 
     def watch(self) -> Operation:
         create = rpc.WatchCreateRequest(**self._range_fields())
@@ -409,16 +310,11 @@ def level(name: str, reply: Any) -> str:
     return str(reply).replace("\n", " ")
 
 
-@pytest.mark.parametrize(("release", "seed"), RUNS, indirect=["release"])
+@pytest.mark.parametrize("seed", SEEDS)
 def test_random_requests_of_users_get_the_same_responses(
     release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember, seed: int
 ) -> None:
     reference, subject = Side(start_etcd(release, flags=FLAGS)), Side(start_subject(flags=FLAGS))
-    versions = [
-        parse_version(side.session.anonymous("Maintenance/Status").version)
-        for side in (reference, subject)
-    ]
-    rules = [r for r in RULES if has(versions[1], r.since) and not has(versions[0], r.since)]
     seen: dict[str, int] = {}
     history: list[str] = []
     for number, operation in zip(range(OPERATIONS), Generator(seed).operations(), strict=False):
@@ -432,7 +328,7 @@ def test_random_requests_of_users_get_the_same_responses(
                 one = reference.do(operation)
         history.append(f"{operation} -> {one[:2]}")
         seen[one[1] or "ok"] = seen.get(one[1] or "ok", 0) + 1
-        if one != other and not any(rule.explains(operation, one, other) for rule in rules):
+        if one != other:
             told = "\n".join(history[-15:])
             pytest.fail(f"at {number}, {operation}\n  {one}\n  {other}\nafter\n{told}")
         if number % 250 == 0:

@@ -193,10 +193,10 @@ def test_requests_that_crash_etcd_get_a_response(member: ServerProcess) -> None:
             kv.Put(rpc.PutRequest(key=b"k", value=b"v"), **own)
             put = rpc.PutRequest(key=b"k", **keep)
             ops = [rpc.RequestOp(request_delete_range=delete), rpc.RequestOp(request_put=put)]
-            # The key doesn't exist any more, so the put stores an empty value.
-            assert kv.Txn(rpc.TxnRequest(success=ops), **own).succeeded
-            (found,) = kv.Range(rpc.RangeRequest(key=b"k"), **own).kvs
-            assert (found.version, found.value, found.lease) == (1, b"", 0)
+            with pytest.raises(grpc.RpcError) as refused:  # etcd members would stop at the entry
+                kv.Txn(rpc.TxnRequest(success=ops), **own)
+            assert refused.value.details() == "etcdserver: key not found"
+            assert kv.Txn(rpc.TxnRequest(success=ops[:1], failure=ops[1:]), **own).succeeded
     still_serves(member)
     member.kill()
     member.start()

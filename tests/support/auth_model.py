@@ -29,7 +29,7 @@ class AuthModel:
     passwords: dict[str, bytes] = field(default_factory=dict)
     no_password: dict[str, bool] = field(default_factory=dict)
     users: dict[str, set[str]] = field(default_factory=dict)
-    roles: dict[str, dict[Place, int]] = field(default_factory=dict)
+    roles: dict[str, list[tuple[Place, int]]] = field(default_factory=dict)
     tokens: dict[str, str] = field(default_factory=dict)
 
     # changes of users and roles (spec/auth.md §4)
@@ -64,7 +64,7 @@ class AuthModel:
 
     def change_password(self, name: str, password: bytes) -> None:
         refuse(name not in self.users, "user name not found")
-        self.passwords[name] = password
+        self.passwords[name] = b"" if self.no_password[name] else password
         self._forget_tokens(name)
         self.revision += 1
 
@@ -89,7 +89,7 @@ class AuthModel:
     def add_role(self, name: str) -> None:
         refuse(not name, "role name is empty")
         refuse(name in self.roles, "role name already exists")
-        self.roles[name] = {}
+        self.roles[name] = []
         self.revision += 1
 
     def delete_role(self, name: str) -> None:
@@ -101,16 +101,23 @@ class AuthModel:
         self.revision += 1
 
     def grant_permission(self, name: str, kind: int, key: bytes, end: bytes) -> None:
-        refuse(name not in self.roles, "role name not found")
+        """For roles with up to 12 permissions, which etcd sorts stably."""
         inverted = bool(end) and end != OPEN_END and end <= key
         refuse(not key or inverted, "invalid auth management")
-        self.roles[name][key, end] = kind
+        refuse(name not in self.roles, "role name not found")
+        granted = self.roles[name]
+        same_key = [at for at, (place, _) in enumerate(granted) if place[0] == key]
+        if same_key and granted[same_key[0]][0] == (key, end):
+            granted[same_key[0]] = (key, end), kind
+        else:
+            granted.append(((key, end), kind))
+            granted.sort(key=lambda grant: grant[0][0])
         self.revision += 1
 
     def revoke_permission(self, name: str, key: bytes, end: bytes) -> None:
         refuse(name not in self.roles, "role name not found")
-        refuse((key, end) not in self.roles[name], "permission is not granted to the role")
-        del self.roles[name][key, end]
+        refuse((key, end) not in dict(self.roles[name]), "permission is not granted to the role")
+        self.roles[name] = [grant for grant in self.roles[name] if grant[0] != (key, end)]
         self.revision += 1
 
     # permission checks
@@ -126,7 +133,7 @@ class AuthModel:
 
     def _grants(self, name: str, is_write: bool) -> Iterator[Place]:
         for role in self.users[name]:
-            for place, kind in self.roles.get(role, {}).items():
+            for place, kind in self.roles.get(role, []):
                 if kind in (READWRITE, WRITE if is_write else READ):
                     yield place
 

@@ -58,9 +58,16 @@ class Authority:
 
     def issue(self, common_name: str, *hosts: str) -> Identity:
         """A certificate for a server at `hosts` (names or addresses), or for a client."""
+        return self._issue([x509.NameAttribute(NameOID.COMMON_NAME, common_name)], hosts)
+
+    def issue_client(self, *common_names: str) -> Identity:
+        """A client's certificate with any number of common names."""
+        names = [x509.NameAttribute(NameOID.COMMON_NAME, name) for name in common_names]
+        return self._issue([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "tests"), *names], ())
+
+    def _issue(self, subject: list[x509.NameAttribute[str]], hosts: tuple[str, ...]) -> Identity:
         key = ec.generate_private_key(ec.SECP256R1())
-        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
-        builder = self._builder(name, key)
+        builder = self._builder(x509.Name(subject), key)
         if hosts:
             alternatives = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
             builder = builder.add_extension(alternatives, critical=False)

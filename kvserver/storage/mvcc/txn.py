@@ -93,12 +93,15 @@ def check(store: Store, path: Path) -> None:
         if kind == PUT:
             store.check_put_against_state(request)
         elif kind == RANGE:
-            revision = request.revision
-            if revision:
-                if revision > store.revision:
-                    raise FutureRev
-                if revision < store.compact_revision:
-                    raise Compacted
+            check_revision(store, request.revision)
+
+
+def check_revision(store: Store, revision: int) -> None:
+    """T10, for a Range."""
+    if revision > store.revision:
+        raise FutureRev
+    if revision and revision < store.compact_revision:
+        raise Compacted
 
 
 class _Run:

@@ -69,6 +69,8 @@ class _LevelCheck:
         self.changes = 0
         self.is_nested = False
         self._ops_left = ops_max
+        self._deleted_from: list[bytes] = []
+        """The first keys of open-ended deletes that may run before the current op."""
 
     def level(self, request: rpc_pb2.TxnRequest, budget: int) -> None:
         compares, success, failure = request.compare, request.success, request.failure
@@ -79,20 +81,35 @@ class _LevelCheck:
         for compare in compares[:]:  # copied: the end of a repeated field is a slow exception
             if not compare.key:
                 raise EmptyKey
+        earlier = len(self._deleted_from)
         for op in success[:]:
             self._op(op, budget - count)
+        on_success = self._deleted_from[earlier:]
+        del self._deleted_from[earlier:]
         for op in failure[:]:
             self._op(op, budget - count)
+        self._deleted_from += on_success
+
+    def _put(self, put: rpc_pb2.PutRequest) -> None:
+        """etcd members stop at a put that keeps a part of a key which its transaction has deleted.
+        T4 finds all such deletes except the open-ended ones."""
+        check_put(put)
+        deleted = self._deleted_from
+        if deleted and (put.ignore_value or put.ignore_lease) and put.key >= min(deleted):
+            raise KeyNotFound
 
     def _op(self, op: rpc_pb2.RequestOp, budget: int) -> None:
         kind = op.WhichOneof("request")
         if kind == "request_put":
-            check_put(op.request_put)
+            self._put(op.request_put)
         elif kind == "request_range":
             check_range(op.request_range)
             return
         elif kind == "request_delete_range":
-            check_delete(op.request_delete_range)
+            delete = op.request_delete_range
+            check_delete(delete)
+            if delete.range_end == b"\0":
+                self._deleted_from.append(delete.key)
         elif kind == "request_txn":
             self.is_nested = True
             self.level(op.request_txn, budget)

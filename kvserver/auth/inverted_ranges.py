@@ -1,0 +1,88 @@
+"""etcd's verdict on a range whose end isn't after its first key (spec/auth.md §4).
+
+Such a range has no keys, but the verdict decides whether the rest of a transaction is applied. etcd
+searches a red-black tree of the grants for one that contains the first key, and its search stops
+early at some other grants. So the result depends on the shape of the tree, which is rebuilt here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvserver.auth.intervals import OPEN_END
+
+Bound = tuple[bool, bytes]
+"""Whether it comes after all keys, as an open end and an empty key do; and its key."""
+LEFT: Final = 0
+RIGHT: Final = 1
+
+
+@dataclass(slots=True)
+class _Node:
+    first: Bound
+    end: Bound
+    is_red: bool = True
+    children: list[_Node | None] = field(default_factory=lambda: [None, None])
+
+
+class GrantTree:
+    """Immutable."""
+
+    def __init__(self, grants: Iterable[tuple[bytes, bytes]], *, orders_by_end: bool) -> None:
+        """`grants` are (key, range_end), role after role. Since 3.7 etcd `orders_by_end` those with
+        the same key; before, the later one came last."""
+        self._orders_by_end = orders_by_end
+        self._root: _Node | None = None
+        for key, range_end in grants:
+            end = (True, b"") if range_end == OPEN_END else (False, range_end or key + b"\0")
+            self._root = self._insert(self._root, _Node((not key, key), end))
+            self._root.is_red = False
+
+    def allows(self, key: bytes, range_end: bytes) -> bool:
+        first, end = (False, key), (False, range_end)
+        pending = [self._root]
+        while pending:
+            node = pending.pop()
+            if node is None:
+                continue
+            if first < node.first:
+                pending.append(node.children[LEFT])
+            elif first < node.end:
+                return True
+            elif node.first < end:
+                pending += node.children
+        return False
+
+    def _insert(self, node: _Node | None, new: _Node) -> _Node:
+        """Returns the new root of this subtree."""
+        if node is None:
+            return new
+        is_tie = self._orders_by_end and new.first == node.first
+        side = LEFT if (new.end < node.end if is_tie else new.first < node.first) else RIGHT
+        child = node.children[side] = self._insert(node.children[side], new)
+        if not child.is_red or not any(map(_is_red, child.children)):
+            return node
+        node.is_red = True
+        sibling = node.children[1 - side]
+        if sibling is not None and sibling.is_red:
+            child.is_red = sibling.is_red = False
+            return node
+        if _is_red(child.children[1 - side]):
+            node.children[side] = _raise_child(child, 1 - side)
+        top = _raise_child(node, side)
+        top.is_red = False
+        return top
+
+
+def _is_red(node: _Node | None) -> bool:
+    return node is not None and node.is_red
+
+
+def _raise_child(node: _Node, side: int) -> _Node:
+    """A rotation. Returns the child, which takes the node's place."""
+    child = node.children[side]
+    assert child is not None
+    node.children[side], child.children[1 - side] = child.children[1 - side], node
+    return child

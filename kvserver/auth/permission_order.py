@@ -1,0 +1,78 @@
+"""The order of a role's permissions after a grant (spec/auth.md §4).
+
+etcd appends the new permission and sorts by key with Go's pattern-defeating quicksort, which isn't
+stable. A later grant can only change the first permission with its key, so the order of equal keys
+decides what users may do, and must be etcd's.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvserver.proto.auth_pb2 import Permission
+
+UNSTABLE_LENGTHS: Final = range(13, 50)
+"""Shorter lists are sorted by insertion. Longer ones too, if only their last item is misplaced."""
+UINT64_MAX: Final = 2**64 - 1
+
+
+def with_permission(granted: list[Permission], new: Permission) -> list[Permission]:
+    """`granted` is sorted by key."""
+    items = [*granted, new]
+    if len(items) in UNSTABLE_LENGTHS:
+        _quicksort(items, 0, len(items))
+    return sorted(items, key=lambda permission: permission.key)
+
+
+def _quicksort(items: list[Permission], low: int, high: int) -> None:
+    """Partition `items[low:high]` until only stable steps are left. Go's last resort, heapsort,
+    takes more unbalanced partitions than a nearly sorted list of this length gives."""
+    was_balanced = was_partitioned = True
+    while high - low in UNSTABLE_LENGTHS:
+        if not was_balanced:
+            _shuffle_middle(items, low, high)
+        keys = [permission.key for permission in items[low:high]]
+        if was_balanced and was_partitioned and keys == sorted(keys):
+            return
+        quarter = len(keys) // 4
+        pivot = low + sorted([quarter, 2 * quarter, 3 * quarter], key=keys.__getitem__)[1]
+        items[low], items[pivot] = items[pivot], items[low]
+        if low and items[low - 1].key >= items[low].key:  # the pivot is the smallest key
+            low, _ = _partition(items, low, high, takes_equal=True)
+            continue
+        end, was_partitioned = _partition(items, low, high, takes_equal=False)
+        middle = end - 1
+        items[low], items[middle] = items[middle], items[low]
+        was_balanced = min(middle - low, high - middle) >= len(keys) // 8
+        if middle - low < high - middle:
+            _quicksort(items, low, middle)
+            low = middle + 1
+        else:
+            _quicksort(items, middle + 1, high)
+            high = middle
+
+
+def _partition(
+    items: list[Permission], low: int, high: int, *, takes_equal: bool
+) -> tuple[int, bool]:
+    """Move keys below that of `items[low]` to the front, by exchanging misplaced items from both
+    ends. Returns where the front ends, and whether no item was misplaced."""
+    bound = items[low].key + b"\0" * takes_equal
+    front = {at for at in range(low + 1, high) if items[at].key < bound}
+    end = low + 1 + len(front)
+    too_early = [at for at in range(low + 1, end) if at not in front]
+    for left, right in zip(too_early, sorted(front, reverse=True), strict=False):
+        items[left], items[right] = items[right], items[left]
+    return end, not too_early
+
+
+def _shuffle_middle(items: list[Permission], low: int, high: int) -> None:
+    """Exchange three items with places that a xorshift generator picks; its seed is the length."""
+    length = state = high - low
+    middle = low + length // 4 * 2
+    for at in (middle - 1, middle, middle + 1):
+        state ^= state << 13 & UINT64_MAX
+        state ^= state >> 7
+        state ^= state << 17 & UINT64_MAX
+        other = low + state % (1 << length.bit_length()) % length
+        items[at], items[other] = items[other], items[at]
