@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import io
 import itertools
 import multiprocessing
+import os
 import random
 import sys
 import tempfile
 import time
 import traceback
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, redirect_stderr
 from importlib import import_module
 from pathlib import Path
 
@@ -53,10 +56,11 @@ class Fuzzer:
             "timeout": 300,  # for a hang outside of Python
             "report_slow_units": 300,
             "artifact_prefix": f"{FAILURES}/{self._target}-",
-            "verbosity": 0,
             "print_funcs": 0,
         }
         arguments = ["fuzz", corpus, *(f"-{name}={value}" for name, value in options.items())]
+        with (FAILURES / f"{self._target}.log").open("w") as log:
+            os.dup2(log.fileno(), sys.stderr.fileno())
         atheris.Setup(arguments, self._try, custom_mutator=self._mutate)
         atheris.Fuzz()
 
@@ -81,7 +85,7 @@ class Fuzzer:
                 self.failures.value += 1
                 path = FAILURES / f"{self._target}-{hashlib.sha256(data).hexdigest()[:12]}"
                 path.write_bytes(data)
-                traceback.print_exception(error, limit=-8)
+                traceback.print_exception(error, limit=-8, file=sys.stdout)
                 print(f"Replay it with: make fuzz INPUT={path}\n", flush=True)
 
 
@@ -93,7 +97,7 @@ def main() -> int:
     parser.add_argument("--input", type=Path, help="a saved input to replay")
     options = parser.parse_args()
     is_guided = atheris is not None and options.input is None
-    with atheris.instrument_imports(include=["kvserver"]) if is_guided else nullcontext():
+    with _instrumented() if is_guided else nullcontext():
         runner = import_module("tests.fuzz.runner")
         if options.input is not None:
             runner.run(options.input.name.partition("-")[0], options.input.read_bytes())
@@ -101,7 +105,7 @@ def main() -> int:
             return 0
         targets = options.target.split(",") if options.target else runner.TARGETS
         if not set(targets) <= set(runner.TARGETS):
-            parser.error(f"the targets are {', '.join(runner.TARGETS)}")
+            sys.exit(f"The targets are {', '.join(runner.TARGETS)}.")
         for target in targets:
             runner.load(target)
     how = "guided by coverage" if is_guided else "random inputs, because atheris isn't installed"
@@ -113,12 +117,21 @@ def main() -> int:
     return int(bool(failed))
 
 
+@contextmanager
+def _instrumented() -> Iterator[None]:
+    """atheris would print the name of every module."""
+    with redirect_stderr(io.StringIO()), atheris.instrument_imports(include=["kvserver"]):
+        yield
+
+
 def _passes(target: str, seed: int, seconds: float) -> bool:
     fuzzer = Fuzzer(target, seed, seconds)
     with tempfile.TemporaryDirectory(prefix="keydeck-fuzz-") as corpus:
         process = multiprocessing.get_context("fork").Process(target=fuzzer.run, args=(corpus,))
         process.start()
         process.join()
+    if process.exitcode:
+        print(f"The process ended with {process.exitcode}; see {FAILURES}/{target}.log")
     failures = fuzzer.failures.value + bool(process.exitcode)
     print(f"{target}: {fuzzer.inputs.value} inputs, {failures} failures", flush=True)
     return not failures
