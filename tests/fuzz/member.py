@@ -23,6 +23,7 @@ from kvserver.app import server
 from kvserver.config import complete
 from kvserver.errors import Code, KeydeckError
 from kvserver.observability.logs import Level, Logger
+from kvserver.rpc.rule_checker import RuleChecker
 from kvserver.storage.backend.api import NO_GRANT
 from kvserver.transport import frames
 from kvserver.transport.accept import Acceptor
@@ -222,6 +223,7 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
         ),
         patch("kvserver.rafthttp.snapshot_receiver.ThreadPoolExecutor", InlineExecutor),
         patch("kvserver.rafthttp.snapshot_sender.ThreadPoolExecutor", InlineExecutor),
+        patch.object(RuleChecker, "_ask", lambda _, job: job[1](*job[2])),  # no child process
         patch("kvserver.rafthttp.joining.refuse_if_bootstrapped"),
     ):
         log = Logger((Log(),), Level.WARN, clock=loop.clock)

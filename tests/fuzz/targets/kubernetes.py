@@ -15,18 +15,15 @@ from kvserver.kubernetes.messages import Message
 from kvserver.kubernetes.table import table
 from kvserver.kubernetes.wire import BYTES, write_field
 from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
-from tests.fuzz.choices import Choices, field
+from tests.fuzz.choices import YAML_TEXTS, Choices, field
 
 KINDS = [
     (version, resource.kind)
     for resource in table().resources
     if table().has_kind(version := f"{resource.group}/v1".lstrip("/"), resource.kind)
 ] + [("example.com/v1", "Unknown")]
+SPECIAL = [*CODECS.values(), table()._message("apiextensions.v1.JSONSchemaProps")]
 QUANTITIES = ("1", "1.5Gi", "100m", "1e3", "-.1E-9", "1e999999999", "1e-999999999", "0.0000000001n")
-YAML = (
-    *("a: &a [*a]", "a: !!binary 5", "a: !!int x", "a: 2001-13-45", "1: 2", "[a]: b", "a: .nan"),
-    *("a: !!set {b}", "<<: 1", "a: 0x" + "f" * 5000, "a: !!timestamp x", "a: !!bool x"),
-)
 
 
 def value_of(choose: Choices, codec: Codec, depth: int) -> int | bytes:
@@ -53,6 +50,14 @@ def value_of(choose: Choices, codec: Codec, depth: int) -> int | bytes:
     return field(1, choose.number()) + field(2, choose.number()) + field(3, b"a")
 
 
+def read_and_write(choose: Choices) -> None:
+    """A field with a JSON form of its own. Few random objects are deep enough to have one."""
+    codec = choose.one_of(SPECIAL)
+    with suppress(ObjectError):
+        content = codec.read(value_of(choose, codec, 0))
+        codec.write(from_yaml(choose.json(content, 6)))
+
+
 def stored(choose: Choices) -> bytes:
     version, kind = choose.one_of(KINDS)
     if choose.one_in(8):
@@ -68,13 +73,14 @@ def stored(choose: Choices) -> bytes:
 
 async def run(choose: Choices, directory: Path) -> None:
     for _ in choose.up_to(8):
+        read_and_write(choose)
         value = stored(choose)
         with suppress(ObjectError):
             objects.type_of(objects.embedded(value))
         with suppress(ObjectError):
             content = objects.decode(value)
             pretty(content).encode()
-            text = to_yaml(content) + (choose.one_of(YAML) if choose.one_in(4) else "")
+            text = to_yaml(content) + (choose.one_of(YAML_TEXTS) if choose.one_in(4) else "")
             edited = from_yaml(choose.json(content, 30) if choose.one_in(2) else text)
             if isinstance(edited, dict):
                 objects.encode(edited)

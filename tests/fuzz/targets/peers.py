@@ -38,7 +38,7 @@ RESPONSES = {
     kind: MessageType[f"{kind.name}_RESPONSE"]
     for kind in (MessageType.PRE_VOTE, MessageType.VOTE, MessageType.APPEND, MessageType.HEARTBEAT)
 }
-FORWARDED = ("Lease/LeaseKeepAlive", "Lease/LeaseTimeToLive", "Cluster/MemberPromote", "KV/Range")
+FORWARDED = ("Lease/LeaseKeepAlive", "Lease/LeaseTimeToLive", "Cluster/MemberPromote")
 
 
 class Peers:
@@ -48,11 +48,11 @@ class Peers:
         self.choose, self.member, self.node = choose, member, member.node
         self.ids = [voter for voter in self.node.conf_state.voters if voter != self.node.id]
         self.streams: dict[bytes, tuple[Wire, AppendWriter]] = {}
-        self.is_following = True
-        """Whether the member also gets the responses of correct followers."""
+        self.following = self.ids[:1]
+        """Members that also respond as correct followers do. The other one lags behind."""
 
     def follow(self, message: Message) -> None:
-        if self.is_following and message.type in RESPONSES:
+        if message.to in self.following and message.type in RESPONSES:
             index = message.index + len(message.entries)
             response = Message(RESPONSES[message.type], self.node.id, message.to, message.term)
             self.member.core.network.receive(
@@ -63,11 +63,12 @@ class Peers:
         choose, node = self.choose, self.node
         kind = kind or choose.one_of(FREQUENT if choose.one_in(2) else tuple(MessageType))
         sender = choose.one_of((0, 5, node.id) if choose.one_in(8) else self.ids)
-        term, index = choose.number(node.term), choose.number(node.last_index)
-        entries = [
-            Entry(choose.number(index + n + 1), choose.number(term), *self.payload(kind))
-            for n in choose.up_to(3)
-        ]
+        term = choose.number(node.term) if choose.one_in(6) else node.term
+        index = choose.number(choose.one_of((node.last_index, node.last_index, node.committed, 3)))
+        entries = [Entry((index + n + 1) % 2**64, term, *self.payload()) for n in choose.up_to(3)]
+        if entries and choose.one_in(4):
+            odd = entries[0]._replace(index=choose.number(index), term=choose.number(term))
+            entries[choose.below(len(entries))] = odd
         has_snapshot = kind is MessageType.SNAPSHOT and not choose.one_in(8)
         return Message(
             *(kind, node.id, sender, term, choose.number(node.term_at(index) or term), index),
@@ -79,7 +80,7 @@ class Peers:
             context=choose.one_of((b"", b"CampaignTransfer", (1).to_bytes(8, "little"), b"\1")),
         )
 
-    def payload(self, kind: MessageType) -> tuple[EntryType, bytes]:
+    def payload(self) -> tuple[EntryType, bytes]:
         if self.choose.one_in(12):
             return self.choose.one_of(tuple(EntryType)), self.choose.blob()
         return EntryType.NORMAL, self.choose.one_of((PUT, b""))
@@ -154,12 +155,23 @@ class Peers:
         headers = self.member.core.network.identity.request_headers(to=self.node.id)
         headers = {name: choose.text(value) for name, value in headers.items()}
         body = self.proto(choose.one_of((lease_pb2.LeaseInternalRequest, rpc_pb2.LeaseStatus)))
+        if choose.one_in(2):
+            body = field(1, field(1, 1) + field(2, 1) if "internal" in path else 1)
         if "hashkv" in path:
             body = choose.json(HASH, 3).encode()
         wire.send(http_request(choose.one_of(("GET", "POST")), path, headers, body))
         await asyncio.sleep(0.005)
 
+    async def change_leader(self) -> None:
+        node, sender = self.node, self.choose.one_of(self.ids)
+        if node.is_leader:
+            heartbeat = Message(MessageType.HEARTBEAT, node.id, sender, (node.term + 1) % 2**64)
+            await self.member.post("/raft", encode_message(heartbeat))
+        else:
+            await self.member.post("/raft", encode_message(self.message(MessageType.TIMEOUT_NOW)))
+
     async def act_as_client(self) -> None:
+        await self.member.call("/etcdserverpb.Lease/LeaseGrant", field(1, 9) + field(2, 1))
         await self.member.call(f"/etcdserverpb.{self.choose.one_of(FORWARDED)}", field(1, 1))
 
     async def wait(self) -> None:
@@ -174,9 +186,9 @@ async def run(choose: Choices, directory: Path) -> None:
             virtual_loop().answer = peers.answer
             member.node.campaign()
             assert await until(lambda: "client:0" in virtual_loop().listeners, 5)
-            peers.choose, peers.is_following = choose, choose.one_in(2)
+            peers.choose, peers.following = choose, peers.ids[: choose.below(3)]
             steps = [peers.post_message] * 4 + [peers.stream_messages] * 3 + [peers.use_http_api]
-            steps += [peers.post_snapshot, peers.act_as_client, peers.wait]
+            steps += [peers.post_snapshot, peers.change_leader, peers.act_as_client, peers.wait]
             for _ in choose.up_to(50):
                 await choose.one_of(steps)()
         async with running(directory, initial_cluster=THREE_MEMBERS):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,8 @@ async def run(choose: Choices, directory: Path) -> None:
         if choose.one_in(3):
             await member.ask("Auth/AuthEnable")
         for _ in choose.up_to(60):
+            if choose.one_in(30):
+                await asyncio.sleep(3)  # short leases expire
             if choose.one_in(6):
                 await api.log_in(member, choose.one_of(("root", "user", "nobody")))
             path, known = api.choose_method(choose), api.known_values(member)
