@@ -11,7 +11,15 @@ from typing import Final
 from kvserver.raft import commits, confchange, election
 from kvserver.raft.errors import DropReason, InvariantViolation, ProposalDropped
 from kvserver.raft.state import Raft
-from kvserver.raft.types import EARLY_COMMIT, NO_ID, Message, MessageType, ReadState, Snapshot
+from kvserver.raft.types import (
+    EARLY_COMMIT,
+    NO_ID,
+    NUMBER_MAX,
+    Message,
+    MessageType,
+    ReadState,
+    Snapshot,
+)
 
 # -- from the leader
 
@@ -96,7 +104,7 @@ def handle_snapshot(raft: Raft, message: Message) -> None:
 def _restore(raft: Raft, snapshot: Snapshot) -> bool:
     """Replace the log with a snapshot if it is newer. Returns whether it was."""
     log = raft.log
-    if snapshot.index <= log.committed:
+    if not log.committed < snapshot.index <= NUMBER_MAX:
         return False
     state = snapshot.conf_state
     members = (*state.voters, *state.learners, *state.voters_outgoing)

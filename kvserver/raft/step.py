@@ -11,7 +11,7 @@ from typing import Final
 
 from kvserver.raft import candidate, election, follower, leader
 from kvserver.raft.state import Raft
-from kvserver.raft.types import CAMPAIGN_TRANSFER, NO_ID, Message, MessageType, Role
+from kvserver.raft.types import CAMPAIGN_TRANSFER, NO_ID, NUMBER_MAX, Message, MessageType, Role
 
 Handler = Callable[[Raft, Message], None]
 
@@ -44,6 +44,8 @@ def _agree_on_term(raft: Raft, message: Message) -> bool:
     """Adopt the message's term if it is newer. False if the message must not be processed."""
     if message.term < raft.term:
         _answer_stale(raft, message)
+        return False
+    if message.term > NUMBER_MAX:
         return False
     kind = message.type
     # A member with an active leader ignores candidates (thesis §4.2.3), except during a leadership

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import Final, NamedTuple
 
+NUMBER_MAX: Final = 2**62 - 1
+"""No cluster reaches such a term or index. Counting on from higher ones could overflow 64 bits."""
 NO_ID: Final = 0
 """The ID that stands for no member."""
 

@@ -492,3 +492,11 @@ def test_snapshot_with_an_impossible_term_or_configuration_is_ignored(
     member = node(1, 2, 3)
     member.step(Message(MessageType.SNAPSHOT, 1, 2, 2, snapshot=Snapshot(9, term, conf_state)))
     assert member.committed == committed
+
+
+def test_term_and_index_that_would_overflow_are_ignored() -> None:
+    member = node(1, 2, 3)
+    member.step(Message(MessageType.HEARTBEAT, 1, 2, 2**64 - 1))
+    snapshot = Snapshot(2**64 - 1, 1, ConfState((1, 2, 3)))
+    member.step(Message(MessageType.SNAPSHOT, 1, 2, 1, snapshot=snapshot))
+    assert (member.term, member.last_index) == (1, 1)
