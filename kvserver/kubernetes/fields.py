@@ -13,7 +13,7 @@ from typing import Final
 from kvserver.kubernetes.codecs import Codec, read_text, shown, write_text
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
-from kvserver.kubernetes.wire import BYTES, VARINT, Value, read_fields, read_varints, write_field
+from kvserver.kubernetes.wire import BYTES, VARINT, Value, read_typed, read_varints, write_field
 
 ABSENT: Final = object()
 """In place of a value that JSON leaves out."""
@@ -128,7 +128,7 @@ class Map(Field):
 
     def _read_entry(self, entry: Value) -> tuple[str, Json]:
         assert isinstance(entry, bytes)
-        parts = {number: part for number, _, part in read_fields(entry)}
+        parts = dict(read_typed(entry, {2: self.codec.wire_type}))
         key = parts.get(1, b"")
         if not isinstance(key, bytes):
             raise ObjectError("a key is no string")

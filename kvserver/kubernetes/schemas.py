@@ -11,7 +11,7 @@ from kvserver.kubernetes.codecs import read_text, shown, write_text
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
 from kvserver.kubernetes.messages import Message
-from kvserver.kubernetes.wire import BYTES, VARINT, Value, read_fields, write_field
+from kvserver.kubernetes.wire import BYTES, VARINT, Value, read_typed, write_field
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class SchemaOrBool:
 
     def read(self, data: Value) -> Json:
         assert isinstance(data, bytes)
-        fields = {number: value for number, _, value in read_fields(data)}
+        fields = dict(read_typed(data, {1: VARINT, 2: BYTES}))
         return self.schema.read(fields[2]) if 2 in fields else bool(fields.get(1, 0))
 
     def write(self, value: Json) -> bytes:
@@ -42,11 +42,11 @@ class SchemaOrList:
 
     def read(self, data: Value) -> Json:
         assert isinstance(data, bytes)
-        fields = read_fields(data)
-        elements = [value for number, _, value in fields if number == 2]
+        fields = read_typed(data, {1: BYTES, 2: BYTES})
+        elements = [value for number, value in fields if number == 2]
         if elements:
             return [self._read_element(value) for value in elements]
-        return next((self.schema.read(value) for number, _, value in fields if number == 1), None)
+        return next((self.schema.read(value) for number, value in fields if number == 1), None)
 
     def _read_element(self, value: Value) -> Json:
         assert isinstance(value, bytes)

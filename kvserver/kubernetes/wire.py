@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from kvserver.kubernetes.errors import ObjectError
@@ -53,6 +54,15 @@ def read_fields(data: bytes) -> list[WireField]:
         else:
             raise ObjectError(f"field {number} has the unknown wire type {wire_type}")
     return found
+
+
+def read_typed(data: bytes, wire_types: Mapping[int, int]) -> list[tuple[int, Value]]:
+    """Numbers and values of the fields of a small message, which must have these wire types."""
+    fields = read_fields(data)
+    for number, wire_type, _ in fields:
+        if wire_types.get(number, wire_type) != wire_type:
+            raise ObjectError(f"field {number} has the wire type {wire_type}")
+    return [(number, value) for number, _, value in fields]
 
 
 def read_varints(data: bytes) -> list[int]:

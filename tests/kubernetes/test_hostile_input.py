@@ -53,3 +53,10 @@ def test_deeply_nested_json_is_refused() -> None:
 def test_envelope_that_is_cut_off_is_refused() -> None:
     with pytest.raises(ObjectError, match="cut off"):
         embedded(MAGIC + b"\n\x20")
+
+
+def test_map_value_with_another_wire_type_is_refused() -> None:
+    config_map = write_field(2, BYTES, b"\n\1k\x10\1")
+    value = write_field(1, BYTES, b"\n\2v1\x12\tConfigMap") + write_field(2, BYTES, config_map)
+    with pytest.raises(ObjectError, match="data: field 2 has the wire type 0"):
+        decode(MAGIC + value)

@@ -38,6 +38,7 @@ def value_of(choose: Choices, codec: Codec, depth: int) -> int | bytes:
             )
             if isinstance(one, Map):
                 entry = write_field(2, one.codec.wire_type, value_of(choose, one.codec, depth + 1))
+                entry = field(2, choose.one_of((1, b""))) if choose.one_in(12) else entry
                 inner = field(one.number, field(1, choose.blob()) + entry)
             parts.append(field(99, choose.blob()) if choose.one_in(30) else inner)
         return choose.damaged(b"".join(parts), 40)
