@@ -59,6 +59,11 @@ class JsonObject:
         return self._fields.get(name, self._in_lower_case.get(name.lower()))
 
 
+def parse_texts(text: str) -> list[str]:
+    """An array of strings."""
+    return [_text(item) for item in _typed(_parse(text), list)]
+
+
 def _parse(text: bytes | str) -> object:
     try:
         return json.loads(text.decode(errors="replace") if isinstance(text, bytes) else text)

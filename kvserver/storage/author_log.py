@@ -26,6 +26,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
+from kvserver.platform.json_object import parse_texts
+
 ENTRY_BYTES: Final = 16
 FILES: Final = 8
 """The log consists of so many files; the oldest is deleted as a whole."""
@@ -218,7 +220,7 @@ class AuthorLog:
         known = entries[::2]
         try:
             with open(self._path(start, "json"), encoding="utf-8") as file:
-                authors = [json.loads(line) for line in file]
+                authors = [_parse_author(line) for line in file]
         except (OSError, ValueError):
             return []
         found = []
@@ -256,6 +258,12 @@ class AuthorLog:
             return entries
         entries.frombytes(data[: len(data) - len(data) % ENTRY_BYTES])
         return entries
+
+
+def _parse_author(line: str) -> tuple[str, str, str]:
+    """Raises ValueError."""
+    address, user, request = parse_texts(line)
+    return address, user, request
 
 
 def _append(path: str, data: bytes) -> None:

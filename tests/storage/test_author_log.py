@@ -124,3 +124,15 @@ def test_damaged_end_of_a_file_is_ignored(tmp_path: Path, time: Time) -> None:
 def test_nothing_is_kept_without_a_size(tmp_path: Path) -> None:
     assert not AuthorLog(str(tmp_path / "none")).is_enabled
     assert not (tmp_path / "none").exists()
+
+
+@pytest.mark.parametrize("line", ["1", "[]", "[1, 2, 3]"])
+def test_damaged_list_of_authors_means_unknown_authors(
+    tmp_path: Path, time: Time, line: str
+) -> None:
+    log = opened(tmp_path, time)
+    log.note(2, peer("10.0.0.1:1"), "alice", 1)
+    log.flush()
+    (names,) = tmp_path.glob("*.json")
+    names.write_text(line + "\n")
+    assert log.find([2]) == []
