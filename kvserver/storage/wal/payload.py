@@ -9,9 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from google.protobuf.message import DecodeError
+
 from kvserver.platform.varint import varint
 from kvserver.proto import legacy_pb2, raft_pb2, record_pb2
 from kvserver.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
+from kvserver.storage.wal.errors import RESTORE_ADVICE, WalError
 
 ENTRY_TYPES: Final = tuple(EntryType)
 NORMAL_HEAD: Final = b"\x08\x00"
@@ -39,7 +42,11 @@ def encode_metadata(metadata: WalMetadata) -> bytes:
 
 
 def decode_metadata(data: bytes) -> WalMetadata:
-    message = legacy_pb2.Metadata.FromString(data)
+    """Raises `WalError`."""
+    try:
+        message = legacy_pb2.Metadata.FromString(data)
+    except DecodeError:
+        raise WalError(f"wal: unreadable metadata. {RESTORE_ADVICE}") from None
     return WalMetadata(message.NodeID, message.ClusterID)
 
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.codec import encode_hard_state
 from kvserver.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
+from kvserver.storage.wal import WalError
 from kvserver.storage.wal.frame import (
     RecordType,
     encode_entries,
@@ -150,3 +151,8 @@ def test_unknown_entry_type_is_rejected() -> None:
     with pytest.raises(ValueError, match="unknown entry type 9"):
         decode_entry(bytes.fromhex("080910011801"))
     assert decode_entry(bytes.fromhex("080110011801")).type is EntryType.CONF_CHANGE
+
+
+def test_unreadable_metadata_is_a_wal_error() -> None:
+    with pytest.raises(WalError, match="unreadable metadata"):
+        decode_metadata(b"\xff")
