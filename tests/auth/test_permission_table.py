@@ -61,7 +61,7 @@ TABLE: dict[str, list[Row]] = {
     "KV/Txn": [
         Row(EMPTY, OK, {"success": [put_op(MINE)]}),
         Row(EMPTY, DENIED, {"success": [put_op(MINE)], "failure": [put_op(FOREIGN)]}),
-        Row(EMPTY, OK, {}),
+        Row(OK, OK, {}),
     ],
     "KV/Compact": [Row(EMPTY, DENIED, {"revision": 1})],
     "Watch/Watch": [],  # refused in-band: test_auth_cases
@@ -189,4 +189,5 @@ def test_invalid_token_only_allows_public_methods(
 ) -> None:
     stranger = session.with_token("QwErTyUiOpAsDfGh.1")
     outcome = stranger.outcome(name, **row.request)
-    assert outcome == (OK if row.anonymous == OK else "invalid auth token")
+    is_public = row.anonymous == OK and name != "KV/Txn"  # an empty one needs no user
+    assert outcome == (OK if is_public else "invalid auth token")

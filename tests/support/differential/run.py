@@ -96,12 +96,23 @@ class Run:
             if self.etcd.ask("Maintenance/Alarm").alarms:
                 return
             user, token = "root", ""
+        if self.version < (3, 5) and name == "Auth/RoleGrantPermission" and self._is_full(request):
+            return
         if breaks_etcd(request, self.version):
             member = keydeck
         outcome = self.send(member, name, body, user, token)
         if outcome.startswith(UNPARSABLE) and member is self.etcd and self.version >= (3, 7):
             outcome = self.send(keydeck, name, body, "root")
             assert outcome.startswith(UNPARSABLE), "Keydeck parses what etcd can't parse"
+
+    def _is_full(self, grant: Any) -> bool:
+        """etcd 3.4.23 sorts the permissions of larger roles differently (spec/auth.md §4)."""
+        try:
+            return (
+                grant is not None and len(self.etcd.ask("Auth/RoleGet", role=grant.name).perm) > 5
+            )
+        except Refusal:
+            return False
 
     def repair(self) -> None:
         """Undo changes after which most requests would be denied."""
