@@ -77,7 +77,7 @@ class AuthInvariants:
         if token not in self.tokens:
             return False
         user, asked = self.tokens[token]
-        if not process.applied_from < int(token.rpartition(".")[2]) <= applied_index:
+        if not process.applied_from <= int(token.rpartition(".")[2]) < applied_index:
             return False
         return not any(name == user and at >= asked for (name, _), at in self._dropped.items())
 
@@ -162,7 +162,7 @@ def may_write(store: AuthStore, name: str, key: bytes) -> bool:
     names = store.role_names()
     return any(
         permission.permType != auth_pb2.Permission.READ and _covers(permission, key)
-        for role in user.roles
+        for role in store.roles_of(name)
         if role in names
         for permission in store.permissions_of(role)
     )
