@@ -9,8 +9,10 @@ reads too slowly leaves the live one in the same way, so it doesn't hold up the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
+import itertools
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
+from typing import Any
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -25,6 +27,7 @@ PAUSE_SECONDS = 0.2
 PROGRESS_SECONDS_MAX = 5.0
 PERMANENT = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
 """Permanent errors: after these, a broken watch isn't resumed."""
+NOT_RESUMED = "keydeck: the proxy can't resume a watch"
 Kind = tuple[bytes, Metadata]
 
 
@@ -45,6 +48,13 @@ class Subscriber:
     next_revision: int
     wants_progress: bool
     watch: SharedWatch
+    handler: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
+    """The task that serves the stream."""
+
+    def break_stream(self, message: str) -> None:
+        self.stream.fail(Code.UNAVAILABLE, message)
+        if self.handler is not None:
+            self.handler.cancel()  # ends the other watches of the stream
 
     def send(self, response: rpc_pb2.WatchResponse) -> None:
         response.watch_id = self.watch_id
@@ -65,12 +75,13 @@ class Watches:
     async def serve(self, stream: Stream) -> None:
         """The method `Watch`."""
         own: dict[int, Subscriber] = {}
+        free_ids = (n for n in itertools.count() if n not in own)
         metadata = metadata_of(stream.metadata)
         try:
             async for body in stream:
                 request = rpc_pb2.WatchRequest.FromString(body)
                 if request.HasField("create_request"):
-                    await self._create(stream, own, request.create_request, metadata)
+                    await self._create(stream, own, free_ids, request.create_request, metadata)
                 elif request.HasField("cancel_request"):
                     subscriber = own.pop(request.cancel_request.watch_id, None)
                     if subscriber is not None:
@@ -88,10 +99,11 @@ class Watches:
         self,
         stream: Stream,
         own: dict[int, Subscriber],
+        free_ids: Iterator[int],
         request: rpc_pb2.WatchCreateRequest,
         metadata: Metadata,
     ) -> None:
-        watch_id = request.watch_id or next(n for n in range(len(own) + 1) if n not in own)
+        watch_id = request.watch_id or next(free_ids)
         if watch_id in own:
             reason = "mvcc: duplicate watch ID provided on the WatchStream"
             _refuse(stream, rpc_pb2.WatchResponse(cancel_reason=reason))
@@ -142,7 +154,8 @@ def _refuse(stream: Stream, response: rpc_pb2.WatchResponse) -> None:
 
 def _refusal_of(error: RpcError) -> rpc_pb2.WatchResponse:
     name = Code(error.code).name.title().replace("_", "")
-    return rpc_pb2.WatchResponse(cancel_reason=f"rpc error: code = {name} desc = {error.message}")
+    reason = f"rpc error: code = {name} desc = {error.message}"
+    return rpc_pb2.WatchResponse(created=True, cancel_reason=reason)
 
 
 class SharedWatch:
@@ -188,10 +201,13 @@ class SharedWatch:
             self._end()
 
     def _end(self) -> None:
-        if self._watches.live.get(self._kind) is self:
-            del self._watches.live[self._kind]
+        self._stop_sharing()
         if self._task is not None:
             self._task.cancel()
+
+    def _stop_sharing(self) -> None:
+        if self._watches.live.get(self._kind) is self:
+            del self._watches.live[self._kind]
 
     async def progress(self) -> None:
         """Return when the member has said how far it is."""
@@ -210,13 +226,11 @@ class SharedWatch:
             except RpcError as failure:
                 if failure.code in PERMANENT:
                     self._cancel(_refusal_of(failure))
-                    return
-                if not self._created.done():
+                elif not self._created.done():
                     self._created.set_exception(failure)
                     return
             except Refused as refusal:
                 self._cancel(refusal.response)
-                return
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read(self, member: Member) -> None:
@@ -285,7 +299,9 @@ class SharedWatch:
 
     def _join_live(self) -> None:
         """Become the live watch, or hand all subscribers to it, if that one is not behind."""
-        live = self._watches.live.setdefault(self._kind, self)
+        if self.next_revision == self.header.revision + 1:
+            self._watches.live.setdefault(self._kind, self)
+        live = self._watches.live.get(self._kind, self)
         if live is self or live.next_revision > self.next_revision:
             return
         if all(subscriber.stream.writable for subscriber in self._subscribers):
@@ -295,9 +311,10 @@ class SharedWatch:
                 live.join(subscriber)
 
     async def _let_slow_ones_go(self) -> None:
-        """A slow client that is alone on this watch is waited for. If there are others, each slow
-        client gets a watch of its own."""
-        if len(self._subscribers) == 1:
+        """A slow client that is alone on this watch is waited for, and no other client joins
+        meanwhile. If there are others, each slow client gets a watch of its own."""
+        if len(self._subscribers) == 1 and not self._subscribers[0].stream.writable:
+            self._stop_sharing()
             await self._subscribers[0].stream.drain()
             return
         for subscriber in [each for each in self._subscribers if not each.stream.writable]:
@@ -315,13 +332,21 @@ class SharedWatch:
         await self._run()
 
     def _cancel(self, response: rpc_pb2.WatchResponse) -> None:
-        """Tell everybody that the watch is over."""
+        """End the subscriptions, except those that start after a compaction which has ended the
+        member's watch.
+
+        If a member refuses to resume the watch, usually the token has expired. The clients' streams
+        then break as they would without a proxy, so that clients return with a new token.
+        """
         if not self._created.done():
             self._created.set_exception(Refused(response))
-        for subscriber in self._subscribers:
-            response.created, response.canceled = False, True
-            subscriber.send(response)
-        self._watches.combined -= len(self._subscribers[1:])
-        self._subscribers.clear()
-        if self._watches.live.get(self._kind) is self:
-            del self._watches.live[self._kind]
+        for subscriber in list(self._subscribers):
+            if self.next_revision < response.compact_revision <= subscriber.next_revision:
+                continue
+            self.leave(subscriber)
+            if response.created:
+                subscriber.break_stream(f"{NOT_RESUMED}: {response.cancel_reason}")
+            else:
+                subscriber.send(response)
+        if not self._subscribers:
+            self._end()
