@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -10,9 +11,17 @@ from typing import BinaryIO
 MODE = 0o600
 
 
+def _refuse_special_file(path: str) -> None:
+    """Replacing a pipe or a device, such as /dev/null or /dev/stdout, breaks other programs."""
+    is_special = os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
+    if is_special or os.path.dirname(os.path.abspath(path)) == "/dev":
+        raise OSError(errno.EINVAL, "not a regular file", path)
+
+
 def create_private(path: str) -> int:
     """The descriptor of a new file. An existing file or symbolic link is removed instead of opened,
     because another user may have put it there."""
+    _refuse_special_file(path)
     with suppress(FileNotFoundError):
         os.unlink(path)
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, MODE)
@@ -21,6 +30,7 @@ def create_private(path: str) -> int:
 @contextmanager
 def replacing(path: str) -> Iterator[BinaryIO]:
     """A file that replaces `path` when the block ends, and is removed after an error."""
+    _refuse_special_file(path)
     partial = f"{path}.part"
     descriptor = create_private(partial)
     try:

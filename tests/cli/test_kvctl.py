@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import stat
 from collections.abc import Callable
@@ -97,6 +98,15 @@ def test_written_file_links_exist_is_private_and_follows_none(
     done(*command, str(path))
     assert other.read_text() == "unchanged"
     assert path.lstat().st_mode == stat.S_IFREG | 0o600
+
+
+@pytest.mark.parametrize("command", [("export", "", "-o"), ("snapshot", "save")])
+def test_output_is_pipe_or_device_is_not_replaced(
+    kvctl: Run, tmp_path: Path, command: tuple[str, ...]
+) -> None:
+    os.mkfifo(path := tmp_path / "pipe")
+    assert "not a regular file" in kvctl(*command, str(path)).err
+    assert path.is_fifo()
 
 
 def test_history_has_the_newest_change_first(done: Done) -> None:
