@@ -104,6 +104,12 @@ class LocalCall:
             raise
 
 
+class CleanUpCall(LocalCall):
+    """A call that undoes a part of a failed one. Rules for a prefix don't apply to it."""
+
+    __slots__ = ()
+
+
 class LocalStream:
     """A stream whose requests come from an iterator. `take` returns its responses."""
 

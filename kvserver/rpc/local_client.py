@@ -17,7 +17,7 @@ from kvserver.errors import Code, RequestError
 from kvserver.limits import WATCH_QUEUE_RESPONSES_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
-from kvserver.rpc.in_process import AnyCall, AnyStream, Handler, LocalCall, LocalStream
+from kvserver.rpc.in_process import AnyCall, AnyStream, CleanUpCall, Handler, LocalCall, LocalStream
 from kvserver.rpc.kv import KVService
 from kvserver.rpc.lease import LeaseService
 from kvserver.watch import WatchHub
@@ -49,6 +49,10 @@ class LocalClient:
         reply = await self._ask(caller, self._kv.txn, request)
         return rpc_pb2.TxnResponse.FromString(reply)
 
+    async def clean_up(self, caller: Caller, request: rpc_pb2.TxnRequest) -> None:
+        """Like `txn`, but no rule for a prefix refuses it."""
+        await self._ask(caller, self._kv.txn, request, CleanUpCall)
+
     def start_txn(self, caller: Caller, request: rpc_pb2.TxnRequest) -> asyncio.Task[Any]:
         """The same in its own task, which continues after the caller has ended."""
         return asyncio.ensure_future(self.txn(caller, request))
@@ -78,9 +82,11 @@ class LocalClient:
         self._access.permit_watch(caller, request.key, request.range_end)  # type: ignore[arg-type]
         return InnerWatch(self._member, request)
 
-    async def _ask(self, caller: Caller, handler: Handler, request: Any) -> bytes:
+    async def _ask(
+        self, caller: Caller, handler: Handler, request: Any, kind: type[LocalCall] = LocalCall
+    ) -> bytes:
         await self._access.settle(caller)  # type: ignore[arg-type]
-        call = LocalCall(caller.metadata, caller.peer)
+        call = kind(caller.metadata, caller.peer)
         return await call.ask(handler, request.SerializeToString())
 
 

@@ -149,7 +149,7 @@ class LockQueue:
         """Raises an error that clients don't repeat, unless repeating the call is harmless: the key
         is gone, or it stays for certain and the same lease finds it again."""
         try:
-            await self.client.txn(call, deletion(ticket))
+            await self.client.clean_up(call, deletion(ticket))
         except errors.RequestError as error:
             if not has_own_lease or error.message not in REPEATED_TEXTS:
                 text = f"keydeck: the key may still be in the queue: {error.message}"
@@ -193,7 +193,7 @@ class LockQueue:
 
     async def _leave(self, call: AnyCall, ticket: LockWaiter) -> None:
         with suppress(errors.RequestError):  # then the lease's end removes it
-            await self.client.txn(call, deletion(ticket))
+            await self.client.clean_up(call, deletion(ticket))
 
 
 def method(

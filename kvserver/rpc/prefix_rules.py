@@ -29,7 +29,7 @@ from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import Proposal
 from kvserver.observability.logs import Logger
 from kvserver.proto.plain import PlainPut, PlainTxn
-from kvserver.rpc.in_process import AnyCall
+from kvserver.rpc.in_process import AnyCall, CleanUpCall
 from kvserver.rpc.rule_limits import (
     PUT,
     READ,
@@ -169,7 +169,8 @@ class PrefixRules:
     def propose(self, kind: Kind, request: Any, call: AnyCall, identity: Identity) -> None:
         """`ProposalQueue.propose` for a request that the rules allow. Every request of a client
         that changes keys passes here, also those of locks, elections and leases."""
-        if not self._is_active and not self._may_change_rules(request):  # hot
+        is_exempt = not self._is_active or isinstance(call, CleanUpCall)
+        if is_exempt and not self._may_change_rules(request):  # hot
             self._proposals.propose(kind, request, call, identity)
             return
         checks = None

@@ -25,6 +25,7 @@ _TOO_DEEP: Final = f"nested more than {DEPTH_MAX} levels deep"
 _TOO_LARGE: Final = "a number is too large"
 _Parser: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _SCALARS: Any = YamlLoader("")
+_MERGE: Final = "tag:yaml.org,2002:merge"
 _TYPED: Final = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float")}
 
 
@@ -101,6 +102,8 @@ def load_yaml(value: bytes, *, is_read: bool = True, nodes_max: int = sys.maxsiz
                     raise ValueError(f"more than {nodes_max} keys and values")
                 if isinstance(event, yaml.ScalarEvent):
                     is_key = is_mapping[-1] and len(levels[-1]) % 2 == 0
+                    if is_read and is_key and _tag(event) == _MERGE:  # they would hide fields
+                        raise ValueError("merge keys are not supported here")
                     levels[-1].append(_scalar(event) if is_read and not is_key else event.value)
                 elif len(levels) > DEPTH_MAX:
                     raise ValueError(_TOO_DEEP)
@@ -120,8 +123,12 @@ def _mapping(items: list[Any]) -> dict[str, Any]:
     return dict(zip(items[::2], items[1::2], strict=True))
 
 
+def _tag(event: yaml.ScalarEvent) -> str:
+    return event.tag or str(_SCALARS.resolve(yaml.ScalarNode, event.value, event.implicit))
+
+
 def _scalar(event: yaml.ScalarEvent) -> Any:
-    tag = event.tag or _SCALARS.resolve(yaml.ScalarNode, event.value, event.implicit)
+    tag = _tag(event)
     if tag not in _TYPED:
         return event.value
 

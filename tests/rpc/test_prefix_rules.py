@@ -153,6 +153,29 @@ async def test_locks_elections_and_leases_obey_rules(tmp_path: Path) -> None:
             assert "1 keys under a/ would be deleted" in await refusal(call)
 
 
+async def test_waiter_that_a_rule_refuses_leaves_the_lock_queue(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await put(member, "a/l/holder")
+        await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=600))
+        create = rpc_pb2.WatchCreateRequest(key=b"a/l/1", start_revision=1)
+        watch = member.watch.Watch([rpc_pb2.WatchRequest(create_request=create)], timeout=20)
+        lock = lock_pb2_grpc.LockStub(member.channel)
+        waiting = lock.Lock(lock_pb2.LockRequest(name=b"a/l", lease=1))
+        assert (await watch.read()).created
+        assert (await watch.read()).events
+        rule = {"prefix": "a/", "max_reads_per_second": 0, "max_deletes": 0}
+        holder = rpc_pb2.DeleteRangeRequest(key=b"a/l/holder")
+        ruling = rpc_pb2.PutRequest(key=b"keydeck/rules/r", value=json.dumps(rule).encode())
+        both = [
+            rpc_pb2.RequestOp(request_put=ruling),
+            rpc_pb2.RequestOp(request_delete_range=holder),
+        ]
+        await member.kv.Txn(rpc_pb2.TxnRequest(success=both))
+        assert "more than 0 reads" in await refusal(waiting)
+        (event,) = (await watch.read()).events
+        assert event.type == event.DELETE
+
+
 async def test_revocation_counts_only_the_keys_of_its_lease(tmp_path: Path) -> None:
     async with ruled(tmp_path, max_deletes=0) as member:
         await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=600))

@@ -134,9 +134,17 @@ def test_yaml_aliases_are_accepted_without_being_expanded() -> None:
     lines = [f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}" for n in range(100)]
     bomb = "\n".join(["a0: &a0 {x: 1}", *lines])
     assert verdict(bomb, format="yaml") == "ok"
-    assert "aliases are not supported" in verdict(bomb, format="yaml", schema={})
+    assert "aliases are not supported" in verdict("[&a 1, *a]", format="yaml", schema={})
+    assert "not supported" in verdict(bomb, format="yaml", schema={})
     assert "undefined alias" in verdict("a: *b", format="yaml")
     assert "more than one document" in verdict("a\n---\nb", format="yaml")
+
+
+def test_yaml_merge_key_does_not_hide_fields_from_schema() -> None:
+    schema = {"properties": {"port": {"type": "integer"}}}
+    for key in ("<<", "!!merge m"):
+        assert "merge keys" in verdict(f"{key}: {{port: x}}", format="yaml", schema=schema)
+    assert verdict("'<<': {port: x}", format="yaml", schema=schema) == "ok"
 
 
 def test_yaml_is_read_as_json_values() -> None:
