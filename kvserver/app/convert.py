@@ -239,7 +239,7 @@ def _import(
     membership.remove_v2_keys("", is_recursive=True)
     term = int.from_bytes(meta.get(TERM, b"")) or _term_at(point, index)  # written since 3.5
     recorded = meta.get(CONF_STATE) if has_member_table else None
-    backend.commit_marks(index, term, recorded or encode_conf_state(_conf_state(membership)))
+    backend.commit_marks(index, term, recorded or encode_conf_state(_conf_state(membership, point)))
     importer.flush()
 
 
@@ -292,12 +292,16 @@ def _term_at(point: StartingPoint, index: int) -> int:
     return next((entry.term for entry in point.contents.entries if entry.index == index), 0)
 
 
-def _conf_state(membership: Membership) -> ConfState:
-    members = membership.members()
-    return ConfState(
-        voters=tuple(sorted(member.id for member in members if not member.is_learner)),
-        learners=tuple(sorted(member.id for member in members if member.is_learner)),
-    )
+def _conf_state(membership: Membership, point: StartingPoint) -> ConfState:
+    """After `member update`, etcd 3.5.16 lists a learner as a voter. For raft it stays a learner,
+    and it can't be promoted any more."""
+    ids = {member.id for member in membership.members()}
+    learners = {member.id for member in membership.members() if member.is_learner}
+    if point.snapshot is not None and point.snapshot.data:
+        listed = decode_legacy_image(point.snapshot.data).members
+        listed_voters = {member.id for member in listed if not member.is_learner}
+        learners |= ids & listed_voters & set(point.snapshot.conf_state.learners)
+    return ConfState(voters=tuple(sorted(ids - learners)), learners=tuple(sorted(learners)))
 
 
 # -- LMDB to bbolt

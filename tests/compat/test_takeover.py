@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.proto import rpc_pb2 as rpc
+from tests.support.cluster_proc import CALL_SECONDS_MAX, KEYDECK, cluster_of
 from tests.support.takeover.plan import plan_of
-from tests.support.takeover.run import take_over
+from tests.support.takeover.run import command_of, take_over
 
 SEEDS = {
     "3.4 restored, with a Keydeck learner": 76,
@@ -22,3 +24,18 @@ def test_cluster_keeps_its_members_and_writes_through_a_takeover(name: str, tmp_
     plan = plan_of(SEEDS[name])
     assert plan.release == name.split()[0]
     take_over(plan, tmp_path)
+
+
+def test_learner_that_etcd_lists_as_a_voter_does_not_count_for_the_quorum(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, command_of("3.5.16"), flags=("--snapshot-count=1",)) as cluster:
+        member = cluster[0]
+        learner = member.add("http://127.0.0.1:1", is_learner=True).member.ID
+        update = rpc.MemberUpdateRequest(ID=learner, peerURLs=["http://127.0.0.1:2"])
+        member.cluster.MemberUpdate(update, timeout=CALL_SECONDS_MAX)
+        assert not any(each.isLearner for each in member.members())
+        for _ in range(5):
+            member.put(b"k", b"a snapshot")
+        member.process.terminate()
+        member.process.command = KEYDECK
+        cluster.start()
+        member.put(b"k", b"alone")
