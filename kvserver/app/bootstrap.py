@@ -117,7 +117,7 @@ def recover(
         if backend.marks.consistent_index:
             raise FatalError(
                 f"{backend_path!r} holds applied entries but {wal_dir!r} holds no log: the "
-                f"write-ahead log is missing. Put it back if you can. {WAYS_OUT}"
+                f"write-ahead log is missing. Is --wal-dir right? If the log is lost: {WAYS_OUT}"
             )
         return _found(fs, wal_dir, founding, snapshotter, backend, log, segment_bytes)
     return _reopen(fs, snap_dir, wal_dir, founding, snapshotter, backend, log, segment_bytes)

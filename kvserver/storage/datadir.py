@@ -104,8 +104,10 @@ class DataDirLock:
                 for name in {FORMAT_NAME, LOCK_NAME} & set(fs.listdir(layout.member)):
                     fs.unlink(os.path.join(layout.member, name))
             for path, _ in _paths_with_modes(fs, layout):
-                if path not in (layout.root, layout.wal):  # these may be mount points
-                    fs.copy_owner(layout.snap, path)
+                # From its own directory, because a link may have led to one of root's.
+                directory = os.path.dirname(path)
+                if path not in (layout.root, layout.wal) or directory == layout.member:
+                    fs.copy_owner(directory, path)
         fs.close(self._handle)
 
 
@@ -121,9 +123,9 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
             lock = _lock(fs, layout)
         except OSError as error:
             raise DataDirError(
-                f"cannot access data directory: mkdir {layout.root}: "
+                f"cannot access data directory: {error.filename or layout.root}: "
                 f"{(error.strerror or str(error)).lower()}. The server's user must be able to "
-                "write to it"
+                f"write to {layout.root} and to everything in it"
             ) from error
         _check(fs, layout, lock, log)
     return lock
@@ -317,7 +319,7 @@ def _close_to_others(fs: FileSystem, layout: DataDir, log: Logger) -> None:
 
 def _paths_with_modes(fs: FileSystem, layout: DataDir) -> Iterator[tuple[str, int]]:
     yield layout.root, DIRECTORY_MODE
-    for directory in (layout.member, layout.snap, layout.wal):
+    for directory in (layout.member, layout.snap, layout.wal, layout.authors):
         if not fs.is_dir(directory):
             continue
         yield directory, DIRECTORY_MODE

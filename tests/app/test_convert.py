@@ -146,6 +146,11 @@ async def test_conversion_with_the_wrong_log_directory_is_refused(
     (tmp_path / "member/wal").rename(tmp_path / "elsewhere")
     assert kvutl(["migrate", "--to=etcd", f"--data-dir={tmp_path}"]) == 1
     assert "--wal-dir" in capsys.readouterr().err
+    assert kvutl(["check", str(tmp_path)]) == 1
+    assert "--wal-dir" in capsys.readouterr().err
+    assert kvutl(["check", str(tmp_path), f"--wal-dir={tmp_path}/elsewhere"]) == 0
+    with pytest.raises(FatalError, match="--wal-dir"):
+        await written(tmp_path)
 
 
 async def test_commands_of_root_keep_the_owner_of_the_files(tmp_path: Path) -> None:
@@ -160,3 +165,33 @@ async def test_commands_of_root_keep_the_owner_of_the_files(tmp_path: Path) -> N
         owners = {(path.stat().st_uid, path.stat().st_gid) for path in files(tmp_path)}
         assert owners == {SERVICE_USER}, command
         assert database.stat().st_mode & 0o777 == 0o640
+
+
+async def test_what_root_creates_in_the_directory_of_another_user_becomes_that_users(
+    tmp_path: Path,
+) -> None:
+    require_root("files of another user")
+    served, restored = tmp_path / "served", tmp_path / "restored"
+    for directory in (served, restored):
+        directory.mkdir()
+        os.chown(directory, *SERVICE_USER)
+    await written(served)
+    restore = ["snapshot", "restore", f"{served}/member/snap/db", "--skip-hash-check"]
+    assert kvutl([*restore, f"--data-dir={restored}"]) == 0
+    assert not [path for path in files(tmp_path) if path.stat().st_uid == 0]
+
+
+async def test_link_in_the_directory_does_not_make_root_give_away_other_files(
+    tmp_path: Path,
+) -> None:
+    require_root("files of another user")
+    data, secret = tmp_path / "data", tmp_path / "etc/shadow"
+    await written(data)
+    secret.parent.mkdir()
+    secret.touch()
+    shutil.rmtree(data / "member/wal")
+    (data / "member/wal").symlink_to(secret.parent)
+    for path in (data, *files(data)):
+        os.lchown(path, *SERVICE_USER)
+    kvutl(["defrag", f"--data-dir={data}"])
+    assert secret.stat().st_uid == 0

@@ -42,11 +42,12 @@ REPLACE = (
     help="Check a data directory, or a database file alone, without changing it. Works next to a "
     "running member of Keydeck.",
 )
+@click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 @click.pass_obj
-def check(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
+def check(settings: UtlSettings, arguments: tuple[str, ...], wal_dir: str) -> None:
     path = one_file(arguments, "check")
     problems: list[str] = []
-    for problem in _problems(path):
+    for problem in _problems(path, wal_dir):
         problems.append(problem)
         print(f"✗ {problem}")
         if len(problems) == PROBLEMS_MAX:
@@ -58,12 +59,12 @@ def check(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     print("OK")
 
 
-def _problems(path: str) -> Iterator[str]:
+def _problems(path: str, wal_dir: str) -> Iterator[str]:
     """Everything that is wrong, as sentences."""
     log = None
     if os.path.isdir(path):
         try:
-            log = read_log(RealFileSystem(), DataDir.at(path))
+            log = read_log(RealFileSystem(), DataDir.at(path, wal_dir))
         except KeydeckError as error:
             yield f"The write-ahead log can't be read: {error}"
         else:

@@ -37,7 +37,7 @@ def read_log(fs: FileSystem, layout: DataDir, start_index: int = 0) -> LogFiles:
     """The entries after the newest valid snapshot, or those from `start_index` on. Raises WalError,
     and CommandFailed if there is no log."""
     if not fs.is_dir(layout.wal):
-        raise CommandFailed(f"open {layout.wal}: no such file or directory")
+        raise CommandFailed(f"open {layout.wal}: no such file or directory. Is --wal-dir right?")
     problems: list[str] = []
     if start_index:
         return _read_from(fs, layout, (start_index - 1, 0), None, problems)

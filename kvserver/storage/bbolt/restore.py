@@ -87,6 +87,7 @@ def restore(
     ):
         lock = prepare(fs, staging, log)
         try:
+            fs.copy_owner(target.root, staging.root)
             snapshot = _fill_backend(staging, contents, cluster, bump, open_backend)
             _found_log(fs, staging, cluster, snapshot, segment_bytes)
         finally:
