@@ -20,6 +20,7 @@ import grpc.aio
 from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
 
+from kvserver.apply.decoding import decode_request, decode_trusted
 from kvserver.errors import Code
 from kvserver.observability.metrics import CONTENT_TYPE, Registry
 from kvserver.platform.clock import SystemClock
@@ -155,7 +156,7 @@ class GrpcProxy:
             request = rpc_pb2.DeleteRangeRequest.FromString(body)
             self._cache.forget(request.key, request.range_end)
         elif name == "Txn":
-            self._cache.forget_writes(rpc_pb2.TxnRequest.FromString(body))
+            self._cache.forget_writes(decode_request(rpc_pb2.TxnRequest, body))
         elif name in ("Compact", "LeaseRevoke", "AuthEnable"):
             self._cache.clear()
 
@@ -230,7 +231,10 @@ class GrpcProxy:
         rename = rules.get(message_type) if self._namespace.prefix else None
         if rename is None:
             return body
-        message = message_type.FromString(body)
+        if rules is REQUESTS:
+            message = decode_request(message_type, body)
+        else:
+            message, _ = decode_trusted(message_type, body)
         rename(self._namespace, message)
         return message.SerializeToString()
 

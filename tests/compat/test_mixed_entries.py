@@ -111,6 +111,27 @@ def test_last_common_name_is_the_user(members: list[Member]) -> None:
     assert {outcome(member, "KV/Put", PUT, "v") for member in members} == {"permission denied"}
 
 
+def test_transaction_that_fails_at_a_range_is_not_applied_by_old_members(tmp_path: Path) -> None:
+    """spec/raft-wire.md W4."""
+    with mixed_cluster(tmp_path, etcd_release("3.5")) as members:
+        etcd, ours, _ = members
+        etcd.ask("Auth/UserAdd", name="u", password="p")
+        etcd.ask("Auth/RoleAdd", name="r")
+        etcd.ask("Auth/UserGrantRole", user="u", role="r")
+        grant(etcd, 2, b"k")
+        put = rpc.RequestOp(request_put={"key": b"k", "value": b"v"})
+        compare = rpc.Compare(key=b"k", target=rpc.Compare.MOD, mod_revision=0)
+        foreign = rpc.RequestOp(request_range={"key": b"other"})
+        future = rpc.RequestOp(request_range={"key": b"k", "revision": 99})
+        for txn, error in (
+            (rpc.TxnRequest(compare=[compare], success=[put], failure=[foreign]), "denied"),
+            (rpc.TxnRequest(success=[put, foreign]), "denied"),
+            (rpc.TxnRequest(success=[put, future]), "future revision"),
+        ):
+            assert error in outcome(ours, "KV/Txn", txn.SerializeToString(), "u")
+        assert etcd.ask("KV/Range", key=b"k").count == 0
+
+
 def test_leader_drops_forwarded_entries_that_it_cannot_decode(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK) as cluster:
         member = cluster[0]

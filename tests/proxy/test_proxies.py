@@ -33,6 +33,7 @@ from tests.compat.test_etcdctl import (  # noqa: F401
 from tests.support.etcd_binaries import etcd_release
 from tests.support.proxies import running_proxy
 from tests.support.servers_proc import ServerProcess, make_subject, wait_until
+from tests.support.wire import nested_put
 
 pytestmark = pytest.mark.processes
 
@@ -136,6 +137,9 @@ def test_clients_stay_in_their_namespace(member: ServerProcess) -> None:
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
             parts = KVStub(channel).RangeStream(rpc_pb2.RangeRequest(key=b"a"), SECONDS_MAX)
             assert [kv.key for part in parts for kv in part.range_response.kvs] == [b"a"]
+            channel.unary_unary("/etcdserverpb.KV/Txn")(nested_put(128, b"deep"), SECONDS_MAX)
+        deep = rpc_pb2.DeleteRangeRequest(key=b"/team/deep")
+        assert direct.write(lambda s: s.kv.DeleteRange, deep, SECONDS_MAX).deleted == 1
         txn = rpc_pb2.TxnRequest(
             compare=[rpc_pb2.Compare(key=b"a", target=rpc_pb2.Compare.VERSION, version=1)],
             success=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=b"a"))],
