@@ -185,7 +185,7 @@ def test_restore_creates_a_new_cluster_with_the_data(place: Path) -> None:
         "members": [(b"1", b'{"id":1,"peerURLs":["http://old"]}')],
         "members_removed": [(b"2", b"removed")],
         "meta": [
-            (b"confState", b"junk"),
+            (b"confState", b'{"voters":[7]}'),
             (b"consistent_index", (99).to_bytes(8)),
             (b"finishedCompactRev", revision(2)),
             (b"scheduledCompactRev", revision(3)),
