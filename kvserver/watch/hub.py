@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final
 
+from kvserver.errors import FatalError
 from kvserver.limits import GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX
 from kvserver.watch import messages
 from kvserver.watch.encoded import EncodedEvents, History, deliver, is_filtered, prev_kv_of
@@ -167,7 +168,12 @@ class WatchHub:
         Each continues from its next revision in the new store.
         """
         next_revision = self.revision + 1
-        assert self._history.revision >= self.revision, "a snapshot never takes revisions back"
+        if self._history.revision < self.revision:
+            raise FatalError(
+                f"the leader's snapshot takes the revision back from {self.revision} to "
+                f"{self._history.revision}, so the data of the members differed. Compare their "
+                "hashes; after a restart, this member continues with the leader's data"
+            )
         self.revision = self._history.revision
         self._catch_up.forget_slice()
         for stream in self.streams:

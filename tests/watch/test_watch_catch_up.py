@@ -6,6 +6,7 @@ from copy import copy
 
 import pytest
 
+from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
 from kvserver.watch import hub
 from kvserver.watch import slice as slice_module
@@ -428,3 +429,10 @@ def test_snapshot_install_without_news(bench: Bench) -> None:
     bench.settle()
     bench.put(b"a")
     assert revisions(bench.take()) == [2]
+
+
+def test_snapshot_with_an_older_revision_stops_the_member(bench: Bench) -> None:
+    bench.put(b"a")
+    bench.history.revision -= 1
+    with pytest.raises(FatalError, match="takes the revision back from 2 to 1"):
+        bench.hub.history_replaced()

@@ -15,9 +15,9 @@ from tests.fuzz.choices import Choices, field
 from tests.fuzz.loop import Wire, until, virtual_loop
 from tests.fuzz.member import THREE_MEMBERS, Member, http_request, running, stopped_by
 
-ALSO_STOPS_ETCD = (
+REASONS_TO_STOP = (
     "asked to commit|conflicts with the log|the received database"
-    "|log entry|legacy request|not a raftpb.ConfChange"
+    "|takes the revision back|log entry|legacy request|not a raftpb.ConfChange"
 )
 """Members trust each other. A leader that contradicts what is committed, sends a snapshot without
 a database, or commits an undecodable entry stops a member."""
@@ -180,7 +180,7 @@ class Peers:
 
 async def run(choose: Choices, directory: Path) -> None:
     flags = {"snapshot_count": 5, "snapshot_catchup_entries": 1, "corrupt_check_time": 1.0}
-    with stopped_by(ALSO_STOPS_ETCD):
+    with stopped_by(REASONS_TO_STOP):
         async with running(directory, initial_cluster=THREE_MEMBERS, **flags) as member:
             peers = Peers(Choices(b""), member)
             virtual_loop().answer = peers.answer
