@@ -9,6 +9,7 @@ import random
 import resource
 import signal
 import tempfile
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import FrameType, ModuleType
@@ -41,7 +42,7 @@ def random_input(seed: int) -> bytes:
 def run(target: str, data: bytes) -> None:
     """Raises the first exception that the target or a callback of its loop hasn't handled."""
     module, loop, memory_before = load(target), VirtualLoop(), _peak_kilobytes()
-    handler = signal.signal(signal.SIGPROF, _hang)
+    handler = signal.signal(signal.SIGPROF, partial(_hang, loop))
     signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX, 1)
     try:
         with (
@@ -50,7 +51,7 @@ def run(target: str, data: bytes) -> None:
             asyncio.Runner(loop_factory=lambda: loop) as runner,
         ):
             runner.run(module.run(Choices(data), Path(directory)))
-    except Exception as error:
+    except (Exception, Hang) as error:
         loop.failures.append(error)
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
@@ -66,8 +67,10 @@ def _allocate_less(fs: RealFileSystem, handle: int, size: int) -> None:
     os.ftruncate(handle, max(fs.size(handle), min(size, 65_536)))
 
 
-def _hang(number: int, frame: FrameType | None) -> None:
-    raise Hang(f"more than {CPU_SECONDS_MAX} s of processor time")
+def _hang(loop: VirtualLoop, number: int, frame: FrameType | None) -> None:
+    """Recorded first, because the interruption can cause other errors."""
+    loop.failures.append(Hang(f"more than {CPU_SECONDS_MAX} s of processor time"))
+    raise loop.failures[-1]
 
 
 def _peak_kilobytes() -> int:

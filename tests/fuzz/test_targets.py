@@ -36,8 +36,8 @@ async def fail_in_task(choose: Choices, directory: Path) -> None:
 
 
 async def hang(choose: Choices, directory: Path) -> None:
-    while True:  # noqa: ASYNC110
-        await asyncio.sleep(1)
+    while True:
+        pass
 
 
 @pytest.mark.parametrize(
@@ -49,6 +49,6 @@ def test_runner_reports_failure(
 ) -> None:
     monkeypatch.setattr(runner, "load", lambda target: SimpleNamespace(run=run))
     if run is hang:
-        monkeypatch.setattr(runner, "CPU_SECONDS_MAX", 0.2)
+        monkeypatch.setattr(runner, "CPU_SECONDS_MAX", 1)
     with pytest.raises(error):
         runner.run("planted", b"")
