@@ -60,6 +60,7 @@ class FlushThread(WalThread):
         done(job)
 
     async def close(self) -> None:
+        self.submit = lambda job, done: None  # the real thread ends before later jobs
         await asyncio.sleep(0.01)
 
 

@@ -167,6 +167,8 @@ def _check_row(table: str, key: bytes, value: bytes) -> None:
             decode_member(value)
         elif table == MEMBERS_REMOVED:
             parse_id(key.decode())
+        elif (table, key) == (AUTH, b"authRevision") and len(value) > 8:
+            raise ValueError("more than 64 bits")
         elif (table, key) == (CLUSTER, b"downgrade"):
             decode_downgrade(value)
         elif (table, key) == (META, CONF_STATE) and value:

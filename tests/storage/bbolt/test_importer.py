@@ -19,6 +19,7 @@ from tests.storage.bbolt.images import opened, revision, store_image
     ("table", "key", "value"),
     [
         ("alarm", b"\xff", b""),
+        ("auth", b"authRevision", b"\1" * 9),
         ("authRoles", b"role", b"\xff"),
         ("authUsers", b"user", b"\xff"),
         ("cluster", b"downgrade", b"[]"),
