@@ -39,7 +39,6 @@ from kvserver.storage.backend.environment import LOCK
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.backend.tables import (
-    CONF_STATE,
     CONSISTENT_INDEX,
     KEY,
     MEMBERS,
@@ -238,8 +237,8 @@ def _import(
     membership.restore()
     membership.remove_v2_keys("", is_recursive=True)
     term = int.from_bytes(meta.get(TERM, b"")) or _term_at(point, index)  # written since 3.5
-    recorded = meta.get(CONF_STATE) if has_member_table else None
-    backend.commit_marks(index, term, recorded or encode_conf_state(_conf_state(membership, point)))
+    # Not the recorded confState: after a restore, it names the voters of the saved cluster.
+    backend.commit_marks(index, term, encode_conf_state(_conf_state(membership, point)))
     importer.flush()
 
 

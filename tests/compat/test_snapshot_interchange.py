@@ -112,6 +112,24 @@ def test_backup_of_etcd_restores_into_keydeck(
         assert describe(again) == saved
 
 
+@pytest.mark.parametrize("has_run", [False, True])
+def test_keydeck_continues_on_a_directory_that_etcdutl_has_restored(
+    release: EtcdRelease, start_etcd: StartMember, tmp_path: Path, has_run: bool
+) -> None:
+    """The restored database still names the voters of the saved cluster."""
+    source = start_etcd(release)
+    fill(source)
+    snapshot, data = tmp_path / "etcd.db", tmp_path / "restored" / "data"
+    save(source, snapshot)
+    etcd = restore_real(release, snapshot, data)
+    if has_run:
+        with running(etcd):
+            describe(etcd)
+    with running(keydeck_server(data)) as restored:
+        assert describe(restored) == describe(source)
+        change(restored)
+
+
 def test_restored_keydeck_behaves_like_restored_etcd(
     release: EtcdRelease, start_etcd: StartMember, tmp_path: Path
 ) -> None:
