@@ -60,7 +60,6 @@ class FlushThread(WalThread):
         done(job)
 
     async def close(self) -> None:
-        self.submit = lambda job, done: None  # the real thread ends before later jobs
         await asyncio.sleep(0.01)
 
 
@@ -239,6 +238,7 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
             gc.enable()
             starting.cancel()
             await instance.stop(0.01)
+            await asyncio.sleep(0)  # jobs that were queued when the member failed
             if instance._fatal.done():
                 raise instance._fatal.exception()
 
