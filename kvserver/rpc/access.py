@@ -131,28 +131,38 @@ class Access:
         isn't applied here yet, the call waits for it (trap 7). This is safe because handlers check
         the user before they change anything."""
         try:
-            self.admit(call)
-            if len(body) > UNKNOWN_CALLER_BYTES_MAX and self.identity(call) is NOBODY:
-                raise errors.UserEmpty
-            return handler(call, body)
+            return self._run_now(handler, call, body)
         except TokenAhead:
-            task = self._member.loop.create_task(self._run_later(handler, call, body))
+            if call.method is not None and call.method.is_task:  # which awaits the result
+                return self._run_later(handler, call, body)
+            task = self._member.loop.create_task(self._answer_later(handler, call, body))
             call.on_cancel = lambda: _cancel(task)
             return None
 
+    def _run_now(self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes) -> Any:
+        self.admit(call)
+        if len(body) > UNKNOWN_CALLER_BYTES_MAX and self.identity(call) is NOBODY:
+            raise errors.UserEmpty
+        return handler(call, body)
+
     async def _run_later(
+        self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes
+    ) -> Any:
+        try:
+            await self._member.reads.readable()
+        except errors.Timeout:  # only this one: clients repeat a call with an invalid token
+            raise errors.InvalidAuthToken from None
+        call.on_cancel = None
+        reply = self._run_now(handler, call, body)
+        if asyncio.iscoroutine(reply):
+            reply = await reply
+        return reply
+
+    async def _answer_later(
         self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes
     ) -> None:
         try:
-            try:
-                await self._member.reads.readable()
-            except errors.Timeout:  # only this one: clients repeat a call with an invalid token
-                raise errors.InvalidAuthToken from None
-            call.on_cancel = None
-            self.admit(call)
-            reply = handler(call, body)
-            if asyncio.iscoroutine(reply):
-                reply = await reply
+            reply = await self._run_later(handler, call, body)
         except Exception as error:
             call.fail_with(error)
         else:

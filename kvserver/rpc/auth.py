@@ -218,8 +218,8 @@ class AuthService:
 async def _answered(call: AnyCall, work: Work, *arguments: Any) -> None:
     try:
         await work(call, *arguments)
-    except errors.RequestError as error:
-        call.fail(error.code, error.message)
+    except Exception as error:
+        call.fail_with(error)
 
 
 def _cancel(task: asyncio.Task[None]) -> None:

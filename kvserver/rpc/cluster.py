@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from google.protobuf.message import Message
 
-from kvserver import errors
 from kvserver.member.loop import MemberLoop
 from kvserver.membership.types import Member
 from kvserver.proto import rpc_pb2
@@ -100,8 +99,8 @@ class ClusterService:
         async def work() -> None:
             try:
                 call.reply(await change())
-            except errors.RequestError as error:
-                call.fail(error.code, error.message)
+            except Exception as error:
+                call.fail_with(error)
 
         task = self._member.loop.create_task(work())
         self._tasks.add(task)

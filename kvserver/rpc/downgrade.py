@@ -20,7 +20,7 @@ from kvserver.transport import Method
 from kvserver.version import minor_version
 
 PATH = "/etcdserverpb.Maintenance/Downgrade"
-VERSION = re.compile(r"v?(\d+)\.(\d+)(?:\.\d+(?:[-+].*)?)?")
+VERSION = re.compile(r"v?([0-9]{1,18})\.([0-9]{1,18})(?:\.[0-9]+(?:[-+].*)?)?")
 """The patch release does not matter (W1)."""
 Action = rpc_pb2.DowngradeRequest.DowngradeAction
 
@@ -54,8 +54,8 @@ class DowngradeService:
         try:
             async with self._lock:
                 await self._act(request)
-        except errors.RequestError as error:
-            call.fail(error.code, error.message)
+        except Exception as error:
+            call.fail_with(error)
             return
         member = self._member
         major, minor = minor_version(member.membership.version or "0.0.0") or (0, 0)

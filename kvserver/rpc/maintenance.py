@@ -137,8 +137,8 @@ class MaintenanceService:
     async def _move_leader(self, call: AnyCall, target: int) -> None:
         try:
             await self._member.move_leader(target)
-        except errors.RequestError as error:
-            call.fail(error.code, error.message)
+        except Exception as error:
+            call.fail_with(error)
         else:
             call.reply(b"")
 

@@ -38,7 +38,7 @@ class FakeCall:
     def __init__(self, metadata: dict[str, str], peer: Peer, path: str) -> None:
         self.metadata = metadata
         self.peer = peer
-        self.method = SimpleNamespace(path=path)
+        self.method = SimpleNamespace(path=path, is_task=False)
         self.on_cancel = None
         self.answers: list[Any] = []
 

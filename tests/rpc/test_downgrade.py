@@ -51,7 +51,7 @@ async def test_only_one_minor_version_down_is_valid(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         assert await downgrade(member, VALIDATE, "3.6") == "3.7"
         assert await downgrade(member, VALIDATE, "3.6.2") == "3.7"
-        for text in ("abc", "3", "", "3.6.x"):
+        for text in ("abc", "3", "", "3.6.x", "\u0663.6", "9" * 5000 + ".1"):
             assert await refused(member, VALIDATE, text) == (
                 "INVALID_ARGUMENT",
                 "etcdserver: wrong downgrade target version format",

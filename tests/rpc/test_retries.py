@@ -34,7 +34,7 @@ async def test_timeout_of_a_write_that_waited_for_its_token_is_no_invalid_token(
     member: Any = SimpleNamespace(reads=SimpleNamespace(readable=readable))
     checker: Any = SimpleNamespace(store=None)
     call = LocalCall({}, Peer("test"))
-    await Access(checker, member, False, None)._run_later(write, call, b"")
+    await Access(checker, member, False, None)._answer_later(write, call, b"")
     assert str(call.future.exception()) == errors.Timeout.message
 
 

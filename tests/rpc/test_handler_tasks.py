@@ -1,0 +1,70 @@
+"""Calls that are answered by a task."""
+
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from kvserver.auth import Identity, TokenAhead
+from kvserver.auth.tokens import SimpleTokens
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.proto.election_pb2 import CampaignRequest
+from kvserver.proto.election_pb2_grpc import ElectionStub
+from kvserver.proto.rpc_pb2_grpc import AuthStub
+from kvserver.rpc.access import UNKNOWN_CALLER_BYTES_MAX
+from kvserver.rpc.auth import AuthService
+from kvserver.rpc.downgrade import DowngradeService
+from kvserver.rpc.member_changes import MemberChanges
+from tests.support.in_process import running
+
+SECONDS_MAX = 20
+
+
+async def test_unexpected_error_ends_only_its_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*arguments: Any) -> None:
+        raise ValueError
+
+    monkeypatch.setattr(DowngradeService, "_act", fail)
+    monkeypatch.setattr(MemberChanges, "add", fail)
+    monkeypatch.setattr(AuthService, "_hash_and_propose", fail)
+    async with running(tmp_path) as member:
+        for method, request in (
+            (member.maintenance.Downgrade, rpc.DowngradeRequest()),
+            (member.cluster.MemberAdd, rpc.MemberAddRequest()),
+            (AuthStub(member.channel).UserAdd, rpc.AuthUserAddRequest()),
+        ):
+            with pytest.raises(grpc.aio.AioRpcError) as refusal:
+                await method(request, timeout=SECONDS_MAX)
+            assert refusal.value.code() is grpc.StatusCode.INTERNAL
+        await member.kv.Put(rpc.PutRequest(key=b"k"), timeout=SECONDS_MAX)
+
+
+async def test_long_request_waits_for_its_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    campaign = CampaignRequest(name=b"e", value=bytes(UNKNOWN_CALLER_BYTES_MAX))
+    async with running(tmp_path, bcrypt_cost=4) as member:
+        auth, election = AuthStub(member.channel), ElectionStub(member.channel)
+        await auth.UserAdd(rpc.AuthUserAddRequest(name="root", password="p"))
+        await auth.UserGrantRole(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        await auth.AuthEnable(rpc.AuthEnableRequest())
+        token = (await auth.Authenticate(rpc.AuthenticateRequest(name="root", password="p"))).token
+
+        undecodable = b"\xff" * (UNKNOWN_CALLER_BYTES_MAX + 1)
+        for path in ("/etcdserverpb.KV/Txn", "/v3electionpb.Election/Campaign"):
+            with pytest.raises(grpc.aio.AioRpcError, match="invalid auth token"):
+                await member.channel.unary_unary(path)(undecodable, metadata=[("token", "x.999")])
+
+        resolve, refusals = SimpleTokens.resolve, [TokenAhead()]
+
+        def resolve_late(*arguments: Any) -> Identity:
+            if refusals:
+                raise refusals.pop()
+            return resolve(*arguments)
+
+        monkeypatch.setattr(SimpleTokens, "resolve", resolve_late)
+        won = await election.Campaign(campaign, metadata=[("token", token)], timeout=SECONDS_MAX)
+        assert won.leader.name == b"e" and not refusals
