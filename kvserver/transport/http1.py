@@ -135,7 +135,7 @@ class Http1Connection(asyncio.Protocol):
         # A client may half-close and still wait for its answers, but most that close have gone:
         # an answer without an end stops at once, one that is long in coming does not come.
         self._draining = True
-        if self._is_streaming or not self.open_streams:
+        if self._is_streaming or not self.open_streams or self.peer.is_tls:  # TLS can't half-close
             return False
         seconds = self.endpoint.limits.http_half_closed_seconds
         self._half_closed_timer = self.endpoint.loop.call_later(seconds, self.transport.close)

@@ -145,6 +145,22 @@ async def test_http1_over_tls(certificates: Certificates, alpn: list[str]) -> No
         writer.close()
 
 
+async def test_request_with_the_end_of_tls_causes_no_warning(
+    certificates: Certificates, caplog: pytest.LogCaptureFixture
+) -> None:
+    """TLS can't stay half open, and the loop would say so outside the server's log."""
+    async with running(ssl=server_context(certificates)) as run:
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", run.port, ssl=client_context(certificates, ["http/1.1"])
+        )
+        writer.write(b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n")
+        await asyncio.wait_for(reader.readuntil(b"GET /health  0"), WAIT_SECONDS)
+        writer.write(b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n")
+        writer.close()
+        await asyncio.gather(writer.wait_closed(), return_exceptions=True)
+    assert "eof_received" not in caplog.text
+
+
 async def rejected(run: Running) -> dict[str, object]:
     await run.until(lambda: run.log)
     level, text, fields = run.log[0]
