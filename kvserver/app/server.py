@@ -18,6 +18,7 @@ from kvserver.app.systemd import notify_ready
 from kvserver.apply.command import OPERATIONS
 from kvserver.auth.passwords import hash_password
 from kvserver.config import Config
+from kvserver.errors import FatalError, KeydeckError
 from kvserver.http.failpoints import answer_failpoints
 from kvserver.limits import PEER_DIAL_SECONDS_BASE, QUOTA_BYTES_WARN, SHUTDOWN_GRACE_SECONDS_MIN
 from kvserver.member.flush_thread import FlushThread
@@ -262,10 +263,17 @@ class MemberServer:
             self._fatal.set_exception(error)
 
     def _callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """A callback of the loop raised. An error of a socket concerns only that socket; any other
-        may have left state half changed, so the member stops."""
+        """A callback of the loop raised, or the error of a future was never read. An error of a
+        socket concerns only that socket, and an expected one in a future only its cancelled waiter.
+        Any other may have left state half changed, so the member stops."""
         error = context.get("exception")
-        if isinstance(error, OSError) or error is None or "transport" in context:
+        is_expected = isinstance(error, KeydeckError) and not isinstance(error, FatalError)
+        if (
+            error is None
+            or isinstance(error, OSError)
+            or "transport" in context
+            or ("future" in context and is_expected)
+        ):
             self._log.warn(str(context.get("message", "event loop")), error=repr(error))
             return
         self._die(error)

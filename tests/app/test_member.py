@@ -9,6 +9,7 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.storage.datadir import DataDirLocked
 from tests.support.in_process import Member, running
 
@@ -300,3 +301,14 @@ async def test_quota_is_checked_before_credentials(tmp_path: Path) -> None:
         revoke = rpc_pb2.LeaseRevokeRequest(ID=7)
         code, _ = await refused(member.lease.LeaseRevoke(revoke, metadata=bad_token))
         assert code is grpc.StatusCode.UNAUTHENTICATED
+
+
+async def test_error_whose_waiter_was_cancelled_does_not_stop_the_member(tmp_path: Path) -> None:
+    """asyncio reports the error of a future that is never awaited, as when a peer's connection
+    closes while the peer is being removed."""
+    async with running(tmp_path / "data") as member:
+        abandoned = asyncio.get_running_loop().create_future()
+        abandoned.set_exception(PeerUnreachable("the connection was closed"))
+        del abandoned
+        await member.kv.Put(rpc_pb2.PutRequest(key=b"k"), timeout=60)
+        assert member.log.find("Future exception was never retrieved")
