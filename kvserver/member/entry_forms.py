@@ -13,6 +13,7 @@ from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.membership import Membership
 from kvserver.membership.legacy_requests import put_attributes, put_version
+from kvserver.proto import rpc_pb2
 from kvserver.raft import ConfChangeType
 from kvserver.version import OWN_MINOR, minor_version
 
@@ -23,6 +24,8 @@ UNDECIDED = (3, 0)
 NEW_FORMS_SINCE = (3, 5)
 """Attributes and the cluster version have operations, and passwords are proposed as hashes."""
 SEVERAL_LEARNERS_SINCE = (3, 6)
+UNKNOWN_ALARMS_SINCE = (3, 6)
+"""Older members stop when an alarm of an unknown type is activated."""
 SINCE = {
     Kind.LEASE_CHECKPOINT: (3, 4),
     Kind.AUTH_STATUS: (3, 5),
@@ -49,6 +52,13 @@ class EntryForms:
         """The operation in a form that all members apply alike. Raises `NotCapable` if there is
         none, or while the version is unknown."""
         if kind in SINCE and self._guaranteed() < SINCE[kind]:
+            raise errors.NotCapable
+        if (
+            kind is Kind.ALARM
+            and request.action == rpc_pb2.AlarmRequest.ACTIVATE
+            and request.alarm not in rpc_pb2.AlarmType.values()
+            and self._guaranteed() < UNKNOWN_ALARMS_SINCE
+        ):
             raise errors.NotCapable
         if kind is Kind.CLUSTER_VERSION_SET and self._running() < NEW_FORMS_SINCE:
             return Kind.LEGACY, put_version(request.ver)

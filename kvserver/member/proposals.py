@@ -23,7 +23,7 @@ from kvserver.membership.ids import RequestIds
 from kvserver.raft import ConfChange, ConfChangeType, ProposalDropped, RawNode
 from kvserver.raft.errors import DropReason
 
-LAST_UNVERSIONED: Final = int(Kind.ALARM)
+LAST_UNVERSIONED: Final = int(Kind.LEASE_REVOKE)
 """All releases know the operations up to this one, with all their fields."""
 
 

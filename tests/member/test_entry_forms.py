@@ -89,3 +89,14 @@ def test_second_learner_needs_36() -> None:
 
 def test_cluster_cannot_be_downgraded_to_34() -> None:
     assert (previous_minor("3.6.0"), previous_minor("3.5.0")) == ("3.5.0", "")
+
+
+def test_unknown_alarm_is_not_activated_if_it_would_stop_a_member() -> None:
+    unknown = rpc_pb2.AlarmRequest.FromString(b"\x08\x01\x18\x09")
+    with pytest.raises(errors.NotCapable):
+        forms_of("3.5.0", "3.5.36").fit(Kind.ALARM, unknown)
+    assert forms_of("3.6.0", "3.6.17").fit(Kind.ALARM, unknown) == (Kind.ALARM, unknown)
+    starting = forms_of("3.5.0", "3.5.36")
+    starting.servers = None
+    full = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.ACTIVATE, alarm=rpc_pb2.NOSPACE)
+    assert starting.fit(Kind.ALARM, full) == (Kind.ALARM, full)
