@@ -12,6 +12,7 @@ protobuf objects. Reading goes through protobuf, and a malformed message is `Mal
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final, TypeVar
 
@@ -20,7 +21,8 @@ from google.protobuf.message import Message as ProtobufMessage
 
 from kvserver.platform.varint import varint
 from kvserver.proto import raft_pb2
-from kvserver.raft.errors import MalformedMessage
+from kvserver.raft.confchange import restore
+from kvserver.raft.errors import InvariantViolation, MalformedMessage
 from kvserver.raft.types import (
     ConfChange,
     ConfChangeSingle,
@@ -205,11 +207,16 @@ def _conf_state(pb: raft_pb2.ConfState) -> ConfState:
 
 
 def _snapshot(pb: raft_pb2.Snapshot) -> Snapshot | None:
-    """None for the empty one that older releases put into every message."""
+    """None for the empty one that older releases put into every message. An impossible
+    configuration is refused here, before anything is stored: no member can start with it."""
     metadata = pb.metadata
     if metadata.index == 0:
         return None
-    return Snapshot(metadata.index, metadata.term, _conf_state(metadata.conf_state), pb.data)
+    state = _conf_state(metadata.conf_state)
+    with suppress(InvariantViolation):
+        if restore(state).voters:
+            return Snapshot(metadata.index, metadata.term, state, pb.data)
+    raise MalformedMessage("a snapshot with an impossible configuration")
 
 
 def decode_entry(body: bytes) -> Entry:

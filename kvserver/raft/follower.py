@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvserver.raft import commits, confchange, election
-from kvserver.raft.errors import DropReason, InvariantViolation, ProposalDropped
+from kvserver.raft.errors import DropReason, ProposalDropped
 from kvserver.raft.state import Raft
 from kvserver.raft.types import (
     EARLY_COMMIT,
@@ -116,12 +116,8 @@ def _restore(raft: Raft, snapshot: Snapshot) -> bool:
     # Malformed snapshots are ignored: the member couldn't start again after recording them.
     if not (log.term(log.committed) or 0) <= snapshot.term <= raft.term:
         return False
-    try:
-        configuration = confchange.restore(state)
-    except InvariantViolation:
-        return False
     log.restore(snapshot)
-    raft.tracker.adopt(configuration, log.last_index)
+    raft.tracker.adopt(confchange.restore(state), log.last_index)
     return True
 
 

@@ -245,10 +245,10 @@ def test_encoded_entries_can_be_used_twice() -> None:
 
 numbers = st.one_of(st.integers(0, 300), st.integers(16000, 17000), st.integers(0, 2**64 - 1))
 entries = st.builds(Entry, numbers, numbers, st.sampled_from(EntryType), st.binary(max_size=300))
-conf_states = st.builds(
-    ConfState,
-    *[st.lists(numbers, max_size=3).map(tuple)] * 4,
-    st.booleans(),
+ids = st.lists(numbers, min_size=6, max_size=6, unique=True).map(tuple)
+conf_states = st.one_of(
+    ids.map(ConfState),
+    st.builds(lambda n, auto: ConfState(n[:2], n[2:4], n[4:], n[5:], auto), ids, st.booleans()),
 )
 snapshots = st.builds(Snapshot, numbers.filter(bool), numbers, conf_states, st.binary(max_size=9))
 messages = st.builds(

@@ -476,20 +476,9 @@ def test_append_with_impossible_indexes_or_terms_is_ignored(entries: list[tuple[
     assert member.last_index == 2
 
 
-@pytest.mark.parametrize(
-    ("term", "conf_state", "committed"),
-    [
-        (2, ConfState((1, 2, 3)), 9),
-        (0, ConfState((1, 2, 3)), 1),
-        (99, ConfState((1, 2, 3)), 1),
-        (2, ConfState((1, 2), learners=(1,)), 1),
-        (2, ConfState(learners=(1,)), 1),
-    ],
-)
-def test_snapshot_with_an_impossible_term_or_configuration_is_ignored(
-    term: int, conf_state: ConfState, committed: int
-) -> None:
-    member = node(1, 2, 3)
+@pytest.mark.parametrize(("term", "committed"), [(2, 9), (0, 1), (99, 1)])
+def test_snapshot_with_an_impossible_term_is_ignored(term: int, committed: int) -> None:
+    member, conf_state = node(1, 2, 3), ConfState((1, 2, 3))
     member.step(Message(MessageType.SNAPSHOT, 1, 2, 2, snapshot=Snapshot(9, term, conf_state)))
     assert member.committed == committed
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.proto import rpc_pb2
-from kvserver.raft import Message, MessageType
+from kvserver.raft import ConfState, Message, MessageType, Snapshot
 from kvserver.raft.codec import encode_message
 from kvserver.rafthttp.frames import LENGTH
 from kvserver.rafthttp.http_client import Answer, HttpClient, HttpConnection, close, request_head
@@ -109,6 +109,21 @@ async def test_invalid_snapshots_are_rejected(port: Port, tmp_path: Path) -> Non
     )
     names = [file.name for file in (tmp_path / "member" / "snap").iterdir()]
     assert not [name for name in names if "snap.db" in name or name.startswith("tmp")]
+
+
+async def test_snapshots_with_impossible_configurations_are_rejected(port: Port) -> None:
+    for state in (
+        ConfState(),
+        ConfState(learners=(1,)),
+        ConfState(voters=(1,), learners=(1,)),
+        ConfState(voters=(1,), voters_outgoing=(2,), learners_next=(3,)),
+        ConfState(voters=(1,), auto_leave=True),
+    ):
+        message = Message(MessageType.SNAPSHOT, port.member_id, STRANGER, term=1)
+        body = encode_message(message._replace(snapshot=Snapshot(100, 1, state)))
+        status, text = await port.ask("POST", "/raft/snapshot", LENGTH.pack(len(body)) + body)
+        assert status == 400 and "configuration" in text, state
+        assert (await port.ask("POST", "/raft", body))[0] == 400, state
 
 
 async def test_version_and_member_list_are_served(port: Port) -> None:
