@@ -23,7 +23,10 @@ DECIMAL: Final = {
 }  # fmt: skip
 BINARY_MAX: Final = Decimal(2**63 - 1)
 LEAST: Final = Decimal("1e-9")
+DIGITS_MAX: Final = 4000
+"""Python converts at most 4300 digits between numbers and text."""
 EXACT: Final = Context(prec=10_000, rounding=ROUND_UP)
+_TOO_LONG: Final = f"a quantity has at most {DIGITS_MAX} digits"
 
 
 def canonical(text: str) -> str:
@@ -48,6 +51,8 @@ def whole(text: str) -> int:
 
 def _parsed(text: str) -> tuple[Decimal, str | None, str | None]:
     """The amount, and the binary suffix or the exponent that it was written with."""
+    if len(text) > DIGITS_MAX:
+        raise ObjectError(_TOO_LONG)
     match = FORM.fullmatch(text)
     if match is None:
         raise ObjectError(f"{text!r} is no quantity")
@@ -58,6 +63,8 @@ def _parsed(text: str) -> tuple[Decimal, str | None, str | None]:
         amount = max(-BINARY_MAX, min(BINARY_MAX, amount))
     else:
         amount = amount.scaleb(int(exponent) if exponent else DECIMAL[suffix], EXACT)
+    if amount.adjusted() >= DIGITS_MAX:
+        raise ObjectError(_TOO_LONG)
     return amount, binary, exponent
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.generate import RELEASE
 from kvserver.kubernetes.json_text import Json, compact
 from kvserver.kubernetes.objects import MAGIC, decode, embedded, encode, type_of
-from kvserver.kubernetes.quantity import canonical
+from kvserver.kubernetes.quantity import canonical, whole
 from kvserver.kubernetes.table import table
 from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
 from tests.support.tools import run_go
@@ -132,3 +133,12 @@ def test_wrong_objects_are_refused(change: Json, message: str) -> None:
 )
 def test_quantities_are_stored_in_canonical_form(text: str, stored: str) -> None:
     assert canonical(text) == stored
+
+
+@pytest.mark.parametrize(
+    "text", ["9" * 5000, "1e9999", "1e5000", "." + "1" * 5000 + "e4999"], ids=len
+)
+@pytest.mark.parametrize("read", [canonical, whole])
+def test_huge_quantities_are_refused(read: Callable[[str], object], text: str) -> None:
+    with pytest.raises(ObjectError, match="digits"):
+        read(text)
