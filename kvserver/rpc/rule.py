@@ -7,11 +7,12 @@ checks of short values without a schema run on the event loop (rule_checker.py).
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from kvserver import errors
-from kvserver.rpc.rule_values import depth_of, load_json, load_yaml
+from kvserver.rpc.rule_values import children, depth_of, load_json, load_yaml
 
 RULE_BYTES_MAX: Final = 64 * 1024
 RULE_NODES_MAX: Final = 5000
@@ -82,7 +83,7 @@ def parse_rule(name: str, value: bytes) -> Rule:
     if len(value) > RULE_BYTES_MAX:
         raise BadRule(f"a rule has at most {RULE_BYTES_MAX} bytes")
     try:
-        content = load_yaml(value, nodes_max=RULE_NODES_MAX)
+        content = _load_rule(value)
     except ValueError as error:
         raise BadRule(f"neither YAML nor JSON: {error}") from None
     if not isinstance(content, dict):
@@ -99,6 +100,21 @@ def parse_rule(name: str, value: bytes) -> Rule:
     if rule.format not in (None, "json", "yaml"):
         raise BadRule("format is json or yaml")
     return rule
+
+
+def _load_rule(value: bytes) -> Any:
+    """The YAML parser refuses some JSON: surrogate pairs and long keys. Raises ValueError."""
+    with suppress(ValueError):
+        content = load_json(value)
+        json.dumps(content, ensure_ascii=False).encode()  # fails for half of a surrogate pair
+        if _nodes_of(content) <= RULE_NODES_MAX:
+            return content
+    return load_yaml(value, nodes_max=RULE_NODES_MAX)
+
+
+def _nodes_of(content: Any) -> int:
+    keys = len(content) if isinstance(content, dict) else 0
+    return 1 + keys + sum(map(_nodes_of, children(content)))
 
 
 def check_schema(schema: dict[str, Any]) -> Any:

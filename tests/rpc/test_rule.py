@@ -43,6 +43,8 @@ def verdict(value: bytes | str, **fields: Any) -> str:
         (b"{prefix: a, schema: {x: &x [1], y: [*x, *x]}}", "aliases are not supported"),
         (b"{prefix: a, note: %s}" % (b"x" * 65536), "at most 65536 bytes"),
         (b"{prefix: a, schema: {enum: [%s]}}" % (b"1," * 5000), "more than 5000 keys and values"),
+        (b'{"prefix": "a", "schema": {"enum": [%s1]}}' % (b"1," * 5000), "more than 5000 keys"),
+        (rb'{"prefix": "\ud83d"}', "neither YAML nor JSON"),
         (b"%TAG ! x\n---\n{prefix: a}", "%TAG is not supported"),
         (b"- " * 32000 + b"x", "levels deep"),
     ],
@@ -51,6 +53,14 @@ def verdict(value: bytes | str, **fields: Any) -> str:
 def test_invalid_rules_are_explained(value: bytes, why: str) -> None:
     with pytest.raises(BadRule, match=why):
         parse_rule("r", value)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"prefix": "\U0001f600"}, {"prefix": "a", "schema": {"properties": {"k" * 1100: {}}}}],
+)
+def test_json_that_is_not_yaml_is_a_rule(fields: dict[str, Any]) -> None:
+    assert parse_rule("r", json.dumps(fields).encode()) == Rule("r", **fields)
 
 
 @pytest.mark.parametrize(
