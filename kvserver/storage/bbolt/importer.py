@@ -25,6 +25,7 @@ from kvserver.storage.backend.tables import (
     AUTH_USERS,
     CLUSTER,
     CONF_STATE,
+    CONSISTENT_INDEX,
     FINISHED_COMPACT_REVISION,
     KEY,
     LEASE,
@@ -32,6 +33,7 @@ from kvserver.storage.backend.tables import (
     MEMBERS_REMOVED,
     META,
     SCHEDULED_COMPACT_REVISION,
+    TERM,
 )
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.tables import CLUSTER_VERSION_KEY, Tables
@@ -45,6 +47,7 @@ ROW_MESSAGES: dict[str, type[Message]] = {
     AUTH_USERS: auth_pb2.User,
     LEASE: lease_pb2.Lease,
 }
+NUMBER_ROWS = ((AUTH, b"authRevision"), (META, CONSISTENT_INDEX), (META, TERM))
 PASSED_META = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
 
 
@@ -167,7 +170,7 @@ def _check_row(table: str, key: bytes, value: bytes) -> None:
             decode_member(value)
         elif table == MEMBERS_REMOVED:
             parse_id(key.decode())
-        elif (table, key) == (AUTH, b"authRevision") and len(value) > 8:
+        elif (table, key) in NUMBER_ROWS and len(value) > 8:
             raise ValueError("more than 64 bits")
         elif (table, key) == (CLUSTER, b"downgrade"):
             decode_downgrade(value)

@@ -20,6 +20,8 @@ from tests.storage.bbolt.images import opened, revision, store_image
     [
         ("alarm", b"\xff", b""),
         ("auth", b"authRevision", b"\1" * 9),
+        ("meta", b"consistent_index", b"\1" * 9),
+        ("meta", b"term", b"\1" * 9),
         ("authRoles", b"role", b"\xff"),
         ("authUsers", b"user", b"\xff"),
         ("cluster", b"downgrade", b"[]"),
