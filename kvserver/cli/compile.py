@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import sysconfig
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -58,6 +59,9 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as work:
             extensions(work, annotated=annotated)
         return
+    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC")).split()[0]
+    if not shutil.which(compiler) or not Path(sysconfig.get_path("include"), "Python.h").exists():
+        raise SystemExit("Not compiled: this needs gcc and Python's headers (python3-dev).")
     is_quick = options.quick
     directory = cache_directory()
     if directory.exists():
