@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Result
+from tests.support.etcd_binaries import etcd_release
 
 pytestmark = pytest.mark.processes
 
@@ -64,7 +65,8 @@ def test_edit_overwrites_no_other_change(
     kvctl: Run, done: Done, editor: Callable[[str], str], server
 ) -> None:
     done("put", "edit/c", "old")
-    other = f"etcdctl --endpoints={server.client_url} put edit/c other && printf mine > $1"
+    etcdctl = etcd_release().etcdctl
+    other = f"{etcdctl} --endpoints={server.client_url} put edit/c other && printf mine > $1"
     result = kvctl("edit", "edit/c", VISUAL=editor(other))
     assert result.code == 1
     assert "was changed by somebody else meanwhile" in result.err

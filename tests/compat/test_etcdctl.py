@@ -168,6 +168,8 @@ def test_leases(twins: Twins) -> None:
         "lease grant x",
     )
     twins.capture("second", r"lease ([0-9a-f]{16}) granted", "lease grant 0")
+    for ctl in twins.both:  # it gets the shortest TTL
+        wait_until(lambda c=ctl: "SECOND" not in c.run("lease list").stdout, SECONDS_MAX, "expiry")
     twins.run("lease revoke {second}", "lease list")
 
 

@@ -6,6 +6,7 @@ tests/fixtures/write_data_directory.py creates them.
 from __future__ import annotations
 
 import json
+import lzma
 import os
 import re
 import subprocess
@@ -35,7 +36,8 @@ CALL_SECONDS_MAX = 60
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 def old_data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    subprocess.run(("tar", "-xf", request.param, "-C", tmp_path), check=True)
+    archive = lzma.decompress(request.param.read_bytes())  # tar would need the program xz
+    subprocess.run(("tar", "-x", "-C", tmp_path), input=archive, check=True)
     return tmp_path / "data"
 
 
