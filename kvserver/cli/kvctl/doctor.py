@@ -283,7 +283,8 @@ def check_versions(cluster: Cluster) -> Iterator[Finding]:
         by_version.setdefault(status.version, []).append(member.name)
     if len(by_version) > 1:
         shown = "; ".join(f"{version}: {', '.join(names)}" for version, names in by_version.items())
-        yield Finding(f"Members run different versions: {shown}", "Finish the upgrade")
+        advice = "Finish the upgrade. Replacing the last old member raises the cluster's version"
+        yield Finding(f"Members run different versions: {shown}", advice)
     elif by_version:
         yield Finding(f"All members run {next(iter(by_version))}")
 
