@@ -237,6 +237,12 @@ class Cluster:
             return not waiting
 
         self.world.run_until(healed + LIVENESS_SECONDS)
+        if self.operators and not all_done():
+            # As in etcd, every change of a role rejects the writes that are on their way. Between
+            # distant members, a series of changes rejects all of them.
+            for operator in self.operators:
+                operator.is_stopped = True
+            self.world.run_until(self.world.now + LIVENESS_SECONDS)
         if not all_done():
             raise Violation(
                 f"{sorted(waiting)} made no progress in {LIVENESS_SECONDS:.0f} s without faults"
