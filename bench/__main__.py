@@ -125,10 +125,9 @@ def note_loop_lag(measure: str, pair: tuple[Target, Target], samples: Samples) -
 def note_calls(samples: Samples) -> None:
     """Run in a process of its own, so that profiling doesn't slow the load generator down."""
     print("Python calls per request", file=sys.stderr, flush=True)
-    for module in ("bench.calls", "bench.put_extras"):
-        command = [sys.executable, "-m", module]
-        told = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
-        samples.notes += [f"- {line}" for line in told.stdout.splitlines()]
+    command = [sys.executable, "-m", "bench.calls"]
+    told = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
+    samples.notes += [f"- {line}" for line in told.stdout.splitlines()]
 
 
 def clusters(options: argparse.Namespace, scale: Scale, data: Path) -> int:
