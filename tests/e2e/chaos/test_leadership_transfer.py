@@ -45,7 +45,7 @@ def longest_silence(operations: list[Operation]) -> float:
 def test_leader_transfers_leadership_before_it_stops(tmp_path: Path) -> None:
     with chaos_cluster(tmp_path, 3, flags=CALM) as cluster:
         leader, history, stopping = leader_of(cluster), CallHistory(), threading.Event()
-        clients = start_clients(cluster, history, 1, stopping)
+        clients = start_clients(cluster, history, 1, stopping, short_share=0)
         try:
             wait_until(lambda: history.acknowledged > WRITES, EXIT_SECONDS_MAX, "some writes")
             leader.signal(signal.SIGTERM)

@@ -138,9 +138,10 @@ class Caller:
 class Client(threading.Thread):
     """Sends random requests until `stopping` is set."""
 
-    def __init__(self, caller: Caller, stopping: threading.Event) -> None:
+    def __init__(self, caller: Caller, stopping: threading.Event, short_share: float) -> None:
         super().__init__(name=caller.name, daemon=True)
         self.succeeded = 0
+        self._short_share = short_share
         self._caller = caller
         self._dice = caller.rng
         self._stopping = stopping
@@ -162,7 +163,7 @@ class Client(threading.Thread):
             self._caller.close()
 
     def _timeout_seconds(self) -> float:
-        is_short = self._dice.random() < SHORT_SHARE
+        is_short = self._dice.random() < self._short_share
         return self._dice.choice(SHORT_SECONDS) if is_short else CALL_SECONDS_MAX
 
     def _learn(self, answer: Any) -> None:
@@ -229,10 +230,18 @@ def _range(channel: grpc.Channel) -> Any:
 
 
 def start_clients(
-    cluster: ChaosCluster, history: CallHistory, seed: int, stopping: threading.Event
+    cluster: ChaosCluster,
+    history: CallHistory,
+    seed: int,
+    stopping: threading.Event,
+    short_share: float = SHORT_SHARE,
 ) -> Sequence[Client]:
     clients = [
-        Client(Caller(f"c{n}.{seed}", cluster, history, random.Random(seed * 100 + n)), stopping)
+        Client(
+            Caller(f"c{n}.{seed}", cluster, history, random.Random(seed * 100 + n)),
+            stopping,
+            short_share,
+        )
         for n in range(CLIENTS)
     ]
     for client in clients:
