@@ -48,11 +48,11 @@ tools: $(STAMP)
 	$(PY) -m tests.support
 
 processes: tools
-	-$(PY) -m kvserver.cli.compile --quick
+	-$(PY) -m kvserver.tools.compile --quick
 	KEYDECK_COMPILED=servers $(PY) -m pytest -n 4 --dist loadfile --no-loadscope-reorder -m "processes and not alone"
 
 alone: tools
-	-$(PY) -m kvserver.cli.compile --quick
+	-$(PY) -m kvserver.tools.compile --quick
 	KEYDECK_COMPILED=1 $(PY) -m pytest -m alone tests/bench tests/e2e/chaos
 
 check: $(STAMP)
@@ -68,7 +68,7 @@ lock: $(STAMP)
 
 # Compiles the server's busiest modules; `make run` does it in the background.
 compile: $(STAMP)
-	$(PY) -m kvserver.cli.compile
+	$(PY) -m kvserver.tools.compile
 
 bench: compile
 	$(PY) -m bench $(if $(QUICK),--quick) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)

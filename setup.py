@@ -44,7 +44,7 @@ class BuildCompiledModules(build_ext):
 def extensions() -> list:
     if "bdist_wheel" not in sys.argv or os.environ.get("KEYDECK_COMPILED") == "0":
         return []
-    from kvserver.cli.compile import extensions
+    from kvserver.tools.compile import extensions
 
     return extensions("build/c")
 

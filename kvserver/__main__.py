@@ -13,7 +13,7 @@ def main() -> None:
     any (`platform/compiled.py`)."""
     use_compiled_modules()
     if sys.argv[1:2] and sys.argv[1] in PROXIES:
-        from kvserver.proxy.command import main as run_proxy
+        from kvserver.tools.proxy.command import main as run_proxy
 
         run_proxy(sys.argv[1:])
     gc.disable()  # collections would take a tenth of the time and find nothing

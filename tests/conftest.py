@@ -52,9 +52,9 @@ ALONE_DIRECTORIES = ("tests/bench/", "tests/e2e/chaos/")
 """Tests in these directories get the marker `alone` if they start processes."""
 LONGEST_FIRST = (
     "tests/compat/test_takeover.py",
-    "tests/operator/test_clusters.py",
+    "tests/tools/operator/test_clusters.py",
     "tests/e2e/test_image.py",
-    "tests/operator/test_maintenance.py",
+    "tests/tools/operator/test_maintenance.py",
     "tests/console/test_browser_sweep.py",
     "tests/compat/test_etcdctl.py",
     "tests/console/test_browser_by_keys.py",

@@ -148,7 +148,7 @@ def start_compiler() -> subprocess.Popen[bytes] | None:
         os.nice(19)
 
     return subprocess.Popen(
-        [sys.executable, "-P", "-m", "kvserver.cli.compile"],
+        [sys.executable, "-P", "-m", "kvserver.tools.compile"],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,

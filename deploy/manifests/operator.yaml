@@ -446,7 +446,7 @@ spec:
         - name: operator
           image: keydeck:0.1.0
           imagePullPolicy: IfNotPresent
-          command: [python, -m, kvserver.operator]
+          command: [python, -m, kvserver.tools.operator]
           env:
             - {name: KEYDECK_IMAGE, value: "keydeck:0.1.0"}
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}

@@ -1,7 +1,7 @@
 """Compiled copies of the modules that requests pass through.
 
 mypyc turns them into C extensions that do the same in about half the processor time. Wheels
-contain the extensions next to the sources. In a checkout, `python -m kvserver.cli.compile` writes
+contain the extensions next to the sources. In a checkout, `python -m kvserver.tools.compile` writes
 them to a cache directory named after a hash of the sources, so edited sources never run as an old
 copy, and `use_compiled_modules` makes Python import them from there. Without them the sources run.
 

@@ -45,7 +45,7 @@ from kvserver.rpc.rule_limits import (
 from kvserver.storage.mvcc.kv_codec import decode_kv
 
 if TYPE_CHECKING:
-    from kvserver.rpc.rule_checker import RuleChecker
+    from kvserver.rules.checker import RuleChecker
 
 RELOAD_SECONDS: Final = 1.0
 """A rule is enforced so long after it was written, at the latest. The member that a rule is written
@@ -131,7 +131,7 @@ class PrefixRules:
 
     def _load_rule(self, key: bytes, revision: bytes) -> None:
         """The value may be anything, because etcd and older releases store rules unchecked."""
-        from kvserver.rpc.rule import parse_rule
+        from kvserver.rules.rule import parse_rule
 
         self._rules.pop(key, None)
         try:
@@ -145,8 +145,8 @@ class PrefixRules:
             self._spawn(self._check_schema(limits))
 
     async def _check_schema(self, limits: RuleLimits) -> None:
-        from kvserver.rpc.rule import BadRule, check_schema
-        from kvserver.rpc.rule_checker import CheckAborted
+        from kvserver.rules.checker import CheckAborted
+        from kvserver.rules.rule import BadRule, check_schema
 
         try:
             await self._child().run("", 0, check_schema, limits.rule.schema)
@@ -279,8 +279,8 @@ class PrefixRules:
         return [check for check in checks if not _check_inline(check)]
 
     async def _check_value(self, check: ValueCheck, user: str) -> None:
-        from kvserver.rpc.rule import BadRule, check_rule, check_value, not_a_rule
-        from kvserver.rpc.rule_checker import CheckAborted
+        from kvserver.rules.checker import CheckAborted
+        from kvserver.rules.rule import BadRule, check_rule, check_value, not_a_rule
 
         limits, key, value = check
         if limits is None:
@@ -320,7 +320,7 @@ class PrefixRules:
         return list(chain.from_iterable(self._branches(proposal.request)))
 
     def _child(self) -> RuleChecker:
-        from kvserver.rpc.rule_checker import RuleChecker
+        from kvserver.rules.checker import RuleChecker
 
         if self._checker is None:
             self._checker = RuleChecker()
@@ -335,7 +335,7 @@ class PrefixRules:
 
 def _check_inline(check: ValueCheck) -> bool:
     """False if the check involves a schema, and is left to the child process."""
-    from kvserver.rpc.rule import check_rule, check_value
+    from kvserver.rules.rule import check_rule, check_value
 
     limits, key, value = check
     if limits is None:

@@ -15,7 +15,7 @@ from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.range import interval_end
 
 if TYPE_CHECKING:
-    from kvserver.rpc.rule import Rule
+    from kvserver.rules.rule import Rule
 
 RULES_PREFIX: Final = b"keydeck/rules/"
 RULES_END: Final = b"keydeck/rules0"

@@ -13,13 +13,13 @@ import pytest
 
 from kvserver.app import convert
 from kvserver.app.convert import Limits
-from kvserver.cli.kvutl.main import run as kvutl
 from kvserver.errors import FatalError
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.in_process import running
 from tests.support.missing import require_root
 

@@ -14,9 +14,9 @@ from kvserver.apply.quota import txn_cost
 from kvserver.apply.redacted import redacted
 from kvserver.auth import Identity
 from kvserver.auth.required_permissions import WRITE, demands
-from kvserver.cli.kvutl.text import message_text
 from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
 from kvserver.proto import rpc_pb2
+from kvserver.tools.kvutl.text import message_text
 from tests.support.wire import OVERFLOWING, delimited, groups, nested, nested_put
 
 PUT = b"\x0a\x01k\x12\x01v"

@@ -19,9 +19,9 @@ from pathlib import Path
 import grpc
 from click.testing import CliRunner
 
-from kvserver.cli.kvctl.main import run_kvctl
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
+from kvserver.tools.kvctl.main import run_kvctl
 from tests.support.servers_proc import ServerProcess, wait_for_output
 
 COMMAND_SECONDS_MAX = 120
@@ -180,7 +180,7 @@ class Kvctl(Ctl):
 
     @property
     def program(self) -> Sequence[str]:
-        return [sys.executable, "-m", "kvserver.cli.kvctl"]
+        return [sys.executable, "-m", "kvserver.tools.kvctl"]
 
     def run(self, command: str, stdin: bytes = b"") -> Answer:
         if "lock" in command:

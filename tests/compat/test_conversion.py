@@ -9,8 +9,8 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from kvserver.cli.kvutl.main import run as kvutl
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.cluster_proc import (
     CALL_SECONDS_MAX,
     KEYDECK,

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from kvserver.cli.kvutl.main import run
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.tools.kvutl.main import run
 from tests.compat.conftest import StartMember
 from tests.compat.driver import MAINTENANCE, Driver
 from tests.support.etcd_binaries import dump_tool, etcd_release

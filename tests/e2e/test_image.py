@@ -92,7 +92,7 @@ def test_image_contains_everything_and_serves(builder: Builder) -> None:
         return builder.run("buildah", "run", container, "--", *command)
 
     assert "uid=65532 gid=65532" in inside("id")
-    assert "Run" in inside("python", "-m", "kvserver.operator", "--help")
+    assert "Run" in inside("python", "-m", "kvserver.tools.operator", "--help")
     assert "serve" in inside("keydeck", "help")
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     flags = [

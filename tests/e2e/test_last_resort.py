@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.cli.kvutl.main import run as kvutl
+from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.cluster_proc import KEYDECK, SECONDS_MAX, cluster_of
 
 
@@ -53,6 +53,6 @@ def test_database_of_a_member_with_a_damaged_log_can_be_restored(
     size = os.path.getsize(copy)
     os.truncate(copy, size // 2)
     for _ in range(2):
-        status = [sys.executable, "-m", "kvserver.cli.kvutl", "snapshot", "status", copy]
+        status = [sys.executable, "-m", "kvserver.tools.kvutl", "snapshot", "status", copy]
         assert subprocess.run(status, timeout=SECONDS_MAX).returncode == 1
         os.truncate(copy, size)

@@ -7,11 +7,11 @@ import io
 from contextlib import redirect_stderr, redirect_stdout
 from typing import Any
 
-from kvserver.cli.kvutl.main import run
 from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.bbolt import format as bbolt
 from kvserver.storage.bbolt.writer import write_image
 from kvserver.storage.mvcc.revision import revision_key
+from kvserver.tools.kvutl.main import run
 from tests.fuzz.api import KNOWN
 from tests.fuzz.choices import Choices, field
 from tests.fuzz.member import OWN_URL

@@ -23,7 +23,7 @@ from kvserver.app import server
 from kvserver.config import complete
 from kvserver.errors import Code, KeydeckError
 from kvserver.observability.logs import Level, Logger
-from kvserver.rpc.rule_checker import RuleChecker
+from kvserver.rules.checker import RuleChecker
 from kvserver.storage.backend.api import NO_GRANT
 from kvserver.transport import frames
 from kvserver.transport.accept import Acceptor

@@ -14,8 +14,9 @@ import grpc
 import pytest
 
 from kvserver.proto import election_pb2, election_pb2_grpc, lock_pb2, lock_pb2_grpc, rpc_pb2
-from kvserver.rpc import prefix_rules, rule_checker
+from kvserver.rpc import prefix_rules
 from kvserver.rpc.rule_limits import Budget
+from kvserver.rules import checker
 from tests.support.in_process import Member, running
 
 SCHEMA = {"type": "object", "properties": {"port": {"type": "integer"}}, "required": ["port"]}
@@ -241,8 +242,8 @@ async def test_slow_check_is_aborted_and_the_next_one_runs(
     async with ruled(tmp_path, schema={"pattern": "^c|a[ab]{9000}c"}) as member:
         await put(member, "a/x", '"c"')
         with monkeypatch.context() as patch:
-            patch.setattr(rule_checker, "CHECK_SECONDS_BASE", 0.3)
-            patch.setattr(rule_checker, "CHECK_SECONDS_PER_BYTE", 0)
+            patch.setattr(checker, "CHECK_SECONDS_BASE", 0.3)
+            patch.setattr(checker, "CHECK_SECONDS_PER_BYTE", 0)
             why = await refusal(put(member, "a/x", slow))
         assert why == "keydeck: rule r: a/x can't be checked: it takes too long"
         await put(member, "a/x", '"c"')

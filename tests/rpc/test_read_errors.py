@@ -9,11 +9,11 @@ from typing import Any
 import grpc
 import pytest
 
-from kvserver.cli.kvutl.main import run
 from kvserver.proto import election_pb2, election_pb2_grpc, rpc_pb2
 from kvserver.storage.mvcc.hash import HashJob
 from kvserver.storage.mvcc.long_delete import LONG_KEYS, PreviousRecords
 from kvserver.storage.mvcc.store import Store
+from kvserver.tools.kvutl.main import run
 from tests.support.in_process import Member, running
 
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvserver.errors import RequestError
-from kvserver.rpc.rule import BadRule, Rule, check_schema, check_value, parse_rule
-from kvserver.rpc.rule_values import DEPTH_MAX, load_yaml
+from kvserver.rules.rule import BadRule, Rule, check_schema, check_value, parse_rule
+from kvserver.rules.values import DEPTH_MAX, load_yaml
 
 SELF = {"$ref": "#"}
 DOUBLING = {f"d{n}": {"allOf": [{"$ref": f"#/$defs/d{n + 1}"}] * 2} for n in range(12)} | {

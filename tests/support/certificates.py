@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from kvserver.operator.certificates import AUTHORITY_KEY_USAGE
+from kvserver.tools.operator.certificates import AUTHORITY_KEY_USAGE
 
 
 @dataclass(frozen=True, slots=True)

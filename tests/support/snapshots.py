@@ -147,7 +147,7 @@ def run_tool(command: list[object]) -> subprocess.CompletedProcess[str]:
 
 
 def kvutl(*arguments: object) -> subprocess.CompletedProcess[str]:
-    return run_tool([sys.executable, "-m", "kvserver.cli.kvutl", *arguments])
+    return run_tool([sys.executable, "-m", "kvserver.tools.kvutl", *arguments])
 
 
 def restore_arguments(snapshot: Path, data_dir: Path) -> list[object]:

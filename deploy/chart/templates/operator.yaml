@@ -99,7 +99,7 @@ spec:
         - name: operator
           image: {{ .Values.image }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
-          command: [python, -m, kvserver.operator]
+          command: [python, -m, kvserver.tools.operator]
           {{- if $scope }}
           args: [--namespace={{ $scope }}]
           {{- end }}

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvserver.apply.command import Kind
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.rpc.rule import KINDS
+from kvserver.rules.rule import KINDS
 from tests.fuzz import api
 from tests.fuzz.choices import YAML_TEXTS, Choices
 from tests.fuzz.member import running

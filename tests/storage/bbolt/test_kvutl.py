@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.cli.kvutl.main import run
-from kvserver.cli.printing import human_size, table
 from kvserver.membership import cluster_id, member_id
 from kvserver.raft import HardState
 from kvserver.storage.backend.api import Pair as Row
@@ -23,6 +21,8 @@ from kvserver.storage.datadir import DataDir, DataDirError, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap import Snapshotter
 from kvserver.storage.wal import Wal, decode_metadata
+from kvserver.tools.cli.printing import human_size, table
+from kvserver.tools.kvutl.main import run
 from tests.storage.bbolt.images import revision, store_image
 from tests.support.snapshots import key_value
 

@@ -17,9 +17,9 @@ from typing import Any
 
 import grpc
 
-from kvserver.cli.kvutl.main import run as kvutl
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.cluster_proc import (
     CALL_SECONDS_MAX,
     KEYDECK,

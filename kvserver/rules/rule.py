@@ -1,0 +1,171 @@
+"""One rule for a prefix: how it is written, and whether a value obeys it.
+
+All functions take time linear in their input. That can still be seconds, so only `parse_rule` and
+checks of short values without a schema run on the event loop (rule_checker.py).
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvserver import errors
+from kvserver.rules.values import children, depth_of, load_json, load_yaml
+
+RULE_BYTES_MAX: Final = 64 * 1024
+RULE_NODES_MAX: Final = 5000
+"""Keys and values. The event loop reads new rules, so their size is limited."""
+NUMBER_MAX: Final = 2**53
+MESSAGE_CHARACTERS_MAX: Final = 500
+"""Messages quote keys and values, and clients limit the size of a status."""
+EXPLAINED_BYTES_MAX: Final = 64 * 1024
+EXPLAINED_DEPTH_MAX: Final = 16
+"""Beyond these, the error doesn't say where a value differs from its schema: the validator's report
+repeats the value and its path for each alternative at each level."""
+
+
+class BadRule(ValueError):
+    """The value of a rule's key is not a rule; the text says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """The fields are those of the value. None: not limited."""
+
+    name: str
+    prefix: str = ""
+    user: str | None = None
+    """Only requests of this user are concerned."""
+    format: str | None = None
+    """json or yaml."""
+    schema: dict[str, Any] | None = None
+    """A JSON Schema. Without a format it expects JSON."""
+    max_value_bytes: int | None = None
+    max_keys: int | None = None
+    max_deletes: int | None = None
+    """Keys that one request may delete."""
+    max_writes_per_second: int | None = None
+    """Through one member, as `max_reads_per_second`."""
+    max_reads_per_second: int | None = None
+    owner: str | None = None
+    note: str | None = None
+
+    def refuse(self, why: str) -> errors.RequestError:
+        owner = f" (owner: {self.owner})" if self.owner else ""
+        message = _short(f"keydeck: rule {self.name}{owner}: {why}")
+        return errors.RequestError(message, errors.Code.FAILED_PRECONDITION)
+
+
+KINDS: Final[dict[str, type]] = {
+    "prefix": str,
+    "user": str,
+    "format": str,
+    "schema": dict,
+    "max_value_bytes": int,
+    "max_keys": int,
+    "max_deletes": int,
+    "max_writes_per_second": int,
+    "max_reads_per_second": int,
+    "owner": str,
+    "note": str,
+}
+KIND_NAMES: Final[dict[type, str]] = {
+    str: "text",
+    int: f"a whole number from 0 to {NUMBER_MAX}",
+    dict: "a mapping",
+}
+
+
+def parse_rule(name: str, value: bytes) -> Rule:
+    """Raises `BadRule`. The schema is checked by `check_schema`."""
+    if len(value) > RULE_BYTES_MAX:
+        raise BadRule(f"a rule has at most {RULE_BYTES_MAX} bytes")
+    try:
+        content = _load_rule(value)
+    except ValueError as error:
+        raise BadRule(f"neither YAML nor JSON: {error}") from None
+    if not isinstance(content, dict):
+        raise BadRule("a rule is a mapping, such as {prefix: /config/, format: json}")
+    for field, given in content.items():
+        kind = KINDS.get(field)
+        if kind is None:
+            raise BadRule(f"{field!r} is unknown; there are {', '.join(KINDS)}")
+        if type(given) is not kind or (isinstance(given, int) and not 0 <= given <= NUMBER_MAX):
+            raise BadRule(f"{field} is {KIND_NAMES[kind]}")
+    rule = Rule(name, **content)
+    if not rule.prefix and rule.user is None:
+        raise BadRule("a rule has a prefix, a user or both")
+    if rule.format not in (None, "json", "yaml"):
+        raise BadRule("format is json or yaml")
+    return rule
+
+
+def _load_rule(value: bytes) -> Any:
+    """The YAML parser refuses some JSON: surrogate pairs and long keys. Raises ValueError."""
+    with suppress(ValueError):
+        content = load_json(value)
+        json.dumps(content, ensure_ascii=False).encode()  # fails for half of a surrogate pair
+        if _nodes_of(content) <= RULE_NODES_MAX:
+            return content
+    return load_yaml(value, nodes_max=RULE_NODES_MAX)
+
+
+def _nodes_of(content: Any) -> int:
+    keys = len(content) if isinstance(content, dict) else 0
+    return 1 + keys + sum(map(_nodes_of, children(content)))
+
+
+def check_schema(schema: dict[str, Any]) -> Any:
+    """Returns its validator. Raises `BadRule`."""
+    from kvserver.rules.schema import validator  # a large library
+
+    try:
+        return validator(json.dumps(schema))
+    except Exception as error:
+        raise BadRule(_short(f"schema: {getattr(error, 'message', error)}")) from None
+
+
+def check_value(rule: Rule, key: str, value: bytes) -> None:
+    """Format and schema. Raises `RequestError`, or `BadRule` for an invalid schema."""
+    validator = None if rule.schema is None else check_schema(rule.schema)
+    load = load_yaml if rule.format == "yaml" else load_json
+    try:
+        content = load(value, is_read=validator is not None)
+    except ValueError as error:
+        expected, where = (rule.format or "json").upper(), " ".join(str(error).split())
+        raise rule.refuse(f"{key} is not valid {expected}: {where}") from None
+    try:
+        if validator is None or validator.is_valid(content):
+            return
+        if len(value) <= EXPLAINED_BYTES_MAX and depth_of(content) <= EXPLAINED_DEPTH_MAX:
+            validator.validate(content)
+    except ValueError as error:  # a ValidationError, or half of a surrogate pair
+        place = ".".join(map(str, getattr(error, "instance_path", ())))
+        why = getattr(error, "message", error)
+        raise rule.refuse(f"{key}: {place}{': ' if place else ''}{why}") from None
+    raise rule.refuse(f"{key} does not match the schema")
+
+
+def check_rule(name: str, value: bytes, *, skips_schema: bool = False) -> Rule:
+    """Whether a value may be stored as a rule. Raises `RequestError`."""
+    try:
+        rule = parse_rule(name, value)
+        if rule.schema is not None and not skips_schema:
+            check_schema(rule.schema)
+    except BadRule as error:
+        raise not_a_rule(name, str(error)) from None
+    return rule
+
+
+def not_a_rule(name: str, why: str) -> errors.RequestError:
+    message = _short(f"keydeck: {name} is not a rule: {why}")
+    return errors.RequestError(message, errors.Code.INVALID_ARGUMENT)
+
+
+def _short(message: str) -> str:
+    half = MESSAGE_CHARACTERS_MAX // 2
+    if len(message) > MESSAGE_CHARACTERS_MAX:
+        message = f"{message[:half]} ... {message[-half:]}"
+    return message.encode(errors="backslashreplace").decode()

@@ -1,0 +1,1 @@
+"""Arguments, output formats and terminal handling of kvctl and kvutl (spec/tools.md)."""

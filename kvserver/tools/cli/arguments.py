@@ -1,0 +1,378 @@
+"""Click commands whose arguments are read like those of etcd's tools (spec/tools.md §1).
+
+Differences from plain Click:
+
+- options may stand before and after the name of their command; those of the whole program are
+  accepted by every command
+- `-w=json` is `-w json`, and integers may be written as in Go: `0x10`, `1_000`
+- switches take an optional value: `--prefix`, `--prefix=true`, `--prefix=false`
+- a command may be abbreviated to a unique prefix: `mem li`
+- errors have the text and the exit code of etcd's tools
+"""
+
+from __future__ import annotations
+
+import csv
+import difflib
+import re
+import signal
+import sys
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NoReturn, TypeVar
+
+import click
+from click.core import ParameterSource
+from click.shell_completion import get_completion_class
+from google.protobuf.message import DecodeError
+
+from kvserver.errors import KeydeckError
+from kvserver.platform.durations import parse_duration
+from kvserver.tools.cli.terminal import escape_terminal_output
+
+T = TypeVar("T", bound=Callable[..., Any] | click.Command)
+
+EXIT_FAILED = 1
+EXIT_BAD_CONNECTION = 2
+EXIT_BAD_INPUT = 3
+EXIT_BAD_FORMAT = 4
+EXIT_INTERRUPTED = 5
+EXIT_BAD_ARGUMENTS = 128
+
+SHELLS = ("bash", "zsh", "fish")
+TRUE = ("1", "t", "T", "true", "TRUE", "True")
+FALSE = ("0", "f", "F", "false", "FALSE", "False")
+
+
+class CommandFailed(Exception):
+    """Ends the command with a message and an exit code."""
+
+    def __init__(self, message: str, code: int = EXIT_FAILED) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+def bad_arguments(message: str) -> NoReturn:
+    raise CommandFailed(message, EXIT_BAD_ARGUMENTS)
+
+
+class Value(click.ParamType[object]):
+    """A value that `convert` reads with one function, whose ValueError says what is wrong."""
+
+    def __init__(self, name: str, parse: Callable[[str], object]) -> None:
+        self.name = name
+        self._parse = parse
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> object:
+        if not isinstance(value, str):
+            return value  # a default
+        try:
+            return self._parse(value)
+        except ValueError as error:
+            name = max(param.opts, key=len) if param else ""
+            raise click.UsageError(
+                f'invalid argument "{value}" for "{name}" flag: {error}', ctx
+            ) from None
+
+
+def _parse_integer(text: str) -> int:
+    try:
+        if not text.isascii() or text != text.strip():
+            raise ValueError
+        number = int(text, 8 if re.match(r"[+-]?0[\d_]", text) else 0)
+    except ValueError:
+        raise ValueError(f'strconv.ParseInt: parsing "{text}": invalid syntax') from None
+    if not -(2**63) <= number < 2**63:
+        raise ValueError(f'strconv.ParseInt: parsing "{text}": value out of range')
+    return number
+
+
+def _parse_switch(text: str) -> bool:
+    if text not in TRUE + FALSE:
+        raise ValueError(f'strconv.ParseBool: parsing "{text}": invalid syntax')
+    return text in TRUE
+
+
+INTEGER = Value("int", _parse_integer)
+DURATION = Value("duration", parse_duration)
+
+
+class Strings(click.Option):
+    """A list with commas, read as CSV, without its empty items. The option may be repeated."""
+
+    def __init__(self, names: Sequence[str], **settings: Any) -> None:
+        super().__init__(names, multiple=True, metavar="STRINGS", **settings)
+
+    def value_from_envvar(self, ctx: click.Context) -> Any:
+        text = self.resolve_envvar_value(ctx)
+        return [text] if text else None
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> tuple[str, ...]:
+        rows = csv.reader(line for text in value or () for line in text.splitlines())
+        return tuple(item.strip() for row in rows for item in row if item.strip())
+
+
+class Switch(click.Option):
+    """An option that is true when it is given without a value."""
+
+    def __init__(self, names: Sequence[str], **settings: Any) -> None:
+        settings.setdefault("default", False)
+        super().__init__(names, type=Value("", _parse_switch), metavar=" ", **settings)
+
+    @classmethod
+    def option(cls, *names: str, **settings: Any) -> Callable[[T], T]:
+        """The decorator `click.option` for a switch."""
+        return click.option(*names, cls=cls, **settings)
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        record = super().get_help_record(ctx)
+        return record and (record[0].rstrip(), record[1])
+
+
+class Settings:
+    """Values of the options of the whole program, as attributes."""
+
+    def __init__(self) -> None:
+        self.given: set[str] = set()
+        """Names of those from the command line, not from the environment or a default."""
+
+    def keep(self, name: str, value: object, *, is_given: bool) -> None:
+        """Store a value. The command line takes precedence over the environment; if an option is
+        repeated, the last value counts."""
+        if is_given:
+            self.given.add(name)
+        if is_given or not hasattr(self, name):
+            setattr(self, name, value)
+
+
+class Shared(click.Option):
+    """An option of the whole program, whose value goes to the `Settings` of the run."""
+
+    def __init__(self, names: Sequence[str], **settings: Any) -> None:
+        super().__init__(names, expose_value=False, callback=_keep, **settings)
+
+
+class SharedSwitch(Shared, Switch):
+    """A switch of the whole program."""
+
+
+class SharedStrings(Shared, Strings):
+    """A list of the whole program."""
+
+
+def _keep(ctx: click.Context, option: click.Parameter, value: object) -> None:
+    assert option.name is not None and isinstance(ctx.obj, Settings)
+    is_given = ctx.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
+    ctx.obj.keep(option.name, value, is_given=is_given)
+
+
+class Command(click.Command):
+    """`arguments` is the text that the usage line shows for them; the function gets a tuple of all
+    arguments and checks it itself."""
+
+    def __init__(
+        self, name: str, *, arguments: str = "", has_program: bool = False, **settings: Any
+    ) -> None:
+        super().__init__(name, **settings)
+        if arguments:
+            self.params.insert(
+                0,
+                click.Argument(["arguments"], nargs=-1, type=click.UNPROCESSED, metavar=arguments),
+            )
+        self.has_program = has_program
+        """Whether a program may follow after `--`; the function gets it as `program`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        own, after = _spell_out(_options(self, ctx), args)
+        if self.has_program:
+            ctx.params["program"] = tuple(after)
+            after = []
+        return super().parse_args(ctx, own + (["--", *after] * bool(after)))
+
+
+class Group(click.Group):
+    """Finds a command by a unique beginning of its name, and gives all options to it."""
+
+    command_class = Command
+    group_class = type
+    additions: frozenset[str] = frozenset()
+    """Commands that etcd's tool doesn't have. They don't make its abbreviations ambiguous."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        options = _options(self, ctx)
+        place = 0
+        while place < len(args) and args[place].startswith("-") and args[place] != "--":
+            word = args[place]
+            is_bare = "=" not in word and (word.startswith("--") or len(word) == 2)
+            place += 2 if is_bare and _takes_value(options.get(word)) else 1
+        if place < len(args) and args[place] != "--":
+            return super().parse_args(ctx, [args[place], *args[:place], *args[place + 1 :]])
+        own, after = _spell_out(options, args)
+        return super().parse_args(ctx, own + after)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        exact = super().get_command(ctx, cmd_name)
+        if exact is not None:
+            return exact
+        found = [name for name in self.list_commands(ctx) if name.startswith(cmd_name)]
+        found = [name for name in found if name not in self.additions] or found
+        return super().get_command(ctx, found[0]) if len(found) == 1 else None
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        command = self.get_command(ctx, args[0])
+        if command is not None:
+            return command.name, command, args[1:]
+        if ctx.resilient_parsing:
+            return None, None, args[1:]
+        names = self.list_commands(ctx)
+        near = [name for name in names if name.startswith(args[0])]
+        near = near or difflib.get_close_matches(args[0], names)
+        hint = "".join(f"\n\t{name}" for name in near)
+        message = f'unknown command "{args[0]}" for "{ctx.command_path}"'
+        raise click.UsageError(message + (f"\n\nDid you mean this?{hint}\n" if hint else ""), ctx)
+
+
+def completion_command(group: click.Group, command_class: type[Command]) -> Command:
+    """The command `completion` for a program."""
+
+    def print_script(arguments: tuple[str, ...]) -> None:
+        if len(arguments) != 1:
+            raise click.UsageError(f"accepts 1 arg(s), received {len(arguments)}")
+        shell = get_completion_class(arguments[0]) if arguments[0] in SHELLS else None
+        if shell is None:
+            raise click.UsageError(
+                f'invalid argument "{arguments[0]}" for "{group.name} completion"'
+            )
+        variable = f"_{group.name}_COMPLETE".upper()
+        print(shell(group, {}, group.name or "", variable).source())
+
+    return command_class(
+        "completion",
+        arguments="|".join(SHELLS),
+        callback=print_script,
+        help="Print a script for a shell that completes commands: "
+        f"source <({group.name} completion bash)",
+    )
+
+
+def help_command(command_class: type[Command]) -> Command:
+    """The command `help` for a program."""
+
+    def print_help(arguments: tuple[str, ...]) -> None:
+        shown = click.get_current_context().find_root()
+        for name in arguments:
+            if not isinstance(shown.command, Group):
+                break
+            _, command, _ = shown.command.resolve_command(shown, [name])
+            assert command is not None
+            shown = click.Context(command, parent=shown, info_name=command.name)
+        print(shown.get_help())
+
+    return command_class(
+        "help", arguments="[<command>]", callback=print_help, help="Print help for a command."
+    )
+
+
+def _options(command: click.Command, ctx: click.Context) -> dict[str, click.Option]:
+    """By each of their names."""
+    found = (param for param in command.get_params(ctx) if isinstance(param, click.Option))
+    return {name: option for option in found for name in option.opts}
+
+
+def _takes_value(option: click.Option | None) -> bool:
+    """Whether the next word is its value. That is assumed of an unknown option."""
+    return option is None or not (isinstance(option, Switch) or option.is_flag)
+
+
+def _spell_out(
+    options: Mapping[str, click.Option], args: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """The words before `--`, with every option as its name and its value; and those after it."""
+    own: list[str] = []
+    words = deque(args)
+    while words and (word := words.popleft()) != "--":
+        name, equals, value = word.partition("=")
+        if name not in options and word[:2] in options:  # -wjson, or switches in a row
+            name, equals, value = word[:2], "=", word[2:]
+            if isinstance(options[name], Switch):
+                words.appendleft(f"-{value}")
+                equals = ""
+        option = options.get(name)
+        if option is None or option.is_flag:
+            own.append(word)
+        elif equals or isinstance(option, Switch):
+            own += [name, value if equals else "true"]
+        else:
+            own += [name, words.popleft()] if words else [name]
+    return own, list(words)
+
+
+def run(
+    command: click.Command,
+    name: str,
+    arguments: Sequence[str],
+    settings: Settings,
+    hint: Callable[[str], str] = lambda message: "",
+) -> int:
+    """Run a program's command; returns its exit code. `hint` may suggest a next step after an error
+    message; it is shown on a terminal only."""
+    try:
+        code = command.main(
+            list(arguments),
+            prog_name=name,
+            standalone_mode=False,
+            obj=settings,
+            help_option_names=["-h", "--help"],
+        )
+        sys.stdout.flush()
+        return code if isinstance(code, int) else 0
+    except CommandFailed as failure:
+        message, status = str(failure), failure.code
+    except (KeydeckError, ValueError, DecodeError) as error:
+        message, status = str(error), EXIT_FAILED
+    except OSError as error:
+        reason = (error.strerror or str(error)).lower()
+        message, status = (
+            f"open {error.filename}: {reason}" if error.filename else reason,
+            EXIT_FAILED,
+        )
+    except click.exceptions.NoArgsIsHelpError as error:
+        print(error.format_message())
+        return 0
+    except click.UsageError as error:
+        path = error.ctx.command_path if error.ctx else name
+        message, status = _usage_message(error), EXIT_FAILED
+        message += f"\nRun '{path} --help' for usage."
+    except click.ClickException as error:
+        message, status = error.format_message(), EXIT_FAILED
+    except click.Abort:
+        return EXIT_FAILED
+    sys.stdout.flush()
+    print(f"Error: {message}", file=sys.stderr)
+    suggestion = hint(message) if sys.stderr.isatty() else ""
+    if suggestion:
+        print(suggestion, file=sys.stderr)
+    return status
+
+
+def prepare_process() -> None:
+    """If a tool is interrupted, or the reader of its output has ended, it ends without a
+    traceback. Its output can't control a terminal."""
+    escape_terminal_output()
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+
+
+def _usage_message(error: click.UsageError) -> str:
+    if isinstance(error, click.NoSuchOption):
+        name = error.option_name
+        if name.startswith("--"):
+            return f"unknown flag: {name}"
+        return f"unknown shorthand flag: '{name[1:2]}' in {name}"
+    if isinstance(error, click.BadOptionUsage):
+        return f"flag needs an argument: {error.option_name}"
+    return error.format_message()

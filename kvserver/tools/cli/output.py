@@ -1,0 +1,120 @@
+"""The output formats of etcd's tools (spec/tools.md §1)."""
+
+from __future__ import annotations
+
+import base64
+import json
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from kvserver.tools.cli.arguments import EXIT_BAD_FORMAT, CommandFailed
+from kvserver.tools.cli.printing import aligned
+from kvserver.tools.cli.printing import table as boxed
+from kvserver.tools.cli.terminal import one_line, write_binary
+
+FORMATS = ("fields", "json", "protobuf", "simple", "table")
+Rows = Sequence[Sequence[str]]
+_HTML = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
+
+
+@dataclass(frozen=True, slots=True)
+class Output:
+    """Prints results to standard output in one format."""
+
+    format: str
+    is_hex: bool = False
+    is_for_people: bool = False
+    """No format was chosen and the output is a terminal: tables are aligned."""
+
+    def __post_init__(self) -> None:
+        if self.format not in FORMATS:
+            raise CommandFailed("unsupported output format", EXIT_BAD_FORMAT)
+
+    def show(
+        self,
+        simple: Iterable[str | bytes],
+        message: Message | None = None,
+        *,
+        data: object = None,
+        protobuf: Message | None = None,
+        fields: Iterable[str] | None = None,
+        table: Rows | None = None,
+        people: Rows | None = None,
+    ) -> None:
+        """Print one result. Raises CommandFailed if the result has no such format.
+
+        `simple` and `fields` are lines without their newlines. The first row of `table` has the
+        titles; `people` is the table for a terminal, if it differs. json prints `data`, or else
+        `message`; protobuf prints `protobuf`, or else `message`.
+        """
+        shown = people or table
+        if self.is_for_people and shown:
+            write_lines(columns([title.upper() for title in shown[0]], shown[1:]))
+        elif self.format == "simple":
+            write_lines(simple)
+        elif self.format == "fields" and fields is not None:
+            write_lines(fields)
+        elif self.format == "json" and (data is not None or message is not None):
+            write_lines([json_text(message if data is None else data)])
+        elif self.format == "protobuf" and (protobuf is not None or message is not None):
+            found = protobuf if protobuf is not None else message
+            assert found is not None
+            write_binary(found.SerializeToString())
+        elif self.format == "table" and table is not None:
+            write_lines([boxed([title.upper() for title in table[0]], table[1:])[:-1]])
+        else:
+            raise CommandFailed(f"{self.format} not supported as output format", EXIT_BAD_FORMAT)
+        sys.stdout.buffer.flush()
+
+
+def columns(titles: Sequence[str], rows: Rows) -> list[str]:
+    """The lines of an aligned table with foreign text."""
+    return aligned(titles, [[one_line(cell) for cell in row] for row in rows])
+
+
+def write_lines(lines: Iterable[str | bytes]) -> None:
+    """Keys and values may be any bytes, so nothing is decoded. Whoever reads an unbuffered output
+    gets whole lines."""
+    write = sys.stdout.buffer.write
+    for line in lines:
+        data = line if isinstance(line, bytes) else line.encode("utf-8", "surrogateescape")
+        write(data + b"\n")
+
+
+def json_text(value: object) -> str:
+    """In one line, with `<`, `>` and `&` escaped, as Go's encoder writes it."""
+    text = json.dumps(_plain(value), ensure_ascii=False, separators=(",", ":"))
+    return text.translate(_HTML)
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, Message):
+        return json_fields(value)
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    if isinstance(value, dict):
+        return {name: _plain(inner) for name, inner in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_plain(inner) for inner in value]
+    return value
+
+
+def json_fields(message: Message) -> dict[str, Any]:
+    """Fields by their names in the .proto file, without empty ones; enums are numbers."""
+    found: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.is_repeated:
+            if value:
+                found[field.name] = [_plain(inner) for inner in value]
+        elif field.type == FieldDescriptor.TYPE_MESSAGE:
+            if message.HasField(field.name):
+                found[field.name] = json_fields(value)
+        elif value:
+            found[field.name] = _plain(value)
+    return found

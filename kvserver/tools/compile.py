@@ -1,0 +1,91 @@
+"""Compiles the modules of `platform/compiled.py` with mypyc: `python -m kvserver.tools.compile`.
+
+Takes about two minutes of processor time and needs mypy and a C compiler. With `--quick` the C
+compiler optimizes nothing, which takes half the time: for tests. A member uses the result from its
+next start on. `manage.py serve` runs this in the background.
+
+`--annotate FILE` compiles nothing and writes the sources as HTML, in which the lines are marked
+that stay slow when compiled, each with the reason.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import sysconfig
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from pybind11.setup_helpers import ParallelCompile
+from setuptools import Distribution
+
+from kvserver.platform.compiled import PACKAGE, QUICK, SHARED_LIBRARY, cache_directory, source_files
+
+KEPT = 4
+"""Directories of earlier builds, complete or interrupted, that stay in the cache."""
+MYPY_OPTIONS = ("--config-file=", "--ignore-missing-imports", "--follow-imports=silent")
+
+
+def extensions(target: str, *, optimizes: bool = True, annotated: str = "") -> list[Any]:
+    """The C extensions, whose sources are written to the directory `target`, and the marked sources
+    to the file `annotated`."""
+    from mypyc.build import mypycify
+
+    files = [str(file.relative_to(PACKAGE.parent)) for file in source_files()]
+    modules = mypycify(
+        [*MYPY_OPTIONS, *(("-a", annotated) if annotated else ()), *files],
+        opt_level="2" if optimizes else "0",
+        debug_level="0",
+        multi_file=True,
+        group_name=SHARED_LIBRARY.removesuffix("__mypyc"),
+        target_dir=target,
+    )
+    for module in modules:  # calls within the library need no look-up then
+        module.extra_compile_args.append("-fvisibility=hidden")
+    return modules
+
+
+def main() -> None:
+    """Compile these sources, unless that has been done."""
+    parser = argparse.ArgumentParser(prog="python -m kvserver.tools.compile")
+    parser.add_argument("--quick", action="store_true", help="optimize nothing, for tests")
+    parser.add_argument("--annotate", metavar="FILE", help="show which lines are slow, as HTML")
+    options = parser.parse_args()
+    if options.annotate:
+        annotated = os.path.abspath(options.annotate)
+        os.chdir(PACKAGE.parent)
+        with tempfile.TemporaryDirectory() as work:
+            extensions(work, annotated=annotated)
+        return
+    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC")).split()[0]
+    if not shutil.which(compiler) or not Path(sysconfig.get_path("include"), "Python.h").exists():
+        raise SystemExit("Not compiled: this needs gcc and Python's headers (python3-dev).")
+    is_quick = options.quick
+    directory = cache_directory()
+    if directory.exists():
+        return
+    if is_quick:
+        directory = directory.with_name(f"{directory.name}{QUICK}")
+        if directory.exists():
+            return
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    for old in sorted(directory.parent.iterdir(), key=os.path.getmtime)[:-KEPT]:
+        shutil.rmtree(old, ignore_errors=True)
+    os.chdir(PACKAGE.parent)
+    with tempfile.TemporaryDirectory(dir=directory.parent) as work:
+        built = Path(work, "lib")
+        modules = extensions(f"{work}/c", optimizes=not is_quick)
+        distribution = Distribution({"ext_modules": modules})
+        command = distribution.get_command_obj("build_ext")
+        command.build_lib, command.build_temp = str(built), f"{work}/o"
+        command.ensure_finalized()
+        with ParallelCompile():  # one file on each processor: nearly all belong to one extension
+            command.run()
+        if not directory.exists():
+            built.rename(directory)
+
+
+if __name__ == "__main__":
+    main()

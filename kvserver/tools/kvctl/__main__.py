@@ -1,0 +1,5 @@
+"""`python -m kvserver.tools.kvctl`."""
+
+from kvserver.tools.kvctl.main import main
+
+main()

@@ -1,0 +1,362 @@
+"""`kvctl auth`, `user` and `role` (spec/tools.md §2.4)."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import click
+
+from kvserver.client.client import Pick
+from kvserver.client.key_ranges import prefix_end
+from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
+from kvserver.tools.cli.output import write_lines
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
+
+ROOT = "root"
+OPEN_END = b"\0"
+ROOT_ROLE_MISSING = "etcdserver: root user does not have root role"
+PERMISSIONS = {
+    "READ": auth_pb2.Permission.READ,
+    "WRITE": auth_pb2.Permission.WRITE,
+    "READWRITE": auth_pb2.Permission.READWRITE,
+}
+READS = (auth_pb2.Permission.READ, auth_pb2.Permission.READWRITE)
+WRITES = (auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE)
+
+
+def _expect(arguments: Sequence[str], count: int, error: str) -> None:
+    if len(arguments) != count:
+        bad_arguments(error)
+
+
+def _change(settings: CtlSettings, pick: Pick, request: Any, done: str) -> None:
+    """A request whose response has a header only."""
+    connection = Connection(settings)
+    response = connection.write(pick, request)
+    connection.output.show([done], response, fields=header_fields(response.header, settings.hex))
+
+
+# -- auth
+
+
+@click.group("auth", cls=CtlGroup, help="Turn authentication on and off.")
+def auth() -> None:
+    pass
+
+
+@auth.command("enable", arguments=" ", help="From now on clients have to sign in.")
+@click.pass_obj
+def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    """The user root gets the role root if it is missing."""
+    _expect(arguments, 0, "auth enable command does not accept any arguments")
+    connection = Connection(settings)
+
+    def enable() -> None:
+        connection.write(lambda stubs: stubs.auth.AuthEnable, rpc_pb2.AuthEnableRequest())
+
+    try:
+        enable()
+    except CommandFailed as failure:
+        if str(failure) != ROOT_ROLE_MISSING:
+            raise
+        role = rpc_pb2.AuthRoleAddRequest(name=ROOT)
+        connection.write(lambda stubs: stubs.auth.RoleAdd, role)
+        grant = rpc_pb2.AuthUserGrantRoleRequest(user=ROOT, role=ROOT)
+        connection.write(lambda stubs: stubs.auth.UserGrantRole, grant)
+        enable()
+    print("Authentication Enabled")
+
+
+@auth.command("disable", arguments=" ", help="Everybody may do everything.")
+@click.pass_obj
+def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 0, "auth disable command does not accept any arguments")
+    connection = Connection(settings)
+    connection.write(lambda stubs: stubs.auth.AuthDisable, rpc_pb2.AuthDisableRequest())
+    print("Authentication Disabled")
+
+
+@auth.command("status", arguments=" ", help="Print whether clients have to sign in.")
+@click.pass_obj
+def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 0, "auth status command does not accept any arguments")
+    connection = Connection(settings)
+    response = connection.read(lambda stubs: stubs.auth.AuthStatus, rpc_pb2.AuthStatusRequest())
+    connection.output.show(
+        [
+            f"Authentication Status: {str(response.enabled).lower()}",
+            f"AuthRevision: {response.authRevision}",
+        ],
+        response,
+    )
+
+
+# -- user
+
+
+@click.group("user", cls=CtlGroup, help="Manage users and their roles.")
+def user() -> None:
+    pass
+
+
+@user.command("add", arguments="<name>[:<password>]", help="Create a user.")
+@Switch.option(
+    "--interactive", default=True, help="ask for the password; false: read it from standard input"
+)
+@click.option("--new-user-password", default="", help="the password")
+@Switch.option("--no-password", help="the user can only sign in with a certificate")
+@click.pass_obj
+def add_user(
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    interactive: bool,
+    new_user_password: str,
+    no_password: bool,
+) -> None:
+    _expect(arguments, 1, "user add command requires user name as its argument")
+    name, password = arguments[0], new_user_password
+    if not no_password and not password:
+        before, colon, after = name.partition(":")
+        if colon and not before:
+            bad_arguments("empty user name is not allowed")
+        if colon:
+            name, password = before, after
+        else:
+            password = _new_password(name, is_interactive=interactive)
+    request = rpc_pb2.AuthUserAddRequest(
+        name=name,
+        password="" if no_password else password,
+        options=auth_pb2.UserAddOptions(no_password=no_password),
+    )
+    _change(settings, lambda stubs: stubs.auth.UserAdd, request, f"User {name} created")
+
+
+def _new_password(name: str, *, is_interactive: bool) -> str:
+    """Read from standard input, or typed twice."""
+    if not is_interactive:
+        return next(iter(sys.stdin.readline().split()), "")
+    first: str = click.prompt(
+        f"Password of {name}", hide_input=True, default="", show_default=False
+    )
+    if not first:
+        bad_arguments("empty password")
+    second = click.prompt(f"Type password of {name} again for confirmation", hide_input=True)
+    if first != second:
+        bad_arguments("given passwords are different")
+    return first
+
+
+@user.command("delete", arguments="<name>", help="Delete a user.")
+@click.pass_obj
+def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 1, "user delete command requires user name as its argument")
+    request = rpc_pb2.AuthUserDeleteRequest(name=arguments[0])
+    done = f"User {arguments[0]} deleted"
+    _change(settings, lambda stubs: stubs.auth.UserDelete, request, done)
+
+
+@user.command("get", arguments="<name>", help="Print the roles of a user.")
+@Switch.option("--detail", help="with the permissions of each role")
+@click.pass_obj
+def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) -> None:
+    _expect(arguments, 1, "user get command requires user name as its argument")
+    [name] = arguments
+    connection = Connection(settings)
+    request = rpc_pb2.AuthUserGetRequest(name=name)
+    response = connection.read(lambda stubs: stubs.auth.UserGet, request)
+    if not detail:
+        roles = "".join(f" {role}" for role in response.roles)
+        connection.output.show([f"User: {name}", f"Roles:{roles}"], response)
+        return
+    write_lines([f"User: {name}"])
+    for role in response.roles:
+        write_lines([""])
+        _show_role(connection, role)
+
+
+@user.command("list", arguments=" ", help="Print the names of all users.")
+@click.pass_obj
+def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 0, "user list command requires no arguments")
+    connection = Connection(settings)
+    response = connection.read(lambda stubs: stubs.auth.UserList, rpc_pb2.AuthUserListRequest())
+    connection.output.show(response.users, response)
+
+
+@user.command("passwd", arguments="<name>", help="Change the password of a user.")
+@Switch.option(
+    "--interactive", default=True, help="ask for the password; false: read it from standard input"
+)
+@click.pass_obj
+def change_password(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
+    _expect(arguments, 1, "user passwd command requires user name as its argument")
+    password = _new_password(arguments[0], is_interactive=interactive)
+    request = rpc_pb2.AuthUserChangePasswordRequest(name=arguments[0], password=password)
+    _change(settings, lambda stubs: stubs.auth.UserChangePassword, request, "Password updated")
+
+
+@user.command("grant-role", arguments="<user> <role>", help="Give a role to a user.")
+@click.pass_obj
+def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 2, "user grant command requires user name and role name as its argument")
+    name, role = arguments
+    request = rpc_pb2.AuthUserGrantRoleRequest(user=name, role=role)
+    done = f"Role {role} is granted to user {name}"
+    _change(settings, lambda stubs: stubs.auth.UserGrantRole, request, done)
+
+
+@user.command("revoke-role", arguments="<user> <role>", help="Take a role from a user.")
+@click.pass_obj
+def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 2, "user revoke-role requires user name and role name as its argument")
+    name, role = arguments
+    request = rpc_pb2.AuthUserRevokeRoleRequest(name=name, role=role)
+    done = f"Role {role} is revoked from user {name}"
+    _change(settings, lambda stubs: stubs.auth.UserRevokeRole, request, done)
+
+
+# -- role
+
+
+@click.group("role", cls=CtlGroup, help="Manage roles and their permissions.")
+def role() -> None:
+    pass
+
+
+@role.command("add", arguments="<name>", help="Create a role.")
+@click.pass_obj
+def add_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 1, "role add command requires role name as its argument")
+    request = rpc_pb2.AuthRoleAddRequest(name=arguments[0])
+    _change(settings, lambda s: s.auth.RoleAdd, request, f"Role {arguments[0]} created")
+
+
+@role.command("delete", arguments="<name>", help="Delete a role.")
+@click.pass_obj
+def delete_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 1, "role delete command requires role name as its argument")
+    request = rpc_pb2.AuthRoleDeleteRequest(role=arguments[0])
+    _change(settings, lambda s: s.auth.RoleDelete, request, f"Role {arguments[0]} deleted")
+
+
+@role.command("get", arguments="<name>", help="Print the permissions of a role.")
+@click.pass_obj
+def get_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 1, "role get command requires role name as its argument")
+    _show_role(Connection(settings), arguments[0])
+
+
+def _show_role(connection: Connection, name: str) -> None:
+    request = rpc_pb2.AuthRoleGetRequest(role=name)
+    response = connection.read(lambda stubs: stubs.auth.RoleGet, request)
+    connection.output.show(
+        _role_lines(name, response.perm),
+        response,
+        fields=role_fields(response, connection.output.is_hex),
+    )
+
+
+def _role_lines(name: str, permissions: Sequence[auth_pb2.Permission]) -> Iterator[str | bytes]:
+    yield f"Role {name}"
+    for title, kinds in (("KV Read:", READS), ("KV Write:", WRITES)):
+        yield title
+        if name == ROOT and not permissions:
+            yield "\t[, <open ended>"
+        yield from (b"\t" + _range(each) for each in permissions if each.permType in kinds)
+
+
+def _range(permission: auth_pb2.Permission) -> bytes:
+    key, end = permission.key, permission.range_end
+    if not end:
+        return key
+    text = b"[%b, <open ended>" % key if end == OPEN_END else b"[%b, %b)" % (key, end)
+    return text + b" (prefix %b)" % key if key and prefix_end(key) == end else text
+
+
+@role.command("list", arguments=" ", help="Print the names of all roles.")
+@click.pass_obj
+def list_roles(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _expect(arguments, 0, "role list command requires no arguments")
+    connection = Connection(settings)
+    response = connection.read(lambda stubs: stubs.auth.RoleList, rpc_pb2.AuthRoleListRequest())
+    connection.output.show(
+        response.roles, response, fields=role_list_fields(response, settings.hex)
+    )
+
+
+@role.command(
+    "grant-permission",
+    arguments="<role> read|write|readwrite <key> [<range_end>]",
+    help="Allow a role to use a key or a range of keys.",
+)
+@Switch.option("--prefix", help="all keys with this prefix")
+@Switch.option("--from-key", help="all keys from this one on")
+@click.pass_obj
+def grant_permission(
+    settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, from_key: bool
+) -> None:
+    if len(arguments) < 3:
+        bad_arguments(
+            "role grant command requires role name, permission type, and key [endkey] as its "
+            "argument"
+        )
+    name, kind, *keys = arguments
+    if kind.upper() not in PERMISSIONS:
+        bad_arguments(f"invalid permission type: {kind}")
+    key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
+    permission = auth_pb2.Permission(permType=PERMISSIONS[kind.upper()], key=key, range_end=end)
+    request = rpc_pb2.AuthRoleGrantPermissionRequest(name=name, perm=permission)
+    _change(settings, lambda s: s.auth.RoleGrantPermission, request, f"Role {name} updated")
+
+
+@role.command(
+    "revoke-permission",
+    arguments="<role> <key> [<range_end>]",
+    help="Take the permission for a key or a range of keys from a role.",
+)
+@Switch.option("--prefix", help="all keys with this prefix")
+@Switch.option("--from-key", help="all keys from this one on")
+@click.pass_obj
+def revoke_permission(
+    settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, from_key: bool
+) -> None:
+    if len(arguments) < 2:
+        bad_arguments(
+            "role revoke-permission command requires role name and key [endkey] as its argument"
+        )
+    name, *keys = arguments
+    key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
+    shown, shown_end = keys[0], os.fsdecode(end)
+    if not end:
+        what = f"key {shown}"
+    elif end == OPEN_END:
+        what = f"range [{shown}, <open ended>"
+    else:
+        what = f"range [{shown}, {shown_end})"
+    request = rpc_pb2.AuthRoleRevokePermissionRequest(role=name, key=key, range_end=end)
+    done = f"Permission of {what} is revoked from role {name}"
+    _change(settings, lambda s: s.auth.RoleRevokePermission, request, done)
+
+
+def permission_range(
+    keys: Sequence[str], *, is_prefix: bool, is_from_key: bool
+) -> tuple[bytes, bytes]:
+    """(key, range_end). An empty key with either option means all keys."""
+    if is_prefix and is_from_key:
+        bad_arguments("--from-key and --prefix flags are mutually exclusive")
+    key = os.fsencode(keys[0])
+    if not key:
+        return b"\0", OPEN_END if is_prefix or is_from_key else b""
+    if len(keys) > 1:
+        if is_prefix or is_from_key:
+            flag = "--prefix" if is_prefix else "--from-key"
+            bad_arguments(f"unexpected endkey argument with {flag} flag")
+        return key, os.fsencode(keys[1])
+    if is_prefix:
+        return key, prefix_end(key)
+    return key, OPEN_END if is_from_key else b""

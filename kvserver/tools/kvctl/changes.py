@@ -1,0 +1,133 @@
+"""`kvctl blame` and `log`: who changed keys, when, and from where.
+
+Keydeck's members record it; etcd's don't. Only the member that a client wrote through knows the
+client's address, so all members are asked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
+
+import click
+
+from kvserver.errors import Code
+from kvserver.proto import changes_pb2, kv_pb2
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.connection import (
+    Connection,
+    CtlCommand,
+    CtlSettings,
+    command_failure,
+)
+from kvserver.tools.kvctl.history import read_changes
+from kvserver.tools.kvctl.times import (
+    NOT_RECORDED,
+    every_member,
+    parse_time,
+    revision_bounds,
+    shown,
+)
+
+REVISIONS_A_CALL = 5000
+UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
+    """What the members know of these revisions. Members that don't answer are left out."""
+    wanted = sorted(set(revisions))
+    if not wanted:
+        return {}
+    connection = every_member(settings)
+    found: dict[int, changes_pb2.Author] = {}
+    is_supported = False
+    for start in range(0, len(wanted), REVISIONS_A_CALL):
+        request = changes_pb2.AuthorsRequest(revisions=wanted[start : start + REVISIONS_A_CALL])
+        for answer in connection.ask_each(lambda stubs: stubs.changes.Authors, request):
+            if answer.response is None:
+                assert answer.failure is not None
+                if answer.failure.code is Code.PERMISSION_DENIED:
+                    raise command_failure(answer.failure)
+                continue
+            is_supported = True
+            for author in answer.response.authors:
+                if author.address or author.revision not in found:
+                    found[author.revision] = author
+    if not is_supported:
+        raise CommandFailed(NOT_RECORDED)
+    return found
+
+
+@click.command(
+    "blame",
+    cls=CtlCommand,
+    arguments="<key> [<range_end>]",
+    help="Print who changed a key, newest first: time, user, address of the client, request.",
+)
+@Switch.option("--prefix", help="of all keys with this prefix")
+@click.option("--limit", type=INTEGER, default=0, help="the maximum number of changes")
+@click.pass_obj
+def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
+    if not 1 <= len(arguments) <= 2:
+        bad_arguments("blame needs one key, and maybe the end of a range")
+    _show(settings, arguments, is_prefix=prefix, start=1, limit=limit)
+
+
+@click.command(
+    "log", cls=CtlCommand, help="Print the newest changes: time, user, address, request and key."
+)
+@click.option("--prefix", default="", help="only keys with this prefix")
+@click.option("--since", default="", help="for example 1h, 30m, 2d, or a time")
+@click.option("--limit", type=INTEGER, default=50, help="the maximum number of changes")
+@click.pass_obj
+def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
+    start = 1
+    if since:
+        is_span = since[:-1].isdecimal() and since[-1] in UNITS
+        text = f"{int(since[:-1]) * UNITS[since[-1]] + 1} seconds ago" if is_span else since
+        # Changes in a gap of the records are shown: they may be recent enough.
+        start = revision_bounds(settings, parse_time(text))[0] + 1
+    _show(settings, (prefix,), is_prefix=True, start=start, limit=limit)
+
+
+def _show(
+    settings: CtlSettings, arguments: tuple[str, ...], *, is_prefix: bool, start: int, limit: int
+) -> None:
+    connection = Connection(settings)
+    events, _ = read_changes(connection, arguments, is_prefix=is_prefix, start=start)
+    events = events[::-1][: limit or None]
+    authors = authors_of(settings, (event.kv.mod_revision for event in events))
+    data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
+    connection.output.show(_lines(data), data=data)
+
+
+def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:
+    return {
+        "revision": event.kv.mod_revision,
+        "time": shown(datetime.fromtimestamp(author.time)) if author else "",
+        "user": author.user if author else "",
+        "address": author.address if author else "",
+        "request": author.request if author else "",
+        "type": kv_pb2.Event.EventType.Name(event.type),
+        "key": event.kv.key,
+    }
+
+
+def _lines(rows: list[dict[str, object]]) -> Iterator[str]:
+    shown_rows = [
+        (
+            str(row["revision"]),
+            str(row["time"] or "unknown time"),
+            one_line(str(row["user"] or "-")),
+            str(row["address"] or "unknown address"),
+            str(row["request"] or "-"),
+            f"{'deleted ' if row['type'] == 'DELETE' else ''}{one_line(row['key'])}",  # type: ignore[arg-type]
+        )
+        for row in rows
+    ]
+    widths = [max(map(len, column)) for column in zip(*shown_rows, strict=True)]
+    for cells in shown_rows:
+        yield "  ".join(
+            cell.ljust(width) for cell, width in zip(cells, widths, strict=True)
+        ).rstrip()

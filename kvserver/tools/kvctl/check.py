@@ -1,0 +1,312 @@
+"""`kvctl check perf` and `check datascale` (spec/tools.md §2.6)."""
+
+from __future__ import annotations
+
+import math
+import os
+import random
+import statistics
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import click
+import grpc
+
+from kvserver.client.client import monotonic
+from kvserver.client.key_ranges import prefix_end
+from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.arguments import (
+    EXIT_BAD_FORMAT,
+    EXIT_BAD_INPUT,
+    EXIT_FAILED,
+    CommandFailed,
+    Switch,
+)
+from kvserver.tools.cli.progress import progress_bar
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
+
+PERF_SECONDS = 60
+PERF_KEY_BYTES, PERF_VALUE_BYTES = 256, 1024
+SCALE_KEY_BYTES = SCALE_VALUE_BYTES = 512
+PUT_SECONDS_MAX = 60.0
+CLEAN_UP_SECONDS_MAX = 30.0
+SLOWEST_SECONDS_MAX = 0.5
+DEVIATION_SECONDS_MAX = 0.1
+THROUGHPUT_SHARE_MIN = 0.9
+MEMORY_METRIC = "process_resident_memory_bytes"
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """How much a check writes."""
+
+    puts_per_second: int
+    keys: int
+    clients: int
+
+
+LOADS = {
+    "s": Load(150, 10_000, 50),
+    "m": Load(1_000, 100_000, 200),
+    "l": Load(8_000, 1_000_000, 500),
+    "xl": Load(15_000, 3_000_000, 1_000),
+}
+LOAD_NAMES = {"small": "s", "medium": "m", "large": "l", "xLarge": "xl"}
+
+
+@click.group("check", cls=CtlGroup, help="Measure what a cluster can do, by writing to it.")
+def check() -> None:
+    pass
+
+
+@dataclass(slots=True)
+class Results:
+    """The outcomes of the puts."""
+
+    seconds: list[float] = field(default_factory=list)
+    errors: Counter[str] = field(default_factory=Counter)
+    elapsed_seconds: float = 0.0
+
+    @property
+    def per_second(self) -> float:
+        return len(self.seconds) / max(self.elapsed_seconds, 0.001)
+
+
+def write_keys(
+    connection: Connection, requests: Iterable[rpc_pb2.PutRequest], clients: int
+) -> Results:
+    """Send puts, at most `clients` at a time, and wait for all answers."""
+    client = connection.client
+    endpoints = client.config.endpoints
+    puts = [client.stubs(endpoint).kv.Put for endpoint in endpoints]
+    results, free = Results(), threading.Semaphore(clients)
+    start = monotonic()
+
+    def send(put: Any, request: rpc_pb2.PutRequest) -> None:
+        sent_at = monotonic()
+
+        def answered(call: Any) -> None:
+            error = call.exception()
+            if error is None:
+                results.seconds.append(monotonic() - sent_at)
+            else:
+                text = error.details() if isinstance(error, grpc.RpcError) else error
+                results.errors[str(text)] += 1
+            free.release()
+
+        metadata = client.metadata()
+        put.future(request, timeout=PUT_SECONDS_MAX, metadata=metadata).add_done_callback(answered)
+
+    for number, request in enumerate(requests):
+        free.acquire()
+        send(puts[number % len(puts)], request)
+    for _ in range(clients):
+        free.acquire()
+    results.elapsed_seconds = monotonic() - start
+    return results
+
+
+def random_puts(prefix: bytes, key_bytes: int, value_bytes: int) -> Iterator[rpc_pb2.PutRequest]:
+    value = bytes(value_bytes)
+    while True:
+        key = random.getrandbits(63).to_bytes(8).ljust(key_bytes, b"\0")
+        yield rpc_pb2.PutRequest(key=prefix + key, value=value)
+
+
+def paced(requests: Iterator[rpc_pb2.PutRequest], per_second: int, seconds: int) -> Iterator[Any]:
+    """Yields the requests at a constant rate, for some seconds."""
+    start = monotonic()
+    pause = threading.Event()
+    with progress_bar() as update:
+        for number in range(per_second * seconds):
+            due = start + number / per_second
+            if due > monotonic():
+                pause.wait(due - monotonic())
+            elif monotonic() > start + seconds:
+                return
+            if number % per_second == 0:
+                update(number // per_second, seconds)
+            yield next(requests)
+
+
+def _load(name: str) -> Load:
+    load = LOADS.get(LOAD_NAMES.get(name, name))
+    if load is None:
+        raise CommandFailed(f"unknown load option {name}", EXIT_BAD_FORMAT)
+    return load
+
+
+def _expect_no_keys(connection: Connection, prefix: bytes, shown: str) -> None:
+    request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1)
+    if connection.read(lambda stubs: stubs.kv.Range, request).kvs:
+        raise CommandFailed(
+            f"prefix \"{shown}\" has keys. Delete with 'kvctl del --prefix {shown}' first",
+            EXIT_BAD_INPUT,
+        )
+
+
+def _clean_up(
+    settings: CtlSettings, connection: Connection, prefix: bytes, *, compacts: bool, defrags: bool
+) -> None:
+    request = rpc_pb2.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
+    try:
+        deleted = connection.write(lambda s: s.kv.DeleteRange, request, CLEAN_UP_SECONDS_MAX)
+    except CommandFailed as failure:
+        print(f"FAIL: Cleanup failed during key deletion: ERROR({failure})")
+        return
+    if compacts:
+        revision = deleted.header.revision
+        print(f"Compacting with revision {revision}")
+        compaction = rpc_pb2.CompactionRequest(revision=revision, physical=True)
+        connection.write(lambda stubs: stubs.kv.Compact, compaction, CLEAN_UP_SECONDS_MAX)
+        print(f"Compacted with revision {revision}")
+    if defrags:
+        for endpoint in connection.endpoints:
+            print(f'Defragmenting "{endpoint}"')
+            one = Connection(settings, [endpoint])
+            one.write(
+                lambda stubs: stubs.maintenance.Defragment,
+                rpc_pb2.DefragmentRequest(),
+                CLEAN_UP_SECONDS_MAX,
+            )
+            print(f'Defragmented "{endpoint}"')
+
+
+def _print_errors(results: Results) -> None:
+    if results.errors:
+        print("FAIL: too many errors")
+        for error, count in results.errors.items():
+            print(f"FAIL: ERROR({error}) -> {count}")
+
+
+LOAD_HELP = "how much to write: s, m, l or xl (default s)"
+
+
+@check.command(
+    "perf",
+    arguments=" ",
+    help="Write for a minute and check throughput and delays. The loads are 150, 1000, 8000 and "
+    "15000 puts per second.",
+)
+@click.option("--load", default="s", help=LOAD_HELP)
+@click.option(
+    "--prefix", default="/etcdctl-check-perf/", help="of the keys, which are deleted at the end"
+)
+@Switch.option("--auto-compact", help="compact the history at the end")
+@Switch.option("--auto-defrag", help="defragment the members at the end")
+@click.pass_obj
+def perf(
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    load: str,
+    prefix: str,
+    auto_compact: bool,
+    auto_defrag: bool,
+) -> None:
+    wanted, place = _load(load), os.fsencode(prefix)
+    connection = Connection(settings)
+    _expect_no_keys(connection, place, prefix)
+    puts = random_puts(place, PERF_KEY_BYTES, PERF_VALUE_BYTES)
+    try:
+        results = write_keys(
+            connection, paced(puts, wanted.puts_per_second, PERF_SECONDS), wanted.clients
+        )
+    finally:
+        _clean_up(settings, connection, place, compacts=auto_compact, defrags=auto_defrag)
+    _print_errors(results)
+    throughput = math.floor(results.per_second) + 1
+    slowest = max(results.seconds, default=0.0)
+    deviation = statistics.pstdev(results.seconds) if results.seconds else 0.0
+    checks = (
+        (
+            results.per_second / wanted.puts_per_second > THROUGHPUT_SHARE_MIN,
+            f"Throughput is {throughput} writes/s",
+            f"FAIL: Throughput too low: {throughput} writes/s",
+        ),
+        (
+            slowest <= SLOWEST_SECONDS_MAX,
+            f"Slowest request took {slowest:f}s",
+            f"Slowest request took too long: {slowest:f}s",
+        ),
+        (
+            deviation <= DEVIATION_SECONDS_MAX,
+            f"Stddev is {deviation:f}s",
+            f"Stddev too high: {deviation:f}s",
+        ),
+    )
+    for is_good, good, bad in checks:
+        print(f"PASS: {good}" if is_good else bad)
+    if results.errors or not all(is_good for is_good, _, _ in checks):
+        print("FAIL")
+        click.get_current_context().exit(EXIT_FAILED)
+    print("PASS")
+
+
+@check.command(
+    "datascale",
+    arguments=" ",
+    help="Write keys of 1 kB and print how much memory the server needs for them. The loads are "
+    "10 000, 100 000, 1 000 000 and 3 000 000 keys.",
+)
+@click.option("--load", default="s", help=LOAD_HELP)
+@click.option(
+    "--prefix",
+    default="/etcdctl-check-datascale/",
+    help="of the keys, which are deleted at the end",
+)
+@Switch.option("--auto-compact", help="compact the history at the end")
+@Switch.option("--auto-defrag", help="defragment the members at the end")
+@click.pass_obj
+def datascale(
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    load: str,
+    prefix: str,
+    auto_compact: bool,
+    auto_defrag: bool,
+) -> None:
+    wanted, place = _load(load), os.fsencode(prefix)
+    connection = Connection(settings)
+    _expect_no_keys(connection, place, prefix)
+    before = _memory_bytes(connection, settings, "before")
+    print(
+        f"Start data scale check for work load [{wanted.keys} key-value pairs, 1024 bytes per "
+        f"key-value, {wanted.clients} concurrent clients].",
+        flush=True,
+    )
+    puts = random_puts(place, SCALE_KEY_BYTES, SCALE_VALUE_BYTES)
+    with progress_bar() as update:
+
+        def counted() -> Iterator[rpc_pb2.PutRequest]:
+            for number in range(wanted.keys):
+                if number % wanted.clients == 0:
+                    update(number, wanted.keys)
+                yield next(puts)
+
+        results = write_keys(connection, counted(), wanted.clients)
+    after = _memory_bytes(connection, settings, "after")
+    _clean_up(settings, connection, place, compacts=auto_compact, defrags=auto_defrag)
+    _print_errors(results)
+    if results.errors:
+        click.get_current_context().exit(EXIT_FAILED)
+    used = (after - before) / 2**20
+    print(f"PASS: Approximate system memory used : {used:.2f} MB.")
+
+
+def _memory_bytes(connection: Connection, settings: CtlSettings, when: str) -> float:
+    """The memory of the first endpoint's process, from its metrics."""
+    from kvserver.tools.kvctl.metrics import read_metrics  # only here: it takes a while to import
+
+    try:
+        metrics = read_metrics(str(connection.client.config.endpoints[0]), settings)
+    except (OSError, ValueError) as error:
+        print(f"fetch error: {error}", file=sys.stderr)
+    else:
+        found = metrics.total(MEMORY_METRIC)
+        if found:
+            return found
+    raise CommandFailed(f"could not read {MEMORY_METRIC} {when} the put operations")

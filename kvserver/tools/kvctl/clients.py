@@ -1,0 +1,121 @@
+"""`kvctl clients`: who is connected to the members. Keydeck knows; etcd doesn't say."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from kvserver.client import CallFailed, connected
+from kvserver.client.connected import connected_clients
+from kvserver.client.key_ranges import prefix_end
+from kvserver.errors import Code
+from kvserver.platform.durations import format_duration
+from kvserver.proto import clients_pb2
+from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
+from kvserver.tools.cli.output import columns, json_fields
+from kvserver.tools.cli.printing import human_size
+from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings, command_failure
+from kvserver.tools.kvctl.times import every_member
+
+NOT_LISTED = "this cluster doesn't say who is connected: only Keydeck does"
+COLUMNS = ("ADDRESS", "USER", "CLIENT", "CONNECTED", "REQUESTS", "RECEIVED", "SENT", "WATCHES")
+
+
+@click.group("clients", cls=CtlGroup, help="List and disconnect clients, and cancel their watches.")
+def clients() -> None:
+    pass
+
+
+@clients.command(
+    "list",
+    arguments="[<address>]",
+    help="Print the clients of all members, those with most traffic first; or one with its "
+    "watches.",
+)
+@click.pass_obj
+def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    if len(arguments) > 1:
+        bad_arguments("clients list takes at most one address")
+    connection = every_member(settings)
+    with saying_why():
+        found = connected_clients(connection.client, connection.seconds, *arguments)
+    lines = columns(COLUMNS, [client_cells(client) for client in found])
+    for client in found:
+        lines += [
+            f"  watch {one.stream_id}/{one.watch_id}: {range_text(one.key, one.range_end)}"
+            for one in client.watches
+        ]
+    connection.output.show(lines, data=[json_fields(client) for client in found])
+
+
+@clients.command(
+    "disconnect",
+    arguments="<address>",
+    help="Close the connection of a client. Most clients connect again by themselves.",
+)
+@click.pass_obj
+def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    if len(arguments) != 1:
+        bad_arguments("clients disconnect needs the address of a client")
+    connection = every_member(settings)
+    with saying_why():
+        connected.disconnect(connection.client, connection.seconds, arguments[0])
+    connection.output.show([f"Disconnected {arguments[0]}"], data={"disconnected": arguments[0]})
+
+
+@clients.command(
+    "cancel-watch",
+    arguments="<address> <watch>",
+    help="Cancel a watch, such as 3/0 in the list. Most clients don't start it again.",
+)
+@click.pass_obj
+def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    if len(arguments) != 2:
+        bad_arguments("clients cancel-watch needs the address of a client and a watch")
+    address, watch = arguments
+    stream_id, _, watch_id = watch.partition("/")
+    if not (stream_id.isdecimal() and watch_id.isdecimal()):
+        bad_arguments(f"{watch!r} is not a watch, such as 3/0")
+    connection = every_member(settings)
+    numbers = int(stream_id), int(watch_id)
+    with saying_why():
+        connected.cancel_watch(connection.client, connection.seconds, address, *numbers)
+    connection.output.show([f"Cancelled the watch {watch}"], data={"cancelled": watch})
+
+
+@contextmanager
+def saying_why() -> Iterator[None]:
+    """Converts a failed call to the error of the command."""
+    try:
+        yield
+    except CallFailed as failure:
+        if failure.code is Code.UNIMPLEMENTED:
+            raise CommandFailed(NOT_LISTED) from None
+        raise command_failure(failure) from None
+
+
+def client_cells(client: clients_pb2.ConnectedClient) -> tuple[str, ...]:
+    return (
+        client.address,
+        client.user or "-",
+        client.agent.split(" ")[0] or "-",
+        format_duration(client.connected_seconds),
+        str(client.requests),
+        human_size(client.bytes_received),
+        human_size(client.bytes_sent),
+        str(client.watch_count),
+    )
+
+
+def range_text(key: bytes, end: bytes) -> str:
+    """A key, or "under" a prefix, or a range; an end that is a zero byte stands for none."""
+    if not end:
+        return repr(os.fsdecode(key))
+    if end == b"\0":
+        return "all keys" if key in (b"", b"\0") else f"from {os.fsdecode(key)!r} on"
+    if end == prefix_end(key):
+        return f"under {os.fsdecode(key)!r}"
+    return f"{os.fsdecode(key)!r} to {os.fsdecode(end)!r}"

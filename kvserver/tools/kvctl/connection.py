@@ -1,0 +1,386 @@
+"""How `kvctl` reaches a cluster: the options of every command, and calls that end in a message and
+an exit code (spec/tools.md §1).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+import sys
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+from kvserver.client import Answer, CallFailed, Client, ClientConfig, Endpoint
+from kvserver.client.client import Pick, monotonic
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.arguments import (
+    DURATION,
+    EXIT_BAD_CONNECTION,
+    EXIT_FAILED,
+    INTEGER,
+    Command,
+    CommandFailed,
+    Group,
+    Settings,
+    Shared,
+    SharedStrings,
+    SharedSwitch,
+    bad_arguments,
+)
+from kvserver.tools.cli.output import FORMATS, Output
+
+T = TypeVar("T")
+RETRY_SECONDS = 0.2
+KEEPALIVE_SECONDS_MIN = 10.0
+"""Of gRPC's client: it sends no pings more often (spec/wire-api.md §3.3)."""
+SEND_BYTES_MAX = 2 * 1024 * 1024
+RECEIVE_BYTES_MAX = 2**31 - 1
+
+
+def _option(kind: type[Shared], *names: str, **settings: Any) -> Shared:
+    variable = "ETCDCTL_" + names[0].removeprefix("--").upper().replace("-", "_")
+    return kind(names, envvar=variable, hidden=True, **settings)
+
+
+OPTIONS: tuple[Shared, ...] = (
+    _option(
+        SharedStrings,
+        "--endpoints",
+        default=["127.0.0.1:2379"],
+        help="where members answer clients (default 127.0.0.1:2379)",
+    ),
+    _option(
+        Shared,
+        "--write-out",
+        "-w",
+        default="simple",
+        help=f"the output format: {', '.join(FORMATS)}",
+    ),
+    _option(SharedSwitch, "--hex", help="print keys, values and IDs in hexadecimal"),
+    _option(
+        Shared,
+        "--command-timeout",
+        type=DURATION,
+        default=5.0,
+        help="of short commands (default 5s)",
+    ),
+    _option(Shared, "--dial-timeout", type=DURATION, default=2.0, help="to connect (default 2s)"),
+    _option(
+        Shared,
+        "--keepalive-time",
+        type=DURATION,
+        default=2.0,
+        help="between pings of an idle connection (default 2s; never below 10s)",
+    ),
+    _option(
+        Shared,
+        "--keepalive-timeout",
+        type=DURATION,
+        default=6.0,
+        help="for a ping's answer (default 6s)",
+    ),
+    _option(
+        Shared,
+        "--max-request-bytes",
+        type=INTEGER,
+        default=0,
+        help="the largest request (default 2 MiB)",
+    ),
+    _option(
+        Shared,
+        "--max-recv-bytes",
+        type=INTEGER,
+        default=0,
+        help="the largest answer (default 2 GiB)",
+    ),
+    _option(
+        Shared, "--user", default="", help="NAME[:PASSWORD]; without a password it is asked for"
+    ),
+    _option(Shared, "--password", default="", help="the password of --user"),
+    _option(Shared, "--auth-jwt-token", default="", help="a token instead of --user"),
+    _option(Shared, "--cacert", default="", help="PEM file with the certificates to trust"),
+    _option(Shared, "--cert", default="", help="PEM file with the client's certificate"),
+    _option(Shared, "--key", default="", help="PEM file with the key of --cert"),
+    _option(
+        SharedSwitch,
+        "--insecure-transport",
+        default=True,
+        help="no TLS for endpoints without https:// (default true)",
+    ),
+    _option(
+        SharedSwitch,
+        "--insecure-skip-tls-verify",
+        help="accept every certificate; for tests, because anyone can answer then",
+    ),
+    _option(
+        Shared,
+        "--discovery-srv",
+        "-d",
+        default="",
+        help="domain whose SRV records have the endpoints",
+    ),
+    _option(Shared, "--discovery-srv-name", default="", help="suffix of the SRV service's name"),
+    _option(
+        SharedSwitch,
+        "--insecure-discovery",
+        default=True,
+        help="accept SRV records of endpoints without TLS (default true)",
+    ),
+    _option(SharedSwitch, "--debug", help="print the settings in use to standard error"),
+)
+
+
+class CtlSettings(Settings):
+    """The values of `OPTIONS`."""
+
+    endpoints: tuple[str, ...]
+    write_out: str
+    hex: bool
+    command_timeout: float
+    dial_timeout: float
+    keepalive_time: float
+    keepalive_timeout: float
+    max_request_bytes: int
+    max_recv_bytes: int
+    user: str
+    password: str
+    auth_jwt_token: str
+    cacert: str
+    cert: str
+    key: str
+    insecure_transport: bool
+    insecure_skip_tls_verify: bool
+    discovery_srv: str
+    discovery_srv_name: str
+    insecure_discovery: bool
+    debug: bool
+    cluster: bool = False
+    """Of `endpoint` and `defrag`: use the endpoints of all members."""
+
+
+class CtlCommand(Command):
+    """A command of `kvctl`; accepts its common options."""
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        return [*super().get_params(ctx), *OPTIONS]
+
+
+class CtlGroup(Group):
+    """A group of `kvctl`'s commands; accepts its common options."""
+
+    command_class = CtlCommand
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        return [*super().get_params(ctx), *OPTIONS]
+
+
+class Connection:
+    """Calls to the members at the endpoints of the command line, or at `endpoints`.
+
+    Failed calls raise CommandFailed with etcdctl's message.
+    """
+
+    def __init__(self, settings: CtlSettings, endpoints: Sequence[str] = ()) -> None:
+        is_for_people = "write_out" not in settings.given and os.isatty(1)
+        self.output = Output(settings.write_out, settings.hex, is_for_people)
+        self.seconds = settings.command_timeout
+        self.endpoints = list(endpoints) or endpoint_texts(settings)
+        if settings.debug:
+            for option in OPTIONS:
+                shown = "…" if option.name == "password" else getattr(settings, option.name or "")
+                print(f"{option.envvar}={shown}", file=sys.stderr)
+        self.client = Client(client_config(settings, self.endpoints))
+        try:
+            self.client.metadata()  # sign in
+        except CallFailed as failure:
+            raise command_failure(failure, EXIT_BAD_CONNECTION) from None
+
+    def read(
+        self, pick: Pick, request: Any, seconds: float | None = None, code: int = EXIT_FAILED
+    ) -> Any:
+        """Ask any member. If none answers, ask again until `seconds` are over."""
+        return self._call(lambda left: self.client.read(pick, request, left), seconds, code)
+
+    def write(
+        self, pick: Pick, request: Any, seconds: float | None = None, code: int = EXIT_FAILED
+    ) -> Any:
+        """Send a request once, as soon as a member answers."""
+        return self._call(lambda left: self.client.write(pick, request, left), seconds, code)
+
+    def write_once(
+        self, pick: Pick, request: Any, seconds: float | None = None, code: int = EXIT_FAILED
+    ) -> Any:
+        """Like `write`, for a stream that answers each of its requests once."""
+        return self._call(lambda left: self.client.write_once(pick, request, left), seconds, code)
+
+    def _call(self, call: Callable[[float], T], seconds: float | None, code: int) -> T:
+        deadline = monotonic() + (self.seconds if seconds is None else seconds)
+        while True:
+            try:
+                return call(max(deadline - monotonic(), 0.001))
+            except CallFailed as failure:
+                was_done = failure.is_write and failure.was_sent
+                if was_done or not _is_unreachable(failure) or monotonic() >= deadline:
+                    raise command_failure(failure, code) from None
+            threading.Event().wait(min(RETRY_SECONDS, max(deadline - monotonic(), 0.0)))
+
+    def ask_each(self, pick: Pick, request: Any, seconds: float | None = None) -> list[Answer]:
+        """Ask every endpoint at once; answers in the order of `endpoints`."""
+        return self.client.fan_out(
+            self.client.config.endpoints,
+            pick,
+            request,
+            self.seconds if seconds is None else seconds,
+        )
+
+
+def _is_unreachable(failure: CallFailed) -> bool:
+    return failure.code is Code.UNAVAILABLE and not failure.message.startswith("etcdserver: ")
+
+
+def command_failure(failure: CallFailed, code: int = EXIT_FAILED) -> CommandFailed:
+    return CommandFailed(failure_text(failure), code)
+
+
+def failure_text(failure: CallFailed) -> str:
+    """As the Go client words it: etcd's own errors without their code."""
+    if failure.message.startswith(("etcdserver: ", "auth: ")):
+        return failure.message
+    if failure.code is Code.DEADLINE_EXCEEDED or _is_unreachable(failure):
+        return "context deadline exceeded"
+    name = failure.code.name.title().replace("_", "").replace("Cancelled", "Canceled")
+    return f"rpc error: code = {name} desc = {failure.message}"
+
+
+def endpoint_texts(settings: CtlSettings) -> list[str]:
+    """The endpoints from DNS if that is asked for, else those of the command line."""
+    if settings.discovery_srv:
+        return discovered_endpoints(settings)
+    return list(settings.endpoints)
+
+
+def discovered_endpoints(settings: CtlSettings) -> list[str]:
+    from kvserver.discovery.srv import SystemDns, client_endpoints  # only here: it takes a while
+
+    try:
+        found = client_endpoints(
+            settings.discovery_srv,
+            settings.discovery_srv_name,
+            SystemDns(),
+            accepts_http=settings.insecure_discovery,
+            warn=lambda text: print(text, file=sys.stderr),
+        )
+    except LookupError as error:
+        raise CommandFailed(str(error.args[0])) from None
+    return [url for url, _ in found]
+
+
+def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConfig:
+    """Raises CommandFailed for a malformed endpoint or a file that can't be read."""
+    for name in ("cert", "key", "cacert"):
+        if name in settings.given and not getattr(settings, name):
+            bad_arguments(f"empty string is passed to --{name} option")
+    is_plain = settings.insecure_transport and not (
+        settings.cert or settings.key or settings.cacert
+    )
+    try:
+        parsed = tuple(Endpoint.of_flag(text, prefers_tls=not is_plain) for text in endpoints)
+    except ValueError as error:
+        bad_arguments(str(error))
+    authority, server_name = _read_file(settings.cacert), None
+    if settings.insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in parsed):
+        parsed, authority, server_name = _unverified(parsed, settings.dial_timeout)
+    elif authority is None and any(endpoint.is_tls for endpoint in parsed):
+        authority = _system_certificates()
+    user, password = credentials(settings.user, settings.password, "Password")
+    return ClientConfig(
+        parsed,
+        tls_ca=authority,
+        tls_certificate=_read_file(settings.cert),
+        tls_key=_read_file(settings.key),
+        tls_server_name=server_name,
+        user=user,
+        password=password,
+        token=settings.auth_jwt_token or None,
+        connect_seconds=settings.dial_timeout,
+        receive_bytes_max=settings.max_recv_bytes or RECEIVE_BYTES_MAX,
+        send_bytes_max=settings.max_request_bytes or SEND_BYTES_MAX,
+        keepalive_seconds=max(settings.keepalive_time, KEEPALIVE_SECONDS_MIN),
+        keepalive_timeout_seconds=settings.keepalive_timeout,
+    )
+
+
+def credentials(user: str, password: str, prompt: str) -> tuple[str | None, str | None]:
+    """Name and password from `NAME[:PASSWORD]`; a missing password is asked for."""
+    if not user:
+        return None, None
+    if password:
+        return user, password
+    name, colon, password = user.partition(":")
+    return name, password if colon else click.prompt(prompt, hide_input=True)
+
+
+def _read_file(path: str) -> bytes | None:
+    if not path:
+        return None
+    try:
+        return Path(path).read_bytes()
+    except OSError as error:
+        bad_arguments(f"open {path}: {(error.strerror or str(error)).lower()}")
+
+
+def _system_certificates() -> bytes | None:
+    """Those of the operating system; gRPC would use its own."""
+    path = ssl.get_default_verify_paths().cafile
+    return _read_file(path) if path else None
+
+
+def _unverified(
+    endpoints: Sequence[Endpoint], seconds: float
+) -> tuple[tuple[Endpoint, ...], bytes, str]:
+    """gRPC can't skip the verification, so the certificate that an endpoint shows is trusted. Their
+    names differ, so only the first endpoint that answers is used."""
+    from kvserver.discovery.insecure_tls import disable_verification
+    from kvserver.errors import FatalError
+
+    for endpoint in endpoints:
+        try:
+            return (endpoint,), *disable_verification([endpoint], seconds)
+        except FatalError:
+            continue
+    raise CommandFailed("context deadline exceeded", EXIT_BAD_CONNECTION)
+
+
+def member_endpoints(settings: CtlSettings) -> list[str]:
+    """The endpoints of the command line, or with `--cluster` those of all members."""
+    if not settings.cluster:
+        return endpoint_texts(settings)
+    connection = Connection(settings)
+    try:
+        response = connection.read(
+            lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest(linearizable=True)
+        )
+    except CommandFailed as failure:
+        raise CommandFailed(
+            f"failed to fetch endpoints from etcd cluster member list: {failure}", failure.code
+        ) from None
+    return [url for member in response.members for url in member.clientURLs]
+
+
+def parse_id(text: str, error: str, *, is_signed: bool = False) -> int:
+    """An ID in hexadecimal. `error` is the message with a place for Go's reason."""
+    function = "ParseInt" if is_signed else "ParseUint"
+    reason = ""
+    if not re.fullmatch(r"[+-]?[0-9a-fA-F]+" if is_signed else r"[0-9a-fA-F]+", text):
+        reason = "invalid syntax"
+    elif not -(2**63) <= int(text, 16) < 2 ** (63 if is_signed else 64):
+        reason = "value out of range"
+    if reason:
+        bad_arguments(error.format(f'strconv.{function}: parsing "{text}": {reason}'))
+    return int(text, 16)

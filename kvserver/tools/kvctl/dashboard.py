@@ -1,0 +1,263 @@
+"""The tables of `kvctl top`."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from rich.console import Console, Group
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from kvserver.client import CallFailed, Endpoint, Events, Follow
+from kvserver.client.client import monotonic
+from kvserver.client.connected import busy_keys, connected_clients, traffic_bytes
+from kvserver.proto import clients_pb2, rpc_pb2
+from kvserver.tools.cli.arguments import CommandFailed
+from kvserver.tools.cli.printing import human_size
+from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.clients import client_cells, range_text
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, failure_text
+from kvserver.tools.kvctl.metrics import Metrics, read_metrics
+from kvserver.tools.kvctl.times import every_member
+
+REQUESTS = "grpc_server_handled_total"
+STREAMED = "grpc_server_msg_received_total"
+ROWS_MAX = 10
+INTERVAL_SECONDS_MAX = 60
+
+
+def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
+    """Update until a signal; without a terminal print it once. `interval` is in seconds, `depth`
+    the number of levels in a prefix."""
+    connection = every_member(settings)
+    writes = WriteCounter(connection, max(depth, 1))
+    threading.Thread(target=writes.run, daemon=True).start()
+    interval = min(max(interval, 1), INTERVAL_SECONDS_MAX)
+    before = sample(connection, settings)
+    if not os.isatty(1):
+        keys = count_keys(connection, interval)
+        after = sample(connection, settings)
+        Console(width=100, markup=False).print(*tables(before, after, writes.take(), keys))
+        return
+    # A key may contain what would be markup.
+    with Live(
+        console=Console(file=sys.__stdout__, markup=False), screen=True, auto_refresh=False
+    ) as live:
+        while True:
+            keys = count_keys(connection, interval)
+            after = sample(connection, settings)
+            live.update(Group(*tables(before, after, writes.take(), keys)), refresh=True)
+            before = after
+
+
+def count_keys(connection: Connection, seconds: int) -> Sequence[clients_pb2.BusyKey]:
+    """Wait for this time. If the members are Keydeck's, they count requests by key meanwhile."""
+    began = monotonic()
+    keys: Sequence[clients_pb2.BusyKey] = ()
+    with suppress(CallFailed):
+        keys = busy_keys(connection.client, seconds, connection.seconds)
+    threading.Event().wait(max(0.0, began + seconds - monotonic()))
+    return keys
+
+
+class WriteCounter:
+    """Counts changes by prefix, as a watch of all keys sees them."""
+
+    def __init__(self, connection: Connection, depth: int) -> None:
+        self._connection = connection
+        self._depth = depth
+        self._lock = threading.Lock()
+        self._counts: Counter[bytes] = Counter()
+        self._bytes: Counter[bytes] = Counter()
+        self._since = monotonic()
+
+    def run(self) -> None:
+        request = rpc_pb2.RangeRequest(key=b"\0", count_only=True)
+        try:
+            found = self._connection.read(lambda stubs: stubs.kv.Range, request)
+            everything = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0")
+            start = found.header.revision + 1
+            for item in Follow(self._connection.client, everything, start=start):
+                if isinstance(item, Events):
+                    self._count(item)
+        except (CommandFailed, CallFailed):
+            return  # the user may not watch everything
+
+    def _count(self, item: Events) -> None:
+        with self._lock:
+            for event in item.events:
+                parts = event.kv.key.split(b"/")
+                # A key begins with a slash or without one.
+                prefix = b"/".join(parts[: self._depth + (not parts[0])])
+                self._counts[prefix] += 1
+                self._bytes[prefix] += len(event.kv.value)
+
+    def take(self) -> list[tuple[str, float, float]]:
+        """(prefix, changes per second, bytes per second) since the last call, most first."""
+        with self._lock:
+            seconds = max(monotonic() - self._since, 0.001)
+            rows = [
+                (
+                    prefix.decode(errors="backslashreplace"),
+                    count / seconds,
+                    self._bytes[prefix] / seconds,
+                )
+                for prefix, count in self._counts.most_common(ROWS_MAX)
+            ]
+            self._counts.clear()
+            self._bytes.clear()
+            self._since = monotonic()
+        return rows
+
+
+@dataclass(slots=True)
+class Sample:
+    """What the members say at one moment, by name."""
+
+    at: float
+    statuses: dict[str, Any]
+    """By member. A text is the reason why a member doesn't answer."""
+    metrics: dict[str, Metrics] = field(default_factory=dict)
+    clients: dict[str, clients_pb2.ConnectedClient] = field(default_factory=dict)
+    """By address. Only Keydeck's members know them."""
+
+
+def sample(connection: Connection, settings: CtlSettings) -> Sample:
+    """Ask every member; one that doesn't answer has the reason as its status."""
+    listed = connection.read(
+        lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest(linearizable=False)
+    )
+    urls = {
+        each.name or f"{each.ID:x}": each.clientURLs[0]
+        for each in listed.members
+        if each.clientURLs
+    }
+    answers = connection.client.fan_out(
+        map(Endpoint.parse, urls.values()),
+        lambda stubs: stubs.maintenance.Status,
+        rpc_pb2.StatusRequest(),
+        settings.command_timeout,
+    )
+    found = Sample(monotonic(), {})
+    for (name, url), answer in zip(urls.items(), answers, strict=True):
+        if answer.failure is not None:
+            found.statuses[name] = failure_text(answer.failure)
+            continue
+        found.statuses[name] = answer.response
+        with suppress(OSError, ValueError):
+            found.metrics[name] = read_metrics(url, settings)
+    with suppress(CallFailed):  # not Keydeck, or not permitted
+        connected = connected_clients(connection.client, settings.command_timeout)
+        found.clients = {client.address: client for client in connected}
+    return found
+
+
+def tables(
+    before: Sample,
+    after: Sample,
+    writes: Sequence[tuple[str, float, float]],
+    keys: Sequence[clients_pb2.BusyKey],
+) -> Iterator[Table]:
+    yield _member_table(before, after)
+    yield _request_table(before, after)
+    if after.clients:
+        yield _client_table(before, after)
+    if keys:
+        yield _key_table(keys, after.at - before.at)
+    table = _table("Most written prefixes", "prefix", "changes/s", "values/s")
+    for prefix, changes, size in writes:
+        table.add_row(prefix, f"{changes:.1f}", human_size(int(size)))
+    yield table
+
+
+class EscapingTable(Table):
+    """It is drawn on the terminal directly, so its cells are escaped here."""
+
+    def add_row(self, *cells: Any, **settings: Any) -> None:
+        safe = (one_line(cell) if isinstance(cell, str) else cell for cell in cells)
+        super().add_row(*safe, **settings)
+
+
+def _table(title: str, *columns: str) -> Table:
+    table = EscapingTable(title=title, title_justify="left", expand=True)
+    for number, column in enumerate(columns):
+        table.add_column(column, justify="right" if number else "left")
+    return table
+
+
+def _member_table(before: Sample, after: Sample) -> Table:
+    table = _table("Members", "member", "role", "CPU", "memory", "database", "applied/s")
+    seconds = after.at - before.at
+    for name, status in after.statuses.items():
+        if isinstance(status, str):
+            table.add_row(name, Text(one_line(status), "red"), "", "", "", "")
+            continue
+        is_leader = status.leader == status.header.member_id
+        role = "leader" if is_leader else "learner" if status.isLearner else "follower"
+        now, then = after.metrics.get(name), before.metrics.get(name)
+        cpu = memory = ""
+        if now is not None and then is not None:
+            used = now.total("process_cpu_seconds_total") - then.total("process_cpu_seconds_total")
+            cpu = f"{used / seconds:.0%}"
+            memory = human_size(int(now.total("process_resident_memory_bytes")))
+        earlier = before.statuses.get(name)
+        applied = (
+            status.raftAppliedIndex - earlier.raftAppliedIndex
+            if earlier is not None and not isinstance(earlier, str)
+            else 0
+        )
+        size = human_size(status.dbSize)
+        table.add_row(name, role, cpu, memory, size, f"{applied / seconds:.1f}")
+    return table
+
+
+def _client_table(before: Sample, after: Sample) -> Table:
+    """Clients, sorted by their traffic since the previous sample."""
+    table = _table("Busiest clients", "address", "user", "client", "requests/s", "traffic/s")
+    seconds = after.at - before.at
+    nothing = clients_pb2.ConnectedClient()
+    rates = []
+    for address, now in after.clients.items():
+        then = before.clients.get(address, nothing)
+        traffic = traffic_bytes(now) - traffic_bytes(then)
+        rates.append((traffic / seconds, (now.requests - then.requests) / seconds, now))
+    for size, requests, client in sorted(rates, key=lambda rate: rate[0], reverse=True)[:ROWS_MAX]:
+        address, user, agent, *_ = client_cells(client)
+        table.add_row(address, user, agent, f"{requests:.1f}", human_size(int(size)))
+    return table
+
+
+def _key_table(keys: Sequence[clients_pb2.BusyKey], seconds: float) -> Table:
+    table = _table("Busiest keys", "key or range", "reads/s", "writes/s")
+    for one in keys[:ROWS_MAX]:
+        rates = (f"{count / seconds:.1f}" for count in (one.reads, one.writes))
+        table.add_row(range_text(one.key, one.range_end), *rates)
+    return table
+
+
+def _request_table(before: Sample, after: Sample) -> Table:
+    """Requests by method, of all members together. For streams, the messages of clients are
+    counted."""
+    rates: Counter[str] = Counter()
+    for name, now in after.metrics.items():
+        then = before.metrics.get(name)
+        if then is None:
+            continue
+        for sign, metrics in ((1, now), (-1, then)):
+            for metric, is_wanted in ((REQUESTS, "unary"), (STREAMED, "bidi_stream")):
+                for labels, value in metrics.values(metric):
+                    if labels.get("grpc_type") == is_wanted:
+                        rates[labels["grpc_method"]] += int(sign * value)
+    table = _table("Requests", "method", "per second")
+    for method, count in rates.most_common(ROWS_MAX):
+        if count:
+            table.add_row(method, f"{count / (after.at - before.at):.1f}")
+    return table

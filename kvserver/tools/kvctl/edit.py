@@ -1,0 +1,129 @@
+"""`kvctl edit`."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+import yaml
+
+from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
+from kvserver.tools.cli.private_files import create_private
+from kvserver.tools.cli.terminal import escaped
+from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
+from kvserver.tools.kvctl.ranges import unchanged
+
+KINDS = {".json": "json", ".yaml": "yaml", ".yml": "yaml"}
+
+
+@click.command(
+    "edit",
+    cls=CtlCommand,
+    arguments="<key>",
+    help="Change a value in $EDITOR. It is stored only if nobody else has changed it meanwhile, "
+    "and if JSON or YAML is still valid.",
+)
+@click.pass_obj
+def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    if len(arguments) != 1:
+        bad_arguments("edit needs one key")
+    key = os.fsencode(arguments[0])
+    connection = Connection(settings)
+    found = connection.read(lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=key)).kvs
+    before, revision = (found[0].value, found[0].mod_revision) if found else (b"", 0)
+    kind = kind_of(arguments[0], before)
+    with draft(before, kind) as path:
+        after = edited(path, before, kind)
+        if after == before and found:
+            print("not changed")
+            return
+        put = rpc_pb2.PutRequest(key=key, value=after, ignore_lease=bool(found))
+        request = rpc_pb2.TxnRequest(
+            compare=[unchanged(key, revision)], success=[rpc_pb2.RequestOp(request_put=put)]
+        )
+        response = connection.write(lambda stubs: stubs.kv.Txn, request)
+        if not response.succeeded:
+            raise CommandFailed(
+                f"{arguments[0]} was changed by somebody else meanwhile; compare your text with "
+                "the new value and edit again"
+            )
+    print(f"stored at revision {response.header.revision}")
+
+
+@contextmanager
+def draft(value: bytes, kind: str) -> Iterator[str]:
+    """The path of a file with the value. Its directory is private, because editors write copies
+    next to it. It stays only if the block fails after the file was changed; the error names it."""
+    path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{kind or 'txt'}")
+    on_interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
+    is_kept = False
+    try:
+        with os.fdopen(create_private(str(path)), "wb") as file:
+            file.write(value)
+        yield str(path)
+    except (CommandFailed, KeyboardInterrupt, click.Abort) as error:
+        is_kept = path.exists() and path.read_bytes() != value
+        if not is_kept:
+            raise
+        failure = error if isinstance(error, CommandFailed) else CommandFailed("interrupted")
+        raise CommandFailed(f"{failure}. Your text is in {path}", failure.code) from None
+    finally:
+        signal.signal(signal.SIGINT, on_interrupt)
+        if not is_kept:
+            shutil.rmtree(path.parent)
+
+
+def edited(path: str, before: bytes, kind: str) -> bytes:
+    """The text after the editor has ended. If it is invalid, the user can correct it. Raises
+    CommandFailed if nothing is to be stored."""
+    editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
+    while True:
+        try:
+            code = subprocess.run([*editor, path], check=False).returncode
+        except OSError as error:
+            raise CommandFailed(f"{editor[0]}: {(error.strerror or '').lower()}") from None
+        if code:
+            raise CommandFailed(f"{editor[0]} ended with exit status {code}; nothing was stored")
+        with open(path, "rb") as file:
+            after = file.read()
+        if after != before and not before.endswith(b"\n") and after == before + b"\n":
+            after = before  # editors end the last line
+        reason = problem(after, kind)
+        if not reason:
+            return after
+        text = f"this is no valid {kind.upper()}: {reason}"
+        if not os.isatty(0) or not click.confirm(f"{escaped(text)}\nEdit again?", default=True):
+            raise CommandFailed(f"{text}. Nothing was stored")
+
+
+def kind_of(name: str, value: bytes) -> str:
+    """`json`, `yaml` or nothing, from the key's name or the current value."""
+    kind = KINDS.get(os.path.splitext(name)[1].lower(), "")
+    if kind:
+        return kind
+    if value.strip()[:1] in (b"{", b"[") and not problem(value, "json"):
+        return "json"
+    is_mapping = b": " in value and b"\n" in value.strip() and not problem(value, "yaml")
+    return "yaml" if is_mapping else ""
+
+
+def problem(value: bytes, kind: str) -> str:
+    """Why a value isn't valid, or nothing."""
+    try:
+        if kind == "json":
+            json.loads(value)
+        elif kind == "yaml":
+            list(yaml.parse(value, Loader=yaml.SafeLoader))
+    except (ValueError, yaml.YAMLError) as error:
+        return " ".join(str(error).split())
+    return ""

@@ -1,0 +1,212 @@
+"""`kvctl tree`, `export` and `import`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
+from itertools import islice
+from typing import IO
+
+import click
+
+from kvserver.client.key_files import FORMATS, BadFile, Entry, read, written
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.tools.cli.arguments import (
+    EXIT_BAD_INPUT,
+    INTEGER,
+    CommandFailed,
+    Switch,
+    bad_arguments,
+)
+from kvserver.tools.cli.output import write_lines
+from kvserver.tools.cli.private_files import replacing
+from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
+from kvserver.tools.kvctl.ranges import all_keys, in_parts, unchanged
+from kvserver.tools.kvctl.times import AT, revision_at
+
+READ_TOGETHER = 100
+"""Keys of a file that are compared with the cluster in one request."""
+
+
+# -- tree
+
+
+@click.command(
+    "tree",
+    cls=CtlCommand,
+    arguments="[<prefix>]",
+    help="Print the keys as folders, with the number of keys in each.",
+)
+@click.option("--depth", type=INTEGER, default=2, help="levels to print; 0 for all (default 2)")
+@click.option("--separator", default="/", help="what separates the levels of a key (default /)")
+@click.pass_obj
+def tree(settings: CtlSettings, arguments: tuple[str, ...], depth: int, separator: str) -> None:
+    if len(arguments) > 1:
+        bad_arguments("tree needs at most one prefix")
+    if not separator:
+        bad_arguments("--separator can't be empty")
+    prefix = os.fsencode(arguments[0]) if arguments else b""
+    kvs = all_keys(Connection(settings), prefix, keys_only=True)
+    top = Folder()
+    for kv in kvs:
+        top.add(kv.key.removeprefix(prefix).split(os.fsencode(separator)), depth)
+    write_lines([prefix or b"(all keys)", *top.lines("", os.fsencode(separator))])
+
+
+class Folder:
+    """A level of the tree; `count` is the number of keys in it and below."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.children: dict[bytes, Folder] = {}
+        self.is_key = False
+
+    def add(self, parts: list[bytes], depth: int) -> None:
+        """`depth`: the levels below that are kept, 0 for all."""
+        folder = self
+        for level, part in enumerate(parts):
+            folder.count += 1
+            if depth and level == depth:
+                return
+            folder = folder.children.setdefault(part, Folder())
+        folder.count += 1
+        folder.is_key = True
+
+    def lines(self, indent: str, separator: bytes) -> Iterator[str]:
+        for number, (name, child) in enumerate(self.children.items(), 1):
+            is_last = number == len(self.children)
+            is_folder = child.count > child.is_key
+            shown = name + (separator + f"  {child.count - child.is_key}".encode()) * is_folder
+            yield f"{indent}{'└── ' if is_last else '├── '}{one_line(shown)}"
+            yield from child.lines(indent + ("    " if is_last else "│   "), separator)
+
+
+# -- export
+
+
+@click.command(
+    "export",
+    cls=CtlCommand,
+    arguments="<prefix>",
+    help="Write the keys with a prefix as text, which `kvctl import` and the console read.",
+)
+@click.option(
+    "--format", "kind", type=click.Choice(FORMATS), default="ndjson", help="default ndjson"
+)
+@click.option("--rev", type=INTEGER, default=0, help="as they were at this revision")
+@click.option("--at", default="", help=AT)
+@click.option("--output", "-o", default="-", help="a file instead of standard output")
+@click.pass_obj
+def export(
+    settings: CtlSettings, arguments: tuple[str, ...], kind: str, rev: int, at: str, output: str
+) -> None:
+    if len(arguments) != 1:
+        bad_arguments("export needs one prefix; an empty one stands for all keys")
+    connection = Connection(settings)
+    prefix = os.fsencode(arguments[0])
+    kvs = all_keys(connection, prefix, revision_at(settings, at, prefix) if at else rev)
+    if output == "-":
+        _write(kvs, kind, sys.stdout.buffer)
+        return
+    try:
+        with replacing(output) as file:
+            count = _write(kvs, kind, file)
+    except OSError as error:
+        raise CommandFailed(f"{output}: {(error.strerror or str(error)).lower()}") from None
+    print(f"{count} {'key' if count == 1 else 'keys'} written to {output}")
+
+
+def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
+    count = 0
+    for kv in kvs:
+        file.write(written(kv, kind))
+        count += 1
+    return count
+
+
+# -- import
+
+
+@click.command(
+    "import",
+    cls=CtlCommand,
+    arguments="[<file>]",
+    help="Store the keys of an exported file, or of standard input, after a preview. Keys that "
+    "aren't in the file stay as they are.",
+)
+@click.option("--format", "kind", type=click.Choice(FORMATS), help="default: by the file's name")
+@Switch.option("--dry-run", help="only the preview")
+@Switch.option("--yes", "-y", help="don't ask")
+@click.pass_obj
+def import_keys(
+    settings: CtlSettings, arguments: tuple[str, ...], kind: str | None, dry_run: bool, yes: bool
+) -> None:
+    if len(arguments) > 1:
+        bad_arguments("import needs at most one file")
+    name = arguments[0] if arguments else "-"
+    kind = kind or ("yaml" if name.endswith((".yaml", ".yml")) else "ndjson")
+    if name == "-" and not yes and not dry_run:
+        bad_arguments("import from standard input needs --yes or --dry-run")
+    connection = Connection(settings)
+    try:
+        with nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
+            changes = list(_changes(connection, read(file, kind)))
+    except BadFile as error:
+        raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
+    except OSError as error:
+        raise CommandFailed(f"{name}: {(error.strerror or str(error)).lower()}") from None
+    new = sum(revision == 0 for _, revision in changes)
+    if name != "-" or dry_run:
+        write_lines(
+            ("+ " if revision == 0 else "~ ") + one_line(entry.key) for entry, revision in changes
+        )
+    print(f"{new} new, {len(changes) - new} changed")
+    if dry_run or not changes:
+        return
+    if not yes and not click.confirm("Store them?", default=True):
+        return
+    _store(connection, changes)
+
+
+def _changes(connection: Connection, entries: Iterable[Entry]) -> Iterator[tuple[Entry, int]]:
+    """Entries of the file that differ from the cluster, each with the mod revision of the key in
+    the cluster; 0 for a new key."""
+    entries = iter(entries)
+    while group := list(islice(entries, READ_TOGETHER)):
+        reads = [
+            rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=entry.key)) for entry in group
+        ]
+        response = connection.read(lambda s: s.kv.Txn, rpc_pb2.TxnRequest(success=reads))
+        for entry, found in zip(group, response.responses, strict=True):
+            kvs = found.response_range.kvs
+            if not kvs or kvs[0].value != entry.value:
+                yield entry, kvs[0].mod_revision if kvs else 0
+
+
+def _store(connection: Connection, changes: list[tuple[Entry, int]]) -> None:
+    """Write them in parts; a part is refused if one of its keys was changed after the preview."""
+    revisions = {entry.key: revision for entry, revision in changes}
+    puts = (
+        rpc_pb2.RequestOp(
+            request_put=rpc_pb2.PutRequest(
+                key=entry.key, value=entry.value, ignore_lease=revisions[entry.key] > 0
+            )
+        )
+        for entry, _ in changes
+    )
+    stored = 0
+    for part in in_parts(puts):
+        keys = [put.request_put.key for put in part]
+        request = rpc_pb2.TxnRequest(
+            compare=[unchanged(key, revisions[key]) for key in keys], success=part
+        )
+        if not connection.write(lambda stubs: stubs.kv.Txn, request).succeeded:
+            raise CommandFailed(
+                f"{stored} of {len(changes)} keys stored; then one was changed by somebody else. "
+                "Import again to see what is left"
+            )
+        stored += len(part)
+    print(f"{stored} {'key' if stored == 1 else 'keys'} stored")

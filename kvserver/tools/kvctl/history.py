@@ -1,0 +1,223 @@
+"""`kvctl history`, `diff` and `undelete`: what the cluster still knows of earlier revisions."""
+
+from __future__ import annotations
+
+import difflib
+import os
+from collections.abc import Iterator
+
+import click
+
+from kvserver.client import CallFailed, Replay
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.output import write_lines
+from kvserver.tools.cli.printing import human_size, quoted
+from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings, command_failure
+from kvserver.tools.kvctl.keys import key_range
+from kvserver.tools.kvctl.ranges import all_keys, current_revision, in_parts, unchanged
+from kvserver.tools.kvctl.times import revision_at
+
+REPLAY_SECONDS = 60.0
+SHOWN_CHARACTERS = 60
+DELETE = kv_pb2.Event.DELETE
+
+
+def read_changes(
+    connection: Connection, arguments: tuple[str, ...], *, is_prefix: bool, start: int = 1
+) -> tuple[list[kv_pb2.Event], int]:
+    """(all changes that aren't compacted, oldest first; the revision of the last compaction)."""
+    key, range_end = key_range(arguments, is_prefix=is_prefix)
+    count = rpc_pb2.RangeRequest(key=key, range_end=range_end, count_only=True)
+    newest = connection.read(lambda stubs: stubs.kv.Range, count).header.revision
+    replay = Replay(
+        connection.client,
+        key,
+        range_end,
+        start=start,
+        until=newest,
+        seconds=REPLAY_SECONDS,
+        has_prev=True,
+    )
+    try:
+        events = [event for batch in replay.batches() for event in batch]
+    except CallFailed as failure:
+        raise command_failure(failure) from None
+    if not replay.is_complete:
+        raise CommandFailed(
+            f"the history is too long to read within {REPLAY_SECONDS:.0f} s; choose fewer keys"
+        )
+    return events, replay.compact_revision
+
+
+@click.command(
+    "history",
+    cls=CtlCommand,
+    arguments="<key> [<range_end>]",
+    help="Print the changes of a key, newest first, back to the last compaction.",
+)
+@Switch.option("--prefix", help="of all keys with this prefix")
+@click.option("--limit", type=INTEGER, default=0, help="the maximum number of changes")
+@click.pass_obj
+def history(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
+    if not 1 <= len(arguments) <= 2:
+        bad_arguments("history needs one key, and maybe the end of a range")
+    connection = Connection(settings)
+    events, compacted = read_changes(connection, arguments, is_prefix=prefix)
+    events = events[::-1][: limit or None]
+    data = [
+        {
+            "revision": event.kv.mod_revision,
+            "type": kv_pb2.Event.EventType.Name(event.type),
+            "key": event.kv.key,
+            "version": event.kv.version,
+            "value": event.kv.value,
+            "lease": event.kv.lease,
+        }
+        for event in events
+    ]
+    connection.output.show(_history_lines(events, compacted), data=data)
+
+
+def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
+    width = len(str(events[0].kv.mod_revision)) if events else 0
+    for event in events:
+        kv = event.kv
+        what = "deleted" if event.type == DELETE else f"version {kv.version}, {_summary(kv.value)}"
+        yield f"{kv.mod_revision:{width}}  {one_line(kv.key)}  {what}"
+    if compacted:
+        yield f"{compacted:{width}}  compacted; older changes are gone"
+
+
+def _summary(value: bytes) -> str:
+    """The size, and the beginning in quotes."""
+    shown = quoted(value[: SHOWN_CHARACTERS * 4])[1:-1]
+    if len(shown) > SHOWN_CHARACTERS or len(value) > SHOWN_CHARACTERS * 4:
+        shown = shown[:SHOWN_CHARACTERS] + "…"
+    return f'{human_size(len(value))}: "{shown}"'
+
+
+# -- diff
+
+
+@click.command(
+    "diff",
+    cls=CtlCommand,
+    arguments="<prefix>",
+    help="Print what has changed under a prefix between two revisions.",
+)
+@click.option("--from-rev", type=INTEGER, default=0, help="the earlier revision")
+@click.option("--to-rev", type=INTEGER, default=0, help="the later revision (default: now)")
+@click.option("--at", default="", help="the earlier time, such as `yesterday 17:00`")
+@click.pass_obj
+def diff(
+    settings: CtlSettings, arguments: tuple[str, ...], from_rev: int, to_rev: int, at: str
+) -> None:
+    if len(arguments) != 1:
+        bad_arguments("diff needs one prefix; an empty one stands for all keys")
+    prefix = os.fsencode(arguments[0])
+    if at:
+        from_rev = revision_at(settings, at, prefix)
+    if from_rev <= 0:
+        bad_arguments("diff needs --from-rev or --at")
+    connection = Connection(settings)
+    later = to_rev or current_revision(connection, prefix)
+    old = all_keys(connection, prefix, from_rev)
+    new = all_keys(connection, prefix, later)
+    for before, after in paired(old, new):
+        write_lines(difference(before, after, from_rev, later))
+
+
+def paired(
+    old: Iterator[kv_pb2.KeyValue], new: Iterator[kv_pb2.KeyValue]
+) -> Iterator[tuple[kv_pb2.KeyValue | None, kv_pb2.KeyValue | None]]:
+    """Both sides of every key that isn't the same on both; each side is in order."""
+    before, after = next(old, None), next(new, None)
+    while before is not None or after is not None:
+        if after is None or (before is not None and before.key < after.key):
+            yield before, None
+            before = next(old, None)
+        elif before is None or after.key < before.key:
+            yield None, after
+            after = next(new, None)
+        else:
+            if before.value != after.value:
+                yield before, after
+            before, after = next(old, None), next(new, None)
+
+
+def difference(
+    before: kv_pb2.KeyValue | None, after: kv_pb2.KeyValue | None, from_rev: int, to_rev: int
+) -> Iterator[str]:
+    """In the unified format of `diff -u`."""
+    present = before or after
+    assert present is not None
+    name = quoted(present.key)[1:-1]
+    try:
+        old, new = (
+            kv.value.decode().splitlines() if kv is not None else [] for kv in (before, after)
+        )
+    except UnicodeDecodeError:
+        sizes = [human_size(len(kv.value)) if kv else "missing" for kv in (before, after)]
+        yield f"Binary value {name} differs: {sizes[0]} at {from_rev}, {sizes[1]} at {to_rev}"
+        return
+    old_title = f"{name}\trevision {from_rev}" if before is not None else "/dev/null"
+    new_title = f"{name}\trevision {to_rev}" if after is not None else "/dev/null"
+    lines = list(difflib.unified_diff(old, new, old_title, new_title, lineterm=""))
+    # A difference that lines don't show: the end of the last line, or an empty value.
+    yield from lines or [f"--- {old_title}", f"+++ {new_title}"]
+
+
+# -- undelete
+
+
+@click.command(
+    "undelete",
+    cls=CtlCommand,
+    arguments="<key>",
+    help="Store deleted keys again with their last value. Works until the deletion is compacted.",
+)
+@Switch.option("--prefix", help="all deleted keys with this prefix")
+@click.option(
+    "--since-rev", type=INTEGER, default=0, help="only keys deleted at this revision or later"
+)
+@Switch.option("--yes", "-y", help="don't ask")
+@click.pass_obj
+def undelete(
+    settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, since_rev: int, yes: bool
+) -> None:
+    if len(arguments) != 1:
+        bad_arguments("undelete needs one key")
+    connection = Connection(settings)
+    events, compacted = read_changes(
+        connection, arguments, is_prefix=prefix, start=max(since_rev, 1)
+    )
+    newest = {event.kv.key: event for event in events}
+    lost = [
+        event for event in newest.values() if event.type == DELETE and event.HasField("prev_kv")
+    ]
+    if not lost:
+        reason = f"; deletions up to revision {compacted} are compacted" if compacted else ""
+        raise CommandFailed(f"no deleted key found{reason}")
+    for event in lost:
+        print(f"{one_line(event.kv.key)}  {_summary(event.prev_kv.value)}")
+    if prefix and not yes and not click.confirm(f"Restore {len(lost)} keys?", default=True):
+        return
+    restored = 0
+    puts = [
+        rpc_pb2.RequestOp(
+            request_put=rpc_pb2.PutRequest(key=event.kv.key, value=event.prev_kv.value)
+        )
+        for event in lost
+    ]
+    for part in in_parts(puts):
+        request = rpc_pb2.TxnRequest(
+            compare=[unchanged(put.request_put.key, 0) for put in part], success=part
+        )
+        if not connection.write(lambda stubs: stubs.kv.Txn, request).succeeded:
+            raise CommandFailed(
+                f"restored {restored} keys; the others exist again, so nothing was overwritten"
+            )
+        restored += len(part)
+    print(f"restored {restored} {'key' if restored == 1 else 'keys'}")

@@ -1,0 +1,482 @@
+"""`kvctl put`, `get`, `del`, `txn` and `compaction` (spec/tools.md §2.1)."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import IO, Any
+
+import click
+
+from kvserver.client import CallFailed, Download
+from kvserver.client.key_ranges import prefix_end
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.tools.cli.arguments import (
+    EXIT_BAD_FORMAT,
+    EXIT_BAD_INPUT,
+    INTEGER,
+    CommandFailed,
+    Switch,
+    bad_arguments,
+)
+from kvserver.tools.cli.fields import delete_fields, put_fields, range_fields, txn_fields
+from kvserver.tools.cli.printing import quoted, unquoted
+from kvserver.tools.kvctl.connection import (
+    Connection,
+    CtlCommand,
+    CtlSettings,
+    command_failure,
+    parse_id,
+)
+from kvserver.tools.kvctl.times import AT, revision_at
+
+ALL = b"\0"
+INTERRUPTIBLE_SECONDS = 2.0
+BOTH_PREFIX_AND_FROM_KEY = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
+TOO_MANY = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
+ORDERS = {"": 0, "ASCEND": 1, "DESCEND": 2}
+TARGETS = {"": 0, "KEY": 0, "VERSION": 1, "CREATE": 2, "MODIFY": 3, "VALUE": 4}
+
+
+def kv_lines(
+    kvs: Iterable[kv_pb2.KeyValue], is_hex: bool, *, has_keys: bool = True
+) -> Iterator[bytes]:
+    """A line with the key and one with the value."""
+    for kv in kvs:
+        if has_keys:
+            yield _shown(kv.key, is_hex)
+        yield _shown(kv.value, is_hex)
+
+
+def _shown(data: bytes, is_hex: bool) -> bytes:
+    return "".join(f"\\x{byte:02x}" for byte in data).encode() if is_hex else data
+
+
+def key_range(
+    arguments: Sequence[str], *, is_prefix: bool, is_from_key: bool = False
+) -> tuple[bytes, bytes]:
+    """(key, range_end) of a request. With either option an empty key means all keys."""
+    key, range_end = (os.fsencode(text) for text in (*arguments, "")[:2])
+    if is_prefix and key:
+        return key, prefix_end(key)
+    if is_prefix or is_from_key:
+        return key or ALL, ALL
+    return key, range_end
+
+
+# -- put
+
+
+@click.command(
+    "put",
+    cls=CtlCommand,
+    arguments="<key> [<value>]",
+    help="Store a value. Without a value it is read from standard input. A value that begins with "
+    "a dash comes after `--`.",
+)
+@click.option("--lease", default="0", help="attach the key to the lease with this ID")
+@Switch.option("--prev-kv", help="print the previous key and value")
+@Switch.option("--ignore-value", help="keep the current value")
+@Switch.option("--ignore-lease", help="keep the current lease")
+@click.pass_obj
+def put(settings: CtlSettings, /, **options: Any) -> None:
+    request = put_request(**options)
+    connection = Connection(settings)
+    response = connection.write(lambda stubs: stubs.kv.Put, request)
+    is_hex = settings.hex
+    connection.output.show(
+        put_lines(response, is_hex), response, fields=put_fields(response, is_hex)
+    )
+
+
+def put_request(
+    arguments: tuple[str, ...], lease: str, prev_kv: bool, ignore_value: bool, ignore_lease: bool
+) -> rpc_pb2.PutRequest:
+    if not arguments:
+        bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
+    if ignore_value and len(arguments) > 1:
+        bad_arguments("put command needs only 1 argument when 'ignore-value' is set")
+    value = b""
+    if not ignore_value:
+        value = os.fsencode(arguments[1]) if len(arguments) > 1 else sys.stdin.buffer.read()
+        if not value and len(arguments) < 2:
+            bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
+    return rpc_pb2.PutRequest(
+        key=os.fsencode(arguments[0]),
+        value=value,
+        lease=parse_id(lease, "bad lease ID ({}), expecting ID in Hex", is_signed=True),
+        prev_kv=prev_kv,
+        ignore_value=ignore_value,
+        ignore_lease=ignore_lease,
+    )
+
+
+def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | bytes]:
+    yield "OK"
+    if response.HasField("prev_kv"):
+        yield from kv_lines([response.prev_kv], is_hex)
+
+
+# -- get
+
+
+@click.command(
+    "get",
+    cls=CtlCommand,
+    arguments="<key> [<range_end>]",
+    help="Print a key, or the keys from one to before another.",
+)
+@click.option(
+    "--consistency", default="l", help="l (linearizable, the default) or s (serializable)"
+)
+@click.option("--order", default="", help="ASCEND or DESCEND")
+@click.option("--sort-by", default="", help="CREATE, KEY, MODIFY, VALUE or VERSION")
+@click.option("--limit", type=INTEGER, default=0, help="the maximum number of keys")
+@Switch.option("--prefix", help="all keys with this prefix")
+@Switch.option("--from-key", help="all keys from this one on")
+@click.option("--rev", type=INTEGER, default=0, help="at this revision instead of now")
+@click.option("--at", default="", help=AT)
+@Switch.option("--keys-only", help="without values")
+@Switch.option("--count-only", help="only the number of keys, with `--write-out=fields`")
+@Switch.option("--print-value-only", help="without keys, with `--write-out=simple`")
+@click.option("--min-create-rev", type=INTEGER, default=0, help="created at this revision or later")
+@click.option(
+    "--max-create-rev", type=INTEGER, default=0, help="created at this revision or before"
+)
+@click.option("--min-mod-rev", type=INTEGER, default=0, help="changed at this revision or later")
+@click.option("--max-mod-rev", type=INTEGER, default=0, help="changed at this revision or before")
+@Switch.option("--stream", help="receive the answer in parts; for servers from 3.7 on")
+@click.pass_obj
+def get(
+    settings: CtlSettings, /, stream: bool, print_value_only: bool, at: str, **options: Any
+) -> None:
+    request = range_request(**options)
+    if at:
+        request.revision = revision_at(settings, at, request.key)
+    connection = Connection(settings)
+    output = connection.output
+    if request.count_only and output.format != "fields":
+        bad_arguments("--count-only is only for `--write-out=fields`")
+    if print_value_only and output.format != "simple":
+        bad_arguments("print-value-only is only for `--write-out=simple`")
+    response = (
+        streamed_range(connection, request)
+        if stream
+        else connection.read(lambda stubs: stubs.kv.Range, request)
+    )
+    output.show(
+        kv_lines(response.kvs, settings.hex, has_keys=not print_value_only),
+        response,
+        fields=range_fields(response, settings.hex),
+    )
+
+
+def range_request(
+    arguments: tuple[str, ...],
+    consistency: str,
+    order: str,
+    sort_by: str,
+    limit: int,
+    prefix: bool,
+    from_key: bool,
+    rev: int,
+    keys_only: bool,
+    count_only: bool,
+    min_create_rev: int,
+    max_create_rev: int,
+    min_mod_rev: int,
+    max_mod_rev: int,
+    **_others: object,
+) -> rpc_pb2.RangeRequest:
+    if not arguments:
+        bad_arguments("get command needs one argument as key and an optional argument as range_end")
+    if prefix and from_key:
+        bad_arguments(BOTH_PREFIX_AND_FROM_KEY)
+    if keys_only and count_only:
+        bad_arguments("`--keys-only` and `--count-only` cannot be set at the same time, choose one")
+    is_serializable = parse_consistency(consistency)
+    if len(arguments) > 1 and (prefix or from_key):
+        bad_arguments(TOO_MANY)
+    if order.upper() not in ORDERS:
+        raise CommandFailed(f"bad sort order {order}", EXIT_BAD_FORMAT)
+    if sort_by.upper() not in TARGETS:
+        raise CommandFailed(f"bad sort target {sort_by}", EXIT_BAD_FORMAT)
+    for name, low, high in (
+        ("Create", min_create_rev, max_create_rev),
+        ("Mod", min_mod_rev, max_mod_rev),
+    ):
+        if 0 < high < low:
+            text = f"getMin{name}Rev(={low}) > getMax{name}Rev(={high})"
+            raise CommandFailed(text, EXIT_BAD_FORMAT)
+    target, direction = TARGETS[sort_by.upper()], ORDERS[order.upper()]
+    if target == 0 and direction == 1:
+        direction = 0  # the server's own order, which needs no sorting
+    key, range_end = key_range(arguments, is_prefix=prefix, is_from_key=from_key)
+    return rpc_pb2.RangeRequest(
+        key=key,
+        range_end=range_end,
+        limit=limit,
+        revision=max(rev, 0),
+        sort_order=direction,  # type: ignore[arg-type]
+        sort_target=target,  # type: ignore[arg-type]
+        serializable=is_serializable,
+        keys_only=keys_only,
+        count_only=count_only,
+        min_create_revision=max(min_create_rev, 0),
+        max_create_revision=max(max_create_rev, 0),
+        min_mod_revision=max(min_mod_rev, 0),
+        max_mod_revision=max(max_mod_rev, 0),
+    )
+
+
+def parse_consistency(text: str) -> bool:
+    """Whether reads are serializable."""
+    if text not in ("l", "s"):
+        raise CommandFailed(f'unknown consistency flag "{text}"', EXIT_BAD_FORMAT)
+    return text == "s"
+
+
+def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
+    """One response from the parts that `RangeStream` sends."""
+    whole = rpc_pb2.RangeResponse()
+    client = connection.client
+    try:
+        for endpoint in client.answering():
+            parts = Download(
+                client, endpoint, lambda stubs: stubs.kv.RangeStream, request, connection.seconds
+            )
+            for part in parts:
+                whole.MergeFrom(part.range_response)
+            return whole
+    except CallFailed as failure:
+        raise command_failure(failure) from None
+    raise CommandFailed("context deadline exceeded")
+
+
+# -- del
+
+
+@click.command(
+    "del",
+    cls=CtlCommand,
+    arguments="<key> [<range_end>]",
+    help="Delete a key, or the keys from one to before another.",
+)
+@Switch.option("--prefix", help="all keys with this prefix")
+@Switch.option("--from-key", help="all keys from this one on")
+@Switch.option("--range", help="delete a range of keys without waiting for an interruption")
+@Switch.option("--prev-kv", help="print the deleted keys and values")
+@click.pass_obj
+def delete(settings: CtlSettings, /, **options: Any) -> None:
+    request = delete_request(**options)
+    connection = Connection(settings)
+    response = connection.write(lambda stubs: stubs.kv.DeleteRange, request)
+    is_hex = settings.hex
+    connection.output.show(
+        delete_lines(response, is_hex), response, fields=delete_fields(response, is_hex)
+    )
+
+
+def delete_request(
+    arguments: tuple[str, ...], prefix: bool, from_key: bool, range: bool, prev_kv: bool
+) -> rpc_pb2.DeleteRangeRequest:
+    if not 1 <= len(arguments) <= 2:
+        bad_arguments("del command needs one argument as key and an optional argument as range_end")
+    if prefix and from_key:
+        bad_arguments(BOTH_PREFIX_AND_FROM_KEY)
+    if len(arguments) > 1:
+        if prefix or from_key:
+            bad_arguments(TOO_MANY)
+        if not range:
+            print(
+                f"Warning: Keys between {quoted(arguments[0])} and {quoted(arguments[1])} will be "
+                "deleted. Please interrupt the command within next 2 seconds to cancel. You can "
+                "provide `--range` flag to avoid the delay.",
+                file=sys.stderr,
+                flush=True,
+            )
+            threading.Event().wait(INTERRUPTIBLE_SECONDS)
+    key, range_end = key_range(arguments, is_prefix=prefix, is_from_key=from_key)
+    return rpc_pb2.DeleteRangeRequest(key=key, range_end=range_end, prev_kv=prev_kv)
+
+
+def delete_lines(response: rpc_pb2.DeleteRangeResponse, is_hex: bool) -> Iterator[str | bytes]:
+    yield str(response.deleted)
+    yield from kv_lines(response.prev_kvs, is_hex)
+
+
+# -- txn
+
+
+@click.command(
+    "txn",
+    cls=CtlCommand,
+    arguments=" ",
+    help="""Run a transaction that is read from standard input.
+
+    It has three parts, each ending with an empty line: comparisons, requests for when all of them
+    are true, and requests for when one isn't.
+
+    \b
+    mod("key1") > "0"
+
+    \b
+    put key1 "overwritten"
+
+    \b
+    put key1 "created"
+    put key2 "another key"
+    """,
+)
+@Switch.option("--interactive", "-i", help="print what to enter next")
+@click.pass_obj
+def txn(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
+    if arguments:
+        bad_arguments("txn command does not accept argument")
+    connection = Connection(settings)
+
+    def part(title: str) -> Iterator[str]:
+        if interactive:
+            print(title, flush=True)
+        return input_lines(sys.stdin.buffer)
+
+    request = rpc_pb2.TxnRequest(
+        compare=[parse_comparison(line) for line in part("compares:")],
+        success=[_operation(line) for line in part("success requests (get, put, del):")],
+        failure=[_operation(line) for line in part("failure requests (get, put, del):")],
+    )
+    response = connection.write(lambda stubs: stubs.kv.Txn, request)
+    is_hex = settings.hex
+    connection.output.show(
+        txn_lines(response, is_hex),
+        response,
+        data=txn_data(response),
+        fields=txn_fields(response, is_hex),
+    )
+
+
+def input_lines(stream: IO[bytes]) -> Iterator[str]:
+    """Lines up to an empty one."""
+    while True:
+        line = stream.readline()
+        if not line.endswith(b"\n"):
+            raise CommandFailed("EOF", EXIT_BAD_INPUT)
+        text = os.fsdecode(line).strip()
+        if not text:
+            return
+        yield text
+
+
+_COMPARISON = re.compile(
+    r"""(?P<target>[^(]*)\(\s*(?P<key>"(?:[^"\\]|\\.)*")\)\s*(?P<operator>\S+)\s*
+        (?P<value>"(?:[^"\\]|\\.)*")""",
+    re.VERBOSE,
+)
+_WORD = re.compile(r"""\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'"\s]\S*""")
+RESULTS = {"=": 0, ">": 1, "<": 2, "!=": 3}
+
+
+def parse_comparison(line: str) -> rpc_pb2.Compare:
+    """For example `mod("key") > "0"`."""
+    found = _COMPARISON.match(line)
+    if found is None or found["operator"] not in RESULTS:
+        raise CommandFailed(f"malformed comparison: {line}", EXIT_BAD_INPUT)
+    compare = rpc_pb2.Compare(
+        key=unquoted(found["key"]),
+        result=RESULTS[found["operator"]],  # type: ignore[arg-type]
+    )
+    value, target = unquoted(found["value"]), found["target"]
+    try:
+        if target in ("ver", "version"):
+            compare.target, compare.version = rpc_pb2.Compare.VERSION, int(value)
+        elif target in ("c", "create"):
+            compare.target, compare.create_revision = rpc_pb2.Compare.CREATE, int(value)
+        elif target in ("m", "mod"):
+            compare.target, compare.mod_revision = rpc_pb2.Compare.MOD, int(value)
+        elif target in ("val", "value"):
+            compare.target, compare.value = rpc_pb2.Compare.VALUE, value
+        elif target == "lease":
+            compare.target, compare.lease = rpc_pb2.Compare.LEASE, int(value, 16)
+        else:
+            text = f"malformed comparison: {line} (unknown target {target})"
+            raise CommandFailed(text, EXIT_BAD_INPUT)
+    except ValueError:
+        raise CommandFailed(f"invalid txn compare request: {line}", EXIT_BAD_INPUT) from None
+    return compare
+
+
+def _operation(line: str) -> rpc_pb2.RequestOp:
+    """A `put`, `get` or `del` with the options of the command."""
+    words = split_words(line)
+    requests: dict[str, tuple[click.Command, str, Callable[..., Any]]] = {
+        "put": (put, "request_put", put_request),
+        "get": (get, "request_range", range_request),
+        "del": (delete, "request_delete_range", delete_request),
+    }
+    if len(words) < 2 or words[0] not in requests:
+        raise CommandFailed(f"invalid txn request: {line}", EXIT_BAD_INPUT)
+    command, field, request = requests[words[0]]
+    try:
+        with command.make_context(words[0], words[1:], obj=CtlSettings()) as context:
+            return rpc_pb2.RequestOp(**{field: request(**context.params)})
+    except click.UsageError:
+        raise CommandFailed(f"invalid txn request: {line}", EXIT_BAD_INPUT) from None
+
+
+def split_words(line: str) -> list[str]:
+    """Words between spaces. Those in double quotes may have Go's escapes, others are literal."""
+
+    def plain(word: str) -> str:
+        if word.startswith('"'):
+            return os.fsdecode(unquoted(word))
+        return word[1:-1] if word.startswith("'") else word
+
+    return [plain(word) for word in _WORD.findall(line)]
+
+
+def txn_lines(response: rpc_pb2.TxnResponse, is_hex: bool) -> Iterator[str | bytes]:
+    yield "SUCCESS" if response.succeeded else "FAILURE"
+    for each in response.responses:
+        yield ""
+        if each.HasField("response_range"):
+            yield from kv_lines(each.response_range.kvs, is_hex)
+        elif each.HasField("response_put"):
+            yield from put_lines(each.response_put, is_hex)
+        else:
+            yield from delete_lines(each.response_delete_range, is_hex)
+
+
+def txn_data(response: rpc_pb2.TxnResponse) -> dict[str, object]:
+    """For json, where every response has one more level."""
+    data: dict[str, object] = {"header": response.header}
+    if response.succeeded:
+        data["succeeded"] = True
+    if response.responses:
+        data["responses"] = [{"Response": each} for each in response.responses]
+    return data
+
+
+# -- compaction
+
+
+@click.command(
+    "compaction",
+    cls=CtlCommand,
+    arguments="<revision>",
+    help="Remove the history of all keys before a revision.",
+)
+@Switch.option("--physical", help="wait until the old revisions are removed from the database")
+@click.pass_obj
+def compaction(settings: CtlSettings, arguments: tuple[str, ...], physical: bool) -> None:
+    if len(arguments) != 1:
+        bad_arguments("compaction command needs 1 argument")
+    [text] = arguments
+    if not re.fullmatch(r"[+-]?\d+", text):
+        raise CommandFailed(f'strconv.ParseInt: parsing "{text}": invalid syntax')
+    connection = Connection(settings)
+    request = rpc_pb2.CompactionRequest(revision=int(text), physical=physical)
+    connection.write(lambda stubs: stubs.kv.Compact, request)
+    print(f"compacted revision {int(text)}")

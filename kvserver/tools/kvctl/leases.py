@@ -1,0 +1,187 @@
+"""`kvctl lease …` (spec/tools.md §2.2)."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Iterator
+
+import click
+
+from kvserver.client.client import monotonic
+from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.arguments import (
+    EXIT_BAD_CONNECTION,
+    CommandFailed,
+    Switch,
+    bad_arguments,
+)
+from kvserver.tools.cli.fields import header_fields, lease_fields, lease_list_fields
+from kvserver.tools.cli.printing import quoted
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, parse_id
+
+NOT_FOUND = "etcdserver: requested lease not found"
+ENDLESS_SECONDS = 86400.0
+
+
+def lease_text(lease: int) -> str:
+    return f"{lease & (2**64 - 1):016x}"
+
+
+def _lease_argument(arguments: tuple[str, ...], error: str) -> int:
+    if len(arguments) != 1:
+        bad_arguments(error)
+    return parse_id(arguments[0], "bad lease ID arg ({}), expecting ID in Hex", is_signed=True)
+
+
+def _inline(header: rpc_pb2.ResponseHeader) -> dict[str, object]:
+    """The header's fields, which json prints next to those of a lease."""
+    data = {"cluster_id": header.cluster_id, "member_id": header.member_id}
+    data |= {"revision": header.revision, "raft_term": header.raft_term}
+    return {name: value for name, value in data.items() if value}
+
+
+@click.group("lease", cls=CtlGroup, help="Grant, renew, list and revoke leases.")
+def lease() -> None:
+    pass
+
+
+@lease.command("grant", arguments="<ttl>", help="Create a lease that ends after TTL seconds.")
+@click.pass_obj
+def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    if len(arguments) != 1:
+        bad_arguments("lease grant command needs TTL argument")
+    [text] = arguments
+    if not re.fullmatch(r"[+-]?\d+", text):
+        bad_arguments(f'bad TTL (strconv.ParseInt: parsing "{text}": invalid syntax)')
+    connection = Connection(settings)
+    request = rpc_pb2.LeaseGrantRequest(TTL=int(text))
+    with _explained("failed to grant lease"):
+        response = connection.write(lambda stubs: stubs.lease.LeaseGrant, request)
+    connection.output.show(
+        [f"lease {lease_text(response.ID)} granted with TTL({response.TTL}s)"],
+        data=_inline(response.header) | {"ID": response.ID, "TTL": response.TTL, "Error": ""},
+        protobuf=response.header,
+        fields=lease_fields(response.header, response.ID, response.TTL, settings.hex),
+    )
+
+
+class _explained:
+    """Puts what failed before the reason."""
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, _trace: object) -> None:
+        if isinstance(error, CommandFailed):
+            raise CommandFailed(f"{self._what} ({error})", error.code) from None
+
+
+@lease.command("revoke", arguments="<leaseID>", help="End a lease and delete its keys.")
+@click.pass_obj
+def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    number = _lease_argument(arguments, "lease revoke command needs 1 argument")
+    connection = Connection(settings)
+    request = rpc_pb2.LeaseRevokeRequest(ID=number)
+    with _explained("failed to revoke lease"):
+        response = connection.write(lambda stubs: stubs.lease.LeaseRevoke, request)
+    connection.output.show(
+        [f"lease {lease_text(number)} revoked"],
+        response,
+        fields=header_fields(response.header, settings.hex),
+    )
+
+
+@lease.command("timetolive", arguments="<leaseID>", help="Print how long a lease still lasts.")
+@Switch.option("--keys", help="also print its keys")
+@click.pass_obj
+def time_to_live(settings: CtlSettings, arguments: tuple[str, ...], keys: bool) -> None:
+    number = _lease_argument(arguments, "lease timetolive command needs lease ID as argument")
+    connection = Connection(settings)
+    request = rpc_pb2.LeaseTimeToLiveRequest(ID=number, keys=keys)
+    response = connection.read(
+        lambda stubs: stubs.lease.LeaseTimeToLive, request, code=EXIT_BAD_CONNECTION
+    )
+
+    def fields() -> Iterator[str]:
+        yield from lease_fields(response.header, response.ID, response.TTL, settings.hex)
+        yield f'"GrantedTTL" : {response.grantedTTL}'
+        yield from (f'"Key" : {quoted(key)}' for key in response.keys)
+
+    data = _inline(response.header) | {
+        "id": response.ID,
+        "ttl": response.TTL,
+        "granted-ttl": response.grantedTTL,
+        "keys": list(response.keys) or None,
+    }
+    connection.output.show(
+        [_remaining(response, has_keys=keys)], data=data, protobuf=response.header, fields=fields()
+    )
+
+
+def _remaining(response: rpc_pb2.LeaseTimeToLiveResponse, *, has_keys: bool) -> bytes:
+    name = f"lease {lease_text(response.ID)}".encode()
+    if response.grantedTTL == 0 and response.TTL == -1:
+        return name + b" already expired"
+    text = name + f" granted with TTL({response.grantedTTL}s), remaining({response.TTL}s)".encode()
+    return text + b", attached keys([%b])" % b" ".join(response.keys) if has_keys else text
+
+
+@lease.command("list", arguments=" ", help="Print the IDs of all leases.")
+@click.pass_obj
+def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    connection = Connection(settings)
+    response = connection.read(
+        lambda stubs: stubs.lease.LeaseLeases,
+        rpc_pb2.LeaseLeasesRequest(),
+        code=EXIT_BAD_CONNECTION,
+    )
+    ids = [each.ID for each in response.leases]
+    connection.output.show(
+        [f"found {len(ids)} leases", *map(lease_text, ids)],
+        data=_inline(response.header) | {"leases": [{"id": each} for each in ids] or None},
+        protobuf=response.header,
+        fields=lease_list_fields(response, settings.hex),
+    )
+
+
+@lease.command("keep-alive", arguments="<leaseID>", help="Renew a lease again and again.")
+@Switch.option("--once", help="renew it once")
+@click.pass_obj
+def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
+    number = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
+    connection = Connection(settings)
+    deadline = monotonic() + ENDLESS_SECONDS
+    while True:
+        # A member that doesn't answer is asked again for as long as the lease may still exist.
+        response = renew(connection, number, None if once else deadline - monotonic())
+        if response.TTL <= 0:
+            break
+        connection.output.show(
+            [f"lease {lease_text(number)} keepalived with TTL({response.TTL})"],
+            data=_inline(response.header) | {"ID": number, "TTL": response.TTL},
+            protobuf=response.header,
+            fields=lease_fields(response.header, number, response.TTL, settings.hex),
+        )
+        if once:
+            return
+        deadline = monotonic() + response.TTL
+        threading.Event().wait(response.TTL / 3)
+    if once:
+        raise CommandFailed(NOT_FOUND, EXIT_BAD_CONNECTION)
+    if connection.output.format == "simple":
+        print(f"lease {lease_text(number)} expired or revoked.")
+
+
+def renew(
+    connection: Connection, lease: int, seconds: float | None = None
+) -> rpc_pb2.LeaseKeepAliveResponse:
+    """Renew a lease once. The TTL of the response is 0 if the lease doesn't exist any more."""
+    request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
+    response: rpc_pb2.LeaseKeepAliveResponse = connection.write_once(
+        lambda stubs: stubs.lease.LeaseKeepAlive, request, seconds, EXIT_BAD_CONNECTION
+    )
+    return response

@@ -1,0 +1,157 @@
+"""The command `kvctl`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from typing import NoReturn
+
+import click
+
+from kvserver.tools.cli.arguments import completion_command, help_command, prepare_process, run
+from kvserver.tools.kvctl import (
+    access,
+    changes,
+    check,
+    clients,
+    concurrency,
+    doctor,
+    edit,
+    files,
+    history,
+    keys,
+    kubernetes,
+    leases,
+    members,
+    mirror,
+    snapshot,
+    top,
+    watch,
+)
+from kvserver.tools.kvctl.connection import OPTIONS, CtlCommand, CtlGroup, CtlSettings
+from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
+
+SECTIONS: dict[str, tuple[click.Command, ...]] = {
+    "Keys": (
+        keys.get,
+        keys.put,
+        keys.delete,
+        keys.txn,
+        watch.watch,
+        leases.lease,
+        keys.compaction,
+    ),
+    "More for keys": (
+        edit.edit,
+        changes.blame,
+        changes.log,
+        history.history,
+        history.diff,
+        history.undelete,
+        files.tree,
+        files.export,
+        files.import_keys,
+    ),
+    "Cluster": (
+        members.member,
+        members.endpoint,
+        members.alarm,
+        members.defrag,
+        members.move_leader,
+        members.downgrade,
+        snapshot.snapshot,
+    ),
+    "Find problems": (doctor.doctor, top.top, clients.clients, check.check),
+    "Locks and elections": (concurrency.lock, concurrency.elect, concurrency.locks),
+    "Users and roles": (access.auth, access.user, access.role),
+    "Kubernetes": (kubernetes.kubernetes,),
+}
+HINTS = {
+    "context deadline exceeded": "No endpoint answered in time. Is the server running at "
+    "--endpoints ({endpoints})? Does it expect https://?",
+    "etcdserver: user name is empty": "This cluster expects you to sign in: --user NAME",
+    "etcdserver: permission denied": "What the user's roles allow: kvctl user get NAME --detail",
+    "etcdserver: mvcc: database space exceeded": "To free space: kvctl compaction REVISION, "
+    "kvctl defrag --cluster, kvctl alarm disarm",
+    "etcdserver: no leader": "Most members must run for this: kvctl endpoint status --cluster",
+    "unhealthy cluster": "More about the members: kvctl endpoint status --cluster -w table",
+}
+
+
+class RootGroup(CtlGroup):
+    """Lists its commands in sections."""
+
+    additions = frozenset(
+        {command.name or "" for command in SECTIONS["More for keys"]}
+        | {"doctor", "top", "clients", "locks", "kubernetes"}
+    )
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        for title, commands in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl(
+                    [(each.name or "", each.get_short_help_str(90)) for each in commands]
+                )
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        formatter.write_paragraph()
+        formatter.write_text("`kvctl options` lists the options that every command has.")
+
+
+@click.group(
+    cls=RootGroup,
+    help="A client for Keydeck and etcd, with the commands, options and output of etcdctl.",
+)
+def kvctl() -> None:
+    pass
+
+
+@click.command("version", cls=CtlCommand, arguments=" ", help="Print the version.")
+def version(arguments: tuple[str, ...]) -> None:
+    print(f"kvctl version: {KEYDECK_VERSION}")
+    print(f"API version: {'.'.join(SERVER_VERSION.split('.')[:2])}")
+
+
+@click.command("options", cls=CtlCommand, arguments=" ", help="Print the options of every command.")
+def options(arguments: tuple[str, ...]) -> None:
+    formatter = click.HelpFormatter(max_width=100)
+    formatter.write_text(
+        "Every command accepts these options. The variable ETCDCTL_ENDPOINTS sets --endpoints, "
+        "and so on for the others."
+    )
+    formatter.write_paragraph()
+    formatter.write_dl([(", ".join(option.opts), option.help or "") for option in OPTIONS])
+    print(formatter.getvalue(), end="")
+
+
+SECTIONS["Other"] = (
+    mirror.make_mirror,
+    version,
+    options,
+    completion_command(kvctl, CtlCommand),
+    help_command(CtlCommand),
+)
+for _commands in SECTIONS.values():
+    for _command in _commands:
+        kvctl.add_command(_command)
+
+
+def run_kvctl(arguments: Sequence[str]) -> int:
+    """Run one command; returns its exit code."""
+    settings = CtlSettings()
+
+    def hint(message: str) -> str:
+        endpoints = ",".join(getattr(settings, "endpoints", ()))
+        return HINTS.get(message, "").format(endpoints=endpoints)
+
+    return run(kvctl, "kvctl", arguments, settings, hint)
+
+
+def main() -> NoReturn:
+    """Entry point."""
+    prepare_process()
+    code = run_kvctl(sys.argv[1:])
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)  # threads of gRPC can keep the interpreter from ending

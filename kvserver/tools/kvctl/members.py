@@ -1,0 +1,591 @@
+"""`kvctl member`, `endpoint`, `move-leader`, `alarm`, `defrag` and `downgrade`
+(spec/tools.md §2.3)."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import click
+
+from kvserver.client import Answer
+from kvserver.client.client import Pick, monotonic
+from kvserver.platform.durations import format_duration
+from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.arguments import (
+    EXIT_FAILED,
+    INTEGER,
+    CommandFailed,
+    SharedSwitch,
+    Switch,
+    bad_arguments,
+)
+from kvserver.tools.cli.fields import alarm_fields, hash_fields, member_fields, status_fields
+from kvserver.tools.cli.output import Rows
+from kvserver.tools.cli.printing import human_size, quoted
+from kvserver.tools.kvctl.connection import (
+    Connection,
+    CtlCommand,
+    CtlGroup,
+    CtlSettings,
+    failure_text,
+    member_endpoints,
+    parse_id,
+)
+from kvserver.tools.kvctl.keys import parse_consistency
+
+BAD_MEMBER_ID = "bad member ID arg ({}), expecting ID in Hex"
+CLUSTER = SharedSwitch(["--cluster"], help="use the endpoints of all members")
+
+
+# -- member
+
+
+@click.group("member", cls=CtlGroup, help="List, add, change and remove members.")
+def member() -> None:
+    pass
+
+
+@member.command("list", arguments=" ", help="Print all members.")
+@click.option(
+    "--consistency", default="l", help="l (linearizable, the default) or s (serializable)"
+)
+@click.pass_obj
+def list_members(settings: CtlSettings, arguments: tuple[str, ...], consistency: str) -> None:
+    is_serializable = parse_consistency(consistency)
+    connection = Connection(settings)
+    response = connection.read(
+        lambda stubs: stubs.cluster.MemberList,
+        rpc_pb2.MemberListRequest(linearizable=not is_serializable),
+    )
+    table = member_table(response.members)
+    connection.output.show(
+        map(", ".join, table[1:]),
+        response,
+        data=hex_members(response) if settings.hex else None,
+        fields=member_fields(response, settings.hex),
+        table=table,
+    )
+
+
+def member_table(members: Iterable[rpc_pb2.Member]) -> Rows:
+    titles = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
+    return [
+        titles,
+        *(
+            (
+                f"{each.ID:x}",
+                "started" if each.name else "unstarted",
+                each.name,
+                ",".join(each.peerURLs),
+                ",".join(each.clientURLs),
+                str(each.isLearner).lower(),
+            )
+            for each in members
+        ),
+    ]
+
+
+def hex_members(response: Any) -> dict[str, object]:
+    """For json with `--hex`: IDs as text."""
+    header = response.header
+    data: dict[str, object] = {
+        "header": {
+            "cluster_id": f"{header.cluster_id:x}",
+            "member_id": f"{header.member_id:x}",
+            **{
+                name: getattr(header, name)
+                for name in ("revision", "raft_term")
+                if getattr(header, name)
+            },
+        }
+    }
+    if isinstance(response, rpc_pb2.MemberAddResponse):
+        data["member"] = _hex_member(response.member)
+    data["members"] = [_hex_member(each) for each in response.members]
+    return data
+
+
+def _hex_member(one: rpc_pb2.Member) -> dict[str, object]:
+    data = {
+        "name": one.name,
+        "peerURLs": list(one.peerURLs),
+        "clientURLs": list(one.clientURLs),
+        "isLearner": one.isLearner,
+    }
+    return {"ID": f"{one.ID:x}"} | {name: value for name, value in data.items() if value}
+
+
+@member.command("add", arguments="<memberName>", help="Add a member, before it is started.")
+@click.option("--peer-urls", default="", help="its peer URLs, separated by commas")
+@Switch.option("--learner", help="as a learner, which doesn't vote until it is promoted")
+@click.pass_obj
+def add_member(
+    settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str, learner: bool
+) -> None:
+    if not arguments:
+        bad_arguments("member name not provided")
+    if len(arguments) > 1:
+        urls = (text for text in arguments if text.lower().startswith("http"))
+        hints = "".join(f", did you mean --peer-urls={url}" for url in urls)
+        bad_arguments(f"too many arguments{hints}")
+    if not peer_urls:
+        bad_arguments("member peer urls not provided")
+    [name] = arguments
+    connection = Connection(settings)
+    request = rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner)
+    response = connection.write(lambda stubs: stubs.cluster.MemberAdd, request)
+    connection.output.show(
+        _added(response, name, peer_urls),
+        response,
+        data=hex_members(response) if settings.hex else None,
+    )
+
+
+def _urls(text: str) -> list[str]:
+    from kvserver.config.values import parse_urls  # only here: it takes a while to import
+
+    try:
+        parse_urls(text)
+    except ValueError as error:
+        raise CommandFailed(str(error)) from None
+    return text.split(",")
+
+
+def _added(response: rpc_pb2.MemberAddResponse, name: str, peer_urls: str) -> Iterator[str]:
+    """The output of `member add`: also the settings with which the new member starts."""
+    added = response.member
+    kind = " as learner " if added.isLearner else " "
+    yield f"Member {added.ID:16x} added{kind}to cluster {response.header.cluster_id:16x}"
+    initial = ",".join(
+        f"{name if each.ID == added.ID else each.name}={url}"
+        for each in response.members
+        for url in each.peerURLs
+    )
+    yield ""
+    yield f"ETCD_NAME={quoted(name)}"
+    yield f"ETCD_INITIAL_CLUSTER={quoted(initial)}"
+    yield f"ETCD_INITIAL_ADVERTISE_PEER_URLS={quoted(peer_urls)}"
+    yield 'ETCD_INITIAL_CLUSTER_STATE="existing"'
+
+
+def _change_member(settings: CtlSettings, pick: Pick, request: Any, number: int, done: str) -> None:
+    connection = Connection(settings)
+    response = connection.write(pick, request)
+    connection.output.show(
+        [f"Member {number:16x} {done} cluster {response.header.cluster_id:16x}"],
+        response,
+        data=hex_members(response) if settings.hex else None,
+    )
+
+
+def _member_argument(arguments: Sequence[str]) -> int:
+    if len(arguments) != 1:
+        bad_arguments("member ID is not provided")
+    return parse_id(arguments[0], BAD_MEMBER_ID)
+
+
+@member.command("remove", arguments="<memberID>", help="Remove a member from the cluster.")
+@click.pass_obj
+def remove_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    number = _member_argument(arguments)
+    request = rpc_pb2.MemberRemoveRequest(ID=number)
+    _change_member(settings, lambda s: s.cluster.MemberRemove, request, number, "removed from")
+
+
+@member.command("update", arguments="<memberID>", help="Change the peer URLs of a member.")
+@click.option("--peer-urls", default="", help="the new URLs, separated by commas")
+@click.pass_obj
+def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str) -> None:
+    number = _member_argument(arguments)
+    if not peer_urls:
+        bad_arguments("member peer urls not provided")
+    request = rpc_pb2.MemberUpdateRequest(ID=number, peerURLs=_urls(peer_urls))
+    _change_member(settings, lambda s: s.cluster.MemberUpdate, request, number, "updated in")
+
+
+@member.command("promote", arguments="<memberID>", help="Let a learner vote.")
+@click.pass_obj
+def promote_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    number = _member_argument(arguments)
+    request = rpc_pb2.MemberPromoteRequest(ID=number)
+    _change_member(settings, lambda s: s.cluster.MemberPromote, request, number, "promoted in")
+
+
+# -- endpoint
+
+
+@click.group("endpoint", cls=CtlGroup, params=[CLUSTER], help="Ask each endpoint for itself.")
+def endpoint() -> None:
+    pass
+
+
+def ask_endpoints(
+    settings: CtlSettings, pick: Pick, request: Any
+) -> tuple[Connection, list[tuple[str, Answer]]]:
+    """The answers of all endpoints, each with the endpoint as it was written."""
+    texts = member_endpoints(settings)
+    connection = Connection(settings, texts)
+    return connection, list(zip(texts, connection.ask_each(pick, request), strict=True))
+
+
+def _answered(asked: Iterable[tuple[str, Answer]], what: str) -> tuple[list[tuple[str, Any]], str]:
+    """The responses, and the last failure; each failure is printed."""
+    responses, last = [], ""
+    for text, answer in asked:
+        if answer.failure is None:
+            responses.append((text, answer.response))
+        else:
+            last = failure_text(answer.failure)
+            print(f"Failed to get the {what} of endpoint {text} ({last})", file=sys.stderr)
+    return responses, last
+
+
+@endpoint.command(
+    "health",
+    arguments=" ",
+    params=[CLUSTER],
+    help="Check that each endpoint can read with the agreement of the cluster and has no alarm.",
+)
+@click.pass_obj
+def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    texts = member_endpoints(settings)
+    connection = Connection(settings, texts)
+    request = rpc_pb2.RangeRequest(key=b"health")
+    answers = connection.ask_each(lambda stubs: stubs.kv.Range, request)
+    alarms = connection.ask_each(lambda stubs: stubs.maintenance.Alarm, rpc_pb2.AlarmRequest())
+    found = [
+        (text, format_duration(round(answer.round_trip_seconds, 9)), _problem(answer, alarm))
+        for text, answer, alarm in zip(texts, answers, alarms, strict=True)
+    ]
+    for text, _, problem in found:
+        if problem and connection.output.format == "simple":
+            print(f"{text} is unhealthy: failed to commit proposal: {problem}", file=sys.stderr)
+
+    def fields() -> Iterator[str]:
+        for text, took, problem in found:
+            yield f'"Endpoint" : {quoted(text)}'
+            yield f'"Health" : {str(not problem).lower()}'
+            yield f'"Took" : {took}'
+            yield f'"Error" : {problem}'
+            yield ""
+
+    connection.output.show(
+        (
+            f"{text} is healthy: successfully committed proposal: took = {took}"
+            for text, took, problem in found
+            if not problem
+        ),
+        data=[
+            {"endpoint": text, "health": not problem, "took": took}
+            | ({"error": problem} if problem else {})
+            for text, took, problem in found
+        ],
+        fields=fields(),
+        table=[
+            ("endpoint", "health", "took", "error"),
+            *((text, str(not problem).lower(), took, problem) for text, took, problem in found),
+        ],
+    )
+    if any(problem for _, _, problem in found):
+        raise CommandFailed("unhealthy cluster")
+
+
+def _problem(answer: Answer, alarm: Answer) -> str:
+    """Why an endpoint isn't healthy. A read that is rejected for lack of permission still shows
+    that the cluster works."""
+    if answer.failure is not None:
+        text = failure_text(answer.failure)
+        if text != "etcdserver: permission denied":
+            return text
+    if alarm.response is None:
+        return "Unable to fetch the alarm list"
+    names = [rpc_pb2.AlarmType.Name(each.alarm) for each in alarm.response.alarms]
+    return "Active Alarm(s): " + "".join(f"{name} " for name in names) if names else ""
+
+
+@endpoint.command(
+    "status",
+    arguments=" ",
+    params=[CLUSTER],
+    help="Print the version, size and Raft state of each endpoint.",
+)
+@click.pass_obj
+def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    connection, asked = ask_endpoints(
+        settings, lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest()
+    )
+    responses, failure = _answered(asked, "status")
+    table = status_table(responses)
+    connection.output.show(
+        map(", ".join, table[1:]),
+        data=[{"Endpoint": text, "Status": response} for text, response in responses] or None,
+        fields=(
+            line
+            for text, response in responses
+            for line in status_fields(text, response, settings.hex)
+        ),
+        table=table,
+        people=short_status_table(responses),
+    )
+    if failure:
+        click.get_current_context().exit(EXIT_FAILED)
+
+
+def short_status_table(responses: Iterable[tuple[str, rpc_pb2.StatusResponse]]) -> Rows:
+    """The columns that fit on a terminal."""
+    titles = ("endpoint", "role", "version", "db size", "in use", "quota", "raft index", "errors")
+    return [
+        titles,
+        *(
+            (
+                text,
+                "leader"
+                if each.leader == each.header.member_id
+                else "learner"
+                if each.isLearner
+                else "follower",
+                each.version,
+                human_size(each.dbSize),
+                human_size(each.dbSizeInUse),
+                human_size(each.dbSizeQuota) if each.dbSizeQuota else "-",
+                str(each.raftIndex),
+                ", ".join(each.errors),
+            )
+            for text, each in responses
+        ),
+    ]
+
+
+def status_table(responses: Iterable[tuple[str, rpc_pb2.StatusResponse]]) -> Rows:
+    titles = (
+        "endpoint",
+        "ID",
+        "version",
+        "storage version",
+        "db size",
+        "in use",
+        "percentage not in use",
+        "quota",
+        "is leader",
+        "is learner",
+        "raft term",
+        "raft index",
+        "raft applied index",
+        "errors",
+        "downgrade target version",
+        "downgrade enabled",
+    )
+    return [
+        titles,
+        *(
+            (
+                text,
+                f"{each.header.member_id:x}",
+                each.version,
+                each.storageVersion,
+                human_size(each.dbSize),
+                human_size(each.dbSizeInUse),
+                f"{100 - each.dbSizeInUse * 100 // max(each.dbSize, 1)}%",
+                human_size(each.dbSizeQuota),
+                str(each.leader == each.header.member_id).lower(),
+                str(each.isLearner).lower(),
+                str(each.raftTerm),
+                str(each.raftIndex),
+                str(each.raftAppliedIndex),
+                ", ".join(each.errors),
+                each.downgradeInfo.targetVersion,
+                str(each.downgradeInfo.enabled).lower(),
+            )
+            for text, each in responses
+        ),
+    ]
+
+
+@endpoint.command(
+    "hashkv",
+    arguments=" ",
+    params=[CLUSTER],
+    help="Print the hash of each endpoint's history, which is equal for equal data.",
+)
+@click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")
+@click.pass_obj
+def hashkv(settings: CtlSettings, arguments: tuple[str, ...], rev: int) -> None:
+    connection, asked = ask_endpoints(
+        settings, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=rev)
+    )
+    responses, failure = _answered(asked, "hash")
+    rows = [(text, str(each.hash), str(each.hash_revision)) for text, each in responses]
+    connection.output.show(
+        map(", ".join, rows),
+        data=[{"Endpoint": text, "HashKV": response} for text, response in responses] or None,
+        fields=(line for text, each in responses for line in hash_fields(text, each, settings.hex)),
+        table=[("endpoint", "hash", "hash revision"), *rows],
+    )
+    if failure:
+        raise CommandFailed(failure)
+
+
+# -- move-leader
+
+
+@click.command(
+    "move-leader",
+    cls=CtlCommand,
+    arguments="<memberID>",
+    help="Make another member the leader. The endpoints must include the current one.",
+)
+@click.pass_obj
+def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    if len(arguments) != 1:
+        bad_arguments("move-leader command needs 1 argument")
+    target = parse_id(arguments[0], "{}")
+    connection = Connection(settings)
+    answers = connection.ask_each(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
+    for answer in answers:
+        found = answer.response
+        if found is not None and found.header.member_id == found.leader:
+            leader = Connection(settings, [str(answer.endpoint)])
+            request = rpc_pb2.MoveLeaderRequest(targetID=target)
+            response = leader.write(lambda stubs: stubs.maintenance.MoveLeader, request)
+            connection.output.show(
+                [f"Leadership transferred from {found.leader:x} to {target:x}"], response
+            )
+            return
+    failure = next((answer.failure for answer in answers if answer.failure), None)
+    if failure is not None:
+        raise CommandFailed(failure_text(failure))
+    bad_arguments(f"no leader endpoint given at [{' '.join(connection.endpoints)}]")
+
+
+# -- alarm
+
+
+@click.group("alarm", cls=CtlGroup, help="List and disarm alarms.")
+def alarm() -> None:
+    pass
+
+
+def _alarms(
+    settings: CtlSettings, arguments: Sequence[str], name: str, call: Callable[[Connection], Any]
+) -> None:
+    if arguments:
+        bad_arguments(f"alarm {name} command accepts no arguments")
+    connection = Connection(settings)
+    response = call(connection)
+    connection.output.show(
+        (
+            f"memberID:{each.memberID} alarm:{rpc_pb2.AlarmType.Name(each.alarm)}"
+            for each in response.alarms
+        ),
+        response,
+        fields=alarm_fields(response, settings.hex),
+    )
+
+
+@alarm.command("list", arguments=" ", help="Print the active alarms.")
+@click.pass_obj
+def list_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
+    _alarms(settings, arguments, "list", lambda c: c.read(lambda s: s.maintenance.Alarm, request))
+
+
+@alarm.command("disarm", arguments=" ", help="Disarm all alarms.")
+@click.pass_obj
+def disarm_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _alarms(settings, arguments, "disarm", disarm_all)
+
+
+def disarm_all(connection: Connection) -> rpc_pb2.AlarmResponse:
+    """Disarm each active alarm; returns them in one response."""
+    request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
+    active = connection.read(lambda stubs: stubs.maintenance.Alarm, request)
+    disarmed = rpc_pb2.AlarmResponse()
+    for each in active.alarms:
+        request = rpc_pb2.AlarmRequest(
+            action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=each.memberID, alarm=each.alarm
+        )
+        response = connection.write(lambda stubs: stubs.maintenance.Alarm, request)
+        disarmed.alarms.extend(response.alarms)
+    return disarmed
+
+
+# -- defrag
+
+
+@click.command(
+    "defrag",
+    cls=CtlCommand,
+    arguments=" ",
+    params=[CLUSTER],
+    help="Give the free space of each endpoint's database back to the file system.",
+)
+@click.pass_obj
+def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    has_failed = False
+    for text in member_endpoints(settings):
+        connection = Connection(settings, [text])
+        start = monotonic()
+        try:
+            connection.write(
+                lambda stubs: stubs.maintenance.Defragment, rpc_pb2.DefragmentRequest()
+            )
+        except CommandFailed as failure:
+            has_failed = True
+            print(
+                f"Failed to defragment etcd member[{text}]. took {_since(start)}. ({failure})",
+                file=sys.stderr,
+            )
+        else:
+            print(f"Finished defragmenting etcd member[{text}]. took {_since(start)}", flush=True)
+    if has_failed:
+        click.get_current_context().exit(EXIT_FAILED)
+
+
+def _since(start: float) -> str:
+    return format_duration(monotonic() - start)
+
+
+# -- downgrade
+
+
+@click.group("downgrade", cls=CtlGroup, help="Prepare a cluster for the previous release.")
+def downgrade() -> None:
+    pass
+
+
+def _downgrade(settings: CtlSettings, action: str, version: str) -> None:
+    connection = Connection(settings)
+    request = rpc_pb2.DowngradeRequest(action=action.upper(), version=version)
+    response = connection.write(lambda stubs: stubs.maintenance.Downgrade, request)
+    text = f"Downgrade {action} success, cluster version {response.version}"
+    connection.output.show([text], response)
+
+
+def _target(arguments: Sequence[str]) -> str:
+    if not arguments:
+        bad_arguments("TARGET_VERSION not provided")
+    if len(arguments) > 1:
+        bad_arguments("too many arguments")
+    if not arguments[0]:
+        bad_arguments("target version not provided")
+    return arguments[0]
+
+
+@downgrade.command("validate", arguments="<version>", help="Check that a downgrade is possible.")
+@click.pass_obj
+def validate_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _downgrade(settings, "validate", _target(arguments))
+
+
+@downgrade.command("enable", arguments="<version>", help="Begin a downgrade.")
+@click.pass_obj
+def enable_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _downgrade(settings, "enable", _target(arguments))
+
+
+@downgrade.command("cancel", arguments=" ", help="End a downgrade that was begun.")
+@click.pass_obj
+def cancel_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _downgrade(settings, "cancel", "")

@@ -1,0 +1,68 @@
+"""Revisions by wall clock, for `--at`. Only Keydeck records when a revision was written."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from kvserver.proto import changes_pb2, rpc_pb2
+from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, endpoint_texts
+
+AT = "as they were at this time, such as `yesterday 17:00` or `2 hours ago`"
+NOT_RECORDED = "this cluster doesn't record when and by whom keys are changed: only Keydeck does"
+
+
+def every_member(settings: CtlSettings) -> Connection:
+    """A connection to all members, because each has records of its own."""
+    request = rpc_pb2.MemberListRequest()
+    listed = Connection(settings).read(lambda stubs: stubs.cluster.MemberList, request)
+    urls = [url for member in listed.members for url in member.clientURLs]
+    return Connection(settings, list(dict.fromkeys([*endpoint_texts(settings), *urls])))
+
+
+def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
+    """The newest revision at a time. `key` is one that the user may read. Raises `CommandFailed`
+    if the revision isn't known exactly."""
+    now = datetime.now(UTC)
+    moment = parse_time(text)
+    # Read first: a later write then can't look like a gap at the end of the records.
+    request = rpc_pb2.RangeRequest(key=key or b"\0", count_only=True)
+    current = int(Connection(settings).read(lambda stubs: stubs.kv.Range, request).header.revision)
+    if moment >= now:
+        return current
+    lowest, highest = revision_bounds(settings, moment)
+    if not lowest:
+        raise CommandFailed(f"the records of the cluster don't go back to {shown(moment)}")
+    highest = min(highest or current, current)
+    if lowest < highest:
+        raise CommandFailed(
+            f"the revision at {shown(moment)} is not known: it is between {lowest} and {highest}, "
+            "and no member that responds has recorded when these were written"
+        )
+    return lowest
+
+
+def revision_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
+    """The lowest and the highest revision that may have been the newest then, from the records of
+    all members that respond; 0 for a bound that isn't known."""
+    request = changes_pb2.RevisionAtRequest(time=int(moment.timestamp()))
+    answers = every_member(settings).ask_each(lambda stubs: stubs.changes.RevisionAt, request)
+    known = [answer.response for answer in answers if answer.response is not None]
+    if not known:
+        raise CommandFailed(NOT_RECORDED)
+    highest = min((each.revision_max for each in known if each.revision_max), default=0)
+    return max(each.revision_min for each in known), highest
+
+
+def parse_time(text: str) -> datetime:
+    import dateparser  # takes a while to import, and few commands need it
+
+    settings = {"PREFER_DATES_FROM": "past", "RETURN_AS_TIMEZONE_AWARE": True}
+    found: datetime | None = dateparser.parse(text, languages=["en"], settings=settings)
+    if found is None:
+        bad_arguments(f"{text!r} is not a time, such as `yesterday 17:00` or `2 hours ago`")
+    return found
+
+
+def shown(moment: datetime) -> str:
+    return moment.strftime("%Y-%m-%d %H:%M:%S")

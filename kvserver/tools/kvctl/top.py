@@ -1,0 +1,24 @@
+"""`kvctl top`: members, requests and the most written prefixes, live."""
+
+from __future__ import annotations
+
+import click
+
+from kvserver.tools.cli.arguments import INTEGER
+from kvserver.tools.kvctl.connection import CtlCommand, CtlSettings
+
+
+@click.command(
+    "top",
+    cls=CtlCommand,
+    arguments=" ",
+    help="Show the members, requests per second and the most written prefixes until a signal. "
+    "Without a terminal it prints them once.",
+)
+@click.option("--interval", type=INTEGER, default=2, help="seconds between updates (default 2)")
+@click.option("--depth", type=INTEGER, default=2, help="levels of a prefix (default 2)")
+@click.pass_obj
+def top(settings: CtlSettings, arguments: tuple[str, ...], interval: int, depth: int) -> None:
+    from kvserver.tools.kvctl.dashboard import show_dashboard  # only here: rich takes a while
+
+    show_dashboard(settings, interval, depth)

@@ -1,0 +1,243 @@
+"""`kvctl watch` (spec/tools.md §2.1)."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+
+import click
+
+from kvserver.client import CallFailed, Events, Follow, Gap, Live
+from kvserver.client.watch import COMPACTED
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.tools.cli.arguments import (
+    EXIT_BAD_INPUT,
+    EXIT_INTERRUPTED,
+    INTEGER,
+    CommandFailed,
+    Switch,
+    bad_arguments,
+)
+from kvserver.tools.cli.fields import watch_fields
+from kvserver.tools.cli.output import Output
+from kvserver.tools.cli.printing import quoted
+from kvserver.tools.kvctl.connection import (
+    Connection,
+    CtlCommand,
+    CtlSettings,
+    failure_text,
+)
+from kvserver.tools.kvctl.keys import key_range, kv_lines, split_words
+
+BAD_COUNT = "bad number of arguments"
+COMPACTED_MESSAGE = f"etcdserver: mvcc: {COMPACTED}"
+KEY_VARIABLE = "ETCDCTL_WATCH_KEY"
+END_VARIABLE = "ETCDCTL_WATCH_RANGE_END"
+
+
+@click.command(
+    "watch",
+    cls=CtlCommand,
+    arguments="[<key> [<range_end>]] [-- <program> <argument>…]",
+    has_program=True,
+    help="Print changes as they happen. A program after `--` runs for each event; the variables "
+    "ETCD_WATCH_EVENT_TYPE, _KEY, _VALUE and _REVISION describe it.",
+)
+@Switch.option("--prefix", help="all keys with this prefix")
+@click.option("--rev", type=INTEGER, default=0, help="begin with this revision")
+@Switch.option("--prev-kv", help="also print the previous key and value")
+@Switch.option("--progress-notify", help="print how far the server has come when nothing happens")
+@Switch.option(
+    "--interactive", "-i", help="read `watch …` and `progress` lines from standard input"
+)
+@click.pass_obj
+def watch(
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    program: tuple[str, ...],
+    prefix: bool,
+    rev: int,
+    prev_kv: bool,
+    progress_notify: bool,
+    interactive: bool,
+) -> None:
+    from_environment = _range_of_environment()
+    if interactive:
+        _read_commands(Connection(settings), from_environment)
+    if arguments and from_environment:
+        bad_arguments(f"{BAD_COUNT} (found conflicting environment key)")
+    request = watch_request([*from_environment, *arguments], is_prefix=prefix, has_prev_kv=prev_kv)
+    printer = EventPrinter(Connection(settings), program, tells_progress=progress_notify)
+    printer.print_events(request, rev)
+    raise CommandFailed("watch is canceled by the server", EXIT_INTERRUPTED)
+
+
+def _range_of_environment() -> list[str]:
+    key, end = os.environ.get(KEY_VARIABLE, ""), os.environ.get(END_VARIABLE, "")
+    if end and not key:
+        bad_arguments(f"{KEY_VARIABLE} is empty but got {END_VARIABLE}={quoted(end)}")
+    return [text for text in (key, end) if text]
+
+
+def watch_request(
+    arguments: Sequence[str], *, is_prefix: bool, has_prev_kv: bool
+) -> rpc_pb2.WatchCreateRequest:
+    """Raises CommandFailed for a wrong number of arguments."""
+    if not 1 <= len(arguments) <= 2:
+        bad_arguments(BAD_COUNT)
+    if is_prefix and len(arguments) > 1:
+        bad_arguments("`range_end` and `--prefix` are mutually exclusive")
+    key, range_end = key_range(arguments, is_prefix=is_prefix)
+    return rpc_pb2.WatchCreateRequest(key=key, range_end=range_end, prev_kv=has_prev_kv)
+
+
+def _read_commands(connection: Connection, from_environment: Sequence[str]) -> None:
+    """Starts the watches that lines of standard input ask for; they run until the input ends."""
+    printers: list[EventPrinter] = []
+    for line in sys.stdin:
+        words = split_words(line)
+        if not words:
+            print(f"Invalid command: {line} (watch and progress supported)", file=sys.stderr)
+        elif words[0] == "progress":
+            for printer in printers:
+                printer.request_progress()
+        elif words[0] != "watch":
+            print(f"Invalid command {line.rstrip()} (only support watch)", file=sys.stderr)
+        else:
+            try:
+                printers.append(_start_watch(connection, words[1:], from_environment))
+            except (CommandFailed, click.UsageError) as error:
+                print(f"Invalid command {line.rstrip()} ({error})", file=sys.stderr)
+    raise CommandFailed("error reading watch request line: EOF", EXIT_BAD_INPUT)
+
+
+def _start_watch(
+    connection: Connection, words: list[str], from_environment: Sequence[str]
+) -> EventPrinter:
+    with watch.make_context("watch", words, obj=CtlSettings()) as context:
+        options = context.params
+    request = watch_request(
+        [*from_environment, *options["arguments"]],
+        is_prefix=options["prefix"],
+        has_prev_kv=options["prev_kv"],
+    )
+    printer = EventPrinter(connection, options["program"], tells_progress=True)
+    threading.Thread(
+        target=printer.print_events, args=(request, options["rev"]), daemon=True
+    ).start()
+    return printer
+
+
+class EventPrinter:
+    """Prints the events of one watch and runs the program for each of them."""
+
+    def __init__(
+        self, connection: Connection, program: Sequence[str], *, tells_progress: bool
+    ) -> None:
+        self._connection = connection
+        self._program = list(program)
+        self._tells_progress = tells_progress
+        self._follow: Follow | None = None
+
+    def request_progress(self) -> None:
+        if self._follow is not None:
+            self._follow.request_progress()
+
+    def print_events(self, request: rpc_pb2.WatchCreateRequest, revision: int) -> None:
+        """Ends when the server cancels the watch, after a message about the reason."""
+        output = self._connection.output
+        start = revision or self._next_revision(request)
+        follow = self._follow = Follow(self._connection.client, request, start=start)
+        try:
+            for item in follow:
+                if isinstance(item, Events):
+                    _show(output, item.header, item.events)
+                    self._run_program(item)
+                elif isinstance(item, Gap):
+                    _say_why(COMPACTED_MESSAGE)
+                    self._show_cancelled(item, output)
+                    return
+                elif isinstance(item, Live) and item.is_progress and self._tells_progress:
+                    print(f"progress notify: {item.revision - 1}", flush=True)
+        except CallFailed as failure:
+            _say_why(failure_text(failure))
+        finally:
+            follow.close()
+
+    def _next_revision(self, request: rpc_pb2.WatchCreateRequest) -> int:
+        """The start revision of a watch for future events. It is determined by reading the watched
+        range, because the user may not have permission for other keys."""
+        count = rpc_pb2.RangeRequest(key=request.key, range_end=request.range_end, count_only=True)
+        response = self._connection.read(lambda stubs: stubs.kv.Range, count)
+        return int(response.header.revision) + 1
+
+    def _show_cancelled(self, gap: Gap, output: Output) -> None:
+        header = rpc_pb2.ResponseHeader()
+        header.CopyFrom(gap.header)
+        response = rpc_pb2.WatchResponse(header=header, canceled=True, compact_revision=gap.last)
+        data = {
+            "Header": header,
+            "Events": None,
+            "CompactRevision": gap.last,
+            "Canceled": True,
+            "Created": False,
+            "CancelReason": "",
+        }
+        output.show((), response, data=data, fields=watch_fields(header, (), output.is_hex))
+
+    def _run_program(self, item: Events) -> None:
+        if not self._program:
+            return
+        for event in item.events:
+            environment = {
+                "ETCD_WATCH_REVISION": str(item.header.revision),
+                "ETCD_WATCH_EVENT_TYPE": quoted(kv_pb2.Event.EventType.Name(event.type)),
+                "ETCD_WATCH_KEY": quoted(event.kv.key),
+                "ETCD_WATCH_VALUE": quoted(event.kv.value),
+            }
+            reason = run_program(self._program, environment)
+            if reason:
+                shown = " ".join(map(quoted, self._program))
+                print(f"command [{shown}] error ({reason})", file=sys.stderr, flush=True)
+                os._exit(1)  # from any thread, with nothing left to write
+
+
+def run_program(program: Sequence[str], environment: dict[str, str]) -> str:
+    """Run it with our output; returns why it failed, or nothing."""
+    try:
+        code = subprocess.run(program, env=os.environ | environment, check=False).returncode
+    except OSError as error:
+        return f'exec: "{program[0]}": {(error.strerror or str(error)).lower()}'
+    return f"exit status {code}" if code else ""
+
+
+def _say_why(reason: str) -> None:
+    print(f"watch was canceled ({reason})", file=sys.stderr, flush=True)
+
+
+def _show(output: Output, header: rpc_pb2.ResponseHeader, events: list[kv_pb2.Event]) -> None:
+    response = rpc_pb2.WatchResponse(header=header, events=events)
+    output.show(
+        event_lines(events, output.is_hex),
+        response,
+        data={
+            "Header": header,
+            "Events": events,
+            "CompactRevision": 0,
+            "Canceled": False,
+            "Created": False,
+            "CancelReason": "",
+        },
+        fields=watch_fields(header, events, output.is_hex),
+    )
+
+
+def event_lines(events: list[kv_pb2.Event], is_hex: bool) -> Iterator[str | bytes]:
+    for event in events:
+        yield kv_pb2.Event.EventType.Name(event.type)
+        if event.HasField("prev_kv"):
+            yield from kv_lines([event.prev_kv], is_hex)
+        yield from kv_lines([event.kv], is_hex)

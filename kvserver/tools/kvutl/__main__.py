@@ -1,0 +1,5 @@
+"""`python -m kvserver.tools.kvutl`."""
+
+from kvserver.tools.kvutl.main import main
+
+main()

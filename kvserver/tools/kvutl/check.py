@@ -1,0 +1,162 @@
+"""`kvutl check`: a member's database, log and snapshots against each other."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+
+import click
+from google.protobuf.message import DecodeError
+
+from kvserver.errors import KeydeckError
+from kvserver.proto import kv_pb2, lease_pb2
+from kvserver.storage.backend.tables import (
+    CONSISTENT_INDEX,
+    KEY,
+    LEASE,
+    MEMBERS,
+    META,
+    SCHEDULED_COMPACT_REVISION,
+)
+from kvserver.storage.bbolt.format import ImageError
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
+from kvserver.tools.cli.arguments import EXIT_FAILED
+from kvserver.tools.cli.printing import quoted
+from kvserver.tools.kvutl.commands import UtlCommand, UtlSettings, one_file
+from kvserver.tools.kvutl.database import BboltDatabase, Database, open_database
+from kvserver.tools.kvutl.log import LogFiles, read_log
+
+PROBLEMS_MAX = 20
+REPLACE = (
+    "Replace the member: kvctl member remove ID, then add it again with an empty data directory. A "
+    "cluster of one member is restored from a backup: kvutl snapshot restore"
+)
+
+
+@click.command(
+    "check",
+    cls=UtlCommand,
+    arguments="<data-dir|file>",
+    help="Check a data directory, or a database file alone, without changing it. Works next to a "
+    "running member of Keydeck.",
+)
+@click.option("--wal-dir", default="", help="a log directory outside of the data directory")
+@click.pass_obj
+def check(settings: UtlSettings, arguments: tuple[str, ...], wal_dir: str) -> None:
+    path = one_file(arguments, "check")
+    problems: list[str] = []
+    for problem in _problems(path, wal_dir):
+        problems.append(problem)
+        print(f"✗ {problem}")
+        if len(problems) == PROBLEMS_MAX:
+            print("  … and perhaps more")
+            break
+    if problems:
+        print(f"→ {REPLACE}")
+        click.get_current_context().exit(EXIT_FAILED)
+    print("OK")
+
+
+def _problems(path: str, wal_dir: str) -> Iterator[str]:
+    """Everything that is wrong, as sentences."""
+    log = None
+    if os.path.isdir(path):
+        try:
+            log = read_log(RealFileSystem(), DataDir.at(path, wal_dir))
+        except KeydeckError as error:
+            yield f"The write-ahead log can't be read: {error}"
+        else:
+            print(f"log: {len(log.entries)} entries, up to index {log.last_index}")
+            yield from log.problems
+    try:
+        with open_database(path) as database:
+            if isinstance(database, BboltDatabase):
+                database.check()
+            yield from check_records(database, tells_sizes=True)
+            if log is not None:
+                yield from check_log(database, log)
+    except (KeydeckError, ImageError) as error:
+        yield f"The database can't be read: {error}"
+
+
+def check_records(database: Database, *, tells_sizes: bool = False) -> Iterator[str]:
+    """Revisions are in order, records are readable, and versions of a key follow one another."""
+    names = database.buckets()
+    compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
+    newest: dict[bytes, kv_pb2.KeyValue] = {}
+    revision = records = 0
+    for pairs in database.items(KEY) if KEY in names else ():
+        for place, record in pairs:
+            records += 1
+            if len(place) not in (PUT_LENGTH, TOMBSTONE_LENGTH):
+                yield f"The table of keys has a record at {place.hex()}, which is no revision"
+                continue
+            main = main_of(place)
+            revision = max(revision, main)
+            if not record and main <= compacted:  # of a bumped restore (spec/bbolt.md R5)
+                continue
+            try:
+                kv = kv_pb2.KeyValue.FromString(record)
+            except DecodeError:
+                yield f"Revision {main} is not readable"
+                continue
+            kv.value = b""  # only the rest is compared
+            yield from _check_version(kv, place, newest.get(kv.key), compacted)
+            newest[kv.key] = kv
+    leases = _leases(database)
+    for kv in newest.values():
+        if kv.lease and kv.lease not in leases:
+            yield f"The key {quoted(kv.key)} has the lease {kv.lease:x}, which doesn't exist"
+    if tells_sizes:
+        print(f"database ({database.format}): {records} records, up to revision {revision}")
+
+
+def _check_version(
+    kv: kv_pb2.KeyValue, place: bytes, before: kv_pb2.KeyValue | None, compacted: int
+) -> Iterator[str]:
+    """Compare a record with the one before it of the same key. Tombstones have version 0."""
+    main = main_of(place)
+    if is_tombstone(place):
+        return
+    if kv.mod_revision != main:
+        yield f"The record of revision {main} says that it is of revision {kv.mod_revision}"
+    elif before is None or main <= compacted:
+        # Earlier versions may have been compacted.
+        if (kv.version == 1) != (kv.create_revision == main):
+            yield f"Revision {main}: version {kv.version} was created at {kv.create_revision}"
+    elif kv.version != before.version + 1:
+        yield f"Revision {main}: version {kv.version} follows version {before.version}"
+    elif kv.create_revision != (before.create_revision or main):
+        yield f"Revision {main}: the key was created at {before.create_revision or main}"
+
+
+def _leases(database: Database) -> set[int]:
+    return {
+        lease_pb2.Lease.FromString(record).ID
+        for pairs in (database.items(LEASE) if LEASE in database.buckets() else ())
+        for _, record in pairs
+    }
+
+
+def _number(database: Database, bucket: str, key: bytes) -> int:
+    """A number, or the first one of a revision."""
+    value = database.get(bucket, key) if bucket in database.buckets() else None
+    return int.from_bytes(value[:8]) if value else 0
+
+
+def check_log(database: Database, log: LogFiles) -> Iterator[str]:
+    """Whether the log continues where the database ends, and belongs to the same member."""
+    applied = _number(database, META, CONSISTENT_INDEX)
+    if applied > log.last_index:
+        yield f"The database has applied entry {applied}, but the log ends at {log.last_index}"
+    if applied < log.snapshot_index:
+        yield (
+            f"The database has applied entry {applied}, but the log begins after "
+            f"{log.snapshot_index}"
+        )
+    own = f"{log.node_id:x}".encode()
+    members = [key for pairs in database.items(MEMBERS) for key, _ in pairs]
+    if members and own not in members:
+        yield f"The log belongs to member {own.decode()}, which the database doesn't know"

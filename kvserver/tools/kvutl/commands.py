@@ -1,0 +1,50 @@
+"""The options that every command of `kvutl` has."""
+
+from __future__ import annotations
+
+import click
+
+from kvserver.tools.cli.arguments import DURATION, Command, Group, Shared, bad_arguments
+from kvserver.tools.cli.output import FORMATS, Output
+from kvserver.tools.kvctl.connection import CtlSettings
+
+OPTIONS = (
+    Shared(
+        ["--write-out", "-w"], default="simple", help=f"the output format: {', '.join(FORMATS)}"
+    ),
+    Shared(
+        ["--timeout"],
+        type=DURATION,
+        default=10.0,
+        help="how long to wait for a running member to stop (default 10s; 0: no limit)",
+    ),
+)
+
+
+class UtlSettings(CtlSettings):
+    """The values of `OPTIONS`, and of those that `snapshot save` shares with `kvctl`."""
+
+    timeout: float
+    """How long to wait for a member that is running; 0 without end."""
+
+
+class UtlCommand(Command):
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        return [*super().get_params(ctx), *OPTIONS]
+
+
+class UtlGroup(Group):
+    command_class = UtlCommand
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        return [*super().get_params(ctx), *OPTIONS]
+
+
+def output(settings: UtlSettings) -> Output:
+    return Output(settings.write_out)
+
+
+def one_file(arguments: tuple[str, ...], command: str) -> str:
+    if len(arguments) != 1:
+        bad_arguments(f"{command} requires exactly one argument")
+    return arguments[0]

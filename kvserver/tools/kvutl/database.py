@@ -1,0 +1,165 @@
+"""Opens a member's database to read it: Keydeck's LMDB file, etcd's bbolt file, or a snapshot.
+
+Nothing is written.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Protocol
+
+from kvserver.storage.backend.api import Pair
+from kvserver.storage.backend.file_reader import FileReader, open_file
+from kvserver.storage.bbolt.digest import open_snapshot_file
+from kvserver.storage.bbolt.format import BRANCH, LEAF, ImageError
+from kvserver.storage.bbolt.reader import Bucket, Image
+from kvserver.storage.datadir import BBOLT_MAGIC, BBOLT_MAGIC_OFFSET, DataDir
+from kvserver.tools.cli.arguments import CommandFailed
+
+
+@dataclass(frozen=True, slots=True)
+class TreeStats:
+    """The size of one bucket's tree, in pages and bytes."""
+
+    entries: int
+    depth: int
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
+    bytes_used: int
+
+
+class Database(Protocol):
+    """Buckets of pairs. bbolt calls them buckets, LMDB named databases."""
+
+    path: str
+    format: str
+    page_bytes: int
+
+    def buckets(self) -> list[str]:
+        """In the order of their names."""
+
+    def items(self, bucket: str) -> Iterator[list[Pair]]:
+        """The pairs in ascending order, piece by piece."""
+
+    def newest_first(self, bucket: str) -> Iterator[Pair]:
+        """The pairs in descending order."""
+
+    def get(self, bucket: str, key: bytes) -> bytes | None: ...
+
+    def stats(self, bucket: str) -> TreeStats: ...
+
+
+def database_path(path: str) -> str:
+    """The database in a data directory, or the file itself."""
+    return DataDir.at(path).database if os.path.isdir(path) else path
+
+
+@contextmanager
+def open_database(path: str) -> Iterator[Database]:
+    """Open a database file, a snapshot or the database of a data directory. Raises CommandFailed
+    for a file of another kind."""
+    path = database_path(path)
+    try:
+        with open(path, "rb") as file:
+            head = file.read(BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
+    except OSError as error:
+        raise CommandFailed(f"open {path}: {(error.strerror or str(error)).lower()}") from None
+    if head[BBOLT_MAGIC_OFFSET:] == BBOLT_MAGIC:
+        try:
+            with open_snapshot_file(path) as snapshot:
+                yield BboltDatabase(path, snapshot.image)
+        except ImageError as error:
+            raise CommandFailed(f"{path}: {error}") from None
+        return
+    with open_file(path) as reader:
+        yield LmdbDatabase(path, reader)
+
+
+class BboltDatabase:
+    """etcd's format."""
+
+    format = "bbolt"
+
+    def __init__(self, path: str, image: Image) -> None:
+        self.path = path
+        self.image = image
+        self.page_bytes = image.page_bytes
+        self._buckets = {bucket.name.decode(): bucket for bucket in image.buckets()}
+
+    def buckets(self) -> list[str]:
+        return list(self._buckets)
+
+    def _bucket(self, name: str) -> Bucket:
+        if name not in self._buckets:
+            raise CommandFailed("bucket not found")
+        return self._buckets[name]
+
+    def items(self, bucket: str) -> Iterator[list[Pair]]:
+        return self._bucket(bucket).items()
+
+    def newest_first(self, bucket: str) -> Iterator[Pair]:
+        return self._bucket(bucket).descending()
+
+    def get(self, bucket: str, key: bytes) -> bytes | None:
+        return self._bucket(bucket).get(key)
+
+    def stats(self, bucket: str) -> TreeStats:
+        found = self._bucket(bucket)
+        pages = list(found.pages())
+        sizes = [len(key) + len(value) for pairs in found.items() for key, value in pairs]
+        return TreeStats(
+            len(sizes),
+            max((depth for _, _, depth in pages), default=0),
+            sum(flags == BRANCH for flags, _, _ in pages),
+            sum(flags == LEAF for flags, _, _ in pages),
+            sum(span - 1 for _, span, _ in pages),
+            sum(sizes),
+        )
+
+    def check(self) -> None:
+        """Raises ImageError for a damaged page."""
+        self.image.check()
+
+
+class LmdbDatabase:
+    """Keydeck's format."""
+
+    format = "LMDB"
+
+    def __init__(self, path: str, reader: FileReader) -> None:
+        self.path = path
+        self.reader = reader
+        self.page_bytes = reader.page_bytes
+
+    def buckets(self) -> list[str]:
+        return self.reader.tables
+
+    def _known(self, bucket: str) -> str:
+        if bucket not in self.reader.tables:
+            raise CommandFailed("bucket not found")
+        return bucket
+
+    def items(self, bucket: str) -> Iterator[list[Pair]]:
+        return self.reader.items(self._known(bucket))
+
+    def newest_first(self, bucket: str) -> Iterator[Pair]:
+        return self.reader.descending(self._known(bucket))
+
+    def get(self, bucket: str, key: bytes) -> bytes | None:
+        return self.reader.get(self._known(bucket), key)
+
+    def stats(self, bucket: str) -> TreeStats:
+        stat = self.reader.stat(self._known(bucket))
+        sizes = [len(key) + len(value) for pairs in self.items(bucket) for key, value in pairs]
+        return TreeStats(
+            len(sizes),
+            stat["depth"],
+            stat["branch_pages"],
+            stat["leaf_pages"],
+            stat["overflow_pages"],
+            sum(sizes),
+        )

@@ -1,0 +1,351 @@
+"""`kvutl dump-db` and `dump-logs`, with the output of etcd-dump-db and etcd-dump-logs
+(spec/tools.md §4.1, §4.2)."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+import click
+from google.protobuf.message import DecodeError
+from google_crc32c import extend as extend_crc
+
+from kvserver.apply.command import decode_envelope
+from kvserver.proto import auth_pb2, internal_pb2, kv_pb2, lease_pb2, raft_pb2
+from kvserver.raft.types import Entry, EntryType
+from kvserver.storage.backend.tables import (
+    AUTH,
+    AUTH_ROLES,
+    AUTH_USERS,
+    CONSISTENT_INDEX,
+    KEY,
+    LEASE,
+    META,
+    STORAGE_VERSION,
+    TERM,
+)
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.mvcc.revision import is_tombstone, main_of, sub_of
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.output import write_lines
+from kvserver.tools.cli.printing import quoted
+from kvserver.tools.kvutl.commands import UtlCommand, UtlGroup
+from kvserver.tools.kvutl.database import Database, open_database
+from kvserver.tools.kvutl.log import LogFiles, read_log
+from kvserver.tools.kvutl.text import message_text
+
+# -- dump-db
+
+
+@click.group("dump-db", cls=UtlGroup, help="Print the content of a database, bucket by bucket.")
+def dump_db() -> None:
+    pass
+
+
+def _arguments(arguments: tuple[str, ...], count: int, usage: str) -> tuple[str, ...]:
+    if len(arguments) != count:
+        bad_arguments(f"Must provide at least {count} arguments ({usage})")
+    return arguments
+
+
+@dump_db.command("list-bucket", arguments="<data-dir|file>", help="Print the names of all buckets.")
+def list_bucket(arguments: tuple[str, ...]) -> None:
+    [path] = _arguments(arguments, 1, "<data-dir|file>")
+    with open_database(path) as database:
+        write_lines(database.buckets())
+
+
+@dump_db.command(
+    "iterate-bucket",
+    arguments="<data-dir|file> <bucket>",
+    help="Print the records of a bucket, last ones first.",
+)
+@click.option("--limit", type=INTEGER, default=0, help="the maximum number of records")
+@Switch.option("--decode", help="print what records mean, not their bytes")
+def iterate_bucket(arguments: tuple[str, ...], limit: int, decode: bool) -> None:
+    path, bucket = _arguments(arguments, 2, "<data-dir|file> <bucket>")
+    with open_database(path) as database:
+        pairs = islice(database.newest_first(bucket), limit or None)
+        show = DECODERS.get(bucket, _raw) if decode else _raw
+        write_lines(show(key, value) for key, value in pairs)
+
+
+@dump_db.command(
+    "scan-keys",
+    arguments="<data-dir|file> <start revision>",
+    help="Print the records of the keys from a revision on. Unlike etcd's tool it doesn't read "
+    "pages that are no longer used.",
+)
+def scan_keys(arguments: tuple[str, ...]) -> None:
+    path, start = _arguments(arguments, 2, "<data-dir|file> <start revision>")
+    if not start.isdecimal():
+        raise CommandFailed(f"strconv.ParseInt: parsing {quoted(start)}: invalid syntax")
+    with open_database(path) as database:
+        for pairs in database.items(KEY):
+            write_lines(
+                _key_record(key, value) for key, value in pairs if main_of(key) >= int(start)
+            )
+
+
+@dump_db.command("hash", arguments="<data-dir|file>", help="Print the hash of the whole database.")
+def hash_database(arguments: tuple[str, ...]) -> None:
+    """CRC-32C of all names, keys and values but raft's progress and the storage version."""
+    [path] = _arguments(arguments, 1, "<data-dir|file>")
+    with open_database(path) as database:
+        print(f"db path: {database.path}\nHash: {database_hash(database)}")
+
+
+def database_hash(database: Database) -> int:
+    value = 0
+    for bucket in database.buckets():
+        value = extend_crc(value, bucket.encode())
+        for pairs in database.items(bucket):
+            parts = [
+                part
+                for key, record in pairs
+                if bucket != META or key not in (CONSISTENT_INDEX, TERM, STORAGE_VERSION)
+                for part in (key, record)
+            ]
+            value = extend_crc(value, b"".join(parts))
+    return value
+
+
+def _raw(key: bytes, value: bytes) -> str:
+    return f"key={quoted(key)}, value={quoted(value)}"
+
+
+def _key_record(key: bytes, value: bytes) -> str:
+    kv = kv_pb2.KeyValue.FromString(value)
+    deleted = str(is_tombstone(key)).lower()
+    return (
+        f"rev={{Revision:{{Main:{main_of(key)} Sub:{sub_of(key)}}} tombstone:{deleted}}}, "
+        f"value=[key {quoted(kv.key)} | val {quoted(kv.value)} | created {kv.create_revision} | "
+        f"mod {kv.mod_revision} | ver {kv.version}]"
+    )
+
+
+def _lease(key: bytes, value: bytes) -> str:
+    lease = lease_pb2.Lease.FromString(value)
+    return f"lease ID={lease.ID:016x}, TTL={lease.TTL}s, remaining TTL={lease.RemainingTTL}s"
+
+
+def _auth(key: bytes, value: bytes) -> str:
+    if key == b"authRevision":
+        return f"key={quoted(key)}, value={int.from_bytes(value)}"
+    return f"key={quoted(key)}, value={'true' if value == b'1' or value == bytes([1]) else 'false'}"
+
+
+def _role(key: bytes, value: bytes) -> str:
+    role = auth_pb2.Role.FromString(value)
+    permissions = " ".join(message_text(each, quoted).strip() for each in role.keyPermission)
+    return f"role={quoted(role.name)}, keyPermission=[{permissions}]"
+
+
+def _user(key: bytes, value: bytes) -> str:
+    user = auth_pb2.User.FromString(value)
+    roles = " ".join(map(quoted, user.roles))
+    options = message_text(user.options, quoted).strip()
+    return f"user={quoted(user.name)}, roles=[{roles}], option={options}"
+
+
+def _meta(key: bytes, value: bytes) -> str:
+    if key in (CONSISTENT_INDEX, TERM):
+        return f"key={quoted(key)}, value={int.from_bytes(value)}"
+    if key.endswith(b"CompactRev"):
+        return f"key={quoted(key)}, value={{{main_of(value)} {sub_of(value)}}}"
+    return _raw(key, value)
+
+
+DECODERS: dict[str, Callable[[bytes, bytes], str]] = {
+    KEY: _key_record,
+    LEASE: _lease,
+    AUTH: _auth,
+    AUTH_ROLES: _role,
+    AUTH_USERS: _user,
+    META: _meta,
+}
+
+
+# -- dump-logs
+
+REQUEST_TYPES = {
+    "IRRRange": "range",
+    "IRRPut": "put",
+    "IRRDeleteRange": "delete_range",
+    "IRRTxn": "txn",
+    "IRRCompaction": "compaction",
+    "IRRLeaseGrant": "lease_grant",
+    "IRRLeaseRevoke": "lease_revoke",
+    "IRRLeaseCheckpoint": "lease_checkpoint",
+}
+ENTRY_TYPES = ("ConfigChange", "Normal", "Request", "InternalRaftRequest", *REQUEST_TYPES)
+
+
+@click.command(
+    "dump-logs",
+    cls=UtlCommand,
+    arguments="<data-dir>",
+    help="Print the entries of a write-ahead log, Keydeck's or etcd's, without passwords.",
+)
+@click.option("--wal-dir", default="", help="a log directory outside of the data directory")
+@click.option("--start-index", type=INTEGER, default=0, help="default: after the newest snapshot")
+@click.option("--end-index", type=INTEGER, default=0, help="the index after the last one")
+@click.option(
+    "--entry-type",
+    default="Normal,ConfigChange",
+    help=f"only these: {', '.join(ENTRY_TYPES)}",
+)
+@click.option(
+    "--stream-decoder",
+    default="",
+    help="a program that gets the data of each entry as a line in hexadecimal, and answers with "
+    "STATUS|TEXT",
+)
+@Switch.option("--raw", help="print every record as it is")
+def dump_logs(
+    arguments: tuple[str, ...],
+    wal_dir: str,
+    start_index: int,
+    end_index: int,
+    entry_type: str,
+    stream_decoder: str,
+    raw: bool,
+) -> None:
+    [path] = _arguments(arguments, 1, "<data-dir>")
+    types = entry_type.split(",")
+    for name in types:
+        if name not in ENTRY_TYPES:
+            bad_arguments(f"Invalid entry-type {name}; it must be one of: {', '.join(ENTRY_TYPES)}")
+    log = read_log(RealFileSystem(), DataDir.at(path, wal_dir), start_index or int(raw))
+    if raw:
+        write_lines(_raw_lines(log))
+        return
+    entries = [each for each in log.entries if not end_index or each.index < end_index]
+    write_lines(_head(log, entries, start_index))
+    shown = [each for each in entries if any(_has_type(each, name) for name in types)]
+    if stream_decoder:
+        with decoder(stream_decoder) as columns:
+            write_lines(_entry_line(entry) + columns(entry) for entry in shown)
+    else:
+        write_lines(map(_entry_line, shown))
+    print(f"\nEntry types ({entry_type}) count is : {len(shown)}")
+
+
+def _head(log: LogFiles, entries: list[Entry], start_index: int) -> Iterator[str]:
+    if start_index:
+        yield f"Start dumping log entries from index {start_index}."
+    else:
+        yield "Snapshot:"
+        snapshot = log.snapshot
+        yield f"term={snapshot.term} index={snapshot.index}" if snapshot else "empty"
+        yield "Start dumping log entries from snapshot."
+    state = log.hard_state
+    yield "WAL metadata:"
+    yield (
+        f"nodeID={log.node_id:x} clusterID={log.cluster_id:x} term={state.term} "
+        f"commitIndex={state.commit} vote={state.vote:x}"
+    )
+    yield f"WAL entries: {len(entries)}"
+    if entries:
+        yield f"lastIndex={entries[-1].index}"
+    yield f"{'term':4}\t{'index':>10}\ttype\tdata" + ""
+
+
+def _raw_lines(log: LogFiles) -> Iterator[str]:
+    yield f"Metadata: NodeID:{log.node_id} ClusterID:{log.cluster_id} "
+    for entry in log.entries:
+        kind = "" if entry.type == EntryType.NORMAL else f"Type:Entry{_conf_name(entry)} "
+        data = f"Data:{quoted(entry.data)} " if entry.data else ""
+        yield f"Entry: Term:{entry.term} Index:{entry.index} {kind}{data}"
+    state = log.hard_state
+    yield f"HardState: term:{state.term} vote:{state.vote} commit:{state.commit} "
+    yield "EOF: All entries were processed."
+
+
+def _conf_name(entry: Entry) -> str:
+    return "ConfChange" if entry.type == EntryType.CONF_CHANGE else "ConfChangeV2"
+
+
+def _request(entry: Entry) -> internal_pb2.InternalRaftRequest | None:
+    """None for a configuration change, and for data of etcd's v2 API."""
+    if entry.type != EntryType.NORMAL:
+        return None
+    try:
+        return decode_envelope(entry.data)[0]
+    except DecodeError:
+        return None
+
+
+def _has_type(entry: Entry, name: str) -> bool:
+    if name == "ConfigChange":
+        return entry.type != EntryType.NORMAL
+    if name == "Normal":
+        return entry.type == EntryType.NORMAL
+    request = _request(entry)
+    if name == "Request":
+        return entry.type == EntryType.NORMAL and request is None
+    if request is None:
+        return False
+    return name == "InternalRaftRequest" or request.HasField(REQUEST_TYPES[name])
+
+
+def _entry_line(entry: Entry) -> str:
+    place = f"{entry.term:4}\t{entry.index:10}"
+    if entry.type != EntryType.NORMAL:
+        return f"{place}\tconf\t{_conf_text(entry)}"
+    request = _request(entry)
+    return f"{place}\tnorm\t{'???' if request is None else _request_text(request)}"
+
+
+def _conf_text(entry: Entry) -> str:
+    if entry.type == EntryType.CONF_CHANGE:
+        change = raft_pb2.ConfChange.FromString(entry.data)
+        name = raft_pb2.ConfChangeType.Name(change.type)
+        return f"method={name} id={change.node_id:x}"
+    changes = raft_pb2.ConfChangeV2.FromString(entry.data).changes
+    return ", ".join(
+        f"method={raft_pb2.ConfChangeType.Name(each.type)} id={each.node_id:x}" for each in changes
+    )
+
+
+def _request_text(request: internal_pb2.InternalRaftRequest) -> str:
+    """The header first, as etcd declares it; nothing that is a password or made of one."""
+    for secret in (request.authenticate, request.auth_user_add, request.auth_user_change_password):
+        _without_passwords(secret)
+    header = internal_pb2.InternalRaftRequest(header=request.header)
+    has_header = request.HasField("header")
+    request.ClearField("header")
+    return (message_text(header) if has_header else "") + message_text(request)
+
+
+def _without_passwords(message: Any) -> None:
+    for field, _ in message.ListFields():
+        if "password" in field.name.lower():
+            message.ClearField(field.name)
+
+
+@contextmanager
+def decoder(command: str) -> Iterator[Callable[[Entry], str]]:
+    """Another program that explains the data of entries, such as auger: gives the function that
+    returns an entry's additional columns."""
+    try:
+        process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+    except OSError as error:
+        raise CommandFailed(f"{command}: {(error.strerror or '').lower()}") from None
+
+    def columns(entry: Entry) -> str:
+        assert process.stdin is not None and process.stdout is not None
+        print(entry.data.hex(), file=process.stdin, flush=True)
+        status, bar, text = process.stdout.readline().rstrip("\n").partition("|")
+        if not bar:
+            return f"\tdecoder output format is not right, print output anyway\t{status}"
+        return f"\t{status}\t{text}"
+
+    with process:
+        yield columns

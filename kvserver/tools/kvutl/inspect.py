@@ -1,0 +1,141 @@
+"""`kvutl buckets`, `keys`, `get`, `stats`, `info` and `compact`, as bbolt's own tool has them
+(spec/tools.md §4.4)."""
+
+from __future__ import annotations
+
+import os
+
+import click
+
+from kvserver.storage.bbolt.writer import ImageWriter
+from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.output import write_lines
+from kvserver.tools.cli.printing import quoted, unquoted
+from kvserver.tools.cli.private_files import create_private
+from kvserver.tools.kvutl.commands import UtlCommand, one_file
+from kvserver.tools.kvutl.database import BboltDatabase, LmdbDatabase, database_path, open_database
+
+FORMATS = ("ascii-encoded", "hex", "bytes", "redacted")
+
+
+def shown(data: bytes, form: str) -> bytes:
+    if form == "bytes":
+        return data
+    if form == "redacted":
+        return f"<redacted len:{len(data)}>".encode()
+    return data.hex().encode() if form == "hex" else quoted(data)[1:-1].encode()
+
+
+@click.command("buckets", cls=UtlCommand, arguments="<data-dir|file>", help="Print the buckets.")
+def buckets(arguments: tuple[str, ...]) -> None:
+    with open_database(one_file(arguments, "buckets")) as database:
+        write_lines(database.buckets())
+
+
+@click.command(
+    "keys", cls=UtlCommand, arguments="<data-dir|file> <bucket>", help="Print the keys of a bucket."
+)
+@click.option("--format", "form", type=click.Choice(FORMATS), default="ascii-encoded")
+def keys(arguments: tuple[str, ...], form: str) -> None:
+    if len(arguments) != 2:
+        bad_arguments("keys needs a database and a bucket")
+    path, bucket = arguments
+    with open_database(path) as database:
+        for pairs in database.items(bucket):
+            write_lines(shown(key, form) for key, _ in pairs)
+
+
+@click.command(
+    "get",
+    cls=UtlCommand,
+    arguments="<data-dir|file> <bucket> <key>",
+    help="Print a value of a bucket. Keys are given as `keys` prints them.",
+)
+@click.option("--parse-format", type=click.Choice(FORMATS[:2]), default="ascii-encoded")
+@click.option("--format", "form", type=click.Choice(FORMATS), default="ascii-encoded")
+def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
+    if len(arguments) != 3:
+        bad_arguments("get needs a database, a bucket and a key")
+    path, bucket, name = arguments
+    try:
+        key = bytes.fromhex(name) if parse_format == "hex" else unquoted(f'"{name}"')
+    except ValueError:
+        bad_arguments(f"{name} is not hexadecimal")
+    with open_database(path) as database:
+        value = database.get(bucket, key)
+    if value is None:
+        raise CommandFailed(f"key not found for key: {quoted(key)}")
+    write_lines([shown(value, form)])
+
+
+@click.command(
+    "stats",
+    cls=UtlCommand,
+    arguments="<data-dir|file>",
+    help="Print the sizes of all buckets.",
+)
+def stats(arguments: tuple[str, ...]) -> None:
+    with open_database(one_file(arguments, "stats")) as database:
+        rows = [(bucket, database.stats(bucket)) for bucket in database.buckets()]
+        pages = sum(each.branch_pages + each.leaf_pages + each.overflow_pages for _, each in rows)
+        print(f"{database.format} database with pages of {database.page_bytes} bytes")
+    print(
+        f"{'bucket':16}{'entries':>10}{'depth':>7}{'branches':>10}{'leaves':>8}{'overflow':>10}{'bytes':>14}"
+    )
+    for bucket, each in rows:
+        print(
+            f"{bucket:16}{each.entries:>10}{each.depth:>7}{each.branch_pages:>10}"
+            f"{each.leaf_pages:>8}{each.overflow_pages:>10}{each.bytes_used:>14}"
+        )
+    print(f"{sum(each.entries for _, each in rows)} entries in {pages} pages")
+
+
+@click.command(
+    "compact",
+    cls=UtlCommand,
+    arguments="<data-dir|file>",
+    help="Write a copy of a database without its free space.",
+)
+@click.option("--output", "-o", required=True, help="the copy, which must not exist")
+@Switch.option("--no-sync", help="don't wait until the copy is on the disk")
+def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
+    path = database_path(one_file(arguments, "compact"))
+    if os.path.lexists(output):
+        raise CommandFailed(f"{output} exists already")
+    write_compact_copy(path, output, is_synced=not no_sync)
+    before, after = os.path.getsize(path), os.path.getsize(output)
+    print(f"{before} -> {after} bytes (gain={before / after:.2f}x)")
+
+
+def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
+    """In the same format. Raises CommandFailed."""
+    with open_database(path) as database:
+        try:
+            descriptor = create_private(output)
+        except OSError as error:
+            raise CommandFailed(f"{output}: {(error.strerror or '').lower()}") from None
+        try:
+            if isinstance(database, LmdbDatabase):
+                database.reader.copy(descriptor)
+            elif isinstance(database, BboltDatabase):
+                _write_image(database, descriptor)
+            if is_synced:
+                os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _write_image(database: BboltDatabase, descriptor: int) -> None:
+    writer = ImageWriter(database.page_bytes)
+    offset = 0
+    for bucket in database.buckets():
+        writer.begin(bucket.encode())
+        for pairs in database.items(bucket):
+            writer.add(pairs)
+            pages = writer.take()
+            os.pwrite(descriptor, pages, offset)
+            offset += len(pages)
+        writer.end()
+    metas = writer.finish()
+    os.pwrite(descriptor, writer.take(), offset)
+    os.pwrite(descriptor, metas, 0)

@@ -1,0 +1,172 @@
+"""`kvutl kubernetes`: the objects in a data directory, a database file or a snapshot."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import click
+
+from kvserver.kubernetes.resources import ETCD_PREFIX
+from kvserver.proto import kv_pb2
+from kvserver.storage.backend.tables import KEY
+from kvserver.storage.mvcc.revision import is_tombstone, main_of
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.kubernetes import (
+    decoded,
+    get_objects,
+    get_options,
+    object_commands,
+    print_sizes,
+    text_of,
+)
+from kvserver.tools.cli.output import write_lines
+from kvserver.tools.cli.printing import aligned, human_size
+from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvutl.commands import UtlCommand, UtlGroup, one_file
+from kvserver.tools.kvutl.database import Database, open_database
+from kvserver.tools.kvutl.maintenance import hash_history
+
+FILE = "<data-dir|file>"
+REVISION = click.option(
+    "--revision", "-r", type=INTEGER, default=0, help="as it was at this revision"
+)
+
+
+@click.group(
+    "kubernetes", cls=UtlGroup, help="Read the objects that Kubernetes has stored in a file."
+)
+def kubernetes() -> None:
+    pass
+
+
+def versions(database: Database, revision: int = 0) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
+    """Every stored version of every key up to a revision, newest first, with its place in the
+    table; revision 0 stands for the newest."""
+    for place, record in database.newest_first(KEY):
+        if not revision or main_of(place) <= revision:
+            yield place, kv_pb2.KeyValue.FromString(record)
+
+
+class FileKeys:
+    """The keys of a database at one revision."""
+
+    def __init__(self, database: Database, revision: int = 0) -> None:
+        """Reads the file once, and keeps the names of the keys, not their values."""
+        self._database = database
+        self._places: dict[bytes, bytes] = {}
+        self.history_bytes: defaultdict[bytes, int] = defaultdict(int)
+        """The size of all versions of each key."""
+        for place, kv in versions(database, revision):
+            self._places.setdefault(kv.key, place)
+            self.history_bytes[kv.key] += len(kv.key) + len(kv.value)
+
+    def read(self, key: bytes, *, is_prefix: bool) -> Iterable[kv_pb2.KeyValue]:
+        names = [key] if is_prefix is False else [n for n in self._places if n.startswith(key)]
+        for name in sorted(names):
+            place = self._places.get(name)
+            if place is not None and not is_tombstone(place):
+                record = self._database.get(KEY, place)
+                assert record is not None
+                yield kv_pb2.KeyValue.FromString(record)
+
+
+@kubernetes.command(
+    "get",
+    arguments=f"{FILE} <type> [<name>...]",
+    help="Print objects as `kubectl get` does.",
+)
+@get_options
+@REVISION
+def get(arguments: tuple[str, ...], revision: int, **options: Any) -> None:
+    if not arguments:
+        bad_arguments("get needs a file and a type of resource, such as pods")
+    with open_database(arguments[0]) as database:
+        get_objects(FileKeys(database, revision).read, arguments[1:], **options)
+
+
+@kubernetes.command(
+    "extract",
+    arguments=FILE,
+    help="Print the object of a key, or the keys with a prefix. Older versions can be read until "
+    "they are compacted.",
+)
+@click.option("--key", "-k", default="", help="the object of this key")
+@click.option("--keys-by-prefix", default="", help="list the keys with this prefix")
+@REVISION
+@click.option("--version", "-v", type=INTEGER, default=0, help="this version of the key")
+@Switch.option("--list-versions", help="list the versions of the key")
+@Switch.option("--print-key", help="print the key before the object")
+@Switch.option("--raw", help="print the value as it is stored")
+@click.option("--output", "-o", "form", type=click.Choice(("yaml", "json")), default="yaml")
+def extract(
+    arguments: tuple[str, ...],
+    key: str,
+    keys_by_prefix: str,
+    revision: int,
+    version: int,
+    list_versions: bool,
+    print_key: bool,
+    raw: bool,
+    form: str,
+) -> None:
+    path = one_file(arguments, "extract")
+    if bool(key) == bool(keys_by_prefix):
+        bad_arguments("extract needs either --key or --keys-by-prefix")
+    name = key.encode()
+    with open_database(path) as database:
+        if keys_by_prefix:
+            found = FileKeys(database, revision).read(keys_by_prefix.encode(), is_prefix=True)
+            write_lines(one_line(kv.key) for kv in found)
+            return
+        kept = [kv for place, kv in versions(database, revision) if kv.key == name]
+    if list_versions:
+        rows = [
+            (str(kv.version or "deleted"), str(kv.mod_revision), human_size(len(kv.value)))
+            for kv in kept
+        ]
+        write_lines(aligned(["VERSION", "REVISION", "SIZE"], rows))
+        return
+    if version:
+        kept = [kv for kv in kept if kv.version == version]
+    if not kept or not kept[0].version:
+        raise CommandFailed(f"{key} is not there" + " in this version" * bool(version))
+    if print_key:
+        write_lines([name])
+    value = kept[0].value
+    write_lines([value if raw else text_of(decoded(value, key), form).removesuffix("\n")])
+
+
+@kubernetes.command(
+    "analyze",
+    arguments=f"{FILE} [<prefix>]",
+    help="Print how many objects there are of each kind, and their sizes.",
+)
+@REVISION
+def analyze(arguments: tuple[str, ...], revision: int) -> None:
+    if not 1 <= len(arguments) <= 2:
+        bad_arguments("analyze needs a file, and maybe a prefix")
+    path, prefix = [*arguments, f"{ETCD_PREFIX}/"][:2]
+    with open_database(path) as database:
+        keys = FileKeys(database, revision)
+        print_sizes(keys.read(prefix.encode(), is_prefix=True), keys.history_bytes)
+
+
+@kubernetes.command(
+    "checksum",
+    arguments=FILE,
+    help="Print a hash of the keys' history, to compare members at the same revision. It is the "
+    "one of `kvctl endpoint hashkv`.",
+)
+@REVISION
+def checksum(arguments: tuple[str, ...], revision: int) -> None:
+    with open_database(one_file(arguments, "checksum")) as database:
+        found = hash_history(database, revision)
+    print(f"checksum: {found.hash}")
+    print(f"compact-revision: {found.compact_revision}")
+    print(f"revision: {found.revision}")
+
+
+for _command in object_commands(UtlCommand):
+    kubernetes.add_command(_command)

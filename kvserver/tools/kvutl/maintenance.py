@@ -1,0 +1,225 @@
+"""`kvutl defrag`, `hashkv` and `migrate` (spec/tools.md §3)."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from kvserver import errors
+from kvserver.app.convert import Limits, from_etcd, to_etcd
+from kvserver.limits import QUOTA_BYTES_DEFAULT
+from kvserver.platform.clock import SystemClock
+from kvserver.storage.backend.api import Pair
+from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION
+from kvserver.storage.datadir import (
+    DataDir,
+    DataDirLocked,
+    etcd_excluded,
+    holds_etcd_database,
+    prepare,
+    replacing_database,
+)
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.mvcc.hash import STEP_RECORDS, HashScan, KVHash
+from kvserver.storage.mvcc.kv_codec import decode_kv
+from kvserver.storage.mvcc.revision import bound_after, is_tombstone, main_of
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed
+from kvserver.tools.kvutl.commands import UtlCommand, UtlSettings, one_file, output
+from kvserver.tools.kvutl.database import Database, open_database
+from kvserver.tools.kvutl.inspect import write_compact_copy
+
+RETRY_SECONDS = 0.1
+
+
+@contextmanager
+def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
+    """The data directory of a stopped member. A running one is waited for; 0 waits without end."""
+    fs, clock = RealFileSystem(), SystemClock()
+    if not fs.exists(layout.database):
+        raise CommandFailed(f"{layout.root!r} isn't a member's data directory")
+    deadline = clock.monotonic() + wait_seconds
+    while True:
+        try:
+            lock = prepare(fs, layout)
+            break
+        except DataDirLocked:
+            if wait_seconds and clock.monotonic() >= deadline:
+                raise
+        threading.Event().wait(RETRY_SECONDS)
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+# -- defrag
+
+
+@click.command(
+    "defrag",
+    cls=UtlCommand,
+    arguments=" ",
+    help="Give the free space of a stopped member's database back to the file system. `kvctl "
+    "defrag` does it with a running one.",
+)
+@click.option("--data-dir", required=True, help="the member's data directory")
+@click.pass_obj
+def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> None:
+    fs, layout = RealFileSystem(), DataDir.at(data_dir)
+    with (
+        locked(layout, settings.timeout),
+        etcd_excluded(fs, layout),
+        replacing_database(fs, layout) as copy,
+    ):
+        write_compact_copy(layout.database, copy, is_synced=True)
+
+
+# -- hashkv
+
+
+@click.command(
+    "hashkv",
+    cls=UtlCommand,
+    arguments="<data-dir|file>",
+    help="Print the hash of the keys' history. It is equal to the one of `kvctl endpoint hashkv`.",
+)
+@click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")
+@click.pass_obj
+def hashkv(settings: UtlSettings, arguments: tuple[str, ...], rev: int) -> None:
+    path = one_file(arguments, "hashkv")
+    with open_database(path) as database:
+        found = hash_history(database, rev)
+    row = (str(found.hash), str(found.revision), str(found.compact_revision))
+    output(settings).show(
+        [", ".join(row)],
+        data={
+            "hash": found.hash,
+            "hashRevision": found.revision,
+            "compactRevision": found.compact_revision,
+        },
+        fields=[
+            f'"Hash" : {row[0]}',
+            f'"Hash revision" : {row[1]}',
+            f'"Compact revision" : {row[2]}',
+        ],
+        table=[("hash", "hash revision", "compact revision"), row],
+    )
+
+
+class Records:
+    """The key table, read once from the beginning, as `HashScan` asks for it."""
+
+    def __init__(self, database: Database) -> None:
+        self._pieces = database.items(KEY)
+        self._waiting: list[Pair] = []
+
+    def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
+        """Ignores `bytes_max`, which only keeps the steps of a running member short."""
+        while len(self._waiting) < limit:
+            piece = next(self._pieces, None)
+            if piece is None:
+                break
+            self._waiting += piece
+        taken = [pair for pair in self._waiting[:limit] if pair[0] < last]
+        del self._waiting[: len(taken)]
+        return taken
+
+
+def hash_history(database: Database, revision: int) -> KVHash:
+    """Raises CommandFailed for a revision that doesn't exist any more, or not yet."""
+    compacted = database.get(META, SCHEDULED_COMPACT_REVISION)
+    compact_revision = main_of(compacted) if compacted else -1
+    newest = next((main_of(place) for place, _ in database.newest_first(KEY)), 1)
+    newest = max(newest, compact_revision, 1)
+    if revision > newest:
+        raise CommandFailed(errors.FutureRev.message.removeprefix("etcdserver: "))
+    if 0 < revision < compact_revision:
+        raise CommandFailed(errors.Compacted.message.removeprefix("etcdserver: "))
+    revision = revision or newest
+    scan = HashScan(
+        Records(database),  # type: ignore[arg-type]
+        revision,
+        compact_revision,
+        Live(database, revision),
+        STEP_RECORDS,
+        Live(database, compact_revision),
+    )
+    while not scan.step():
+        pass
+    return scan.result()
+
+
+class Live:
+    """Selects the records that were the value of their key at a revision."""
+
+    def __init__(self, database: Database, revision: int) -> None:
+        bound = bound_after(revision)
+        self._newest: dict[bytes, bytes] = {}
+        for pairs in database.items(KEY):
+            for place, record in pairs:
+                if place >= bound:
+                    return
+                self._newest[decode_kv(record).key] = place
+
+    def __call__(self, pairs: list[Pair]) -> list[Pair]:
+        newest = self._newest
+        return [
+            pair
+            for pair in pairs
+            if newest.get(decode_kv(pair[1]).key) == pair[0] and not is_tombstone(pair[0])
+        ]
+
+
+# -- migrate
+
+
+@click.command(
+    "migrate",
+    cls=UtlCommand,
+    arguments=" ",
+    help="Convert a stopped member's data directory for etcd, or back. Its identity and data stay.",
+)
+@click.option(
+    "--to",
+    "program",
+    required=True,
+    type=click.Choice(("etcd", "keydeck")),
+    help="the program",
+)
+@click.option("--data-dir", required=True, help="the member's data directory")
+@click.option("--wal-dir", default="", help="a log directory outside of it")
+@click.option("--quota-backend-bytes", type=INTEGER, default=0, help="as for kvserver")
+@click.option("--max-learners", type=INTEGER, default=1, help="as for kvserver")
+@click.option(
+    "--v2-deprecation",
+    type=click.Choice(("write-only", "write-only-drop-data")),
+    default="write-only",
+    help="whether keys of the v2 API may get lost",
+)
+@click.pass_obj
+def migrate(
+    settings: UtlSettings,
+    arguments: tuple[str, ...],
+    program: str,
+    data_dir: str,
+    wal_dir: str,
+    quota_backend_bytes: int,
+    max_learners: int,
+    v2_deprecation: str,
+) -> None:
+    quota_bytes = quota_backend_bytes or QUOTA_BYTES_DEFAULT
+    limits = Limits(quota_bytes, max_learners, drops_v2_keys=v2_deprecation != "write-only")
+    fs, layout = RealFileSystem(), DataDir.at(data_dir, wal_dir)
+    with locked(layout, settings.timeout):
+        if holds_etcd_database(fs, layout) == (program == "etcd"):
+            print(f"{data_dir} is already in the format of {program}.")
+        elif program == "etcd":
+            version = to_etcd(fs, layout, limits)
+            release = f"etcd {version.removesuffix('.0')}" if version else "etcd"
+            print(f"Converted. Start {release} with --data-dir {data_dir}")
+        else:
+            from_etcd(fs, layout, limits, SystemClock().monotonic)
+            print(f"Converted. Start kvserver with --data-dir {data_dir}")

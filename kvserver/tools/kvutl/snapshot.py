@@ -1,0 +1,159 @@
+"""`kvutl snapshot save`, `status`, `restore` and `verify` (spec/tools.md §3)."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import click
+
+from kvserver.config.complete import parse_initial_cluster
+from kvserver.config.values import parse_urls
+from kvserver.storage.bbolt.backup_file import open_backup
+from kvserver.storage.bbolt.digest import open_snapshot_file
+from kvserver.storage.bbolt.importer import Bump
+from kvserver.storage.bbolt.restore import NewCluster, RestoreRefused
+from kvserver.storage.bbolt.restore import restore as restore_files
+from kvserver.storage.bbolt.status import image_status
+from kvserver.storage.datadir import DataDir
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch
+from kvserver.tools.cli.printing import human_size
+from kvserver.tools.kvctl.snapshot import save
+from kvserver.tools.kvutl.check import check_records
+from kvserver.tools.kvutl.commands import UtlGroup, UtlSettings, one_file, output
+from kvserver.tools.kvutl.database import open_database
+
+BUMP_MAX = 2**62
+
+
+@click.group("snapshot", cls=UtlGroup, help="Save, check and restore backups.")
+def snapshot() -> None:
+    pass
+
+
+snapshot.add_command(save)
+
+
+@snapshot.command(
+    "status", arguments="<file>", help="Print hash, revision, keys and size of a backup."
+)
+@click.pass_obj
+def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
+    path = one_file(arguments, "snapshot status")
+    out = output(settings)
+    if not os.path.exists(path):
+        raise CommandFailed(f"stat {path}: no such file or directory")
+    with open_backup(path, needs_digest=False) as contents:
+        found = image_status(contents)
+    row = (
+        f"{found.hash:x}",
+        str(found.revision),
+        str(found.total_keys),
+        human_size(found.total_bytes),
+        found.version,
+    )
+    out.show(
+        [", ".join(row)],
+        data={
+            "hash": found.hash,
+            "revision": found.revision,
+            "totalKey": found.total_keys,
+            "totalSize": found.total_bytes,
+            "version": found.version,
+        },
+        fields=[
+            f'"Hash" : {found.hash}',
+            f'"Revision" : {found.revision}',
+            f'"Keys" : {found.total_keys}',
+            f'"Size" : {found.total_bytes}',
+            f'"Version" : {found.version}',
+        ],
+        table=[("hash", "revision", "total keys", "total size", "version"), row],
+    )
+
+
+@snapshot.command(
+    "verify",
+    arguments="<file>",
+    help="Read a whole backup and check the digest, every page and every record.",
+)
+@click.pass_obj
+def verify(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
+    path = one_file(arguments, "snapshot verify")
+    with open_snapshot_file(path) as file:
+        file.verify_digest()
+        file.image.check()
+        revision = image_status(file.image).revision
+    with open_database(path) as database:
+        for problem in check_records(database):
+            raise CommandFailed(f"{path}: {problem}")
+    print(f"{path} is complete and can be restored, up to revision {revision}")
+
+
+@snapshot.command("restore", arguments="<file>", help="Make a data directory of a backup.")
+@click.option("--data-dir", default="", help="where to restore to (default NAME.etcd)")
+@click.option("--wal-dir", default="", help="a log directory outside of the data directory")
+@click.option("--name", default="default", help="this member's name")
+@click.option("--initial-cluster", default="default=http://localhost:2380", help="NAME=URL,…")
+@click.option("--initial-cluster-token", default="etcd-cluster", help="the new cluster's token")
+@click.option("--initial-advertise-peer-urls", default="http://localhost:2380", help="URL,…")
+@Switch.option("--skip-hash-check", help="for a file copied from a data directory")
+@click.option("--bump-revision", type=INTEGER, default=0, help="go on so many revisions later")
+@Switch.option("--mark-compacted", help="all revisions before; with --bump-revision")
+@click.option("--initial-memory-map-size", type=INTEGER, default=0, hidden=True)
+@click.pass_obj
+def restore(
+    settings: UtlSettings,
+    arguments: tuple[str, ...],
+    data_dir: str,
+    wal_dir: str,
+    name: str,
+    initial_cluster: str,
+    initial_cluster_token: str,
+    initial_advertise_peer_urls: str,
+    skip_hash_check: bool,
+    bump_revision: int,
+    mark_compacted: bool,
+    initial_memory_map_size: int,
+) -> None:
+    path = one_file(arguments, "snapshot restore")
+    root = data_dir or f"{name}.etcd"
+    cluster = new_cluster(name, initial_cluster, initial_cluster_token, initial_advertise_peer_urls)
+    restore_files(
+        RealFileSystem(),
+        path,
+        DataDir.at(root, wal_dir),
+        cluster,
+        skip_hash_check=skip_hash_check,
+        bump=bump_of(bump_revision, is_marked=mark_compacted),
+    )
+    print(f"restored {path} to {root}", file=sys.stderr)
+
+
+def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: str) -> NewCluster:
+    """Raises RestoreRefused, and ValueError for malformed options."""
+    peers = parse_initial_cluster(initial_cluster)
+    advertised = parse_urls(advertised_urls)
+    if name not in peers:
+        raise RestoreRefused(
+            f'couldn\'t find local name "{name}" in the initial cluster configuration'
+        )
+    own = peers[name]
+    if sorted(own) != sorted(advertised):
+        raise RestoreRefused(
+            f"--initial-cluster has {name}={','.join(own)} but missing from "
+            f"--initial-advertise-peer-urls={','.join(advertised)}"
+        )
+    urls = [url for of_member in peers.values() for url in of_member]
+    if len(set(urls)) != len(urls):
+        raise RestoreRefused("--initial-cluster has the same URL twice")
+    return NewCluster(name, peers, token)
+
+
+def bump_of(revisions: int, *, is_marked: bool) -> Bump | None:
+    if bool(revisions) != is_marked:
+        raise CommandFailed("--mark-compacted required if --bump-revision, and the other way round")
+    if not 0 <= revisions <= BUMP_MAX:
+        raise CommandFailed(f"--bump-revision must be between 1 and {BUMP_MAX}")
+    return Bump(revisions) if revisions else None

@@ -1,0 +1,362 @@
+"""Creates the Kubernetes objects of a cluster from its spec. Pure functions."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from base64 import b64encode
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kvserver.tools.operator.spec import BackupTarget, ClusterSpec
+
+Manifest = dict[str, Any]
+
+CLUSTER = "keydeck.dev/cluster"
+"""Label of every object of a cluster: the cluster's name."""
+JOINED = "keydeck.dev/joined"
+"""Label of a volume whose member has been in the member list."""
+RETIRED = "keydeck.dev/retired"
+"""Label of a volume that a recovery has replaced."""
+VOTER = "keydeck.dev/voter"
+"""Label of pods that clients are sent to."""
+REVISION = "keydeck.dev/revision"
+"""Annotation of a pod: the revision of its template."""
+FORCED = "keydeck.dev/force-new-cluster"
+"""Annotation of a pod that was started with that flag."""
+LAST_IMAGE = "keydeck.dev/last-image"
+"""Annotation of a volume: the image that has written it."""
+
+DATA = "/var/lib/etcd"
+CERTIFICATES = "/etc/etcd/tls"
+BACKUPS = "/backups"
+USER = 65532
+CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
+PLACEHOLDER = "member"
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """How a member starts. Only a member without data looks at the first two."""
+
+    initial_cluster: Mapping[str, str]
+    """Peer URLs by name."""
+    is_new_cluster: bool = False
+    forces_new_cluster: bool = False
+    converts_to_etcd: bool = False
+    """Whether Keydeck wrote the data and real etcd is to read it now."""
+
+
+def revision(spec: ClusterSpec) -> str:
+    """A hash of everything that a member's pod is made of, except its name."""
+    template = pod(spec, PLACEHOLDER, Start({}), "")
+    return hashlib.sha256(json.dumps(template, sort_keys=True).encode()).hexdigest()[:10]
+
+
+def volume(spec: ClusterSpec, name: str) -> Manifest:
+    """The place of a member: a claim, or an empty ConfigMap if the pod keeps the data itself."""
+    if not spec.is_durable:
+        return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": _meta(spec, name)}
+    claim: Manifest = {
+        "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": spec.storage_size}},
+    }
+    if spec.storage_class is not None:
+        claim["storageClassName"] = spec.storage_class
+    metadata = _meta(spec, name, is_owned=spec.deletes_volumes)
+    return {
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": metadata,
+        "spec": claim,
+    }
+
+
+def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> Manifest:
+    template = spec.pod_template
+    metadata = _meta(spec, name)
+    metadata["labels"] = {**template.get("labels", {}), **metadata["labels"]}
+    metadata["annotations"] = {**template.get("annotations", {}), REVISION: template_revision}
+    if start.forces_new_cluster:
+        metadata["annotations"][FORCED] = "true"
+    data: Manifest = {"persistentVolumeClaim": {"claimName": name}}
+    volumes = [
+        {"name": "data", **(data if spec.is_durable else {"emptyDir": {"medium": "Memory"}})}
+    ]
+    if spec.has_tls:
+        secret = {"secretName": certificate_name(name), "defaultMode": 0o440}
+        volumes.append({"name": "tls", "secret": secret})
+    volumes.append({"name": "tmp", "emptyDir": {}})
+    before = []
+    if start.converts_to_etcd:
+        command = ["kvutl", "migrate", "--to", "etcd", "--data-dir", f"{DATA}/data"]
+        before.append(_container("convert", spec.tools_image, command))
+    if start.is_new_cluster and spec.restore is not None:
+        volumes.append(backup_volume(spec.restore.place))
+        before.append(_restore(spec, name, start))
+    for container in before:
+        container["imagePullPolicy"] = spec.image_pull_policy
+    passed = {
+        key: template[key]
+        for key in (
+            "affinity",
+            "imagePullSecrets",
+            "nodeSelector",
+            "priorityClassName",
+            "tolerations",
+            "topologySpreadConstraints",
+        )
+        if key in template
+    }
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata,
+        "spec": {
+            "affinity": _apart(spec),
+            **passed,
+            "hostname": name,
+            "subdomain": spec.name,
+            "restartPolicy": "Always",
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "terminationGracePeriodSeconds": 30,
+            "securityContext": POD_SECURITY,
+            "initContainers": before,
+            "containers": [_server(spec, name, start)],
+            "volumes": volumes,
+        },
+    }
+
+
+POD_SECURITY: Manifest = {
+    "runAsNonRoot": True,
+    "runAsUser": USER,
+    "runAsGroup": USER,
+    "fsGroup": USER,
+    "fsGroupChangePolicy": "OnRootMismatch",
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+
+
+def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> Manifest:
+    return {
+        "name": name,
+        "image": image,
+        "command": command,
+        "volumeMounts": [
+            {"name": "data", "mountPath": DATA},
+            {"name": "tmp", "mountPath": "/tmp"},
+            *mounts,
+        ],
+        "securityContext": {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "capabilities": {"drop": ["ALL"]},
+        },
+    }
+
+
+def _restore(spec: ClusterSpec, name: str, start: Start) -> Manifest:
+    """Fills the first member's volume from a backup, unless it has data already."""
+    assert spec.restore is not None
+    flags = [
+        f"--name={name}",
+        f"--initial-cluster={_initial_cluster(start)}",
+        f"--initial-advertise-peer-urls={spec.peer_url(name)}",
+        f"--initial-cluster-token={spec.uid}",
+    ]
+    if spec.restore.bump_revision:
+        flags += [f"--bump-revision={spec.restore.bump_revision}", "--mark-compacted"]
+    script = (
+        f"[ -d {DATA}/data ] && exit; rm -rf {DATA}/new\n"
+        'if [ -n "$S3_BUCKET" ]; then '
+        'python -P -m kvserver.tools.operator.s3 get "${1##*/}" "$1"; fi\n'
+        f'kvutl snapshot restore "$@" --data-dir {DATA}/new && mv {DATA}/new {DATA}/data'
+    )
+    file = f"{BACKUPS}/{spec.restore.file}"
+    container = _container(
+        "restore",
+        spec.tools_image,
+        ["sh", "-ec", script, "restore", file, *flags],
+        {"name": "backups", "mountPath": BACKUPS},
+    )
+    return {**container, "env": backup_environment(spec.restore.place)}
+
+
+def backup_volume(place: BackupTarget) -> Manifest:
+    """Backups go through a temporary volume on their way to and from S3."""
+    if place.claim:
+        return {"name": "backups", "persistentVolumeClaim": {"claimName": place.claim}}
+    return {"name": "backups", "emptyDir": {}}
+
+
+def backup_environment(place: BackupTarget) -> list[Manifest]:
+    """The variables that `s3.py` reads."""
+    known = {f"S3_{name.upper()}": value for name, value in place.s3.items() if name != "secret"}
+    variables: list[Manifest] = [{"name": "S3_BUCKET", "value": ""}] if not known else []
+    variables += [{"name": name, "value": value} for name, value in known.items()]
+    for name, key in (("AWS_ACCESS_KEY_ID", "accessKey"), ("AWS_SECRET_ACCESS_KEY", "secretKey")):
+        if place.s3:
+            secret = {"name": place.s3["secret"], "key": key}
+            variables.append({"name": name, "valueFrom": {"secretKeyRef": secret}})
+    return variables
+
+
+def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
+    flags = {
+        **spec.options,
+        "name": name,
+        "data-dir": f"{DATA}/data",
+        "listen-client-urls": f"{spec.scheme}://0.0.0.0:{CLIENT_PORT}",
+        "listen-peer-urls": f"{spec.scheme}://0.0.0.0:{PEER_PORT}",
+        "listen-metrics-urls": f"http://0.0.0.0:{METRICS_PORT}",
+        "advertise-client-urls": f"{spec.scheme}://{spec.host(name)}:{CLIENT_PORT}",
+        "initial-advertise-peer-urls": spec.peer_url(name),
+        "initial-cluster": _initial_cluster(start),
+        "initial-cluster-state": "new" if start.is_new_cluster else "existing",
+        "initial-cluster-token": spec.uid,
+    }
+    mounts = []
+    if spec.has_tls:
+        mounts.append({"name": "tls", "mountPath": CERTIFICATES, "readOnly": True})
+        for prefix in ("", "peer-"):
+            flags[f"{prefix}cert-file"] = f"{CERTIFICATES}/tls.crt"
+            flags[f"{prefix}key-file"] = f"{CERTIFICATES}/tls.key"
+            flags[f"{prefix}trusted-ca-file"] = f"{CERTIFICATES}/ca.crt"
+            flags[f"{prefix}client-cert-auth"] = "true"
+    if start.forces_new_cluster:
+        flags["force-new-cluster"] = "true"
+    command = ["etcd", *(f"--{flag}={value}" for flag, value in flags.items())]
+    alive = _probe("/health?serializable=true&exclude=NOSPACE&exclude=CORRUPT")
+    return {
+        **_container("etcd", spec.image, command, *mounts),
+        "imagePullPolicy": spec.image_pull_policy,
+        "env": _client_environment(spec),
+        "ports": [
+            {"name": "client", "containerPort": CLIENT_PORT},
+            {"name": "peer", "containerPort": PEER_PORT},
+            {"name": "metrics", "containerPort": METRICS_PORT},
+        ],
+        "resources": spec.pod_template.get("resources", {}),
+        "startupProbe": {**alive, "periodSeconds": 5, "failureThreshold": 120},
+        "livenessProbe": {**alive, "periodSeconds": 10, "failureThreshold": 6},
+        "readinessProbe": {**_probe("/health?exclude=NOSPACE"), "periodSeconds": 5},
+    }
+
+
+def _client_environment(spec: ClusterSpec) -> list[Manifest]:
+    """So that `kubectl exec POD -- etcdctl get KEY` works without flags."""
+    variables = {"ETCDCTL_ENDPOINTS": f"{spec.scheme}://127.0.0.1:{CLIENT_PORT}"}
+    if spec.has_tls:
+        variables["ETCDCTL_CACERT"] = f"{CERTIFICATES}/ca.crt"
+        variables["ETCDCTL_CERT"] = f"{CERTIFICATES}/tls.crt"
+        variables["ETCDCTL_KEY"] = f"{CERTIFICATES}/tls.key"
+    return [{"name": name, "value": value} for name, value in variables.items()]
+
+
+def _probe(path: str) -> Manifest:
+    return {"httpGet": {"path": path, "port": METRICS_PORT}, "timeoutSeconds": 5}
+
+
+def _initial_cluster(start: Start) -> str:
+    return ",".join(f"{name}={url}" for name, url in sorted(start.initial_cluster.items()))
+
+
+def _apart(spec: ClusterSpec) -> Manifest:
+    """Members go to different nodes and zones if there are enough (R9)."""
+    selector = {"matchLabels": {CLUSTER: spec.name}}
+    return {
+        "podAntiAffinity": {
+            "preferredDuringSchedulingIgnoredDuringExecution": [
+                {
+                    "weight": weight,
+                    "podAffinityTerm": {"labelSelector": selector, "topologyKey": key},
+                }
+                for weight, key in (
+                    (100, "kubernetes.io/hostname"),
+                    (50, "topology.kubernetes.io/zone"),
+                )
+            ]
+        }
+    }
+
+
+def shared_objects(spec: ClusterSpec) -> list[Manifest]:
+    """What the members have in common: the names of the pods, the clients' address, and a budget
+    that keeps the quorum while nodes are drained (R1, R9)."""
+    peers = {
+        "clusterIP": "None",
+        "publishNotReadyAddresses": True,
+        "selector": {CLUSTER: spec.name},
+        "ports": [_port("client", CLIENT_PORT), _port("peer", PEER_PORT)],
+    }
+    clients = {
+        "selector": {CLUSTER: spec.name, VOTER: "true"},
+        "ports": [_port("client", CLIENT_PORT)],
+    }
+    budget = {
+        "maxUnavailable": 1,
+        "selector": {"matchLabels": {CLUSTER: spec.name}},
+    }
+    return [
+        _object(spec, "v1", "Service", spec.name, peers),
+        _object(spec, "v1", "Service", f"{spec.name}-client", clients),
+        _object(spec, "policy/v1", "PodDisruptionBudget", spec.name, budget),
+    ]
+
+
+def certificate_name(member: str) -> str:
+    return f"{member}-tls"
+
+
+def member_hosts(spec: ClusterSpec, member: str) -> list[str]:
+    """The names in a member's certificate; its own come first, because peers look them up."""
+    hosts = [spec.host(member), spec.client_host]
+    full = [f"{host}.cluster.local" for host in hosts]
+    short = [f"{spec.name}-client", f"{spec.name}-client.{spec.namespace}"]
+    return [*hosts, *full, *short, "localhost", "127.0.0.1", "::1"]
+
+
+def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
+    data = {key: b64encode(value).decode() for key, value in content.items()}
+    metadata = _meta(spec, name)
+    return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
+
+
+def issued_certificate(
+    spec: ClusterSpec, name: str, common_name: str, hosts: Iterable[str]
+) -> Manifest:
+    """A request to cert-manager, which writes the Secret `name`."""
+    names = list(hosts)
+    wanted = {
+        "secretName": name,
+        "commonName": common_name[:64],
+        "dnsNames": [host for host in names if ":" not in host and not host[0].isdigit()],
+        "ipAddresses": [host for host in names if ":" in host or host[0].isdigit()],
+        "usages": ["server auth", "client auth", "digital signature"],
+        "issuerRef": dict(spec.issuer or {}),
+    }
+    return _object(spec, "cert-manager.io/v1", "Certificate", name, wanted)
+
+
+def _port(name: str, number: int) -> Manifest:
+    return {"name": name, "port": number, "targetPort": number}
+
+
+def _object(spec: ClusterSpec, version: str, kind: str, name: str, content: Manifest) -> Manifest:
+    return {"apiVersion": version, "kind": kind, "metadata": _meta(spec, name), "spec": content}
+
+
+def _meta(spec: ClusterSpec, name: str, *, is_owned: bool = True) -> Manifest:
+    labels = {
+        CLUSTER: spec.name,
+        "app.kubernetes.io/name": "etcd",
+        "app.kubernetes.io/instance": spec.name,
+        "app.kubernetes.io/managed-by": "keydeck-operator",
+    }
+    metadata: Manifest = {"name": name, "namespace": spec.namespace, "labels": labels}
+    if is_owned:
+        metadata["ownerReferences"] = [dict(spec.owner)]
+    return metadata

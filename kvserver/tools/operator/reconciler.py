@@ -1,0 +1,367 @@
+"""Brings one cluster a step closer to its spec: observe, `plan`, act, report."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from lightkube import ApiError, Client
+from lightkube.resources.core_v1 import Pod
+
+from kvserver.client import CallFailed
+from kvserver.errors import Code
+from kvserver.kubernetes.quantity import whole
+from kvserver.observability.logs import Logger
+from kvserver.platform.clock import Clock
+from kvserver.tools.operator import manifests, steps
+from kvserver.tools.operator.backups import is_fresh
+from kvserver.tools.operator.certificates import Pair, issue, new_authority, renewal_due
+from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE, RETIRED, VOTER, Start
+from kvserver.tools.operator.members import Members, Report, version_of
+from kvserver.tools.operator.objects import (
+    EtcdBackup,
+    EtcdCluster,
+    Objects,
+    address_of,
+    instances,
+    is_unschedulable,
+    is_voter,
+)
+from kvserver.tools.operator.plan import plan
+from kvserver.tools.operator.spec import ClusterSpec, downgrade_target, refused_release
+from kvserver.tools.operator.state import ClusterState, Member
+from kvserver.tools.operator.status import new_status, unhealthy_since
+from kvserver.tools.operator.steps import Step, Wait
+
+SELECTED_NODE = "volume.kubernetes.io/selected-node"
+"""Kubernetes' annotation of volumes that belong to a node."""
+BUSY_SECONDS, IDLE_SECONDS = 1.0, 15.0
+NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
+"""Without vowels, so that names don't contain words."""
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """Settings of the operator, which are the same for all clusters."""
+
+    tools_image: str
+    """The operator's own image."""
+    certificate_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    state: ClusterState
+    report: Report | None
+    pods: Mapping[str, Pod]
+    volumes: Mapping[str, Any]
+
+
+class Reconciler:
+    """Looks after one EtcdCluster. Used by one thread."""
+
+    def __init__(
+        self, client: Client, namespace: str, settings: Settings, clock: Clock, log: Logger
+    ) -> None:
+        self._objects = Objects(client, namespace, clock)
+        self._settings = settings
+        self._clock = clock
+        self._log = log
+        self._members: Members | None = None
+        self._members_key: object = None
+        self._last_step = ""
+        self._applied: list[manifests.Manifest] = []
+        self._apply_again = 0.0
+        """Monotonic time. Until then the objects in `_applied` are left alone."""
+
+    def close(self) -> None:
+        if self._members is not None:
+            self._members.close()
+
+    def reconcile(self, cluster: Mapping[str, Any]) -> float:
+        """Take one step. Returns the seconds after which to look again.
+
+        Raises lightkube's `ApiError` and `CallFailed`; then try again.
+        """
+        spec = ClusterSpec.parse(cluster, self._settings.tools_image)
+        last = cluster.get("status") or {}
+        if not spec.is_paused:
+            self._prepare(spec)
+        seen = self._observe(spec, last)
+        step = plan(seen.state)
+        self._log.debug("step", cluster=spec.name, step=repr(step))
+        if not isinstance(step, Wait) and type(step) is not Step:
+            self._do(spec, seen, step)
+        if not spec.is_paused:
+            self._follow_changes(spec, seen)
+        self._report(spec, cluster, last, seen, step)
+        return IDLE_SECONDS if type(step) is Step else BUSY_SECONDS
+
+    # Before the members
+
+    def _prepare(self, spec: ClusterSpec) -> None:
+        wanted = list(manifests.shared_objects(spec))
+        now = self._clock.monotonic()
+        if wanted != self._applied or now >= self._apply_again:
+            for manifest in wanted:
+                self._objects.apply(manifest)
+            self._applied, self._apply_again = wanted, now + IDLE_SECONDS
+        if spec.has_tls:
+            self._certify(spec, f"{spec.name}-client-tls", "client", [])
+
+    def _certify(self, spec: ClusterSpec, name: str, common_name: str, hosts: list[str]) -> None:
+        """Issue the certificate in Secret `name`, or renew it in time (R10)."""
+        if spec.issuer is not None:
+            self._objects.apply(manifests.issued_certificate(spec, name, common_name, hosts))
+            return
+        now = self._clock.wall()
+        found = self._objects.secret(name)
+        if found and not renewal_due(found["tls.crt"], now):
+            return
+        authority = self._authority(spec, now)
+        pair = issue(authority, common_name, hosts, now, self._settings.certificate_seconds)
+        content = {
+            "tls.crt": pair.certificate,
+            "tls.key": pair.key,
+            "ca.crt": authority.certificate,
+        }
+        self._objects.apply(manifests.secret(spec, name, content, "kubernetes.io/tls"))
+
+    def _authority(self, spec: ClusterSpec, now: float) -> Pair:
+        name = f"{spec.name}-ca"
+        found = self._objects.secret(name)
+        if not found:
+            pair = new_authority(spec.name, now)
+            content = {"tls.crt": pair.certificate, "tls.key": pair.key}
+            self._objects.create(manifests.secret(spec, name, content, "kubernetes.io/tls"))
+            found = self._objects.secret(name)  # another operator's may have been first
+        return Pair(found["tls.crt"], found["tls.key"])
+
+    # Observing
+
+    def _observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> Observation:
+        pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
+        report = self._ask_members(spec, pods)
+        stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
+        now = self._clock.wall()
+        members: tuple[Member, ...] | None = None
+        version = ""
+        if report is not None:
+            since = unhealthy_since(last)
+            members = tuple(
+                Member(
+                    id=member.id,
+                    name=member.name,
+                    is_learner=member.is_learner,
+                    is_healthy=(is_healthy := bool(member.status and member.status.leader))
+                    and not member.is_corrupt,
+                    has_caught_up=report.has_caught_up(member),
+                    is_corrupt=member.is_corrupt,
+                    unhealthy_since=None
+                    if is_healthy and not member.is_corrupt
+                    else since.get(member.name, now),
+                )
+                for member in report.members
+            )
+            version = version_of(report.members)
+        has_password = bool(self._root_password(spec))
+        downgrade = downgrade_target(version, spec.release) if version else ""
+        announced = (
+            {m.status.downgrades_to for m in report.members if m.status} if report else set()
+        )
+        recovered_from = last.get("recoveredFrom") or ""
+        state = ClusterState(
+            now=now,
+            replicas=spec.replicas,
+            revision=manifests.revision(spec),
+            new_name=f"{spec.name}-{new_suffix()}",
+            is_formed=bool(last.get("formed"))
+            or any(JOINED in (volume.metadata.labels or {}) for volume in volumes.values()),
+            instances=instances(spec, pods, volumes, stranded),
+            members=members,
+            leader=report.leader if report else 0,
+            is_paused=spec.is_paused,
+            is_durable=spec.is_durable,
+            replace_after_seconds=spec.replace_after_seconds,
+            recover_from=spec.recover_from,
+            recovered_from=recovered_from if spec.recover_from else "",
+            change_refused=refused_release(version, spec.release) if version else "",
+            downgrade_to="" if downgrade in announced else downgrade,
+            is_full=report is not None and report.is_full,
+            can_free_space=report is not None and report.can_free_space(spec.quota_bytes),
+            missing=""
+            if has_password or not spec.root_secret
+            else f"Secret {spec.root_secret} has no password for user root",
+            wants_auth=has_password and report is not None and not report.has_auth,
+        )
+        return Observation(state, report, pods, volumes)
+
+    def _ask_members(self, spec: ClusterSpec, pods: Mapping[str, Pod]) -> Report | None:
+        """None if no quorum answers."""
+        addresses = {name: address for name, pod in pods.items() if (address := address_of(pod))}
+        if not addresses:
+            return None
+        tls = self._objects.secret(f"{spec.name}-client-tls") if spec.has_tls else {}
+        if spec.has_tls and not tls:
+            return None  # cert-manager hasn't issued it yet
+        password = self._root_password(spec)
+        key = (addresses, tls, password)
+        if self._members is None or key != self._members_key:
+            self.close()
+            self._members = Members(spec, addresses, tls, password)
+            self._members_key = key
+        try:
+            return self._members.report()
+        except CallFailed as error:
+            if error.code in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT):
+                raise
+            self._log.debug("no quorum answers", cluster=spec.name, error=error.message)
+            return None
+
+    def _root_password(self, spec: ClusterSpec) -> str:
+        if not spec.root_secret:
+            return ""
+        return self._objects.secret(spec.root_secret).get("password", b"").decode()
+
+    def _is_stranded(self, pod: Pod, volume: Any) -> bool:
+        """Whether its volume is on a node that is gone, so that it can run nowhere (R6)."""
+        if volume is None or not is_unschedulable(pod):
+            return False
+        node = (volume.metadata.annotations or {}).get(SELECTED_NODE, "")
+        return bool(node) and self._objects.is_node_gone(node)
+
+    # Acting
+
+    def _do(self, spec: ClusterSpec, seen: Observation, step: Step) -> None:
+        objects = self._objects
+        match step:
+            case steps.CreateVolume(name):
+                objects.create(manifests.volume(spec, name))
+            case steps.StartPod(name):
+                self._start_pod(spec, seen, step)
+            case steps.StopPod(name):
+                objects.delete(Pod, name)
+            case steps.DeleteVolume(name):
+                objects.delete_volume(spec, name)
+            case steps.NoteFormed(name) | steps.NoteJoined(name):
+                objects.label_volume(spec, name, {JOINED: "true"})
+            case steps.NoteRecovered(name):
+                for other in seen.volumes:
+                    if other != name:
+                        objects.label_volume(spec, other, {RETIRED: "true"})
+            case _:
+                self._change_members(spec, seen, step)
+
+    def _change_members(self, spec: ClusterSpec, seen: Observation, step: Step) -> None:
+        members, report = self._members, seen.report
+        assert members is not None and report is not None
+        leader = next((one.name for one in report.members if one.id == report.leader), "")
+        match step:
+            case steps.AddLearner(name):
+                members.add_learner(spec.peer_url(name))
+            case steps.Promote(_, member_id):
+                members.promote(member_id)
+            case steps.RemoveMember(_, member_id):
+                members.remove(member_id)
+            case steps.MoveLeader(member_id):
+                members.move_leader(leader, member_id)
+            case steps.AnnounceDowngrade(version):
+                members.announce_downgrade(version)
+            case steps.EnableAuth():
+                members.enable_auth()
+                self._members_key = None  # calls need a token from now on
+            case steps.FreeSpace():
+                members.free_space(leader, spec.quota_bytes)
+            case _:
+                raise AssertionError(step)
+
+    def _start_pod(self, spec: ClusterSpec, seen: Observation, step: steps.StartPod) -> None:
+        name = step.name
+        if spec.has_tls:
+            hosts = manifests.member_hosts(spec, name)
+            self._certify(spec, manifests.certificate_name(name), name, hosts)
+        known = [member.name for member in seen.report.members] if seen.report else []
+        if step.founds_cluster or step.forces_new_cluster:
+            known = []
+        cluster = {other: spec.peer_url(other) for other in {name, *known}}
+        last_image = (seen.volumes[name].metadata.annotations or {}).get(LAST_IMAGE, "")
+        start = Start(
+            cluster,
+            is_new_cluster=step.founds_cluster,
+            forces_new_cluster=step.forces_new_cluster,
+            converts_to_etcd="keydeck" in last_image and "keydeck" not in spec.image,
+        )
+        self._objects.create(manifests.pod(spec, name, start, seen.state.revision))
+        if last_image != spec.image:
+            self._objects.note_image(spec, name)
+
+    def _follow_changes(self, spec: ClusterSpec, seen: Observation) -> None:
+        """Applies changes that need no restart: the pods that get clients, certificates, larger
+        volumes."""
+        voters = {member.name for member in seen.state.voters if member.is_healthy}
+        for name, pod in seen.pods.items():
+            if seen.report is not None and is_voter(pod) != (name in voters):
+                self._label_voter(name, name in voters)
+            if spec.has_tls:
+                hosts = manifests.member_hosts(spec, name)
+                self._certify(spec, manifests.certificate_name(name), name, hosts)
+        for name, volume in seen.volumes.items():
+            if spec.is_durable and _is_smaller(volume, spec.storage_size):
+                try:
+                    self._objects.resize_volume(name, spec.storage_size)
+                except ApiError as error:  # not every storage class can
+                    self._log.warn("the volume isn't enlarged", volume=name, error=str(error))
+
+    def _label_voter(self, name: str, is_voting: bool) -> None:
+        try:
+            self._objects.label_pod(name, {VOTER: "true" if is_voting else None})
+        except ApiError as error:
+            if error.status.code != 404:  # it has just ended
+                raise
+
+    # Reporting
+
+    def _report(
+        self,
+        spec: ClusterSpec,
+        cluster: Mapping[str, Any],
+        last: Mapping[str, Any],
+        seen: Observation,
+        step: Step,
+    ) -> None:
+        state = seen.state
+        if isinstance(step, steps.NoteRecovered):
+            state = replace(state, recovered_from=step.name)
+        if isinstance(step, steps.NoteFormed):
+            state = replace(state, is_formed=True)
+        nodes = {
+            name: (pod.spec.nodeName if pod.spec else None) or "" for name, pod in seen.pods.items()
+        }
+        generation = cluster["metadata"].get("generation", 0)
+        fresh = self._has_fresh_backup(spec)
+        status = new_status(spec, generation, last, state, seen.report, nodes, step, fresh)
+        if status != last:
+            self._objects.set_status(EtcdCluster, spec.name, status)
+        if str(step) != self._last_step and type(step) is not Step:
+            is_problem = isinstance(step, Wait) and step.is_problem
+            if is_problem or not isinstance(step, Wait):
+                kind = "Warning" if is_problem else "Normal"
+                self._objects.record_event(cluster, type(step).__name__, str(step), kind)
+                self._log.info(str(step), cluster=spec.name)
+        self._last_step = str(step)
+
+    def _has_fresh_backup(self, spec: ClusterSpec) -> bool | None:
+        if spec.backup is None:
+            return None
+        scheduled = self._objects.list(EtcdBackup, {manifests.CLUSTER: spec.name})
+        return is_fresh(spec.backup.schedule, scheduled, self._clock.wall())
+
+
+def new_suffix() -> str:
+    return "".join(secrets.choice(NAME_CHARACTERS) for _ in range(5))
+
+
+def _is_smaller(volume: Any, size: str) -> bool:
+    return whole(volume.spec.resources.requests["storage"]) < whole(size)

@@ -1,0 +1,74 @@
+"""Copies backups to and from S3. As a program, it takes `put FILE` or `get NAME FILE`.
+
+The pods of backups and restores run it. The place is in the variables that `place` reads; the
+credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+import obstore
+from obstore.store import S3Store
+
+SCHEDULED = re.compile(r"-\d{8}-\d{4}\.db$")
+
+
+def place(environment: Mapping[str, str]) -> S3Store:
+    """S3_ENDPOINT (empty for Amazon's own), S3_BUCKET, S3_PREFIX, S3_REGION."""
+    endpoint = environment.get("S3_ENDPOINT", "")
+    other: Any = {"endpoint": endpoint} if endpoint else {}
+    return S3Store(
+        environment["S3_BUCKET"],
+        prefix=environment.get("S3_PREFIX") or None,
+        region=environment.get("S3_REGION") or "us-east-1",
+        client_options={"allow_http": endpoint.startswith("http://")},
+        **other,
+    )
+
+
+@click.group(help=__doc__)
+def main() -> None:
+    """The commands below."""
+
+
+@main.command(help="Store FILE under its name, then delete the oldest of a schedule.")
+@click.argument("file", type=click.Path(exists=True, path_type=Path))
+def put(file: Path) -> None:
+    """KEEP is the number of scheduled backups of CLUSTER that stay; empty for all."""
+    store = place(os.environ)
+    obstore.put(store, file.name, file)
+    keep, cluster = os.environ.get("KEEP", ""), os.environ.get("CLUSTER", "")
+    if keep:
+        for name in expired(
+            [found["path"] for found in store.list().collect()], cluster, int(keep)
+        ):
+            obstore.delete(store, name)
+
+
+def expired(names: list[str], cluster: str, keep: int) -> list[str]:
+    """Scheduled backups of this cluster but the newest ones."""
+    own = [
+        name
+        for name in names
+        if (found := SCHEDULED.search(name)) and name[: found.start()] == cluster
+    ]
+    return sorted(own, reverse=True)[keep:]
+
+
+@main.command(help="Write the backup NAME to FILE.")
+@click.argument("name")
+@click.argument("file", type=click.Path(path_type=Path))
+def get(name: str, file: Path) -> None:
+    with file.open("wb") as output:
+        for chunk in obstore.get(place(os.environ), name).stream():
+            output.write(chunk)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,323 @@
+"""A gRPC proxy for clients: `kvserver grpc-proxy start` (spec/cluster.md §10).
+
+Calls are passed on as bytes, with the client's token, unless the proxy has something to add: a
+namespace, the cache for serializable reads, combined watches and lease renewals, its own address in
+the member list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import platform
+import urllib.request
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import grpc.aio
+from google.protobuf import message_factory
+from google.protobuf.descriptor import MethodDescriptor
+
+from kvserver.apply.decoding import decode_request, decode_trusted
+from kvserver.errors import Code
+from kvserver.observability.metrics import CONTENT_TYPE, Registry
+from kvserver.platform.clock import SystemClock
+from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
+from kvserver.rpc.health import Health
+from kvserver.rpc.retries import READS
+from kvserver.tools.proxy.keepalives import PATH as KEEP_ALIVE
+from kvserver.tools.proxy.keepalives import KeepAlives
+from kvserver.tools.proxy.namespace import REQUESTS, RESPONSES, Namespace
+from kvserver.tools.proxy.read_cache import ReadCache
+from kvserver.tools.proxy.registration import Registration
+from kvserver.tools.proxy.upstream import (
+    MEMBER_LIST,
+    RANGE,
+    Member,
+    Upstream,
+    has_credentials,
+    metadata_of,
+    status_of,
+)
+from kvserver.tools.proxy.watches import PAUSE_SECONDS, WATCH, Watches
+from kvserver.transport import Call, HttpRequest, HttpResponse, Method, RpcError, Stream
+
+monotonic = SystemClock().monotonic
+SERVICES = [
+    service
+    for file in (rpc_pb2, lock_pb2, election_pb2)
+    for service in file.DESCRIPTOR.services_by_name.values()
+]
+REPEATABLE = READS | {"Authenticate"}
+"""They change no data, so another member may be asked as well."""
+OBSERVE = "/v3electionpb.Election/Observe"
+HEALTH_SECONDS_MAX = 5.0
+TEXT = {"Content-Type": "text/plain; charset=utf-8"}
+FetchMetrics = Callable[[str], bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Advertised:
+    """What the member list says of the proxies."""
+
+    url: str
+    registration: Registration | None = None
+
+
+class GrpcProxy:
+    """The methods and pages of the proxy. Owner: the event loop."""
+
+    def __init__(
+        self,
+        upstream: Upstream,
+        namespace: bytes,
+        advertised: Advertised,
+        request_bytes_max: int,
+        fetch_metrics: FetchMetrics,
+    ) -> None:
+        self._upstream = upstream
+        self._namespace = Namespace(namespace)
+        self._advertised = advertised
+        self._request_bytes_max = request_bytes_max
+        self._fetch_metrics = fetch_metrics
+        self._cache = ReadCache()
+        self._watches = Watches(upstream, self._namespace)
+        self._keep_alives = KeepAlives(upstream)
+        self._registry = self._make_registry()
+
+    # -- gRPC
+
+    def methods(self) -> Iterator[Method]:
+        special: dict[str, tuple[Any, Callable[..., Awaitable[Any]]]] = {
+            RANGE: ("unary", self._range),
+            MEMBER_LIST: ("unary", self._member_list),
+            WATCH: ("stream", self._watches.serve),
+            KEEP_ALIVE: ("stream", self._keep_alives.serve),
+            OBSERVE: ("stream", self._observe),
+        }
+        for service in SERVICES:
+            for method in service.methods:
+                path = f"/{service.full_name}/{method.name}"
+                is_stream = method.client_streaming or method.server_streaming
+                default = (
+                    ("stream", partial(self._stream, method=method))
+                    if is_stream
+                    else ("unary", partial(self._unary, method=method))
+                )
+                kind, handler = special.get(path, default)
+                yield Method(path, kind, _coroutine(handler), self._request_bytes_max)
+        yield from Health().methods()
+
+    async def _unary(self, call: Call, body: bytes, *, method: MethodDescriptor) -> bytes:
+        """Any method without a part of its own."""
+        body = self._enter(method, body)
+        self._forget_changed(method.name, body)
+        try:
+            answer = await self._ask(call, body, is_read=method.name in REPEATABLE)
+        finally:
+            # Once more: an answer from before the change may have been kept meanwhile.
+            self._forget_changed(method.name, body)
+        return self._leave(method, answer)
+
+    async def _ask(self, call: Call, body: bytes, *, is_read: bool) -> bytes:
+        metadata = metadata_of(call.metadata)
+        return await self._upstream.unary(call.method.path, body, metadata, is_repeatable=is_read)
+
+    async def _range(self, call: Call, body: bytes) -> bytes:
+        """Serializable reads may be answered from the cache."""
+        request = rpc_pb2.RangeRequest.FromString(body)
+        if self._namespace.prefix:
+            self._namespace.enter_range(request)
+            body = request.SerializeToString()
+        is_cacheable = request.serializable and not has_credentials(metadata_of(call.metadata))
+        if is_cacheable:
+            known = self._cache.get(body, monotonic())
+            if known is not None:
+                return known
+        answer = await self._ask(call, body, is_read=True)
+        if self._namespace.prefix:
+            response = rpc_pb2.RangeResponse.FromString(answer)
+            self._namespace.leave_keys(response.kvs)
+            answer = response.SerializeToString()
+        if is_cacheable:
+            self._cache.add(body, request, answer, monotonic())
+        return answer
+
+    def _forget_changed(self, name: str, body: bytes) -> None:
+        if name == "LeaseRevoke":
+            self._keep_alives.forget(rpc_pb2.LeaseRevokeRequest.FromString(body).ID)
+        if not len(self._cache):
+            return
+        if name == "Put":
+            self._cache.forget(rpc_pb2.PutRequest.FromString(body).key)
+        elif name == "DeleteRange":
+            request = rpc_pb2.DeleteRangeRequest.FromString(body)
+            self._cache.forget(request.key, request.range_end)
+        elif name == "Txn":
+            self._cache.forget_writes(decode_request(rpc_pb2.TxnRequest, body))
+        elif name in ("Compact", "LeaseRevoke", "AuthEnable"):
+            self._cache.clear()
+
+    async def _member_list(self, call: Call, body: bytes) -> bytes:
+        """The proxies in place of the members, so that clients that follow the list stay here."""
+        if not self._advertised.url:
+            return await self._ask(call, body, is_read=True)
+        registration = self._advertised.registration
+        members = await registration.members() if registration else []
+        own = rpc_pb2.Member(name=platform.node(), clientURLs=[self._advertised.url])
+        return rpc_pb2.MemberListResponse(members=members or [own]).SerializeToString()
+
+    async def _stream(self, stream: Stream, *, method: MethodDescriptor) -> None:
+        """A stream of responses to one request. It fails over until the first response, because
+        the parts of two members don't fit together."""
+        body = self._enter(method, await anext(stream, b""))
+        path, metadata = stream.method.path, metadata_of(stream.metadata)
+
+        async def begin(member: Member) -> tuple[Any, Any]:
+            call = member.channel.unary_stream(path)(body, metadata=metadata)
+            return call, await call.read()
+
+        call, answer = await self._upstream.call(begin, is_repeatable=True)
+        try:
+            while answer is not grpc.aio.EOF:
+                stream.send(self._leave(method, answer))
+                await stream.drain()
+                answer = await call.read()
+        except grpc.aio.AioRpcError as error:
+            raise status_of(error) from None
+        finally:
+            call.cancel()
+
+    async def _observe(self, stream: Stream) -> None:
+        """The method `Observe`. After a failover it continues with the current leader."""
+        request = election_pb2.LeaderRequest.FromString(await anext(stream, b""))
+        self._namespace.enter_name(request)
+        body, metadata = request.SerializeToString(), metadata_of(stream.metadata)
+        latest = None
+
+        async def relay(member: Member) -> None:
+            nonlocal latest
+            call = member.channel.unary_stream(OBSERVE)(body, metadata=metadata)
+            try:
+                async for answer in call:
+                    response = election_pb2.LeaderResponse.FromString(answer)
+                    self._namespace.leave_leader(response)
+                    if response.kv != latest:
+                        latest = response.kv
+                        stream.send(response.SerializeToString())
+                        await stream.drain()
+            finally:
+                call.cancel()
+
+        while True:
+            try:
+                return await self._upstream.call(relay, is_repeatable=True)
+            except RpcError as error:
+                if error.code != Code.UNAVAILABLE or latest is None:
+                    raise
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def _enter(self, method: MethodDescriptor, body: bytes) -> bytes:
+        return self._renamed(method.input_type, body, REQUESTS)
+
+    def _leave(self, method: MethodDescriptor, body: bytes) -> bytes:
+        return self._renamed(method.output_type, body, RESPONSES)
+
+    def _renamed(self, kind: Any, body: bytes, rules: Any) -> bytes:
+        """The message with its keys in or out of the namespace."""
+        message_type = message_factory.GetMessageClass(kind)
+        rename = rules.get(message_type) if self._namespace.prefix else None
+        if rename is None:
+            return body
+        if rules is REQUESTS:
+            message = decode_request(message_type, body)
+        else:
+            message, _ = decode_trusted(message_type, body)
+        rename(self._namespace, message)
+        return message.SerializeToString()
+
+    # -- HTTP
+
+    async def __call__(self, request: HttpRequest) -> HttpResponse:
+        """/health and /metrics of the cluster, /proxy/health and /proxy/metrics of the proxy."""
+        if request.path in ("/health", "/proxy/health"):
+            return await self._health()
+        if request.path == "/proxy/metrics":
+            return HttpResponse(200, {"Content-Type": CONTENT_TYPE}, self._registry.render())
+        if request.path == "/metrics":
+            try:
+                page = await self._upstream.call(self._metrics_of, is_repeatable=True)
+            except RpcError:
+                return HttpResponse(500, TEXT, b"Internal server error\n")
+            return HttpResponse(200, {"Content-Type": CONTENT_TYPE}, page)
+        return HttpResponse(404, TEXT, b"404 page not found\n")
+
+    async def _metrics_of(self, member: Member) -> bytes:
+        try:
+            return await asyncio.to_thread(self._fetch_metrics, str(member.endpoint))
+        except OSError as error:
+            raise RpcError(Code.UNAVAILABLE, str(error)) from None
+
+    async def _health(self) -> HttpResponse:
+        """Healthy if a member can read with the agreement of the cluster."""
+        read = rpc_pb2.RangeRequest(key=b"a").SerializeToString()
+        reason = ""
+        try:
+            async with asyncio.timeout(HEALTH_SECONDS_MAX):
+                await self._upstream.unary(RANGE, read, is_repeatable=True)
+        except TimeoutError:
+            reason = "GET ERROR:context deadline exceeded"
+        except RpcError as error:
+            if error.code != Code.PERMISSION_DENIED and "user name is empty" not in error.message:
+                reason = f"GET ERROR:{error.message}"
+        fields = {"health": str(not reason).lower(), "reason": reason}
+        text = json.dumps(fields, separators=(",", ":")).encode()
+        return HttpResponse(503 if reason else 200, TEXT, text)
+
+    def _make_registry(self) -> Registry:
+        """With the names that etcd's proxy has."""
+        registry = Registry()
+        for name, kind, text, read in (
+            ("cache_hits_total", "gauge", "cache hits", lambda: self._cache.hits),
+            ("cache_misses_total", "gauge", "cache misses", lambda: self._cache.misses),
+            ("cache_keys_total", "gauge", "keys/ranges cached", lambda: len(self._cache)),
+            (
+                "events_coalescing_total",
+                "counter",
+                "events coalescing",
+                lambda: self._watches.combined_events,
+            ),
+            (
+                "watchers_coalescing_total",
+                "gauge",
+                "current watchers coalescing",
+                lambda: self._watches.combined,
+            ),
+        ):
+            registry.single(
+                f"etcd_grpc_proxy_{name}",
+                kind,  # type: ignore[arg-type]
+                f"Total number of {text}",
+                read,
+            )
+        return registry
+
+
+def _coroutine(handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    """What `Method` recognizes as a coroutine function."""
+
+    async def handle(*arguments: Any) -> Any:
+        return await handler(*arguments)
+
+    return handle
+
+
+def fetch_metrics(url: str, context: Any) -> bytes:
+    """The metrics of a member. Blocks; raises OSError."""
+    with urllib.request.urlopen(
+        f"{url}/metrics", timeout=HEALTH_SECONDS_MAX, context=context
+    ) as response:
+        page: bytes = response.read()
+        return page

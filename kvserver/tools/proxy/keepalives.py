@@ -1,0 +1,60 @@
+"""Combines the renewals of a lease by many clients."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvserver.proto import rpc_pb2
+from kvserver.tools.proxy.upstream import Metadata, Upstream, has_credentials, metadata_of
+from kvserver.transport import Stream
+
+PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
+REUSE_SHARE = 0.1
+"""An answer is reused for this share of the TTL."""
+REUSE_SECONDS_MAX = 1.0
+PATIENCE_SECONDS = 2.0
+"""A renewal that takes longer is sent to the next member."""
+
+
+class KeepAlives:
+    """A member is asked once for renewals that come at nearly the same time."""
+
+    def __init__(self, upstream: Upstream) -> None:
+        self._upstream = upstream
+        self._answers: dict[tuple[int, Metadata], asyncio.Future[bytes]] = {}
+
+    async def serve(self, stream: Stream) -> None:
+        """The method `LeaseKeepAlive`."""
+        metadata = metadata_of(stream.metadata)
+        async for body in stream:
+            lease = rpc_pb2.LeaseKeepAliveRequest.FromString(body).ID
+            stream.send(await self.renew(lease, metadata))
+
+    async def renew(self, lease: int, metadata: Metadata) -> bytes:
+        """The answer of a member, perhaps to another client. Raises RpcError."""
+        place = (lease, metadata)
+        known = self._answers.get(place)
+        if known is not None:
+            return await asyncio.shield(known)
+        asked = self._answers[place] = asyncio.ensure_future(self._ask(lease, metadata))
+        asked.add_done_callback(lambda answer: self._keep(place, answer))
+        return await asyncio.shield(asked)
+
+    def forget(self, lease: int) -> None:
+        """It has been revoked: don't reuse answers."""
+        for place in [place for place in self._answers if place[0] == lease]:
+            del self._answers[place]
+
+    def _keep(self, place: tuple[int, Metadata], answer: asyncio.Future[bytes]) -> None:
+        seconds = 0.0
+        if not answer.cancelled() and answer.exception() is None and not has_credentials(place[1]):
+            ttl = rpc_pb2.LeaseKeepAliveResponse.FromString(answer.result()).TTL
+            seconds = min(max(ttl, 0) * REUSE_SHARE, REUSE_SECONDS_MAX)
+        asyncio.get_running_loop().call_later(seconds, self._answers.pop, place, None)
+
+    async def _ask(self, lease: int, metadata: Metadata) -> bytes:
+        """A stream of one request and one response is the same as a unary call."""
+        request = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
+        return await self._upstream.unary(
+            PATH, request, metadata, is_repeatable=True, patience_seconds=PATIENCE_SECONDS
+        )

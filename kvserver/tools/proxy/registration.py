@@ -1,0 +1,79 @@
+"""Registers a gRPC proxy in the cluster and finds the others, with etcd's keys and values."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import platform
+
+from kvserver.errors import Code
+from kvserver.observability.logs import Logger
+from kvserver.proto import rpc_pb2
+from kvserver.tools.proxy.upstream import NO_ANSWER, RANGE, Upstream
+from kvserver.transport import RpcError
+
+RETRY_SECONDS = 1.0
+GRANT = "/etcdserverpb.Lease/LeaseGrant"
+PUT = "/etcdserverpb.KV/Put"
+CALL_SECONDS_MAX = 5.0
+
+
+class Registration:
+    """The key `<prefix>/<address>`, which disappears `ttl_seconds` after the proxy has ended."""
+
+    def __init__(
+        self, upstream: Upstream, prefix: str, address: str, ttl_seconds: int, log: Logger
+    ) -> None:
+        self._upstream = upstream
+        self._prefix = f"{prefix}/".encode()
+        self._address = address
+        self._ttl_seconds = ttl_seconds
+        self._log = log
+
+    async def keep(self) -> None:
+        """Register again and again with a new lease, until cancelled."""
+        while True:
+            try:
+                await self._register()
+            except RpcError as error:
+                self._log.warn("failed to register the proxy", error=error.message)
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                await asyncio.sleep(self._ttl_seconds / 3)
+
+    async def _register(self) -> None:
+        grant = rpc_pb2.LeaseGrantRequest(TTL=self._ttl_seconds)
+        answer = await self._call(GRANT, grant.SerializeToString())
+        value = {
+            "Op": 0,
+            "Addr": self._address,
+            "Metadata": json.dumps({"name": platform.node()}, separators=(",", ":")),
+        }
+        put = rpc_pb2.PutRequest(
+            key=self._prefix + self._address.encode(),
+            value=json.dumps(value, separators=(",", ":")).encode(),
+            lease=rpc_pb2.LeaseGrantResponse.FromString(answer).ID,
+        )
+        await self._call(PUT, put.SerializeToString())
+
+    async def members(self) -> list[rpc_pb2.Member]:
+        """All registered proxies, as if they were members."""
+        request = rpc_pb2.RangeRequest(key=self._prefix, range_end=self._prefix[:-1] + b"0")
+        answer = await self._call(RANGE, request.SerializeToString())
+        found = []
+        for kv in rpc_pb2.RangeResponse.FromString(answer).kvs:
+            try:
+                value = json.loads(kv.value)
+                name = json.loads(value["Metadata"])["name"]
+                found.append(rpc_pb2.Member(name=name, clientURLs=[value["Addr"]]))
+            except (ValueError, KeyError, TypeError):
+                self._log.warn("a registered proxy is not readable", key=kv.key)
+        return found
+
+    async def _call(self, path: str, body: bytes) -> bytes:
+        """All calls may be repeated: an extra lease expires, and the value is always the same."""
+        try:
+            async with asyncio.timeout(CALL_SECONDS_MAX):
+                return await self._upstream.unary(path, body, is_repeatable=True)
+        except TimeoutError:
+            raise RpcError(Code.UNAVAILABLE, NO_ANSWER) from None

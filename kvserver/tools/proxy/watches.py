@@ -1,0 +1,352 @@
+"""Combines equal watches of many clients into one watch of a member.
+
+Watches are equal if range, options and credentials are. One of each kind is the live one: it has
+been told everything that happened so far. Every client first gets a watch of its own, so that a
+member checks its permission. That watch joins the live one when it has caught up. A client that
+reads too slowly leaves the live one in the same way, so it doesn't hold up the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from kvserver.errors import Code
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.tools.proxy.namespace import Namespace
+from kvserver.tools.proxy.upstream import Member, Metadata, Upstream, metadata_of
+from kvserver.transport import RpcError, Stream
+
+WATCH = "/etcdserverpb.Watch/Watch"
+NO_WATCH = -1
+"""The watch ID of a refusal and of an answer to a progress request."""
+PAUSE_SECONDS = 0.2
+PROGRESS_SECONDS_MAX = 5.0
+PERMANENT = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
+"""Permanent errors: after these, a broken watch isn't resumed."""
+NOT_RESUMED = "keydeck: the proxy can't resume a watch"
+Kind = tuple[bytes, Metadata]
+
+
+class Refused(Exception):
+    """The members don't serve this watch. The response says why."""
+
+    def __init__(self, response: rpc_pb2.WatchResponse) -> None:
+        super().__init__(response.cancel_reason)
+        self.response = response
+
+
+@dataclass(eq=False, slots=True)
+class Subscriber:
+    """One watch of a client. All events before `next_revision` have been sent to it."""
+
+    stream: Stream
+    watch_id: int
+    next_revision: int
+    wants_progress: bool
+    watch: SharedWatch
+    handler: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
+    """The task that serves the stream."""
+
+    def break_stream(self, message: str) -> None:
+        self.stream.fail(Code.UNAVAILABLE, message)
+        if self.handler is not None:
+            self.handler.cancel()  # ends the other watches of the stream
+
+    def send(self, response: rpc_pb2.WatchResponse) -> None:
+        response.watch_id = self.watch_id
+        self.stream.send(response.SerializeToString())
+
+
+class Watches:
+    """All watches of the proxy. Owner: the event loop."""
+
+    def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
+        self.upstream = upstream
+        self.namespace = namespace
+        self.live: dict[Kind, SharedWatch] = {}
+        self.combined = 0
+        """Client watches that share one of a member with others, now."""
+        self.combined_events = 0
+
+    async def serve(self, stream: Stream) -> None:
+        """The method `Watch`."""
+        own: dict[int, Subscriber] = {}
+        free_ids = (n for n in itertools.count() if n not in own)
+        metadata = metadata_of(stream.metadata)
+        try:
+            async for body in stream:
+                request = rpc_pb2.WatchRequest.FromString(body)
+                if request.HasField("create_request"):
+                    await self._create(stream, own, free_ids, request.create_request, metadata)
+                elif request.HasField("cancel_request"):
+                    subscriber = own.pop(request.cancel_request.watch_id, None)
+                    if subscriber is not None:
+                        subscriber.watch.leave(subscriber)
+                        header = subscriber.watch.header
+                        subscriber.send(rpc_pb2.WatchResponse(header=header, canceled=True))
+                elif request.HasField("progress_request"):
+                    await self._tell_progress(stream, own)
+            await asyncio.Event().wait()  # half-closed: until the client leaves
+        finally:
+            for subscriber in own.values():
+                subscriber.watch.leave(subscriber)
+
+    async def _create(
+        self,
+        stream: Stream,
+        own: dict[int, Subscriber],
+        free_ids: Iterator[int],
+        request: rpc_pb2.WatchCreateRequest,
+        metadata: Metadata,
+    ) -> None:
+        watch_id = request.watch_id or next(free_ids)
+        if watch_id in own:
+            reason = "mvcc: duplicate watch ID provided on the WatchStream"
+            _refuse(stream, rpc_pb2.WatchResponse(cancel_reason=reason))
+            return
+        watch = SharedWatch(self, self._kind(request, metadata), request.start_revision)
+        try:
+            start = await watch.begin()
+        except Refused as refusal:
+            _refuse(stream, refusal.response)
+            return
+        subscriber = Subscriber(stream, watch_id, start, request.progress_notify, watch)
+        own[watch_id] = subscriber
+        subscriber.send(rpc_pb2.WatchResponse(header=watch.header, created=True))
+        watch.join(subscriber)
+
+    def _kind(self, request: rpc_pb2.WatchCreateRequest, metadata: Metadata) -> Kind:
+        shared = rpc_pb2.WatchCreateRequest(
+            key=request.key,
+            range_end=request.range_end,
+            filters=request.filters,
+            prev_kv=request.prev_kv,
+            progress_notify=True,
+        )
+        self.namespace.enter_range(shared)
+        return shared.SerializeToString(), metadata
+
+    async def _tell_progress(self, stream: Stream, own: dict[int, Subscriber]) -> None:
+        """Respond when all watches of the stream have reported their progress."""
+        watches = {subscriber.watch for subscriber in own.values()}
+        try:
+            async with asyncio.timeout(PROGRESS_SECONDS_MAX):
+                await asyncio.gather(*(watch.progress() for watch in watches))
+        except TimeoutError:
+            return
+        if watches:
+            least = min(watches, key=lambda watch: watch.next_revision)
+            header = rpc_pb2.ResponseHeader()
+            header.CopyFrom(least.header)
+            header.revision = min(header.revision, least.next_revision - 1)
+            response = rpc_pb2.WatchResponse(header=header, watch_id=NO_WATCH)
+            stream.send(response.SerializeToString())
+
+
+def _refuse(stream: Stream, response: rpc_pb2.WatchResponse) -> None:
+    response.watch_id, response.created, response.canceled = NO_WATCH, True, True
+    stream.send(response.SerializeToString())
+
+
+def _refusal_of(error: RpcError) -> rpc_pb2.WatchResponse:
+    name = Code(error.code).name.title().replace("_", "")
+    reason = f"rpc error: code = {name} desc = {error.message}"
+    return rpc_pb2.WatchResponse(created=True, cancel_reason=reason)
+
+
+class SharedWatch:
+    """A watch of a member for some subscribers. It is resumed when its stream breaks."""
+
+    def __init__(self, watches: Watches, kind: Kind, start: int) -> None:
+        self._watches = watches
+        self._kind = kind
+        self.header = rpc_pb2.ResponseHeader()
+        self.next_revision = start
+        """All events before it have been sent."""
+        self._subscribers: list[Subscriber] = []
+        self._created: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._requests: asyncio.Queue[bytes] = asyncio.Queue()
+        self._progress: list[asyncio.Future[None]] = []
+        self._task: asyncio.Task[None] | None = None
+
+    async def begin(self) -> int:
+        """Start, and return the first revision whose events will be sent. Raises Refused, or
+        RpcError if no member is available: clients then open their stream again."""
+        self._task = asyncio.create_task(self._run())
+        try:
+            await self._created
+        except BaseException:
+            self._end()
+            raise
+        return self.next_revision
+
+    def join(self, subscriber: Subscriber) -> None:
+        subscriber.watch = self
+        self._subscribers.append(subscriber)
+        if len(self._subscribers) > 1:
+            self._watches.combined += 1
+        self._join_live()
+
+    def leave(self, subscriber: Subscriber) -> None:
+        if subscriber not in self._subscribers:
+            return
+        self._subscribers.remove(subscriber)
+        if self._subscribers:
+            self._watches.combined -= 1
+        else:
+            self._end()
+
+    def _end(self) -> None:
+        self._stop_sharing()
+        if self._task is not None:
+            self._task.cancel()
+
+    def _stop_sharing(self) -> None:
+        if self._watches.live.get(self._kind) is self:
+            del self._watches.live[self._kind]
+
+    async def progress(self) -> None:
+        """Return when the member has said how far it is."""
+        answered = asyncio.get_running_loop().create_future()
+        self._progress.append(answered)
+        request = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
+        self._requests.put_nowait(request.SerializeToString())
+        await answered
+
+    # -- the member's side
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._watches.upstream.call(self._read, is_repeatable=True)
+            except RpcError as failure:
+                if failure.code in PERMANENT:
+                    self._cancel(_refusal_of(failure))
+                elif not self._created.done():
+                    self._created.set_exception(failure)
+                    return
+            except Refused as refusal:
+                self._cancel(refusal.response)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _read(self, member: Member) -> None:
+        """One stream, to its end."""
+        # Revisions that no subscriber needs may have been compacted.
+        needed = min((each.next_revision for each in self._subscribers), default=self.next_revision)
+        self.next_revision = max(self.next_revision, needed)
+        request, metadata = self._kind
+        create = rpc_pb2.WatchCreateRequest.FromString(request)
+        create.start_revision = self.next_revision
+        self._requests = asyncio.Queue()
+        first = rpc_pb2.WatchRequest(create_request=create)
+        self._requests.put_nowait(first.SerializeToString())
+        call = member.channel.stream_stream(WATCH)(self._outgoing(), metadata=metadata)
+        try:
+            async for body in call:
+                await self._take(rpc_pb2.WatchResponse.FromString(body))
+        finally:
+            call.cancel()
+
+    async def _outgoing(self) -> AsyncIterator[bytes]:
+        requests = self._requests
+        while True:
+            yield await requests.get()
+
+    async def _take(self, response: rpc_pb2.WatchResponse) -> None:
+        if response.canceled:
+            raise Refused(response)
+        self.header = response.header
+        if response.created:
+            self.next_revision = self.next_revision or response.header.revision + 1
+            if not self._created.done():
+                self._created.set_result(None)
+        elif response.events:
+            self._watches.namespace.leave_events(response.events)
+            self.next_revision = response.events[-1].kv.mod_revision + 1
+            self._tell(response)
+        else:
+            self.next_revision = max(self.next_revision, response.header.revision + 1)
+            for answered in self._progress:
+                if not answered.done():
+                    answered.set_result(None)
+            self._progress.clear()
+            for subscriber in self._subscribers:
+                if subscriber.wants_progress and response.watch_id != NO_WATCH:
+                    subscriber.send(response)
+        self._join_live()
+        await self._let_slow_ones_go()
+
+    def _tell(self, response: rpc_pb2.WatchResponse) -> None:
+        self._watches.combined_events += (len(self._subscribers) - 1) * len(response.events)
+        first = response.events[0].kv.mod_revision
+        for subscriber in self._subscribers:
+            if subscriber.next_revision <= first:
+                subscriber.send(response)
+            else:
+                self._tell_later_events(subscriber, response)
+
+    def _tell_later_events(self, subscriber: Subscriber, response: rpc_pb2.WatchResponse) -> None:
+        """Send the remaining events to a subscriber that needs only a part of them."""
+        new: list[kv_pb2.Event] = [
+            event for event in response.events if event.kv.mod_revision >= subscriber.next_revision
+        ]
+        if new:
+            subscriber.send(rpc_pb2.WatchResponse(header=response.header, events=new))
+
+    def _join_live(self) -> None:
+        """Become the live watch, or hand all subscribers to it, if that one is not behind."""
+        if self.next_revision == self.header.revision + 1:
+            self._watches.live.setdefault(self._kind, self)
+        live = self._watches.live.get(self._kind, self)
+        if live is self or live.next_revision > self.next_revision:
+            return
+        if all(subscriber.stream.writable for subscriber in self._subscribers):
+            for subscriber in list(self._subscribers):
+                subscriber.next_revision = max(subscriber.next_revision, self.next_revision)
+                self.leave(subscriber)
+                live.join(subscriber)
+
+    async def _let_slow_ones_go(self) -> None:
+        """A slow client that is alone on this watch is waited for, and no other client joins
+        meanwhile. If there are others, each slow client gets a watch of its own."""
+        if len(self._subscribers) == 1 and not self._subscribers[0].stream.writable:
+            self._stop_sharing()
+            await self._subscribers[0].stream.drain()
+            return
+        for subscriber in [each for each in self._subscribers if not each.stream.writable]:
+            self.leave(subscriber)
+            subscriber.next_revision = max(subscriber.next_revision, self.next_revision)
+            alone = SharedWatch(self._watches, self._kind, subscriber.next_revision)
+            alone._created.set_result(None)
+            alone.header = self.header
+            subscriber.watch = alone
+            alone._subscribers.append(subscriber)
+            alone._task = asyncio.create_task(alone._run_after(subscriber.stream))
+
+    async def _run_after(self, stream: Stream) -> None:
+        await stream.drain()
+        await self._run()
+
+    def _cancel(self, response: rpc_pb2.WatchResponse) -> None:
+        """End the subscriptions, except those that start after a compaction which has ended the
+        member's watch.
+
+        If a member refuses to resume the watch, usually the token has expired. The clients' streams
+        then break as they would without a proxy, so that clients return with a new token.
+        """
+        if not self._created.done():
+            self._created.set_exception(Refused(response))
+        for subscriber in list(self._subscribers):
+            if self.next_revision < response.compact_revision <= subscriber.next_revision:
+                continue
+            self.leave(subscriber)
+            if response.created:
+                subscriber.break_stream(f"{NOT_RESUMED}: {response.cancel_reason}")
+            else:
+                subscriber.send(response)
+        if not self._subscribers:
+            self._end()

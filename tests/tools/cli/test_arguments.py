@@ -1,0 +1,129 @@
+"""Arguments and text like those of etcd's tools, without a server."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.printing import aligned, quoted, unquoted
+from kvserver.tools.kvctl.edit import kind_of, problem
+from kvserver.tools.kvctl.keys import parse_comparison, split_words
+from kvserver.tools.kvctl.main import SECTIONS
+from tests.tools.cli.conftest import call
+
+
+@pytest.mark.parametrize(
+    ("data", "text"),
+    [
+        (b"plain", '"plain"'),
+        (b'"\\', r'"\"\\"'),
+        (b"\a\b\f\n\r\t\v", r'"\a\b\f\n\r\t\v"'),
+        (b"\0\x1f\x7f", r'"\x00\x1f\x7f"'),
+        (b"\xff\xfe", r'"\xff\xfe"'),
+        ("é日".encode(), '"é日"'),
+        ("\u2028\U000e0001".encode(), r'"\u2028\U000e0001"'),
+    ],
+)
+def test_text_is_quoted_like_in_go(data: bytes, text: str) -> None:
+    assert quoted(data) == text
+    assert unquoted(text) == data
+
+
+@given(st.binary())
+def test_quoted_bytes_can_be_read_again(data: bytes) -> None:
+    assert unquoted(quoted(data)) == data
+
+
+def test_words_of_a_line_may_be_quoted() -> None:
+    line = """put 'a b' "c\\td" "'" e\\f 'g\\h'"""
+    assert split_words(line) == ["put", "a b", "c\td", "'", "e\\f", "g\\h"]
+
+
+def test_comparisons_are_read() -> None:
+    compare = parse_comparison('mod("key1") > "7"')
+    assert (compare.key, compare.mod_revision) == (b"key1", 7)
+    assert (compare.target, compare.result) == (rpc_pb2.Compare.MOD, rpc_pb2.Compare.GREATER)
+    assert parse_comparison('val("a\\x00b") != ""').key == b"a\0b"
+    assert parse_comparison('lease("k") = "ff"').lease == 255
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "error"),
+    [
+        (["bogus"], 1, 'unknown command "bogus" for "kvctl"'),
+        (["member", "bogus"], 1, 'unknown command "bogus" for "kvctl member"'),
+        (["get", "--bogus"], 1, "unknown flag: --bogus"),
+        (["get", "-q"], 1, "unknown shorthand flag: 'q' in -q"),
+        (["get", "a", "--limit"], 1, "flag needs an argument: --limit"),
+        (
+            ["get", "a", "--limit", "x"],
+            1,
+            'invalid argument "x" for "--limit" flag: strconv.ParseInt: parsing "x": '
+            "invalid syntax",
+        ),
+        (
+            ["get", "a", "--prefix=x"],
+            1,
+            'invalid argument "x" for "--prefix" flag: strconv.ParseBool: parsing "x": '
+            "invalid syntax",
+        ),
+        (["get", "a", "--dial-timeout=x"], 1, 'invalid argument "x" for "--dial-timeout" flag'),
+        (["get", "a", "-w", "bogus"], 4, "unsupported output format"),
+        (["get", "a", "--endpoints", "ftp://x"], 128, "'ftp://x': use http:// or https://"),
+        (["get", "a", "--cacert", "/no/file"], 128, "open /no/file: no such file or directory"),
+        (["completion", "tcsh"], 1, 'invalid argument "tcsh" for "kvctl completion"'),
+    ],
+)
+def test_bad_arguments_are_explained(arguments: list[str], code: int, error: str) -> None:
+    result = call(*arguments)
+    assert result.code == code
+    assert result.err.startswith(f"Error: {error}")
+    assert result.out == ""
+
+
+def test_similar_command_is_suggested() -> None:
+    assert "Did you mean this?\n\tcompaction" in call("compacton").err
+
+
+def test_unreachable_endpoint_fails_after_the_timeout() -> None:
+    result = call("--endpoints=127.0.0.1:1", "--command-timeout=100ms", "get", "a")
+    assert (result.code, result.err) == (1, "Error: context deadline exceeded\n")
+
+
+def test_every_command_has_help() -> None:
+    for commands in SECTIONS.values():
+        for command in commands:
+            assert command.name is not None
+            assert call(command.name, "--help").out.startswith(f"Usage: kvctl {command.name}")
+            assert call("help", command.name).out == call(command.name, "--help").out
+
+
+def test_table_for_a_terminal_has_aligned_columns() -> None:
+    assert aligned(("NAME", "B"), [("a", "1"), ("long name", "2")]) == [
+        "NAME       B",
+        "a          1",
+        "long name  2",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "kind"),
+    [
+        ("/a.json", b"", "json"),
+        ("/a.YML", b"x", "yaml"),
+        ("/a", b'{"a": 1}', "json"),
+        ("/a", b"{not json", ""),
+        ("/a", b"a: 1\nb: 2\n", "yaml"),
+        ("/a", b"just text", ""),
+    ],
+)
+def test_format_of_an_edited_value_is_recognized(name: str, value: bytes, kind: str) -> None:
+    assert kind_of(name, value) == kind
+
+
+def test_invalid_values_are_explained() -> None:
+    assert "line 1 column 2" in problem(b"{", "json")
+    assert "line 1" in problem(b"a: [", "yaml")
+    assert problem(b"{", "") == ""

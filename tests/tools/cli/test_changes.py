@@ -1,0 +1,173 @@
+"""`kvctl blame`, `log` and `--at`: who changed what, and what it looked like then."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+import pytest
+
+from kvserver.client import Client, ClientConfig, Endpoint
+from kvserver.client.concurrency import Claim, Session
+from kvserver.storage.author_log import ENTRY_BYTES
+from tests.support.cluster_proc import cluster_of
+from tests.support.servers import KEYDECK, Server, running
+from tests.support.servers_proc import ServerProcess, keydeck_command, wait_until
+from tests.tools.cli.conftest import Result, call
+
+pytestmark = pytest.mark.processes
+
+Run = Callable[..., Result]
+Done = Callable[..., str]
+
+
+def moment() -> str:
+    """A time after all writes so far and before all later ones, which are recorded in whole
+    seconds."""
+    second = int(time.time()) + 1
+    wait_until(lambda: time.time() > second + 1, 60, "the next second is over")
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
+
+
+def get_at(member: ServerProcess, at: str) -> str:
+    """The value of `k`, or the error."""
+    flags = (f"--endpoints={member.endpoint}", "--command-timeout=60s")
+    result = call(*flags, "get", "k", "--print-value-only", f"--at={at}")
+    return result.err if result.code else result.out.strip()
+
+
+def test_author_of_each_change_is_shown(done: Done) -> None:
+    done("put", "blame/a", "1")
+    done("del", "blame/a")
+    deleted, put = json.loads(done("blame", "blame/a", "-w", "json"))
+    assert (put["request"], put["type"]) == ("Put", "PUT")
+    assert (deleted["request"], deleted["type"]) == ("DeleteRange", "DELETE")
+    assert put["address"].startswith("127.0.0.1:")
+    assert put["time"] <= time.strftime("%Y-%m-%d %H:%M:%S")
+    lines = done("blame", "blame/a").splitlines()
+    assert lines[0].endswith("deleted blame/a") and "127.0.0.1:" in lines[1]
+
+
+def test_log_lists_changes_of_a_time(done: Done) -> None:
+    done("put", "log/old", "1")
+    between = moment()
+    done("put", "log/new", "1")
+    for since, keys in (
+        ("", ["log/new", "log/old"]),
+        ("1h", ["log/new", "log/old"]),
+        (between, ["log/new"]),
+    ):
+        lines = done("log", "--prefix=log/", f"--since={since}").splitlines()
+        assert [line.split()[-1] for line in lines] == keys, since
+
+
+def test_compacted_revision_is_refused(tmp_path: Path) -> None:
+    with running(KEYDECK, tmp_path) as [server]:
+
+        def run(*arguments: str) -> Result:
+            return call(f"--endpoints={server.client_url}", *arguments)
+
+        for value in ("old", "kept", "new"):
+            run("put", "a", value)
+        run("compact", "3", "--physical")
+        assert run("get", "a", "--rev=3").out == "a\nkept\n"
+        for command in ("get a --rev=2", "diff a --from-rev=2", "export a --rev=2"):
+            result = run(*command.split())
+            assert result.code == 1 and "has been compacted" in result.err, command
+
+
+def test_keys_are_read_as_they_were(kvctl: Run, done: Done) -> None:
+    done("put", "at/a", "old")
+    between = moment()
+    done("put", "at/a", "new")
+    assert done("get", "at/a", f"--at={between}") == "at/a\nold\n"
+    assert done("get", "at/a", "--at=0 seconds ago") == "at/a\nnew\n"
+    assert "-old\n+new" in done("diff", "at/", f"--at={between}")
+    assert '"value": "old"' in done("export", "at/", f"--at={between}")
+    before = kvctl("get", "at/a", "--at=2001-01-01")
+    assert before.code == 1 and "don't go back" in before.err
+    nonsense = kvctl("get", "at/a", "--at=whenever")
+    assert nonsense.code != 0 and "is not a time" in nonsense.err
+
+
+def test_last_write_before_a_shutdown_is_recorded(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, keydeck_command()) as cluster:
+        member = cluster[0]
+        member.put(b"k", b"old")
+        before = moment()
+        member.put(b"k", b"new")
+        member.process.terminate()
+        member.process.start()
+        assert get_at(member.process, before) == "old"
+        assert get_at(member.process, moment()) == "new"
+
+
+def test_revision_whose_record_a_crash_has_lost_is_not_known(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, keydeck_command()) as cluster:
+        member = cluster[0]
+        member.put(b"k", b"old")
+        assert get_at(member.process, moment()) == "old"
+        member.put(b"k", b"new")
+        after = moment()
+        member.process.kill()
+        (log,) = member.process.data_dir.glob("member/authors/*.log")
+        os.truncate(log, ENTRY_BYTES)  # as if it had been killed before it wrote the second record
+        member.process.start()
+        assert "is not known: it is between 2 and 3" in get_at(member.process, after)
+        assert get_at(member.process, "now") == "new"
+        member.put(b"k", b"newest")
+        assert "is not known: it is between 2 and 3" in get_at(member.process, after)
+
+
+def test_only_the_present_is_known_without_the_author_log(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, keydeck_command(), flags=["--author-log-bytes=0"]) as cluster:
+        cluster[0].put(b"k", b"v")
+        assert "don't go back" in get_at(cluster[0].process, "1 second ago")
+        assert get_at(cluster[0].process, "now") == "v"
+
+
+def test_member_that_has_caught_up_does_not_date_the_writes_it_missed(tmp_path: Path) -> None:
+    """The other members record nothing, like etcd or a member that is unreachable."""
+    command = keydeck_command()
+    silent = [*command, "--author-log-bytes=0"]
+    with cluster_of(tmp_path, command, silent, silent) as cluster:
+        recording, other = cluster[0], cluster[1]
+        recording.put(b"k", b"old")
+        recording.process.terminate()
+        other.put(b"k", b"new")
+        after = moment()
+        recording.process.start()
+        assert "is not known" in get_at(recording.process, after)
+        assert get_at(recording.process, moment()) == "new"
+
+
+def test_holder_of_a_lock_and_who_waits_are_shown(server: Server, done: Done) -> None:
+    with closing(Client(ClientConfig((Endpoint.parse(server.client_url),)))) as client:
+        sessions = [Session(client, 60) for _ in range(2)]
+        claims = [Claim(session, b"locks/a", b"") for session in sessions]
+        claims[0].wait()
+        waiting = Thread(target=claims[1].wait)
+        waiting.start()
+        try:
+
+            def found() -> list[dict[str, Any]]:
+                return json.loads(done("locks", "-w", "json"))
+
+            wait_until(lambda: len(found()[0]["waiting"]) == 1, 60, "the second one waits")
+            [lock] = found()
+            assert lock["holder"]["lease"] == f"{sessions[0].lease:x}"
+            assert 0 < lock["holder"]["remaining_seconds"] <= 60
+            assert "held by lease" in done("locks", "locks/")
+            assert done("locks", "other/") == ""
+        finally:
+            claims[0].withdraw()
+            waiting.join()
+            claims[1].withdraw()
+            for session in sessions:
+                session.close()

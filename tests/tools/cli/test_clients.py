@@ -1,0 +1,83 @@
+"""`kvctl clients`: who is connected, and how to get rid of them."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Callable, Iterator
+
+import grpc
+import pytest
+
+from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from tests.support.servers import Server
+from tests.tools.cli.conftest import Result
+
+pytestmark = pytest.mark.processes
+
+Run = Callable[..., Result]
+Done = Callable[..., str]
+
+
+@pytest.fixture
+def watch(server: Server) -> Iterator[grpc.Call]:
+    """A watch of all keys below jobs/ by a client with a name."""
+    options = [("grpc.primary_user_agent", "cron/1"), ("grpc.use_local_subchannel_pool", 1)]
+    with grpc.insecure_channel(server.client_url.removeprefix("http://"), options) as channel:
+        create = rpc_pb2.WatchCreateRequest(key=b"jobs/", range_end=b"jobs0")
+        request = rpc_pb2.WatchRequest(create_request=create)
+        watch = rpc_pb2_grpc.WatchStub(channel).Watch(iter([request]))
+        assert next(watch).created
+        yield watch
+
+
+def address_of(done: Done) -> str:
+    listed = json.loads(done("clients", "list", "-w", "json"))
+    [address] = [one["address"] for one in listed if one["agent"].startswith("cron/1")]
+    return address
+
+
+def test_watch_of_a_client_is_listed_and_cancelled(
+    watch: grpc.Call, kvctl: Run, done: Done
+) -> None:
+    address = address_of(done)
+    title, client, shown = done("clients", "list", address).splitlines()
+    assert title.startswith("ADDRESS")
+    assert client.startswith(address) and "cron/1" in client
+    assert shown.endswith(": under 'jobs/'")
+    name = shown.split()[1].rstrip(":")
+    done("clients", "cancel-watch", address, name)
+    assert next(watch).canceled
+    again = kvctl("clients", "cancel-watch", address, name)
+    assert again.code == 1 and "there is no such watch" in again.err
+
+
+def test_client_is_disconnected(watch: grpc.Call, kvctl: Run, done: Done) -> None:
+    address = address_of(done)
+    assert done("clients", "disconnect", address) == f"Disconnected {address}\n"
+    with pytest.raises(grpc.RpcError):
+        next(watch)
+    again = kvctl("clients", "disconnect", address)
+    assert again.code == 1 and "no client is connected from" in again.err
+
+
+def test_busiest_clients_and_keys_are_part_of_top(server: Server, done: Done) -> None:
+    """Also keys that look like markup."""
+    channel = grpc.insecure_channel(server.client_url.removeprefix("http://"))
+    get = rpc_pb2_grpc.KVStub(channel).Range
+    is_over = threading.Event()
+
+    def read() -> None:
+        while not is_over.wait(0.02):
+            get(rpc_pb2.RangeRequest(key=b"[/busy]"))
+
+    reader = threading.Thread(target=read)
+    reader.start()
+    try:
+        shown = done("top", "--interval=1")
+    finally:
+        is_over.set()
+        reader.join()
+        channel.close()
+    assert "Busiest clients" in shown
+    assert "'[/busy]'" in shown.split("Busiest keys")[1]

@@ -1,0 +1,170 @@
+"""`kvctl kubernetes` and `kvutl kubernetes`, with objects stored as an apiserver stores them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from kvserver.kubernetes.json_text import Json
+from kvserver.kubernetes.objects import encode
+from kvserver.tools.kvutl.main import run as run_kvutl
+from tests.support.servers import KEYDECK, running
+from tests.support.servers_proc import wait_until
+from tests.tools.cli.conftest import Result, call
+
+pytestmark = pytest.mark.processes
+
+
+def pod(name: str, namespace: str, image: str = "nginx") -> Json:
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {
+            "name": name,
+            "namespace": namespace,
+            "creationTimestamp": "2026-01-31T12:00:00Z",
+            "managedFields": [{"manager": "kubectl"}],
+        },
+        "spec": {"containers": [{"name": "main", "image": image}]},
+    }
+
+
+CRON_TABS = {
+    "apiVersion": "apiextensions.k8s.io/v1",
+    "kind": "CustomResourceDefinition",
+    "metadata": {"name": "crontabs.example.com"},
+    "spec": {
+        "group": "example.com",
+        "names": {"plural": "crontabs", "kind": "CronTab", "shortNames": ["ct"]},
+        "scope": "Namespaced",
+        "versions": [],
+    },
+}
+CRON_TAB = {"apiVersion": "example.com/v1", "kind": "CronTab", "metadata": {"name": "nightly"}}
+NODE = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "worker"}}
+OBJECTS = [
+    ("/registry/pods/default/web", pod("web", "default", "nginx:1")),
+    ("/registry/pods/default/web", pod("web", "default", "nginx:2")),
+    ("/registry/pods/default/web-2", pod("web-2", "default")),
+    ("/registry/pods/kube-system/dns", pod("dns", "kube-system")),
+    ("/registry/minions/worker", NODE),
+    ("/registry/apiextensions.k8s.io/customresourcedefinitions/crontabs.example.com", CRON_TABS),
+    ("/registry/example.com/crontabs/default/nightly", CRON_TAB),
+]
+
+Get = Callable[..., Result]
+
+
+@pytest.fixture(scope="module")
+def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]]:
+    """`kubernetes get` for a cluster, for a snapshot and for the directory of a running member."""
+    directory = tmp_path_factory.mktemp("kubernetes")
+    with running(KEYDECK, directory) as [server]:
+        endpoints = f"--endpoints={server.client_url}"
+        for key, content in OBJECTS:
+            assert call(endpoints, "put", key, stdin=encode(content)).code == 0
+        snapshot = str(directory / "snapshot.db")
+        assert call(endpoints, "snapshot", "save", snapshot).code == 0
+
+        def kvctl(*arguments: str) -> Result:
+            return call(endpoints, "kubernetes", *arguments)
+
+        def kvutl(path: str) -> Get:
+            return lambda command, *arguments: call(
+                "kubernetes", command, path, *arguments, program=run_kvutl
+            )
+
+        stored = kvutl(str(server.directory / server.name))
+        wait_until(lambda: stored("get", "ct", "nightly").code == 0, 30, "the last write on disk")
+        yield {"cluster": kvctl, "snapshot": kvutl(snapshot), "directory": stored}
+
+
+@pytest.fixture(params=["cluster", "snapshot", "directory"])
+def get(request: pytest.FixtureRequest, sources: dict[str, Get]) -> Callable[..., str]:
+    """The output of `kubernetes get`, which must succeed."""
+
+    def run(*arguments: str) -> str:
+        result = sources[request.param]("get", *arguments)
+        assert result.code == 0, result
+        return result.out
+
+    return run
+
+
+def test_single_object_is_printed(get: Callable[..., str]) -> None:
+    found = json.loads(get("pods", "web", "-o", "json"))
+    assert found["spec"]["containers"][0]["image"] == "nginx:2"
+    assert int(found["metadata"]["resourceVersion"]) > 1
+    assert "managedFields" not in found["metadata"]
+    assert "\n  name: dns\n" in get("po/dns", "-n", "kube-system", "-o", "yaml")
+
+
+def test_objects_of_a_namespace_are_listed(get: Callable[..., str]) -> None:
+    assert get("pod", "-o", "name") == "pods/web\npods/web-2\n"
+    listed = json.loads(get("pods", "-A", "-o", "json"))
+    assert listed["kind"] == "List"
+    assert [item["metadata"]["name"] for item in listed["items"]] == ["web", "web-2", "dns"]
+    titles, *rows = get("pods", "-A").splitlines()
+    assert titles.split() == ["NAMESPACE", "NAME", "CREATED", "VERSION", "REVISION", "SIZE"]
+    assert rows[0].split()[:4] == ["default", "web", "2026-01-31T12:00:00Z", "2"]
+
+
+def test_resources_are_found_by_all_their_names(get: Callable[..., str]) -> None:
+    assert get("no", "-o", "name") == "nodes/worker\n"
+    for word in ("ct", "crontabs.example.com", "CronTab"):
+        assert get(word, "-o", "name") == "crontabs.example.com/nightly\n"
+
+
+def test_missing_objects(sources: dict[str, Get]) -> None:
+    get = sources["cluster"]
+    assert get("get", "pods", "we").err == 'Error: pods "we" not found\n'
+    assert get("get", "pods", "-n", "no").err == "No resources found in no namespace.\n"
+    assert get("get", "podz").err == 'Error: there is no resource type "podz"\n'
+
+
+def test_analyze(sources: dict[str, Get]) -> None:
+    size = sum(len(key) + len(encode(content)) for key, content in OBJECTS[:4]) / 1000
+    for name, source in sources.items():
+        lines = source("analyze").out.splitlines()
+        [pods] = [line.split() for line in lines if line.startswith("Pod (v1)")]
+        assert pods[2] == "3"
+        assert lines[-1].split()[:2] == ["Total", "6"]
+        if name != "cluster":
+            assert lines[0].endswith("ALL VERSIONS")
+            assert pods[-2:] == [f"{size * 1000:.0f}", "B"]
+
+
+def test_extract_reads_old_versions(sources: dict[str, Get]) -> None:
+    extract = sources["snapshot"]
+    key = OBJECTS[0][0]
+    assert "image: nginx:2" in extract("extract", "-k", key).out
+    assert "image: nginx:1" in extract("extract", "-k", key, "--version=1").out
+    versions = extract("extract", "-k", key, "--list-versions").out.splitlines()
+    assert [line.split()[0] for line in versions] == ["VERSION", "2", "1"]
+    keys = extract("extract", "--keys-by-prefix=/registry/pods/default/").out
+    assert keys == "/registry/pods/default/web\n/registry/pods/default/web-2\n"
+    assert extract("extract", "-k", "/registry/x").err == "Error: /registry/x is not there\n"
+
+
+def test_decode_and_encode(tmp_path: Path) -> None:
+    stored = encode(NODE)
+    printed = call("kubernetes", "decode", stdin=b"/registry/minions/worker\n" + stored + b"\n").out
+    assert printed.startswith("apiVersion: v1\nkind: Node\nmetadata:\n  name: worker\nspec: {}\n")
+    path = tmp_path / "node.yaml"
+    path.write_text(printed)
+    assert call("kubernetes", "encode", "--file", str(path)).out.encode() == stored
+
+
+def test_batches_are_decoded_line_by_line() -> None:
+    lines = f"{encode(NODE).hex()}\nzz\n"
+    printed = call("kubernetes", "decode", "--batch-process", stdin=lines.encode()).out
+    first, second = printed.splitlines()
+    assert json.loads(first.removeprefix("OK|"))["metadata"]["name"] == "worker"
+    assert second.startswith("ERROR:")
+
+
+def test_checksum_is_that_of_the_cluster(sources: dict[str, Get]) -> None:
+    assert sources["snapshot"]("checksum").out == sources["directory"]("checksum").out

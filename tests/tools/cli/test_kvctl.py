@@ -1,0 +1,232 @@
+"""The commands of `kvctl` that etcdctl doesn't have. The others are compared with etcdctl
+(tests/compat)."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.support.etcd_binaries import etcd_release
+from tests.tools.cli.conftest import Result
+
+pytestmark = pytest.mark.processes
+
+Run = Callable[..., Result]
+Done = Callable[..., str]
+
+
+def revision(done: Done) -> int:
+    return int(done("get", "x", "-w", "fields").split('"Revision" : ')[1].split()[0])
+
+
+@pytest.fixture
+def editor(tmp_path: Path) -> Callable[[str], str]:
+    """An editor that runs a shell script with the file as `$1`."""
+
+    def make(script: str) -> str:
+        path = tmp_path / "editor"
+        path.write_text(f"#!/bin/sh\n{script}\n")
+        path.chmod(0o755)
+        return str(path)
+
+    return make
+
+
+def test_edited_value_is_stored_with_its_lease(done: Done, editor: Callable[[str], str]) -> None:
+    lease = done("lease", "grant", "600").split()[1]
+    done("put", "edit/a", '{"n": 1}', f"--lease={lease}")
+    done("edit", "edit/a", VISUAL=editor("sed -i s/1/2/ $1"))
+    fields = done("get", "edit/a", "-w", "fields", "--hex")
+    assert '"Value" : "{\\"n\\": 2}"' in fields
+    assert f'"Lease" : {lease}' in fields
+    assert done("edit", "edit/a", VISUAL=editor("true")) == "not changed\n"
+
+
+def test_edit_creates_a_key(done: Done, editor: Callable[[str], str]) -> None:
+    done("edit", "edit/new", VISUAL=editor("printf hello > $1"))
+    assert done("get", "edit/new") == "edit/new\nhello\n"
+
+
+def test_invalid_json_is_not_stored(kvctl: Run, done: Done, editor: Callable[[str], str]) -> None:
+    done("put", "edit/b", '{"n": 1}')
+    result = kvctl("edit", "edit/b", VISUAL=editor("printf '{' > $1"))
+    assert result.code == 1
+    assert "this is no valid JSON" in result.err
+    assert Path(result.err.split()[-1]).read_text() == "{"
+    assert done("get", "edit/b") == 'edit/b\n{"n": 1}\n'
+
+
+def test_edit_overwrites_no_other_change(
+    kvctl: Run, done: Done, editor: Callable[[str], str], server
+) -> None:
+    done("put", "edit/c", "old")
+    etcdctl = etcd_release().etcdctl
+    other = f"{etcdctl} --endpoints={server.client_url} put edit/c other && printf mine > $1"
+    result = kvctl("edit", "edit/c", VISUAL=editor(other))
+    assert result.code == 1
+    assert "was changed by somebody else meanwhile" in result.err
+    assert done("get", "edit/c") == "edit/c\nother\n"
+
+
+@pytest.mark.parametrize("script", ["exit 1", "printf mine > $1; exit 1"])
+def test_edit_editor_fails_only_changed_text_is_kept_and_named(
+    kvctl: Run, done: Done, editor: Callable[[str], str], tmp_path: Path, script: str
+) -> None:
+    done("put", "edit/d", "secret")
+    result = kvctl("edit", "edit/d", VISUAL=editor(f"printf $1 > {tmp_path}/path; {script}"))
+    path = Path((tmp_path / "path").read_text())
+    assert result.code == 1
+    assert path.exists() == (str(path) in result.err) == ("mine" in script)
+    if path.exists():
+        assert path.parent.stat().st_mode & 0o777 == 0o700
+        shutil.rmtree(path.parent)
+
+
+@pytest.mark.parametrize("command", [("export", "", "-o"), ("snapshot", "save")])
+@pytest.mark.parametrize("plant", [Path.symlink_to, Path.hardlink_to])
+def test_written_file_links_exist_is_private_and_follows_none(
+    done: Done, tmp_path: Path, command: tuple[str, ...], plant: Callable[[Path, Path], None]
+) -> None:
+    done("put", "private", "secret")
+    other, path = tmp_path / "other", tmp_path / "out"
+    other.write_text("unchanged")
+    plant(path, other)
+    plant(tmp_path / "out.part", other)
+    done(*command, str(path))
+    assert other.read_text() == "unchanged"
+    assert path.lstat().st_mode == stat.S_IFREG | 0o600
+
+
+@pytest.mark.parametrize("command", [("export", "", "-o"), ("snapshot", "save")])
+def test_output_is_pipe_or_device_is_not_replaced(
+    kvctl: Run, tmp_path: Path, command: tuple[str, ...]
+) -> None:
+    os.mkfifo(path := tmp_path / "pipe")
+    assert "not a regular file" in kvctl(*command, str(path)).err
+    assert path.is_fifo()
+
+
+def test_history_has_the_newest_change_first(done: Done) -> None:
+    first = revision(done) + 1
+    done("put", "history/a", "one")
+    done("put", "history/a", "two\n")
+    done("del", "history/a")
+    done("put", "other", "x")
+    lines = done("history", "history/a").splitlines()
+    assert [line.lstrip() for line in lines[:3]] == [
+        f"{first + 2}  history/a  deleted",
+        f'{first + 1}  history/a  version 2, 4 B: "two\\n"',
+        f'{first}  history/a  version 1, 3 B: "one"',
+    ]
+    assert len(done("history", "history/", "--prefix", "--limit=2").splitlines()) == 2
+
+
+def test_diff_shows_what_changed_between_revisions(done: Done) -> None:
+    done("put", "diff/changed", "a\nb\nc")
+    done("put", "diff/gone", "x")
+    done("put", "diff/same", "y")
+    before = revision(done)
+    done("put", "diff/changed", "a\nB\nc")
+    done("del", "diff/gone")
+    done("put", "diff/new", "z")
+    after = revision(done)
+    done("put", "diff/later", "z")
+    assert done("diff", f"--from-rev={before}", f"--to-rev={after}", "diff/").splitlines() == [
+        f"--- diff/changed\trevision {before}",
+        f"+++ diff/changed\trevision {after}",
+        "@@ -1,3 +1,3 @@",
+        " a",
+        "-b",
+        "+B",
+        " c",
+        f"--- diff/gone\trevision {before}",
+        "+++ /dev/null",
+        "@@ -1 +0,0 @@",
+        "-x",
+        "--- /dev/null",
+        f"+++ diff/new\trevision {after}",
+        "@@ -0,0 +1 @@",
+        "+z",
+    ]
+
+
+def test_deleted_keys_are_restored(kvctl: Run, done: Done) -> None:
+    for name in "abc":
+        done("put", f"undelete/{name}", f"value {name}")
+    done("del", "undelete/", "--prefix")
+    done("put", "undelete/c", "new")
+    assert "restored 1 key\n" in done("undelete", "undelete/a")
+    assert "restored 1 key\n" in done("undelete", "undelete/", "--prefix", "--yes")
+    assert done("get", "undelete/", "--prefix", "--print-value-only") == "value a\nvalue b\nnew\n"
+    result = kvctl("undelete", "undelete/a")
+    assert (result.code, result.err[:28]) == (1, "Error: no deleted key found\n"[:28])
+
+
+def test_tree_counts_the_keys_of_folders(done: Done) -> None:
+    for key in ("tree/a/1", "tree/a/2", "tree/a/b/c", "tree/a", "tree/z"):
+        done("put", key, "x")
+    assert done("tree", "tree/", "--depth=1").splitlines() == ["tree/", "├── a/  3", "└── z"]
+    assert done("tree", "tree/", "--depth=0").splitlines() == [
+        "tree/",
+        "├── a/  3",
+        "│   ├── 1",
+        "│   ├── 2",
+        "│   └── b/  1",
+        "│       └── c",
+        "└── z",
+    ]
+
+
+@pytest.mark.parametrize("suffix", ["ndjson", "yaml"])
+def test_exported_keys_can_be_imported(kvctl: Run, done: Done, tmp_path: Path, suffix: str) -> None:
+    done("put", f"{suffix}/text", "line 1\nline 2\n")
+    done("put", f"{suffix}/binary", stdin=b"\xff\0")
+    done("put", f"{suffix}/same", "same")
+    path = str(tmp_path / f"keys.{suffix}")
+    exported = done("export", f"{suffix}/", "-o", path, f"--format={suffix}")
+    assert exported == f"3 keys written to {path}\n"
+    done("put", f"{suffix}/text", "changed")
+    done("del", f"{suffix}/binary")
+    preview = f"+ {suffix}/binary\n~ {suffix}/text\n1 new, 1 changed\n"
+    assert done("import", path, "--dry-run") == preview
+    assert done("get", f"{suffix}/text", "--print-value-only") == "changed\n"
+    assert done("import", path, "--yes") == f"{preview}2 keys stored\n"
+    assert done("import", path, "--yes") == "0 new, 0 changed\n"
+    assert done("get", f"{suffix}/binary", "--hex", "--print-value-only") == "\\xff\\x00\n"
+
+
+def test_damaged_file_is_not_imported(kvctl: Run, done: Done, tmp_path: Path) -> None:
+    path = tmp_path / "keys.ndjson"
+    path.write_text('{"key": "damaged/a", "value": "x"}\n{"key": "damaged/b"')
+    result = kvctl("import", str(path), "--yes")
+    assert (result.code, result.out) == (3, "")
+    assert result.err.startswith(f"Error: {path}: line 2: no JSON")
+    assert done("get", "damaged/", "--prefix") == ""
+
+
+def test_top_prints_every_table_once_without_a_terminal(done: Done) -> None:
+    shown = done("top", "--interval=1")
+    assert all(title in shown for title in ("Members", "Requests", "Most written prefixes", "m0"))
+
+
+def test_doctor_checks_a_running_member(kvctl: Run) -> None:
+    """Only the disk of the testing machine may be too slow."""
+    result = kvctl("doctor")
+    problems = [line for line in result.out.splitlines() if line.startswith("✗")]
+    assert all("p99" in line for line in problems)
+    assert "✓ Quorum: 1 of 1 voting members answer, 0 may fail" in result.out
+    assert result.code == bool(problems)
+
+
+def test_snapshot_is_complete_or_missing(kvctl: Run, done: Done, tmp_path: Path) -> None:
+    path = tmp_path / "backup.db"
+    assert done("snapshot", "save", str(path)).startswith(f"Snapshot saved at {path}\n")
+    assert path.stat().st_size % 512 == 32
+    assert path.stat().st_mode & 0o777 == 0o600
+    result = kvctl("snapshot", "save", str(tmp_path / "no" / "backup.db"))
+    assert (result.code, list(tmp_path.iterdir())) == (5, [path])

@@ -1,0 +1,88 @@
+"""Foreign text can't control the terminal on which `kvctl` or `kvutl` runs."""
+
+from __future__ import annotations
+
+import os
+import pty
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import grpc
+import pytest
+
+from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.storage.bbolt.writer import write_image
+from tests.support.servers import Server
+
+pytestmark = pytest.mark.processes
+
+HOSTILE = "\x1b]0;T\x07\x9b2J"
+ESCAPED = rb"\x1b]0;T\a\u009b2J"
+KEY = f"t/{HOSTILE}\nfake"
+
+
+def on_terminal(program: str, *arguments: str, until: bytes = b"") -> bytes:
+    """All output, or with `until` the output up to there. It must not contain `HOSTILE`."""
+    ours, theirs = pty.openpty()
+    command = [sys.executable, "-m", f"kvserver.tools.{program}", *arguments]
+    environment = os.environ | {"TERM": "xterm", "COLUMNS": "200", "LINES": "100"}
+    shown = b""
+    with subprocess.Popen(command, stdout=theirs, stderr=theirs, env=environment) as process:
+        os.close(theirs)
+        with suppress(OSError):  # the end of a terminal's output
+            while not (until and until in shown) and (more := os.read(ours, 65536)):
+                shown += more
+        process.kill()
+    os.close(ours)
+    assert b"\x1b]0" not in shown
+    assert "\x9b".encode() not in shown
+    return shown
+
+
+@pytest.fixture
+def endpoint(server: Server, done: Callable[..., str]) -> Iterator[str]:
+    """The flag for a member with a hostile key, value and client."""
+    done("put", KEY, HOSTILE)
+    options = [("grpc.primary_user_agent", HOSTILE)]
+    with closing(grpc.insecure_channel(server.client_url.partition("//")[2], options)) as channel:
+        rpc_pb2_grpc.AuthStub(channel).AuthStatus(rpc_pb2.AuthStatusRequest(), 60)
+        yield f"--endpoints={server.client_url}"
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["clients list", "tree t/", "log", "history --prefix t/", "diff --from-rev=1 t/"],
+)
+def test_kvctl_hostile_text_is_escaped(endpoint: str, command: str) -> None:
+    shown = on_terminal("kvctl", endpoint, "--command-timeout=60s", *command.split())
+    assert ESCAPED[:10] in shown
+    assert b"\nfake" not in shown
+
+
+def test_top_hostile_text_is_escaped_and_screen_is_drawn(endpoint: str) -> None:
+    shown = on_terminal("kvctl", endpoint, "top", "--interval=1", until=b"Most written")
+    assert ESCAPED[:10] in shown
+    assert b"\x1b[?1049h" in shown
+
+
+def test_import_preview_and_error_are_escaped(
+    endpoint: str, done: Callable[..., str], tmp_path: Path
+) -> None:
+    path = str(tmp_path / "keys")
+    done("export", "t/", "-o", path)
+    done("del", KEY)
+    assert b"+ t/" + ESCAPED + rb"\nfake" in on_terminal(
+        "kvctl", endpoint, "import", path, "--dry-run"
+    )
+    assert b"Error: " + ESCAPED in on_terminal("kvctl", endpoint, "import", HOSTILE)
+
+
+def test_kvutl_hostile_bucket_is_escaped_only_on_a_terminal(tmp_path: Path) -> None:
+    path = tmp_path / "db"
+    path.write_bytes(write_image([(HOSTILE.encode(), [])]))
+    assert ESCAPED in on_terminal("kvutl", "stats", str(path))
+    command = [sys.executable, "-m", "kvserver.tools.kvutl", "buckets", str(path)]
+    assert subprocess.check_output(command) == f"{HOSTILE}\n".encode()

@@ -1,0 +1,205 @@
+"""The operator's decisions (spec/operator.md R1 to R8), against a model of a cluster."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvserver.tools.operator.plan import plan
+from kvserver.tools.operator.steps import RemoveMember, Step, Wait
+from tests.tools.operator.world import BAD_REVISION, World
+
+HISTORIES = 2000
+CHUNK = 250
+SETTLED_TICKS = 5
+
+
+def run(world: World, ticks: int = 400) -> None:
+    """Until the cluster is, and stays, as it should be."""
+    settled = 0
+    for _ in range(ticks):
+        step = plan(world.observe())
+        settled = settled + 1 if type(step) is Step else 0
+        if settled == SETTLED_TICKS:
+            return
+        if type(step) not in (Step, Wait):
+            world.do(step)
+        world.tick()
+    raise AssertionError(f"does not converge: {plan(world.observe())!r}")
+
+
+def check_settled(world: World) -> None:
+    names = {entry.name for entry in world.members}
+    assert len(names) == world.replicas
+    assert not any(entry.is_learner for entry in world.members)
+    assert set(world.pods) == names
+    assert {name for name, volume in world.volumes.items() if not volume.is_retired} == names
+    assert {pod.revision for pod in world.pods.values()} == {world.revision}
+    assert not any(pod.forces for pod in world.pods.values())
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3, 5])
+def test_new_cluster_reaches_its_size(replicas: int) -> None:
+    world = World(replicas)
+    run(world)
+    check_settled(world)
+
+
+def test_restarted_pod_is_the_same_member() -> None:
+    world = World(3)
+    run(world)
+    before = [(entry.id, entry.name) for entry in world.members]
+    world.end_pod(before[0][1])
+    world.tick()
+    run(world)
+    assert [(entry.id, entry.name) for entry in world.members] == before
+
+
+def test_lost_member_is_replaced_after_the_deadline() -> None:
+    world = World(3)
+    run(world)
+    lost = world.members[1].name
+    world.lose_volume(lost)
+    lost_at = world.now
+    while not isinstance(step := plan(world.observe()), RemoveMember):
+        if not isinstance(step, Wait):
+            world.do(step)
+        world.tick()
+    assert step.name == lost
+    assert world.now - lost_at >= 10
+    run(world)
+    check_settled(world)
+    assert lost not in world.volumes
+
+
+def test_no_replicas_keep_the_data() -> None:
+    world = World(3)
+    run(world)
+    writes, volumes = world.acknowledged, set(world.volumes)
+    world.replicas = 0
+    run(world)
+    assert not world.pods and set(world.volumes) == volumes
+    world.replicas = 3
+    run(world)
+    check_settled(world)
+    assert world.acknowledged >= writes
+
+
+def test_leader_is_replaced_last() -> None:
+    world = World(3)
+    run(world)
+    first_leader = world.leader
+    world.revision = "r2"
+    stopped = []
+    for _ in range(200):
+        step = plan(world.observe())
+        if type(step) is Step:
+            break
+        if not isinstance(step, Wait):
+            stopped += [step.name] if type(step).__name__ == "StopPod" else []
+            world.do(step)
+        world.tick()
+    check_settled(world)
+    (leader,) = [entry.name for entry in world.members if entry.id == first_leader]
+    assert len(stopped) == 3 and stopped[-1] == leader
+
+
+def test_rolling_change_stops_at_the_first_member_that_does_not_return() -> None:
+    world = World(3)
+    run(world)
+    world.revision = BAD_REVISION
+    for _ in range(100):
+        step = plan(world.observe())
+        if not isinstance(step, Wait):
+            world.do(step)
+        world.tick()
+    assert isinstance(step, Wait) and step.is_problem
+    assert [pod.revision for pod in world.pods.values()].count(BAD_REVISION) == 1
+    assert world.has_quorum()
+    world.revision = "r3"
+    run(world)
+    check_settled(world)
+
+
+def test_only_member_with_bad_settings_is_repaired_by_the_next_edit() -> None:
+    world = World(1)
+    run(world)
+    world.revision = BAD_REVISION
+    for _ in range(20):
+        step = plan(world.observe())
+        if not isinstance(step, Wait):
+            world.do(step)
+        world.tick()
+    assert not world.has_quorum()
+    world.revision = "r3"
+    run(world)
+    check_settled(world)
+
+
+def test_lost_quorum_changes_nothing_without_instructions() -> None:
+    world = World(3)
+    run(world)
+    kept, *others = [entry.name for entry in world.members]
+    for name in others:
+        world.lose_volume(name)
+    for _ in range(50):
+        step = plan(world.observe())
+        assert isinstance(step, Wait), step
+        world.tick()
+    assert step.is_problem and "No quorum" in str(step)
+
+    world.recover_from = kept
+    run(world)
+    check_settled(world)
+    assert kept in {entry.name for entry in world.members}
+
+
+def test_unknown_member_to_recover_from_is_refused() -> None:
+    world = World(3)
+    run(world)
+    kept, *others = [entry.name for entry in world.members]
+    for name in others:
+        world.lose_volume(name)
+    world.recover_from = "nobody"
+    for _ in range(5):
+        world.tick()
+    step = plan(world.observe())
+    assert isinstance(step, Wait) and kept in str(step)
+
+
+def history(seed: int) -> None:
+    """Faults and edits at random, then peace."""
+    world = World(3, seed=seed)
+    chance = world.random
+    for _ in range(chance.randint(20, 150)):
+        step = plan(world.observe())
+        if type(step) is not Step and not isinstance(step, Wait):
+            world.do(step)
+        world.tick()
+        world.is_blind = chance.random() < 0.1
+        fault = chance.random()
+        names = [entry.name for entry in world.members]
+        if fault < 0.05 and world.pods:
+            world.end_pod(chance.choice(sorted(world.pods)))
+        elif fault < 0.08 and names:
+            name = chance.choice(names)
+            if name in world.volumes and world.is_formed and world.may_lose(name):
+                world.lose_volume(name)
+        elif fault < 0.12:
+            world.replicas = chance.choice([0, 1, 2, 3, 3, 4, 5])
+        elif fault < 0.16:
+            world.revision = chance.choice(["r1", "r2", "r3", BAD_REVISION])
+    world.is_blind = False
+    world.revision = "last"
+    world.replicas = chance.choice([1, 3, 5])
+    run(world, 1500)
+    check_settled(world)
+
+
+@pytest.mark.parametrize("first", range(0, HISTORIES, CHUNK))
+def test_every_history_converges(first: int) -> None:
+    """It never founds a second cluster, never gives up a quorum, and loses no write."""
+    for seed in range(first, first + CHUNK):
+        try:
+            history(seed)
+        except AssertionError as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
