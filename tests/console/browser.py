@@ -200,3 +200,12 @@ def visit(browser: Browser, base: str, **options: Any) -> Iterator[Visit]:
         yield one
     finally:
         context.close()
+
+
+def assert_whole(one: Visit) -> None:
+    """Zero violations in both themes, and nothing wider than a phone."""
+    for scheme, width in (("light", 1280), ("dark", 1280), ("light", 390)):
+        one.page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
+        one.page.set_viewport_size({"width": width, "height": 844})
+        one.assert_accessible(None if width == 390 or scheme == "light" else "color-contrast")
+        one.assert_fits()

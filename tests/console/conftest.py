@@ -11,19 +11,19 @@ from pathlib import Path
 import pytest
 from django.contrib.auth.hashers import Argon2PasswordHasher
 from django.test import Client as Browser
-from hypothesis import HealthCheck
 from playwright.sync_api import Browser as Chromium
 
-from console.cluster_api import clients
-from console.models import Account, Cluster, ClusterGrant
+from console.cluster_api import Reader, clients
+from console.models import Cluster
 from console.roles import Role
 from kvserver.client import Client, ClientConfig, Endpoint
-from kvserver.proto import rpc_pb2
 from tests.console.browser import Visit, running_chromium, sign_in, visit
 from tests.console.serving import Served
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.hostile import KEYS
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.servers import Server, kinds, program, running
 
-CALL_SECONDS_MAX = 30.0
 BOUNDS = (
     "cluster_api.events.HISTORY_SECONDS",
     "cluster_api.member_comparison.COMPARISON_SECONDS_MAX",
@@ -38,9 +38,6 @@ BOUNDS = (
     "users.own_access.COUNT_SECONDS_MAX",
 )
 """For how long at most a page asks before it says that it could not."""
-
-SLOW_MACHINE = [HealthCheck.too_slow]
-"""For `settings` of hypothesis: how fast examples are made says something of the machine only."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -126,22 +123,6 @@ def cluster(db: None, server: Server) -> Cluster:
     )
 
 
-def make_account(name: str, cluster: Cluster | None = None, role: Role | None = None) -> Account:
-    account = Account(username=name, is_admin=role is None and name == "root")
-    account.set_unusable_password()  # hashing is tested where people sign in
-    account.save()
-    if cluster and role:
-        ClusterGrant.objects.create(account=account, cluster=cluster, role=role)
-    return account
-
-
-def browser_of(account: Account | None) -> Browser:
-    browser = Browser()
-    if account:
-        browser.force_login(account)
-    return browser
-
-
 @pytest.fixture
 def as_viewer(cluster: Cluster) -> Browser:
     return browser_of(make_account("vera", cluster, Role.VIEWER))
@@ -163,20 +144,6 @@ def chromium() -> Iterator[Chromium]:
     of asyncio could not have theirs."""
     with running_chromium() as browser:
         yield browser
-
-
-KEYS: dict[bytes, bytes] = {
-    b"/app/config": b'{"currency": "EUR", "retries": 3, "tags": ["<b>", null, true, 1.50]}',
-    b"/app/flags": b"new-checkout: true\nrefunds: false\n",
-    b"/hostile/<script>document.title='owned'</script>": b"<img src=x onerror=alert(1)>",
-    "/hostile/\u202etxt.exe".encode(): "\u202eright to left".encode(),
-    b"/hostile/nul\x00key": b"\x00",
-    b"/hostile/\xff\xfe\x80": bytes(range(256)),
-    b"/hostile/empty": b"",
-    b"/hostile/megabyte": b"0123456789abcdef" * 65536,
-    b"/hostile/" + b"long-segment-" * 30: b"x" * 3000,
-    b"no-slash": b"plain",
-}
 
 
 @pytest.fixture(scope="module")
@@ -220,48 +187,15 @@ def at(chromium: Chromium, served: Served, signed_in: dict[str, object]) -> Iter
         one.assert_quiet()
 
 
-class Store:
-    """Changes the cluster without the console."""
+@pytest.fixture
+def calls(monkeypatch) -> list[object]:
+    """Every range the console asks for."""
+    seen: list[object] = []
+    real = Reader._range
 
-    def __init__(self, client: Client) -> None:
-        self.client = client
+    def counting(self, request):
+        seen.append(request)
+        return real(self, request)
 
-    def put(self, key: bytes, value: bytes, lease: int = 0) -> int:
-        request = rpc_pb2.PutRequest(key=key, value=value, lease=lease)
-        return self.client.write(lambda s: s.kv.Put, request, CALL_SECONDS_MAX).header.revision
-
-    def put_all(self, pairs: dict[bytes, bytes]) -> int:
-        """In one txn."""
-        puts = [rpc_pb2.PutRequest(key=key, value=value) for key, value in pairs.items()]
-        request = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_put=put) for put in puts])
-        return self.client.write(lambda s: s.kv.Txn, request, CALL_SECONDS_MAX).header.revision
-
-    def delete(self, key: bytes) -> int:
-        request = rpc_pb2.DeleteRangeRequest(key=key)
-        return self.client.write(
-            lambda s: s.kv.DeleteRange, request, CALL_SECONDS_MAX
-        ).header.revision
-
-    def get(self, key: bytes):
-        answer = self.client.read(
-            lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=key), CALL_SECONDS_MAX
-        )
-        return answer.kvs[0] if answer.kvs else None
-
-    def revision(self) -> int:
-        request = rpc_pb2.RangeRequest(key=b"?", count_only=True)
-        return self.client.read(lambda s: s.kv.Range, request, CALL_SECONDS_MAX).header.revision
-
-    def raft_index(self) -> int:
-        return self.client.read(
-            lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), CALL_SECONDS_MAX
-        ).raftIndex
-
-    def grant_lease(self, seconds: int, lease_id: int = 0) -> int:
-        request = rpc_pb2.LeaseGrantRequest(TTL=seconds, ID=lease_id)
-        return self.client.write(lambda s: s.lease.LeaseGrant, request, CALL_SECONDS_MAX).ID
-
-    def compact(self, revision: int) -> None:
-        self.client.write(
-            lambda s: s.kv.Compact, rpc_pb2.CompactionRequest(revision=revision), CALL_SECONDS_MAX
-        )
+    monkeypatch.setattr(Reader, "_range", counting)
+    return seen

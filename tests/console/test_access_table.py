@@ -13,13 +13,14 @@ from http.cookies import SimpleCookie
 import pytest
 from django.db import transaction
 from django.test import Client as Browser
-from django.urls import URLPattern, URLResolver, get_resolver, reverse
+from django.urls import reverse
 
 from console.access import Rule, Who
 from console.maintenance import job_runner as work
 from console.models import Account, Cluster
 from console.roles import Role
-from tests.console.conftest import browser_of, make_account
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.routes import ROUTES, rule_of
 
 # Written by hand on purpose: a rule that is loosened has to be loosened here too.
 RULES: dict[str, tuple[Who | Role, bool]] = {
@@ -158,20 +159,6 @@ def jobs_stay_rows(monkeypatch) -> None:
 
 
 PEOPLE = ["anonymous", "no role", *(role.label for role in Role), "root"]
-
-
-def patterns(resolver: URLResolver) -> list[URLPattern]:
-    found: list[URLPattern] = []
-    for pattern in resolver.url_patterns:
-        found += patterns(pattern) if isinstance(pattern, URLResolver) else [pattern]
-    return found
-
-
-ROUTES = {pattern.name: pattern for pattern in patterns(get_resolver())}
-
-
-def rule_of(name: str) -> Rule:
-    return ROUTES[name].callback.access_rule
 
 
 @pytest.mark.parametrize("name", ROUTES)

@@ -9,8 +9,9 @@ from django.utils.timezone import now
 from console.clusters.certificates import certificate_end
 from console.models import Cluster, Snapshot
 from console.roles import Role
-from tests.console.conftest import browser_of, make_account
-from tests.console.test_overview import plain, sampler_forgets
+from tests.console.pages import plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
 from tests.support.ports import free_ports
 
 

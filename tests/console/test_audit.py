@@ -9,7 +9,7 @@ import pytest
 from django.urls import reverse
 
 from console.models import AuditRow
-from tests.console.conftest import browser_of, make_account
+from tests.console.support.accounts import browser_of, make_account
 
 HOSTILE = "<script>alert(1)</script>"
 

@@ -19,8 +19,10 @@ from console.models import AuditRow, Job
 from console.roles import Role
 from kvserver.client.backup import backup_record, backup_records
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, Store, browser_of, make_account
-from tests.console.test_overview import plain, sampler_forgets
+from tests.console.pages import plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 ON_EVERY_SERVER = True
 

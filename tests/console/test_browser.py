@@ -12,8 +12,9 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.console.browser import Visit, visit
-from tests.console.conftest import KEYS, Store
 from tests.console.serving import Served
+from tests.console.support.hostile import KEYS
+from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
 

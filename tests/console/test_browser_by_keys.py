@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, expect
 
-from tests.console.conftest import Store
 from tests.console.keyboard import Keyboard, hands
 from tests.console.serving import Served
+from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
 

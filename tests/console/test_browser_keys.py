@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.console.browser import Visit, visit
-from tests.console.conftest import Store
 from tests.console.serving import Served
+from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
 

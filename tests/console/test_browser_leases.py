@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.console.browser import Visit
-from tests.console.conftest import Store
+from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
 

@@ -17,84 +17,14 @@ from playwright.sync_api import Browser, expect
 
 from kvserver.proto import auth_pb2
 from tests.console.browser import Visit, visit
-from tests.console.conftest import Store
 from tests.console.serving import Served
-from tests.console.test_access_table import ROUTES, rule_of
+from tests.console.support.routes import OBJECTS, ROUTES, SCRIPT, rule_of
+from tests.console.support.store import Store
 from tests.support.auth import Hands
 
 pytestmark = pytest.mark.processes
 
-SCRIPT = "/hostile/<script>document.title='owned'</script>"
-BYTES = r"/hostile/%5Cxff%5Cxfe%5Cx80"
-NUL = r"/hostile/nul%5Cx00key"
-KEY = "?key=/app/config"
-LEASED = "?key=/app/leased"
 
-OBJECTS: dict[str, list[str]] = {
-    "keys": [
-        "/c/local/keys" + query
-        for query in (
-            *("", "?prefix=/hostile/", "?prefix=nothing", "?prefix=/app&sep=p"),
-            *("?prefix=/app/&sep=none", "?prefix=/hostile/&rev={revision}&read=serializable"),
-        )
-    ],
-    "key": [
-        "/c/local/key" + query
-        for query in (
-            *(LEASED, KEY + "&rev=2", "?key=/hostile/empty", "?key=/hostile/megabyte"),
-            *(f"?key={BYTES}", f"?key={NUL}", f"?key={SCRIPT}"),
-        )
-    ],
-    "edit_key": ["/c/local/key/edit" + LEASED],
-    "delete_key": ["/c/local/key/delete" + KEY],
-    "rename_key": ["/c/local/key/rename" + KEY],
-    "duplicate_key": ["/c/local/key/duplicate" + LEASED],
-    "delete_range": ["/c/local/keys/delete?prefix=/app/"],
-    "rewind": ["/c/local/keys/rewind?prefix=/app/" + more for more in ("", "&to={revision}")],
-    "key_history": ["/c/local/key/history" + KEY, f"/c/local/key/history?key={SCRIPT}"],
-    "restore_key": ["/c/local/key/restore" + KEY + "&rev={revision}"],
-    "key_raw": ["/c/local/key/raw" + KEY],
-    "key_access": ["/c/local/key/access" + KEY],
-    "key_search": ["/c/local/keys/search" + more for more in ("", "?q=/app/", "?q=%3C&in=values")],
-    "delete_selected": ["/c/local/keys/delete-selected" + KEY + "&key=/app/flags"],
-    "revision": ["/c/local/revision/{revision}"],
-    "history": ["/c/local/history", "/c/local/history?show=deleted"],
-    "watch": ["/c/local/watch", "/c/local/watch?prefix=/hostile/&prefix=/app/&rev=1"],
-    "lease": ["/c/local/lease/{lease}"],
-    "revoke_lease": ["/c/local/lease/{lease}/revoke"],
-    "lens": ["/c/local/maintenance/lens" + KEY],
-    "defragment": ["/c/local/maintenance/defragment?member={member}"],
-    "disarm": ["/c/local/maintenance/disarm?kind=NOSPACE&member={member}"],
-    "browse_snapshot": ["/c/local/maintenance/snapshots/browse?file={file}"],
-    "remove_upload": ["/c/local/maintenance/snapshots/remove?file={upload}"],
-    "snapshot_key": ["/c/local/maintenance/snapshots/key?file={file}&key=/app/config"],
-    "busiest_keys": ["/c/local/members/clients/keys" + more for more in ("", "?count")],
-    "end_client": [
-        "/c/local/members/clients/end?address=127.0.0.1:1" + watch for watch in ("", "&watch=3/0")
-    ],
-    "start_member": ["/c/local/members/start?member={member}"],
-    "promote_member": ["/c/local/members/promote?member={member}"],
-    "update_member": ["/c/local/members/update?member={member}"],
-    "remove_member": ["/c/local/members/remove?member={member}"],
-    "move_leader": ["/c/local/members/move-leader?member={member}"],
-    "job": ["/c/local/maintenance/jobs/{job}"],
-    "job_live": ["/c/local/maintenance/jobs/{job}/live"],
-    "key_job": ["/c/local/keys/jobs/{key_job}"],
-    "key_job_live": ["/c/local/keys/jobs/{key_job}/live"],
-    "etcd_user": ["/c/local/user?name=ada"],
-    "delete_user": ["/c/local/user/delete?name=ada"],
-    "user_password": ["/c/local/user/password?name=ada"],
-    "user_role": ["/c/local/user/role?user=ada&role=readers"],
-    "etcd_role": ["/c/local/role?name=readers"],
-    "delete_role": ["/c/local/role/delete?name=readers"],
-    "grant_permission": ["/c/local/role/grant?name=readers"],
-    "revoke_permission": ["/c/local/role/revoke?name=readers&key=/app/&range_end=/app0"],
-    "edit_cluster": ["/clusters/local"],
-    "remove_cluster": ["/clusters/local/remove"],
-    "account": ["/accounts/1"],
-    "reset_password": ["/accounts/1/password"],
-    "palette": ["/go", "/go?q=/hostile/"],
-}
 REFUSED = {
     "at_moment": 400,  # it leads on; without a page to lead to it says so
     "disarm": 400,  # the alarm is not raised: the page that says so is the one there is

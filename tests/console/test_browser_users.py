@@ -13,8 +13,8 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.console.browser import Visit, visit
-from tests.console.conftest import CALL_SECONDS_MAX, Store
 from tests.console.serving import Served, in_front_of
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.auth import Hands
 from tests.support.servers import Server, kinds, running
 

@@ -11,8 +11,8 @@ from playwright.sync_api import Browser, WebSocketRoute, expect
 
 from kvserver.proto import rpc_pb2
 from tests.console.browser import Visit, visit
-from tests.console.conftest import CALL_SECONDS_MAX, Store
 from tests.console.serving import Served
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 pytestmark = pytest.mark.processes
 

@@ -15,10 +15,10 @@ from console.models import Cluster
 from kvserver.client import Client
 from kvserver.client.locks import LEASES_MAX
 from kvserver.proto import auth_pb2, rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, Store, browser_of, make_account
-from tests.console.test_access_table import ROUTES, rule_of
-from tests.console.test_browser_sweep import OBJECTS
-from tests.console.test_overview import sampler_forgets
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.routes import OBJECTS, ROUTES, rule_of
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.servers import kinds, running
 
 pytestmark = pytest.mark.processes

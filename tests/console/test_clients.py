@@ -12,7 +12,7 @@ from django.urls import reverse
 from console.models import AuditRow
 from kvserver.client import Follow, Live
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import Store
+from tests.console.support.store import Store
 from tests.support.servers import Server
 
 pytestmark = pytest.mark.django_db

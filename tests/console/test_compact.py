@@ -8,8 +8,10 @@ from django.urls import reverse
 from console.models import AuditRow
 from console.roles import Role
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import Store, browser_of, make_account
-from tests.console.test_overview import plain, sampler_forgets
+from tests.console.pages import plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
 

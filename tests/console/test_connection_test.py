@@ -10,8 +10,8 @@ from django.urls import reverse
 
 from console.clusters import secrets, views
 from console.models import AuditRow, Cluster
-from tests.console.conftest import browser_of, make_account
-from tests.console.test_overview import plain
+from tests.console.pages import plain
+from tests.console.support.accounts import browser_of, make_account
 from tests.support.servers import Server, free_ports
 
 ON_EVERY_SERVER = True

@@ -10,8 +10,8 @@ from console.keys.byte_text import show
 from console.keys.paging import prefix_range
 from console.maintenance import job_runner as work
 from console.models import Cluster, Snapshot
-from tests.console.conftest import Store
-from tests.console.test_plans import hidden, plain
+from tests.console.pages import hidden, plain
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
 

@@ -12,7 +12,8 @@ from console.clusters import secrets
 from console.keys.paging import prefix_range
 from console.models import Cluster
 from console.roles import Role
-from tests.console.conftest import Store, browser_of, make_account
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.store import Store
 from tests.support.auth import auth_kinds, enable_auth
 from tests.support.servers import Server, running
 

@@ -13,7 +13,7 @@ from console.equivalent import Command, calls_of
 from console.etcdctl import Etcdctl
 from console.keys.paging import prefix_range
 from console.keys.txn import Delete, Get, Guard, Put, Txn, danger, none_newer, unchanged
-from tests.console.conftest import Store
+from tests.console.support.store import Store
 from tests.support.servers import Server
 from tests.support.tools import system_program
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 
 import pytest
 
 from console.etcdctl import Etcdctl, go_string, shell_word
-from tests.support.etcd_binaries import etcd_release
+from tests.console.support.shell import run
 from tests.support.servers import Server
 
 ON_EVERY_SERVER = True
@@ -25,19 +24,6 @@ HOSTILE = [
     b"tail ",
     b"\\x0a \n\t",
 ]
-
-
-def run(command: str) -> str:
-    path = f"{etcd_release().etcdctl.parent}:{os.environ['PATH']}"
-    done = subprocess.run(
-        ["bash", "-c", command],
-        capture_output=True,
-        timeout=20,
-        env=os.environ | {"PATH": path},
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.decode(errors="replace")
 
 
 @pytest.fixture

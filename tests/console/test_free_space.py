@@ -14,8 +14,10 @@ from console.maintenance import job_runner as work
 from console.models import AuditRow, Cluster, Job
 from console.roles import Role
 from kvserver.client import CallFailed
-from tests.console.conftest import Store, browser_of, make_account
-from tests.console.test_overview import plain, sampler_forgets
+from tests.console.pages import plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.store import Store
 from tests.support.servers import Server, kinds, running
 
 pytestmark = pytest.mark.processes

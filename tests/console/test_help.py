@@ -7,7 +7,7 @@ import re
 import pytest
 
 from console.help import AREAS, PAGES, help_of
-from tests.console.test_access_table import ROUTES, rule_of
+from tests.console.support.routes import ROUTES, rule_of
 
 WITHOUT_PAGE = {"home", "sso_start", "sso_end"}
 """They answer GET with a redirect only."""

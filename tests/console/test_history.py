@@ -18,28 +18,17 @@ from console.keys.byte_text import show
 from console.models import AuditRow, Cluster
 from kvserver.kubernetes.objects import encode
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, Store
-from tests.console.pages import revisions
-from tests.console.test_keys import HOSTILE, plain
+from tests.console.pages import revisions, rows, words
+from tests.console.support.hostile import HOSTILE
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 ON_EVERY_SERVER = True
-
-
-def words(text: str) -> str:
-    """The text of the page in one line."""
-    page = re.sub(r"</(td|th|div|a|p|h\d|button)>", r" \g<0>", text[text.index("<main") :])
-    return " ".join(plain(page).split()).replace("by 127.0.0.1", "by a client")
 
 
 def get(browser: Browser, key: bytes, view: str = "key_history", **params: object) -> str:
     answer = browser.get(key_url(Cluster(slug="one"), key, view, **params))
     assert answer.status_code == 200, words(answer.text)
     return answer.text
-
-
-def rows(text: str) -> list[str]:
-    body = text[text.index("<tbody>") : text.index("</tbody>")]
-    return [words("<main>" + row) for row in body.split("</tr>") if row.strip()]
 
 
 NOW = "just now by a client"

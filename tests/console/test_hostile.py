@@ -15,9 +15,9 @@ from console.keys.addresses import query_url
 from console.keys.byte_text import show
 from console.maintenance import job_runner as work
 from console.models import Cluster
-from tests.console.conftest import Store
-from tests.console.test_keys import HOSTILE
-from tests.console.test_plans import hidden
+from tests.console.pages import hidden
+from tests.console.support.hostile import HOSTILE
+from tests.console.support.store import Store
 
 MORE = {b"large": b"0123456789abcdef" * 65536, b"/" + b"long-segment-" * 300: b"long"}
 MARKUP = ("<script>alert", "<img src=x")

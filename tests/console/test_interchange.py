@@ -6,7 +6,6 @@ import io
 import re
 
 import pytest
-from django.core.files.uploadedfile import SimpleUploadedFile
 from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -18,8 +17,9 @@ from console.maintenance import job_runner as work
 from console.models import AuditRow, Cluster
 from kvserver.client import key_files
 from kvserver.client.key_files import BadFile, read, written
-from tests.console.conftest import SLOW_MACHINE, Store
-from tests.console.test_plans import hidden, plain
+from tests.console.pages import plain
+from tests.console.support.keys import apply, upload
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
 
@@ -32,7 +32,7 @@ BYTES = st.one_of(
 )
 
 
-@settings(max_examples=200, deadline=None, derandomize=True, suppress_health_check=SLOW_MACHINE)
+@settings(max_examples=200, deadline=None, derandomize=True)
 @given(st.lists(st.tuples(BYTES.filter(bool), BYTES, st.integers(0, 2**63 - 1))))
 @pytest.mark.parametrize("kind", key_files.FORMATS)
 def test_exported_keys_are_imported_unchanged(kind, items) -> None:
@@ -105,16 +105,6 @@ def export(browser, prefix: bytes, kind: str, **more: object) -> bytes:
     assert answer["Content-Disposition"].startswith("attachment; filename=")
     assert answer["Content-Security-Policy"] == "default-src 'none'; sandbox"
     return b"".join(answer.streaming_content)
-
-
-def upload(browser, data: bytes, kind: str = "ndjson", **fields: str):
-    file = SimpleUploadedFile(f"keys.{kind}", data)
-    return browser.post(reverse("import_keys", args=["one"]), {"file": file, **fields})
-
-
-def apply(browser, plan, **fields: str):
-    everything = {**hidden(plan.text), "step": "start", **fields}
-    return browser.post(reverse("import_keys", args=["one"]), everything, follow=True)
 
 
 @pytest.mark.parametrize("kind", key_files.FORMATS)

@@ -18,7 +18,7 @@ from console.maintenance.present import job_context
 from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
 from console.overview.health import Health, Member, MemberStatus, assess
 from console.roles import Role
-from tests.console.conftest import browser_of, make_account
+from tests.console.support.accounts import browser_of, make_account
 
 MIB = 1024 * 1024
 

@@ -22,9 +22,9 @@ from console.maintenance import job_runner as work
 from console.maintenance import jobs
 from console.models import AuditRow, Cluster, ClusterGrant, Job, JobBatch
 from kvserver.client.key_files import written
-from tests.console.conftest import Store
-from tests.console.test_interchange import apply, upload
-from tests.console.test_plans import hidden, plain
+from tests.console.pages import hidden, plain
+from tests.console.support.keys import apply, upload
+from tests.console.support.store import Store
 
 
 @pytest.fixture(autouse=True)

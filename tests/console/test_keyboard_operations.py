@@ -15,10 +15,10 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from kvserver.client import Client, ClientConfig
 from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, Store
 from tests.console.keyboard import Keyboard, hands
 from tests.console.leading import SECONDS_MAX, lead, wait_level
 from tests.console.serving import Served, in_front_of
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.servers import Server, command, free_ports, kinds, running
 from tests.support.servers_proc import wait_until
 

@@ -13,28 +13,15 @@ from django.urls import reverse
 from console.cluster_api import Reader, Writer
 from console.keys.byte_text import show
 from console.keys.paging import PAGE_KEYS
-from console.models import AuditRow, Cluster
+from console.models import AuditRow
 from kvserver.client import CallFailed, Client
 from kvserver.errors import Code
-from tests.console.conftest import Store
-from tests.console.pages import compact
+from tests.console.pages import compact, plain
+from tests.console.support.hostile import HOSTILE
+from tests.console.support.keys import page_of, page_url, post_to
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
-
-HOSTILE = {
-    b"<script>alert(1)</script>": b"<img src=x onerror=alert(1)>",
-    "\u202egpj.exe".encode(): "\u202eright to left".encode(),
-    b"nul\x00key": b"\x00",
-    b"\xff\xfe\x80": b"\xff\x00\xc3",
-    b"empty": b"",
-    b"'\"&quot;": b"'\"&amp;",
-    b"../../etc": b"dots",
-    b" blanks ": b" ",
-    b"cr\r\nlf": b"a\r\nb",
-    "äöü/日本".encode(): "größe".encode(),
-    b"percent%20%ff": b"%",
-    b"plus+&=#?": b"+",
-}
 
 
 def listed(browser: Browser, prefix: bytes = b"", **params: object) -> str:
@@ -42,26 +29,6 @@ def listed(browser: Browser, prefix: bytes = b"", **params: object) -> str:
     answer = browser.get(reverse("keys", args=["one"]), query)
     assert answer.status_code == 200
     return answer.text
-
-
-def page_of(browser: Browser, key: bytes, view: str = "key", **params: object):
-    return browser.get(reverse(view, args=["one"]), {"key": show(key), **params})
-
-
-def post_to(browser: Browser, key: bytes, view: str, fields: dict[str, object], **params: object):
-    url = page_url(key, view, **params)
-    return browser.post(url, fields)
-
-
-def page_url(key: bytes, view: str, **params: object) -> str:
-    from console.keys.addresses import key_url
-
-    return key_url(Cluster(slug="one"), key, view, **params)
-
-
-def plain(text: str) -> str:
-    """The text without tags and line breaks, with decoded entities."""
-    return html.unescape(" ".join(re.sub(r"<[^>]*>", "", text).split()))
 
 
 def keys_on(text: str) -> list[str]:

@@ -24,10 +24,11 @@ from console.models import AuditRow, Cluster
 from console.roles import Role
 from kvserver.client import Client, ClientConfig
 from kvserver.proto import auth_pb2, rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, Store, browser_of, make_account
-from tests.console.test_access_table import ROUTES, rule_of
-from tests.console.test_overview import sampler_forgets
-from tests.console.test_plans import hidden
+from tests.console.pages import hidden
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.routes import ROUTES, rule_of
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.servers import Server, kinds, running
 
 

@@ -13,8 +13,8 @@ from console.keys.addresses import BadAddress
 from console.leases import views
 from console.models import AuditRow
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, Store
-from tests.console.test_history import rows, words
+from tests.console.pages import rows, words
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 ON_EVERY_SERVER = True
 

@@ -20,9 +20,11 @@ from console.overview.health import Member, MemberStatus, assess
 from console.roles import Role
 from kvserver.client import Answer
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import Store, browser_of, make_account
 from tests.console.leading import lead, wait_level
-from tests.console.test_overview import cell, plain, sampler_forgets
+from tests.console.pages import cell, plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.store import Store
 from tests.support.servers import Server, kinds, running
 
 

@@ -13,13 +13,14 @@ from console.cluster_api import clients
 from console.maintenance import job_runner as work
 from console.models import Account, AuditRow, Cluster, Job
 from console.roles import Role
-from kvserver.client import Client
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, Store, browser_of, make_account
 from tests.console.leading import wait_level
-from tests.console.test_overview import cell, plain, sampler_forgets
+from tests.console.pages import cell, plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.free_pages import fill_and_free, wait_until_free
+from tests.console.support.health import sampler_forgets
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.servers import Server, kinds, running
-from tests.support.servers_proc import wait_until
 
 ON_EVERY_SERVER = True
 SECONDS_MAX = 60
@@ -47,18 +48,6 @@ def member_ids(store: Store) -> list[str]:
         lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS_MAX
     )
     return [f"{member.ID:x}" for member in answer.members]
-
-
-def fill_and_free(store: Store) -> None:
-    """spec/maintenance.md case 14: a database with free pages."""
-    for i in range(60):
-        store.put(b"/fill/%d" % i, bytes(16_000))
-    for i in range(60):
-        revision = store.delete(b"/fill/%d" % i)
-    request = rpc_pb2.CompactionRequest(revision=revision, physical=True)
-    store.client.write(lambda s: s.kv.Compact, request, CALL_SECONDS_MAX)
-    for i in range(3):  # what was freed counts as free once later commits have passed
-        store.put(b"/fill/after", b"%d" % i)
 
 
 def test_sizes_of_all_members_are_shown(as_operator, store: Store) -> None:
@@ -141,23 +130,6 @@ def test_threshold_must_be_a_percentage(as_operator, text: str) -> None:
 def test_hashes_of_a_sole_member_are_shown(as_operator, store) -> None:
     text = as_operator.get(reverse("hashes", args=["one"])).text
     assert "One member: there is nothing to compare it with." in plain(text)
-
-
-def wait_until_free(client: Client, servers: list[Server]) -> None:
-    """Until every member has worked off the compaction itself: followers do so later."""
-
-    def is_free() -> bool:
-        Store(client).put(b"/fill/after", b"again")  # pages count as free after a later commit
-        asked = client.fan_out(
-            [server.endpoint for server in servers],
-            lambda s: s.maintenance.Status,
-            rpc_pb2.StatusRequest(),
-            5,
-        )
-        said = [answer.response for answer in asked]
-        return all(one and one.dbSizeInUse < one.dbSize // 2 for one in said)
-
-    wait_until(is_free, SECONDS_MAX, "every member has free pages")
 
 
 @pytest.fixture(scope="module", params=kinds("3.4"))

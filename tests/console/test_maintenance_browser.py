@@ -9,9 +9,9 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from kvserver.client import Client, ClientConfig, Endpoint
-from tests.console.browser import Visit, sign_in, visit
-from tests.console.conftest import Store
+from tests.console.browser import Visit, assert_whole, sign_in, visit
 from tests.console.serving import Served
+from tests.console.support.store import Store
 from tests.support.servers import kinds, program
 
 pytestmark = pytest.mark.processes
@@ -39,15 +39,6 @@ def behind(served: Served) -> Iterator[Store]:
 @pytest.fixture(scope="module")
 def signed_in(chromium: Browser, served: Served, behind: Store) -> dict[str, object]:
     return sign_in(chromium, served.base, served.password or "")
-
-
-def assert_whole(one: Visit) -> None:
-    """Zero violations in both themes, and nothing wider than a phone."""
-    for scheme, width in (("light", 1280), ("dark", 1280), ("light", 390)):
-        one.page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
-        one.page.set_viewport_size({"width": width, "height": 844})
-        one.assert_accessible(None if width == 390 or scheme == "light" else "color-contrast")
-        one.assert_fits()
 
 
 def test_defragment_by_mouse_and_see_the_sizes(at: Visit) -> None:

@@ -15,9 +15,11 @@ from console.models import AuditRow, Cluster
 from console.roles import Role
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, browser_of, make_account
 from tests.console.leading import wait_level
-from tests.console.test_overview import plain, sampler_forgets
+from tests.console.pages import plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.servers import Server, command, free_ports, kinds, running
 from tests.support.servers_proc import wait_until
 

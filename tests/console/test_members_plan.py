@@ -15,45 +15,8 @@ from console.members.plan import (
     start_flags,
 )
 from console.members.replace import follow
-from console.overview.health import Health, Member, MemberStatus, Row, assess
-
-INDEX = 1000
-
-
-def member(
-    number: int,
-    *,
-    up: bool = True,
-    learner: bool = False,
-    started: bool = True,
-    index: int = INDEX,
-    leader: int = 1,
-) -> Member:
-    status = MemberStatus(
-        version="3.7.1",
-        db_size_bytes=1,
-        db_in_use_bytes=1,
-        db_quota_bytes=0,
-        leader_id=leader,
-        raft_term=2,
-        raft_index=index,
-        applied_index=index,
-        revision=5,
-        is_learner=learner,
-        errors=(),
-    )
-    return Member(
-        number,
-        f"m{number}" if started else "",
-        learner,
-        (),
-        status if up and started else None,
-        peer_urls=(f"http://h{number}:2380",),
-    )
-
-
-def health(*members: Member) -> Health:
-    return assess(list(members))
+from console.overview.health import Health, Member, Row
+from tests.console.support.health import INDEX, health, member
 
 
 def row(found: Health, number: int) -> Row:

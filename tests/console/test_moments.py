@@ -9,8 +9,8 @@ from django.urls import reverse
 
 from console.history.time_lookup import NoMoment, revision_at_time, when
 from console.models import Cluster, Sample
-from tests.console.conftest import Store
-from tests.console.test_plans import plain
+from tests.console.pages import plain
+from tests.console.support.store import Store
 
 START = int(datetime(2026, 11, 29, 12, tzinfo=UTC).timestamp())
 

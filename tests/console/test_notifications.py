@@ -18,7 +18,7 @@ from console.notifications import notifier as module
 from console.notifications.notifier import LOOKS_MIN, Notifier
 from console.overview.health import Level
 from console.overview.verdict import Verdict
-from tests.console.conftest import browser_of, make_account
+from tests.console.support.accounts import browser_of, make_account
 
 FULL = Verdict(Level.DANGER, "Database full", "New values are rejected.", "Free up…", "free_space")
 DOWN = Verdict(Level.WARN, "m3 is down", "m3 does not respond.", "Replace…", "replace_member", "2a")

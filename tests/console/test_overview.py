@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import os
 import re
 import signal
@@ -26,21 +25,14 @@ from console.overview import sampler as sampling
 from console.overview.sampler import Sampler
 from console.roles import Role
 from kvserver.client import Client, ClientConfig
-from tests.console.conftest import CALL_SECONDS_MAX, Store, browser_of, make_account
 from tests.console.leading import lead, wait_level
+from tests.console.pages import cell, plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.servers import Server, free_ports, kinds, running
 
 ON_EVERY_SERVER = True
-
-
-def plain(text: str) -> str:
-    return " ".join(html.unescape(re.sub(r"<[^>]*>", "", text)).split())
-
-
-def cell(text: str, label: str) -> list[str]:
-    return [
-        plain(found) for found in re.findall(rf'data-label="{label}">(.*?)</t[dh]>', text, re.S)
-    ]
 
 
 def test_sole_healthy_member_is_shown(as_viewer, store) -> None:
@@ -154,13 +146,6 @@ def test_every_member_is_asked_and_shown(db, three: list[Server]) -> None:
     for server in three[1:]:
         server.start()
     wait_level(three)
-
-
-def sampler_forgets() -> None:
-    """The next poll asks again without using the cached result."""
-    from console.overview.sampler import sampler
-
-    sampler._slots.clear()
 
 
 DATA_PAGES = (

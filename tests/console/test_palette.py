@@ -13,9 +13,10 @@ from console.keys.visits import RECENT_MAX, remember, visited_keys
 from console.models import Account, Cluster
 from console.palette.places import groups
 from console.roles import Role
-from tests.console.conftest import Store, browser_of, make_account
 from tests.console.pages import compact
-from tests.console.test_keys import HOSTILE
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.hostile import HOSTILE
+from tests.console.support.store import Store
 
 pytestmark = pytest.mark.django_db
 

@@ -20,7 +20,8 @@ from console.keys.paging import FROM_NUL, KeyRange
 from console.keys.rewind import differences, walk
 from console.maintenance import job_runner as work
 from console.models import AuditRow, Cluster
-from tests.console.conftest import SLOW_MACHINE, Store
+from tests.console.pages import hidden, plain
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
 
@@ -32,15 +33,6 @@ def jobs_are_done_at_once(monkeypatch) -> None:
 
 def url(view: str, key: bytes | None = None) -> str:
     return key_url(Cluster(slug="one"), key, view) if key else reverse(view, args=["one"])
-
-
-def plain(text: str) -> str:
-    return " ".join(html.unescape(re.sub(r"<[^>]*>", "", text)).split())
-
-
-def hidden(text: str) -> dict[str, str]:
-    found = re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', text)
-    return {name: html.unescape(value) for name, value in found}
 
 
 # --- rename, duplicate ----------------------------------------------------------------------------
@@ -155,7 +147,7 @@ def test_edits_of_different_lines_are_merged(as_editor, store: Store, prefix) ->
 LINES = st.lists(st.sampled_from(["a\n", "b\n", "c\n"]), max_size=6).map("".join)
 
 
-@settings(deadline=None, derandomize=True, suppress_health_check=SLOW_MACHINE)
+@settings(deadline=None, derandomize=True)
 @given(LINES, LINES)
 def test_merge_with_one_changed_side_takes_that_side(base, edited) -> None:
     assert merge(base, edited, base) == merge(base, base, edited) == edited
@@ -356,7 +348,7 @@ def test_rewind_of_too_many_keys_is_rejected(as_editor, store, prefix, monkeypat
 STORES = st.dictionaries(st.binary(min_size=1, max_size=2), st.integers(1, 3), max_size=30)
 
 
-@settings(deadline=None, derandomize=True, suppress_health_check=SLOW_MACHINE)
+@settings(deadline=None, derandomize=True)
 @given(STORES, STORES)
 def test_differences_match_the_states_at_both_revisions(old, now) -> None:
     def ask(keys: KeyRange, limit: int, revision: int) -> Part:
@@ -376,7 +368,7 @@ def test_differences_match_the_states_at_both_revisions(old, now) -> None:
         assert one.kind == kinds[one.key in old, one.key in now]
 
 
-@settings(deadline=None, derandomize=True, suppress_health_check=SLOW_MACHINE)
+@settings(deadline=None, derandomize=True)
 @given(st.lists(st.sampled_from([0, 9, 90_000, 400_000, 2_000_000]), max_size=300))
 def test_batches_are_bounded_and_lose_nothing(sizes) -> None:
     changes = [Change(b"%d" % n, 0, bytes(size)) for n, size in enumerate(sizes)]

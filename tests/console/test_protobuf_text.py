@@ -15,7 +15,6 @@ from console.keys.protobuf_text import (
 )
 from kvserver.kubernetes.objects import encode
 from kvserver.proto import kv_pb2, rpc_pb2
-from tests.console.conftest import SLOW_MACHINE
 
 
 def field(number: int, data: bytes) -> bytes:
@@ -75,7 +74,7 @@ def test_text_and_truncated_data_are_not_decoded_as_messages() -> None:
         fields_of(b"\x08" + b"\xff" * 11)
 
 
-@settings(deadline=None, derandomize=True, suppress_health_check=SLOW_MACHINE)
+@settings(deadline=None, derandomize=True)
 @given(st.one_of(st.binary(max_size=200), st.binary(max_size=60).map(lambda b: b"k8s\x00" + b)))
 def test_matching_decoders_accept_arbitrary_bytes(value: bytes) -> None:
     found = fitting(value)
@@ -86,7 +85,7 @@ def test_matching_decoders_accept_arbitrary_bytes(value: bytes) -> None:
         assert "\u202e" not in decoded.text
 
 
-@settings(deadline=None, derandomize=True, suppress_health_check=SLOW_MACHINE)
+@settings(deadline=None, derandomize=True)
 @given(st.recursive(st.binary(max_size=5), lambda inner: inner.map(lambda b: field(1, b[:100]))))
 def test_nested_messages_end(value: bytes) -> None:
     if is_message(value):

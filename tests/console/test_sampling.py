@@ -19,8 +19,8 @@ from console.sampling.thinning import (
     FINE_SECONDS,
     thin,
 )
-from tests.console.test_members_plan import health, member
-from tests.console.test_overview import plain, sampler_forgets
+from tests.console.pages import plain
+from tests.console.support.health import health, member, sampler_forgets
 
 NOW = 1_700_000_000 // COARSE_SECONDS * COARSE_SECONDS
 

@@ -15,9 +15,8 @@ from console.keys import search
 from console.keys.byte_text import show
 from console.keys.paging import FROM_NUL, KeyRange
 from console.keys.search import Needle, scan
-from tests.console.conftest import SLOW_MACHINE, Store
-from tests.console.pages import compact
-from tests.console.test_tree import calls as calls
+from tests.console.pages import compact, plain
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
 EVERYTHING = KeyRange(FROM_NUL, FROM_NUL)
@@ -53,7 +52,7 @@ PAIRS = st.dictionaries(
 )
 
 
-@settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=SLOW_MACHINE)
+@settings(max_examples=100, deadline=None, derandomize=True)
 @given(PAIRS, st.binary(min_size=1, max_size=2), st.booleans(), st.booleans())
 def test_search_finds_every_match_once(pairs, data, case, values) -> None:
     needle = Needle(data, case, values)
@@ -87,10 +86,6 @@ def test_excerpt_contains_the_match() -> None:
 
 
 # --- served ---------------------------------------------------------------------------------------
-
-
-def plain(text: str) -> str:
-    return " ".join(html.unescape(re.sub(r"<[^>]*>", "", text)).split())
 
 
 @pytest.fixture

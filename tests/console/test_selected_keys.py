@@ -10,7 +10,7 @@ import pytest
 from django.urls import reverse
 
 from console.keys.views_selected import folder_of
-from tests.console.conftest import Store
+from tests.console.support.store import Store
 
 pytestmark = pytest.mark.django_db
 DELETE = reverse("delete_selected", args=["one"])

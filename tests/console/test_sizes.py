@@ -22,9 +22,10 @@ from console.models import AuditRow, Job, PrefixSize, Sample
 from console.overview.health import Member, MemberStatus, assess
 from console.roles import Role
 from kvserver.proto import kv_pb2, rpc_pb2
-from tests.console.conftest import browser_of, make_account
-from tests.console.test_overview import cell, plain, sampler_forgets
-from tests.console.test_reclaim import history
+from tests.console.pages import cell, plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.events import history
+from tests.console.support.health import sampler_forgets
 
 ON_EVERY_SERVER = True
 MIB = 1024 * 1024

@@ -25,8 +25,9 @@ from console.roles import Role
 from kvserver.client import CallFailed
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import browser_of, make_account
-from tests.console.test_overview import cell, plain, sampler_forgets
+from tests.console.pages import cell, plain
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
 
 ON_EVERY_SERVER = True
 

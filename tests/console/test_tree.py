@@ -10,13 +10,12 @@ from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from console.cluster_api import Reader
 from console.cluster_api.records import Key, Part
 from console.keys.byte_text import show
 from console.keys.paging import KeyRange
 from console.keys.tree import NODES_MAX, Branch, base_of, folder_of, folders_of, read_branch
-from tests.console.conftest import SLOW_MACHINE, Store
 from tests.console.pages import compact
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
 
@@ -72,7 +71,7 @@ KEYS = st.lists(
 )
 
 
-@settings(max_examples=150, deadline=None, derandomize=True, suppress_health_check=SLOW_MACHINE)
+@settings(max_examples=150, deadline=None, derandomize=True)
 @given(
     KEYS, st.sampled_from([b"", b"/", b"a", b"/a/", b"\xff"]), st.sampled_from([b"/", b"a", b"//"])
 )
@@ -142,20 +141,6 @@ def test_folders_of_a_path() -> None:
 
 
 # --- served ---------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def calls(monkeypatch) -> list[object]:
-    """Every range the console asks for."""
-    seen: list[object] = []
-    real = Reader._range
-
-    def counting(self, request):
-        seen.append(request)
-        return real(self, request)
-
-    monkeypatch.setattr(Reader, "_range", counting)
-    return seen
 
 
 def rows_on(text: str) -> list[str]:

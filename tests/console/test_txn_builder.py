@@ -10,8 +10,8 @@ from django.urls import reverse
 
 from console.keys.txn_form import TxnForm
 from console.models import AuditRow, Cluster
-from tests.console.conftest import Store
-from tests.console.test_plans import plain
+from tests.console.pages import plain
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
 

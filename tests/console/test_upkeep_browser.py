@@ -15,12 +15,11 @@ from playwright.sync_api import expect
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
-from tests.console.browser import Visit
-from tests.console.conftest import CALL_SECONDS_MAX, Store
+from tests.console.browser import Visit, assert_whole
 from tests.console.leading import lead, wait_level
 from tests.console.serving import Served, in_front_of
-from tests.console.test_maintenance import fill_and_free, wait_until_free
-from tests.console.test_maintenance_browser import assert_whole
+from tests.console.support.free_pages import fill_and_free, wait_until_free
+from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.servers import Server, kinds, running
 
 pytestmark = pytest.mark.processes

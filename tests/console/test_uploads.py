@@ -17,8 +17,9 @@ from console.maintenance import scheduler, uploads
 from console.models import AuditRow, Job
 from console.overview.sampler import sampler
 from console.roles import Role
-from tests.console.conftest import Store, browser_of, make_account
-from tests.console.test_overview import sampler_forgets
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.store import Store
 
 ON_EVERY_SERVER = True
 

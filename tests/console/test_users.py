@@ -5,131 +5,29 @@ from __future__ import annotations
 
 import html
 import re
-from collections.abc import Iterator
-from urllib.parse import urlencode
 
 import pytest
 from django.test import Client as Browser
-from django.urls import reverse
 
-from console.cluster_api import Reader, auth, clients
+from console.cluster_api import Reader, auth
 from console.clusters import secrets
 from console.models import AuditRow, Cluster
-from console.roles import Role
 from console.users.rules import Permission
-from kvserver.client import CallFailed, Client, ClientConfig
-from kvserver.errors import Code
+from kvserver.client import CallFailed
 from kvserver.proto import auth_pb2, rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, browser_of, make_account
+from tests.console.support.store import CALL_SECONDS_MAX
+from tests.console.support.users import (
+    as_user,
+    get,
+    last_row,
+    plain,
+    put,
+    url,
+)
 from tests.support.auth import Hands
-from tests.support.servers import Server, kinds, running
-from tests.support.servers_proc import wait_until
+from tests.support.servers import Server
 
 HOSTILE = "<script>\u202e'\"&/x"
-
-
-@pytest.fixture(scope="module", params=kinds())
-def member(request, tmp_path_factory) -> Iterator[Server]:
-    """A member whose users and roles are this module's."""
-    directory = tmp_path_factory.mktemp("users")
-    with running(request.param, directory, flags=["--bcrypt-cost=4"]) as [one]:
-        yield one
-        clients.close()
-
-
-@pytest.fixture
-def key_file(tmp_path, settings) -> Iterator[None]:
-    settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
-    secrets._box.cache_clear()
-    yield
-    secrets._box.cache_clear()
-
-
-def as_user(member: Server, name: str, password: str = "pw") -> Client:
-    return Client(ClientConfig((member.endpoint,), user=name, password=password))
-
-
-def disable(member: Server) -> None:
-    """However the test left it. Under load, etcd sometimes rejects a right password."""
-    wait_until(lambda: is_disabled(member), 60.0, "authentication is disabled")
-
-
-def is_disabled(member: Server) -> bool:
-    for password in ("root's", "pw", "new password"):
-        client = as_user(member, "root", password)
-        try:
-            client.write(
-                lambda s: s.auth.AuthDisable, rpc_pb2.AuthDisableRequest(), CALL_SECONDS_MAX
-            )
-            return True
-        except CallFailed:
-            continue
-        finally:
-            client.close()
-    return False
-
-
-@pytest.fixture
-def hands(member: Server) -> Iterator[Hands]:
-    client = member.client()
-    one = Hands(client)
-    one.clear()
-    yield one
-    disable(member)
-    client.close()
-
-
-@pytest.fixture
-def cluster(db: None, member: Server, hands: Hands, key_file: None) -> Cluster:
-    clients.close()  # ids of connections come again when a test is rolled back
-    return Cluster.objects.create(
-        slug="one",
-        name="one",
-        endpoints=member.client_url,
-        etcd_user="root",
-        etcd_password_encrypted=secrets.encrypt("root's"),
-    )
-
-
-@pytest.fixture
-def admin(cluster: Cluster) -> Browser:
-    return browser_of(make_account("ada", cluster, Role.ADMIN))
-
-
-def url(page: str, /, **query: str) -> str:
-    return reverse(page, args=["one"]) + ("?" + urlencode(query) if query else "")
-
-
-def plain(text: str) -> str:
-    """The text of a page without its tags."""
-    return " ".join(html.unescape(re.sub(r"<[^>]+>", " ", text)).split())
-
-
-def last_row() -> AuditRow:
-    row = AuditRow.objects.first()
-    assert row is not None
-    return row
-
-
-def may(member: Server, name: str, password: str, pick, request) -> bool:
-    """The server's response to this user after a real login."""
-    client = as_user(member, name, password)
-    try:
-        client.write(pick, request, CALL_SECONDS_MAX)
-    except CallFailed as error:
-        assert error.code is Code.PERMISSION_DENIED
-        return False
-    finally:
-        client.close()
-    return True
-
-
-def put(member: Server, name: str, key: bytes, password: str = "pw") -> bool:
-    return may(member, name, password, lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key))
-
-
-def get(member: Server, name: str, key: bytes, password: str = "pw") -> bool:
-    return may(member, name, password, lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=key))
 
 
 def test_role_is_created_tested_and_used_for_a_login(

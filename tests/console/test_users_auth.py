@@ -21,28 +21,17 @@ from console.models import AuditRow, Cluster, Job
 from console.overview.health import assess
 from console.roles import Role
 from kvserver.proto import rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX, browser_of, make_account
 from tests.console.pages import compact
-from tests.console.test_users import (  # noqa: F401
-    admin,
-    as_user,
-    cluster,
-    get,
-    hands,
-    key_file,
-    last_row,
-    member,
-    plain,
-    put,
-    url,
-)
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.store import CALL_SECONDS_MAX
+from tests.console.support.users import as_user, last_row, plain, put, url
 from tests.support.auth import Hands
 from tests.support.servers import Server
 
 REASON = {"reason": "the auditors come on Monday"}
 
 
-def with_root(hands: Hands, password: str = "root's") -> None:  # noqa: F811
+def with_root(hands: Hands, password: str = "root's") -> None:
     hands.user("root", "root", password=password)
 
 
@@ -51,10 +40,10 @@ def ticks(text: str) -> list[str]:
 
 
 def test_connection_works_after_authentication_is_enabled(
-    admin: Browser,  # noqa: F811
-    hands: Hands,  # noqa: F811
-    member: Server,  # noqa: F811
-    cluster: Cluster,  # noqa: F811
+    admin: Browser,
+    hands: Hands,
+    member: Server,
+    cluster: Cluster,
 ) -> None:
     with_root(hands, "another than the connection's")
     hands.role("app", (2, b"/app/", b"/app0"))
@@ -80,9 +69,9 @@ def test_connection_works_after_authentication_is_enabled(
 
 @pytest.mark.parametrize("missing", ["user", "role", "own"])
 def test_failed_check_prevents_enabling_authentication(
-    admin,  # noqa: F811
-    hands,  # noqa: F811
-    cluster: Cluster,  # noqa: F811
+    admin,
+    hands,
+    cluster: Cluster,
     missing: str,
 ) -> None:
     if missing == "role":
@@ -107,9 +96,9 @@ def test_failed_check_prevents_enabling_authentication(
 
 
 def test_enabling_requires_a_reason_and_in_production_the_name(
-    admin,  # noqa: F811
-    hands,  # noqa: F811
-    cluster: Cluster,  # noqa: F811
+    admin,
+    hands,
+    cluster: Cluster,
 ) -> None:
     with_root(hands)
     Cluster.objects.update(environment="production")
@@ -130,8 +119,8 @@ def test_enabling_requires_a_reason_and_in_production_the_name(
 
 
 def test_wrong_password_after_enabling_explains_how_to_continue(
-    admin,  # noqa: F811
-    hands,  # noqa: F811
+    admin,
+    hands,
 ) -> None:
     with_root(hands, "pw")
     answer = admin.post(url("enable_auth"), REASON)
@@ -145,7 +134,7 @@ def test_wrong_password_after_enabling_explains_how_to_continue(
 
 
 @pytest.fixture
-def as_rita(admin: Browser, hands: Hands, cluster: Cluster) -> Browser:  # noqa: F811
+def as_rita(admin: Browser, hands: Hands, cluster: Cluster) -> Browser:
     """The same pages over a connection that may read /pub/ only."""
     hands.role("reader", (0, b"/pub/", b"/pub0"), (2, b"/mine", b""))
     hands.role("other", (2, b"/secret/", b"/secret0"))
@@ -183,7 +172,7 @@ def test_user_without_root_sees_their_own_permissions(as_rita: Browser) -> None:
     assert as_rita.get(url("etcd_user", name="root")).status_code == 403
 
 
-def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:  # noqa: F811
+def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
     root = as_user(member, "root", "root's")
     behind = Hands(root)
     behind.role("wide", (0, b"/deep/er/", b"/deep/er0"), (0, b"/q/a", b"/q/c"), (0, b"/r", b"/r/z"))
@@ -213,7 +202,7 @@ def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:  # 
     assert "treeitem" in level.text
 
 
-def test_disabled_buttons_have_a_reason(as_rita, member) -> None:  # noqa: F811
+def test_disabled_buttons_have_a_reason(as_rita, member) -> None:
     root = as_user(member, "root", "root's")
     for key in (b"/pub/a", b"/mine"):
         root.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
@@ -229,14 +218,14 @@ def test_disabled_buttons_have_a_reason(as_rita, member) -> None:  # noqa: F811
     assert not disabled.search(as_rita.get(url("keys")).text)
 
 
-def test_user_who_may_read_everything_has_no_starting_points(admin, hands) -> None:  # noqa: F811
+def test_user_who_may_read_everything_has_no_starting_points(admin, hands) -> None:
     hands.enable()
     answer = admin.get(url("keys"))
     assert answer.status_code == 200
     assert "From here on" not in plain(answer.text)
 
 
-def test_access_to_a_key_is_shown_as_far_as_permitted(as_rita: Browser, cluster) -> None:  # noqa: F811
+def test_access_to_a_key_is_shown_as_far_as_permitted(as_rita: Browser, cluster) -> None:
     said = plain(as_rita.get(url("key_access", key="/pub/a")).text)
     assert "rita may read and watch this key" in said
     assert "may not put or delete it" in said
@@ -247,7 +236,7 @@ def test_access_to_a_key_is_shown_as_far_as_permitted(as_rita: Browser, cluster)
     assert "shown from the role operator on; yours is viewer" in said
 
 
-def test_users_with_access_to_a_key_are_listed(admin, hands, cluster) -> None:  # noqa: F811
+def test_users_with_access_to_a_key_are_listed(admin, hands, cluster) -> None:
     hands.role("reader", (0, b"/pub/", b"/pub0"))
     hands.user("rita", "reader")
     hands.enable()
@@ -263,7 +252,7 @@ def test_users_with_access_to_a_key_are_listed(admin, hands, cluster) -> None:  
 
 
 @pytest.fixture
-def own_cluster(hands: Hands, cluster: Cluster) -> Cluster:  # noqa: F811
+def own_cluster(hands: Hands, cluster: Cluster) -> Cluster:
     """A connection that requires personal credentials; its stored ones aren't used."""
     hands.role("reader", (0, b"/pub/", b"/pub0"))
     hands.user("rita", "reader", password="rita's own")
@@ -365,7 +354,7 @@ def test_job_continues_with_the_credentials_of_its_user(own_cluster: Cluster) ->
 
 def test_two_people_are_different_etcd_users(
     vera: Browser,
-    admin: Browser,  # noqa: F811
+    admin: Browser,
 ) -> None:
     sign_in(vera, "rita", "rita's own")
     sign_in(admin, "root", "root's")
@@ -388,7 +377,7 @@ def test_sockets_use_personal_credentials_too(vera: Browser, own_cluster: Cluste
     assert auth.user(Reader(found), "rita").roles == ("reader",)
 
 
-def test_own_password_change_keeps_the_session(admin, own_cluster) -> None:  # noqa: F811
+def test_own_password_change_keeps_the_session(admin, own_cluster) -> None:
     sign_in(admin, "root", "root's")
     form = {"password": "new password", "again": "new password", "keep": "on"}
     assert admin.post(url("user_password", name="root"), form).status_code == 302
@@ -399,8 +388,8 @@ def test_own_password_change_keeps_the_session(admin, own_cluster) -> None:  # n
 
 def test_password_changed_elsewhere_requires_a_new_login(
     vera: Browser,
-    hands: Hands,  # noqa: F811
-    member: Server,  # noqa: F811
+    hands: Hands,
+    member: Server,
 ) -> None:
     sign_in(vera, "rita", "rita's own")
     assert vera.get(url("keys", prefix="/pub/")).status_code == 200
@@ -415,9 +404,9 @@ def test_password_changed_elsewhere_requires_a_new_login(
 
 
 def test_login_succeeds_while_authentication_is_off(
-    admin,  # noqa: F811
-    hands,  # noqa: F811
-    cluster: Cluster,  # noqa: F811
+    admin,
+    hands,
+    cluster: Cluster,
 ) -> None:
     cluster.asks_sign_in = True
     cluster.save()
@@ -425,5 +414,5 @@ def test_login_succeeds_while_authentication_is_off(
     assert admin.get(url("keys")).status_code == 200
 
 
-def test_connection_with_stored_credentials_has_no_login_page(admin, hands) -> None:  # noqa: F811
+def test_connection_with_stored_credentials_has_no_login_page(admin, hands) -> None:
     assert admin.get(url("etcd_sign_in")).headers["Location"] == url("overview")

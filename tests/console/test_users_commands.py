@@ -11,7 +11,7 @@ from console.etcdctl import Etcdctl
 from console.users import commands
 from console.users.rules import Permission
 from kvserver.proto import auth_pb2, rpc_pb2
-from tests.console.test_etcdctl import run
+from tests.console.support.shell import run
 from tests.support.auth import Hands
 from tests.support.servers import Server
 

@@ -25,7 +25,7 @@ from console.users.spans import Span, span_of
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
-from tests.console.conftest import CALL_SECONDS_MAX
+from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.servers import Server, kinds, running
 
 pytestmark = pytest.mark.processes

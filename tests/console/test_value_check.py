@@ -6,8 +6,9 @@ import pytest
 
 from console.keys.value_check import problem_of
 from console.models import AuditRow
-from tests.console.conftest import Store
-from tests.console.test_keys import page_of, plain, post_to
+from tests.console.pages import plain
+from tests.console.support.keys import page_of, post_to
+from tests.console.support.store import Store
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from console.keys.addresses import key_url
 from console.keys.byte_text import show
 from console.maintenance import job_runner
 from console.models import AuditRow, Cluster, Job
-from tests.console.conftest import Store
-from tests.console.test_interchange import upload
+from tests.console.support.keys import upload
+from tests.console.support.store import Store
 
 SECRET = "hunter2 & 'co'"
 

@@ -8,7 +8,7 @@ import pytest
 
 from console.overview.health import Level, Member, assess
 from console.overview.verdict import judge
-from tests.console.test_health import dead, member
+from tests.console.support.statuses import dead, member
 
 FULL = {"errors": ("memberID:1 alarm:NOSPACE ",)}
 NO_LEADER = {"leader_id": 0}

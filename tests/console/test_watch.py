@@ -27,11 +27,11 @@ from console.watch.cursors import Cursor, Place, pack
 from console.watch.present import url
 from kvserver.client import Events
 from kvserver.proto import kv_pb2
-from tests.console.conftest import Store, make_account
-from tests.console.pages import revisions
-from tests.console.test_history import words
-from tests.console.test_keys import HOSTILE
-from tests.console.test_live import SECONDS_MAX, closed_with, session_of, socket, viewer
+from tests.console.pages import revisions, words
+from tests.console.support.accounts import make_account
+from tests.console.support.hostile import HOSTILE
+from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
+from tests.console.support.store import Store
 from tests.support.servers import Server
 from tests.support.servers_proc import wait_until
 

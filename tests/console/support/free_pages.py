@@ -1,0 +1,38 @@
+"""Creates free pages in the database of a member."""
+
+from __future__ import annotations
+
+from kvserver.client import Client
+from kvserver.proto import rpc_pb2
+from tests.console.support.store import CALL_SECONDS_MAX, Store
+from tests.support.servers import Server
+from tests.support.servers_proc import wait_until
+
+
+def fill_and_free(store: Store) -> None:
+    """spec/maintenance.md case 14: a database with free pages."""
+    for i in range(60):
+        store.put(b"/fill/%d" % i, bytes(16_000))
+    for i in range(60):
+        revision = store.delete(b"/fill/%d" % i)
+    request = rpc_pb2.CompactionRequest(revision=revision, physical=True)
+    store.client.write(lambda s: s.kv.Compact, request, CALL_SECONDS_MAX)
+    for i in range(3):  # what was freed counts as free once later commits have passed
+        store.put(b"/fill/after", b"%d" % i)
+
+
+def wait_until_free(client: Client, servers: list[Server]) -> None:
+    """Until every member has worked off the compaction itself: followers do so later."""
+
+    def is_free() -> bool:
+        Store(client).put(b"/fill/after", b"again")  # pages count as free after a later commit
+        asked = client.fan_out(
+            [server.endpoint for server in servers],
+            lambda s: s.maintenance.Status,
+            rpc_pb2.StatusRequest(),
+            5,
+        )
+        said = [answer.response for answer in asked]
+        return all(one and one.dbSizeInUse < one.dbSize // 2 for one in said)
+
+    wait_until(is_free, 60, "every member has free pages")

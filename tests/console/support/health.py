@@ -1,0 +1,51 @@
+"""Member statuses for tests that need no server."""
+
+from __future__ import annotations
+
+from console.overview.health import Health, Member, MemberStatus, assess
+
+
+def sampler_forgets() -> None:
+    """The next poll asks again without using the cached result."""
+    from console.overview.sampler import sampler
+
+    sampler._slots.clear()
+
+
+INDEX = 1000
+
+
+def member(
+    number: int,
+    *,
+    up: bool = True,
+    learner: bool = False,
+    started: bool = True,
+    index: int = INDEX,
+    leader: int = 1,
+) -> Member:
+    status = MemberStatus(
+        version="3.7.1",
+        db_size_bytes=1,
+        db_in_use_bytes=1,
+        db_quota_bytes=0,
+        leader_id=leader,
+        raft_term=2,
+        raft_index=index,
+        applied_index=index,
+        revision=5,
+        is_learner=learner,
+        errors=(),
+    )
+    return Member(
+        number,
+        f"m{number}" if started else "",
+        learner,
+        (),
+        status if up and started else None,
+        peer_urls=(f"http://h{number}:2380",),
+    )
+
+
+def health(*members: Member) -> Health:
+    return assess(list(members))

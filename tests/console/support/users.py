@@ -1,0 +1,77 @@
+"""Requests to a member that has users and roles."""
+
+from __future__ import annotations
+
+import html
+import re
+from urllib.parse import urlencode
+
+from django.urls import reverse
+
+from console.models import AuditRow
+from kvserver.client import CallFailed, Client, ClientConfig
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2
+from tests.console.support.store import CALL_SECONDS_MAX
+from tests.support.servers import Server
+from tests.support.servers_proc import wait_until
+
+
+def as_user(member: Server, name: str, password: str = "pw") -> Client:
+    return Client(ClientConfig((member.endpoint,), user=name, password=password))
+
+
+def disable(member: Server) -> None:
+    """However the test left it. Under load, etcd sometimes rejects a right password."""
+    wait_until(lambda: is_disabled(member), 60.0, "authentication is disabled")
+
+
+def is_disabled(member: Server) -> bool:
+    for password in ("root's", "pw", "new password"):
+        client = as_user(member, "root", password)
+        try:
+            client.write(
+                lambda s: s.auth.AuthDisable, rpc_pb2.AuthDisableRequest(), CALL_SECONDS_MAX
+            )
+            return True
+        except CallFailed:
+            continue
+        finally:
+            client.close()
+    return False
+
+
+def url(page: str, /, **query: str) -> str:
+    return reverse(page, args=["one"]) + ("?" + urlencode(query) if query else "")
+
+
+def plain(text: str) -> str:
+    """The text of a page without its tags."""
+    return " ".join(html.unescape(re.sub(r"<[^>]+>", " ", text)).split())
+
+
+def last_row() -> AuditRow:
+    row = AuditRow.objects.first()
+    assert row is not None
+    return row
+
+
+def may(member: Server, name: str, password: str, pick, request) -> bool:
+    """The server's response to this user after a real login."""
+    client = as_user(member, name, password)
+    try:
+        client.write(pick, request, CALL_SECONDS_MAX)
+    except CallFailed as error:
+        assert error.code is Code.PERMISSION_DENIED
+        return False
+    finally:
+        client.close()
+    return True
+
+
+def put(member: Server, name: str, key: bytes, password: str = "pw") -> bool:
+    return may(member, name, password, lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key))
+
+
+def get(member: Server, name: str, key: bytes, password: str = "pw") -> bool:
+    return may(member, name, password, lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=key))

@@ -1,0 +1,63 @@
+"""A member with users and roles, and a connection to it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from django.test import Client as Browser
+
+from console.cluster_api import clients
+from console.clusters import secrets
+from console.models import Cluster
+from console.roles import Role
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.users import (
+    disable,
+)
+from tests.support.auth import Hands
+from tests.support.servers import Server, kinds, running
+
+
+@pytest.fixture(scope="module", params=kinds())
+def member(request, tmp_path_factory) -> Iterator[Server]:
+    """A member whose users and roles are this module's."""
+    directory = tmp_path_factory.mktemp("users")
+    with running(request.param, directory, flags=["--bcrypt-cost=4"]) as [one]:
+        yield one
+        clients.close()
+
+
+@pytest.fixture
+def key_file(tmp_path, settings) -> Iterator[None]:
+    settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
+    secrets._box.cache_clear()
+    yield
+    secrets._box.cache_clear()
+
+
+@pytest.fixture
+def hands(member: Server) -> Iterator[Hands]:
+    client = member.client()
+    one = Hands(client)
+    one.clear()
+    yield one
+    disable(member)
+    client.close()
+
+
+@pytest.fixture
+def cluster(db: None, member: Server, hands: Hands, key_file: None) -> Cluster:
+    clients.close()  # ids of connections come again when a test is rolled back
+    return Cluster.objects.create(
+        slug="one",
+        name="one",
+        endpoints=member.client_url,
+        etcd_user="root",
+        etcd_password_encrypted=secrets.encrypt("root's"),
+    )
+
+
+@pytest.fixture
+def admin(cluster: Cluster) -> Browser:
+    return browser_of(make_account("ada", cluster, Role.ADMIN))
