@@ -1,7 +1,7 @@
 """Access control: every view declares a rule, and every request is checked.
 
 `@allow(...)` attaches the rule to the view and enforces it; `AccessMiddleware` refuses views
-without one, and tests/console/test_access_table.py lists all of them. A view of a cluster gets
+without one, and tests/console/web/test_access.py lists all of them. A view of a cluster gets
 `request.cluster`, `request.role` and `request.gateway`: a `Reader`, or a `Writer` if the rule says
 that the view writes, the method isn't GET and the connection isn't read-only.
 """

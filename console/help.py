@@ -1,7 +1,7 @@
 """A short help text for each page. Without Django.
 
 A page has its own text or that of its area; a route is a name in console/urls.py, an area is a
-package of views. tests/console/test_help.py checks that it is complete.
+package of views. tests/console/web/test_help.py checks that it is complete.
 """
 
 from __future__ import annotations

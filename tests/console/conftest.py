@@ -17,10 +17,10 @@ from console.cluster_api import Reader, clients
 from console.models import Cluster
 from console.roles import Role
 from kvserver.client import Client, ClientConfig, Endpoint
-from tests.console.browser import Visit, running_chromium, sign_in, visit
-from tests.console.serving import Served
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.browser import Visit, running_chromium, sign_in, visit
 from tests.console.support.hostile import KEYS
+from tests.console.support.serving import Served
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.servers import Server, kinds, program, running
 

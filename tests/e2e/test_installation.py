@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.console.serving import Served
+from tests.console.support.serving import Served
 from tests.support.servers import ROOT
 
 pytestmark = pytest.mark.processes

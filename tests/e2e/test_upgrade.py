@@ -23,7 +23,7 @@ import pytest
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.console.serving import Served
+from tests.console.support.serving import Served
 from tests.fixtures.write_data_directory import LEASE, PASSWORD, describe
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers_proc import keydeck_command, keydeck_server, running

@@ -8,7 +8,7 @@ from django.urls import reverse
 
 from console.keys.byte_text import show
 from console.models import Cluster
-from tests.console.pages import hidden
+from tests.console.support.pages import hidden
 
 
 def page_url(key: bytes, view: str, **params: object) -> str:

@@ -1,0 +1,59 @@
+"""Leases in a real browser: grant, keep alive, revoke, by mouse and by keyboard."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.console.support.browser import Visit
+from tests.console.support.store import Store
+
+pytestmark = pytest.mark.processes
+
+LEASE = 0x77
+
+
+@pytest.fixture(scope="module")
+def lease(behind: Store) -> int:
+    behind.grant_lease(3000, LEASE)
+    behind.put(b"/leased/<i>key", b"v", LEASE)
+    return LEASE
+
+
+def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, behind: Store) -> None:
+    at.open("/c/local/keys")
+    page = at.page
+    at.chord("g", "l")
+    expect(page).to_have_url(re.compile("/leases$"))
+    at.press("n")
+    expect(page.get_by_label("Time to live")).to_be_focused()
+    page.keyboard.press("Control+A")
+    page.keyboard.type("900")
+    page.keyboard.press("Enter")
+    expect(page).to_have_url(re.compile("/lease/[0-9a-f]+$"))
+    lease = int(page.url.rsplit("/", 1)[1], 16)
+    behind.put(b"/leased/by-keyboard", b"v", lease)
+    at.press("r")
+    expect(page.get_by_role("status")).to_contain_text("lives for another 900 s")
+    page.get_by_role("link", name="Revoke lease…").focus()
+    at.press("Enter")
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("/leased/by-keyboard")
+    expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
+    at.assert_accessible()
+    page.keyboard.press("Escape")
+    expect(dialog).to_be_hidden()
+    assert behind.get(b"/leased/by-keyboard") is not None
+    page.get_by_role("link", name="Revoke lease…").click()
+    dialog.get_by_role("button", name="Revoke lease").click()
+    expect(page.get_by_role("status")).to_contain_text("1 key went with it")
+    assert behind.get(b"/leased/by-keyboard") is None
+
+
+def test_countdown_of_a_lease_updates(at: Visit, lease) -> None:
+    at.open("/c/local/lease/77")
+    clock = at.page.locator("dl.meta time")
+    first = clock.text_content()
+    expect(clock).not_to_have_text(first or "")

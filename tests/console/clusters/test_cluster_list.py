@@ -1,0 +1,69 @@
+"""The page of all clusters, and what to do without a quorum."""
+
+from __future__ import annotations
+
+import pytest
+from django.urls import reverse
+from django.utils.timezone import now
+
+from console.clusters.certificates import certificate_end
+from console.models import Cluster, Snapshot
+from console.roles import Role
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.pages import plain
+from tests.support.ports import free_ports
+
+
+@pytest.fixture(autouse=True)
+def asks_again() -> None:
+    sampler_forgets()
+
+
+@pytest.fixture
+def dead(cluster: Cluster) -> Cluster:
+    [port] = free_ports(1)
+    return Cluster.objects.create(
+        slug="dead", name="dead", endpoints=f"http://127.0.0.1:{port}", colour="red"
+    )
+
+
+def test_worst_cluster_is_first(cluster: Cluster, dead: Cluster) -> None:
+    Snapshot.objects.create(cluster=cluster, state=Snapshot.State.VERIFIED, taken_at=now())
+    text = plain(browser_of(make_account("root")).get(reverse("clusters")).text)
+    assert text.index("No quorum.") < text.index("Healthy.")
+    assert "View recovery steps" in text
+    assert "1 of 1 up" in text
+    assert "just now" in text
+
+
+def test_only_own_clusters_are_shown(cluster: Cluster, dead: Cluster) -> None:
+    browser = browser_of(make_account("vera", cluster, Role.VIEWER))
+    text = browser.get(reverse("clusters")).text
+    assert reverse("overview", args=["one"]) in text
+    assert "dead" not in text
+
+
+def test_start_page_depends_on_the_number_of_clusters(cluster: Cluster) -> None:
+    browser = browser_of(make_account("root"))
+    assert browser.get("/").headers["Location"] == reverse("overview", args=["one"])
+    Cluster.objects.create(slug="two", name="two", endpoints="http://127.0.0.1:1")
+    assert browser.get("/").headers["Location"] == reverse("clusters")
+
+
+def test_recovery_names_the_members_to_bring_back(dead: Cluster) -> None:
+    text = plain(browser_of(make_account("root")).get(reverse("recovery", args=["dead"])).text)
+    assert "Writes fail until" in text
+    assert "1. Bring members back" in text
+    assert "kvutl snapshot restore" in text
+
+
+def test_healthy_cluster_needs_no_recovery(cluster: Cluster) -> None:
+    text = browser_of(make_account("root")).get(reverse("recovery", args=["one"])).text
+    assert "one has a quorum. Nothing needs to be recovered." in plain(text)
+
+
+def test_address_without_tls_has_no_certificate() -> None:
+    [port] = free_ports(1)
+    with pytest.raises(OSError, match="refused"):
+        certificate_end(f"https://127.0.0.1:{port}")

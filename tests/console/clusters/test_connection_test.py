@@ -1,0 +1,137 @@
+"""A connection tried before it is kept: what works, and what does not with why."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console.clusters import secrets, views
+from console.models import AuditRow, Cluster
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import plain
+from tests.support.servers import Server, free_ports
+
+ON_EVERY_SERVER = True
+
+
+@pytest.fixture
+def own_key(settings, tmp_path) -> Iterator[None]:
+    settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
+    secrets._box.cache_clear()
+    yield
+    secrets._box.cache_clear()
+
+
+@pytest.fixture
+def as_root(db) -> Browser:
+    return browser_of(make_account("root"))
+
+
+def tried(browser: Browser, endpoints: str, *, in_page: bool = False, **fields: str) -> str:
+    data = {"name": "new one", "environment": "staging", "colour": "teal", "test": "1"}
+    headers = {} if in_page else {"HX-Request": "true"}
+    answer = browser.post(
+        reverse("new_cluster"), {**data, "endpoints": endpoints, **fields}, headers=headers
+    )
+    assert answer.status_code in (200, 422)
+    return plain(answer.text)
+
+
+def test_successful_test_is_reported_and_stores_nothing(as_root, server: Server) -> None:
+    text = tried(as_root, server.client_url)
+    assert "works Connection test" in text and "the cluster has 1 member" in text
+    assert "answers" in text and "Nothing was saved" in text
+    assert not Cluster.objects.exists() and not AuditRow.objects.exists()
+
+
+def test_unreachable_endpoint_is_reported_next_to_a_good_one(as_root, server: Server) -> None:
+    dead = f"http://127.0.0.1:{free_ports(1)[0]}"
+    text = tried(as_root, f"{server.client_url}\n{dead}")
+    assert "does not work yet" in text and "Nothing listens there" in text
+    assert "the cluster has 1 member" in text
+
+
+def test_tls_connection_to_a_server_without_tls_is_explained(as_root, server: Server) -> None:
+    text = tried(as_root, server.client_url.replace("http://", "https://"))
+    assert "does not work yet" in text
+    assert "This endpoint does not speak TLS" in text or "cut" in text or "handshake" in text
+
+
+def test_invalid_certificate_is_reported_before_connecting(as_root, server: Server) -> None:
+    text = tried(as_root, server.client_url, tls_certificate="no certificate")
+    assert "A client certificate and its key go together" in text
+    assert "works" not in text
+    text = tried(as_root, "nonsense://x")
+    assert "cannot be tried" in text
+
+
+def test_connection_test_works_without_scripts(as_root, server: Server, own_key: None) -> None:
+    text = tried(as_root, server.client_url, in_page=True, etcd_password="sesame")
+    assert "New connection" in text and "works Connection test" in text
+    assert "is not shown again" in text and "sesame" not in text
+
+
+def test_stored_connection_is_tested_with_its_stored_secrets(as_root, server: Server) -> None:
+    cluster = Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
+    answer = as_root.post(
+        reverse("edit_cluster", args=["one"]),
+        {
+            "name": "one",
+            "environment": "production",
+            "colour": "teal",
+            "endpoints": server.client_url,
+            "test": "1",
+        },
+        headers={"HX-Request": "true"},
+    )
+    assert "works Connection test" in plain(answer.text)
+    cluster.refresh_from_db()
+    assert (cluster.endpoints, cluster.environment) == ("http://127.0.0.1:1", "development")
+
+
+@pytest.mark.parametrize(
+    ("changed", "is_sent"),
+    [
+        ({}, True),
+        ({"endpoints": "http://10.0.0.2:2379"}, True),
+        ({"endpoints": "http://10.0.0.1:2379 http://10.0.0.2:2379 http://10.0.0.3:2379"}, False),
+        ({"endpoints": "https://10.0.0.1:2379"}, False),
+        ({"tls_ca": "another"}, False),
+        ({"tls_server_name": "another"}, False),
+        ({"endpoints": "http://10.0.0.3:2379", "etcd_password": "typed again"}, True),
+        ({"endpoints": "http://10.0.0.3:2379", "forget_secrets": "on"}, True),
+    ],
+)
+@pytest.mark.parametrize("button", ["test", "save"])
+def test_stored_password_is_not_used_for_another_server(
+    as_root, own_key: None, monkeypatch, button: str, changed: dict[str, str], is_sent: bool
+) -> None:
+    probed: list[Cluster] = []
+    monkeypatch.setattr(views, "probe", lambda cluster: probed.append(cluster))
+    fields = {
+        "name": "one",
+        "environment": "staging",
+        "colour": "teal",
+        "endpoints": "http://10.0.0.1:2379 http://10.0.0.2:2379",
+        "etcd_user": "rita",
+        "tls_ca": "first\r\nsecond",
+    }
+    as_root.post(reverse("new_cluster"), fields | {"etcd_password": "sesame"})
+    Cluster.objects.update(tls_ca="first\nsecond")
+    answer = as_root.post(reverse("edit_cluster", args=["one"]), fields | changed | {button: "1"})
+    is_refused = "Type the password again" in answer.content.decode()
+    assert is_refused is not is_sent
+    assert len(probed) == (is_sent and button == "test")
+    assert (answer.status_code == 422) is not is_sent
+
+
+def test_only_console_admins_can_test_connections(cluster, server) -> None:
+    """No request goes where a user pointed it (console.md §7)."""
+    from console.roles import Role
+
+    olga = browser_of(make_account("olga", cluster, Role.ADMIN))
+    answer = olga.post(reverse("new_cluster"), {"endpoints": server.client_url, "test": "1"})
+    assert answer.status_code == 403

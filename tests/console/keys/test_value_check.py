@@ -1,0 +1,52 @@
+"""Values that were valid JSON, YAML or TOML are not broken without a warning."""
+
+from __future__ import annotations
+
+import pytest
+
+from console.keys.value_check import problem_of
+from console.models import AuditRow
+from tests.console.support.keys import page_of, post_to
+from tests.console.support.pages import plain
+from tests.console.support.store import Store
+
+
+@pytest.mark.parametrize(
+    ("key", "before", "after", "found"),
+    [
+        (b"/a", b'{"a": 1}', '{"a": 1,}', ("JSON", 1, 9)),
+        (b"/a", b"text", '{"a": 1,}', None),
+        (b"/a.json", None, "{\n  nope\n}", ("JSON", 2, 3)),
+        (b"/a.yaml", None, "a: 1\nb: [1\n", ("YAML", 3, 1)),
+        (b"/a.yml", None, "a: 1\n", None),
+        (b"/a.toml", None, "a = 1\nb =\n", ("TOML", 2, 4)),
+        (b"/a.toml", None, "a = 1\n", None),
+        (b"/a.json", b"{}", "", None),
+    ],
+)
+def test_problem_has_a_line_and_column(key: bytes, before: bytes | None, after: str, found) -> None:
+    problem = problem_of(key, before, after)
+    assert (problem and (problem.format, problem.line, problem.column)) == found
+
+
+def test_broken_json_is_saved_only_on_purpose(as_editor, store: Store, prefix) -> None:
+    key = prefix + b"config"
+    base = store.put(key, b'{"a": 1}')
+    fields = {"value": '{"a": 1,}', "base": str(base), "step": "review"}
+    text = plain(post_to(as_editor, key, "edit_key", fields).text)
+    assert "This is no longer valid JSON. Line 1, column 9" in text
+    assert "Save anyway" in text
+    assert not AuditRow.objects.exists()
+    fields["value"] = '{"a": 2}'
+    assert "Save anyway" not in post_to(as_editor, key, "edit_key", fields).text
+
+
+def test_new_key_is_checked_too(as_editor, store: Store, prefix) -> None:
+    key = prefix + b"new.json"
+    url = page_of(as_editor, key).request["PATH_INFO"].removesuffix("/key") + "/keys/new"
+    fields = {"key": key.decode(), "value": "{"}
+    answer = as_editor.post(url, fields)
+    assert (answer.status_code, "Save anyway" in answer.text) == (422, True)
+    assert store.get(key) is None
+    assert as_editor.post(url, fields | {"anyway": "yes"}).status_code == 302
+    assert store.get(key).value == b"{"

@@ -1,0 +1,177 @@
+"""Lease pages against real servers: list, grant, keep alive, revoke with its impact."""
+
+from __future__ import annotations
+
+import html
+import re
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console.keys.addresses import BadAddress
+from console.leases import views
+from console.models import AuditRow
+from kvserver.proto import rpc_pb2
+from tests.console.support.pages import rows, words
+from tests.console.support.store import CALL_SECONDS_MAX, Store
+
+ON_EVERY_SERVER = True
+
+
+def url(view: str, lease: int) -> str:
+    return reverse(view, args=["one", f"{lease:x}"])
+
+
+def left(store: Store, lease: int) -> int:
+    request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease)
+    return store.client.read(lambda s: s.lease.LeaseTimeToLive, request, CALL_SECONDS_MAX).TTL
+
+
+def digest_on(browser: Browser, lease: int) -> str:
+    return re.search(r'name="keys" value="(\w+)"', browser.get(url("revoke_lease", lease)).text)[1]
+
+
+def test_lease_list_shows_keys_and_is_sorted_by_expiry(as_viewer, store, prefix) -> None:
+    later, sooner = store.grant_lease(5000), store.grant_lease(4000)
+    for number in range(4):
+        store.put(prefix + b"%d" % number, b"v", later)
+    text = as_viewer.get(reverse("leases", args=["one"])).text
+    found = [row for row in rows(text) if row.split()[0] in {f"{later:x}", f"{sooner:x}"}]
+    assert found[0].startswith(f"{sooner:x} 1")
+    assert found[0].endswith("0 none")
+    assert " 4 " in found[1]
+    assert "…" in found[1]
+    assert store.get(prefix + b"0").lease == later
+
+
+def test_more_leases_than_a_page_are_paged(as_viewer, store, monkeypatch) -> None:
+    monkeypatch.setattr(views, "PAGE_LEASES", 2)
+    made = {f"{store.grant_lease(600):x}" for _ in range(5)}
+    seen: list[str] = []
+    page = reverse("leases", args=["one"])
+    while page:
+        text = as_viewer.get(page).text
+        seen += [row.split()[0] for row in rows(text)]
+        link = re.search(r'href="([^"]*)" rel="next"', text)
+        page = html.unescape(link[1]) if link else ""
+    assert made <= set(seen)
+    assert len(seen) == len(set(seen))
+
+
+def test_lease_page_escapes_its_keys(as_viewer, store, prefix) -> None:
+    lease = store.grant_lease(600)
+    store.put(prefix + b"<script>alert(1)</script>\xff", b"v", lease)
+    answer = as_viewer.get(url("lease", lease))
+    assert answer.status_code == 200
+    assert "<script>alert" not in answer.text
+    assert r"<script>alert(1)</script>\xff" in html.unescape(answer.text)
+    assert f"decimal {lease}" in words(answer.text)
+
+
+@pytest.mark.parametrize("lease", [0x7ABC, -3])
+def test_missing_lease_is_explained(as_viewer, lease) -> None:
+    answer = as_viewer.get(url("lease", lease))
+    assert answer.status_code == 404
+    assert "There is no such lease" in answer.text
+
+
+@pytest.mark.parametrize("text", ["", "x", "0x1", "1" * 17, "ffffffffffffffff", "١", "1_0", "+1"])
+def test_invalid_lease_id_is_rejected(text: str) -> None:
+    with pytest.raises(BadAddress):
+        views.lease_id(text)
+
+
+@pytest.mark.parametrize("number", [0, 1, -3, 2**63 - 1, -(2**63)])
+def test_lease_id_has_one_canonical_form(number: int) -> None:
+    """64-bit ids are strings on the way, hexadecimal on screen; negative ones exist (M1)."""
+    assert views.lease_id(f"{number:x}") == number
+
+
+def test_grant(as_editor, store) -> None:
+    answer = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "700", "id": ""})
+    assert answer.status_code == 302
+    lease = int(answer["Location"].rsplit("/", 1)[1], 16)
+    assert 690 < left(store, lease) <= 700
+    row = AuditRow.objects.latest("id")
+    assert (row.action, row.target, row.outcome) == ("grant lease", f"{lease:x}", "done")
+
+
+def test_granted_ttl_above_the_requested_one_is_shown(as_editor) -> None:
+    """Granted ttl above the requested one is shown (spec/lease.md G4)."""
+    page = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "1"}, follow=True)
+    assert "for 2 s, the least this cluster grants, instead of 1" in page.text
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"ttl": "0"}, "Seconds from 1"),
+        ({"ttl": "-5"}, "Seconds from 1"),
+        ({"ttl": "9000000001"}, "Seconds from 1"),
+        ({"ttl": "x"}, "Seconds from 1"),
+        ({"ttl": "60", "id": "zz"}, "hexadecimal"),
+    ],
+)
+def test_invalid_ttl_is_rejected(as_editor, fields, said) -> None:
+    answer = as_editor.post(reverse("grant_lease", args=["one"]), fields)
+    assert answer.status_code == 422
+    assert said in answer.text
+    assert not AuditRow.objects.filter(action="grant lease").exists()
+
+
+def test_existing_lease_id_is_reported(as_editor, store) -> None:
+    lease = store.grant_lease(600)
+    fields = {"ttl": "60", "id": f"{lease:x}"}
+    answer = as_editor.post(reverse("grant_lease", args=["one"]), fields)
+    assert answer.status_code == 422
+    assert "a lease with this id already" in answer.text
+
+
+def test_keep_alive_once(as_editor, store) -> None:
+    lease = store.grant_lease(600)
+    page = as_editor.post(url("keep_alive", lease), follow=True)
+    assert f"Lease {lease:x} lives for another 600 s" in words(page.text)
+    assert AuditRow.objects.latest("id").outcome == "done"
+
+
+def test_expired_lease_is_not_reported_as_renewed(as_editor) -> None:
+    """spec/lease.md K3: TTL 0 and no error."""
+    page = as_editor.post(url("keep_alive", 0x5555), follow=True)
+    assert "has ended: it cannot be kept alive" in page.text
+    assert AuditRow.objects.latest("id").outcome == "failed"
+
+
+def test_revocation_shows_the_attached_keys_before_confirmation(as_editor, store, prefix) -> None:
+    lease = store.grant_lease(600)
+    for name in (b"a", b"b"):
+        store.put(prefix + name, b"v", lease)
+    page = as_editor.get(url("revoke_lease", lease))
+    assert "2 keys of one are deleted with it" in words(page.text)
+    assert f"{prefix.decode()}b" in page.text
+    assert store.get(prefix + b"a") is not None
+    fields = {"keys": digest_on(as_editor, lease)}
+    done = as_editor.post(url("revoke_lease", lease), fields, follow=True)
+    assert f"Revoked lease {lease:x}. 2 keys went with it" in done.text
+    assert store.get(prefix + b"a") is None
+    assert left(store, lease) == -1
+    row = AuditRow.objects.latest("id")
+    assert (row.action, row.outcome, row.detail) == ("revoke lease", "done", "with 2 keys")
+    assert row.revision_after == store.revision()
+
+
+def test_other_keys_than_were_seen_are_not_revoked(as_editor, store, prefix) -> None:
+    lease = store.grant_lease(600)
+    seen = digest_on(as_editor, lease)
+    store.put(prefix, b"v", lease)
+    for fields in ({"keys": seen}, {}):
+        answer = as_editor.post(url("revoke_lease", lease), fields)
+        assert answer.status_code == 409
+        assert "the lease holds other keys than you saw" in answer.text
+    assert store.get(prefix) is not None
+    assert not AuditRow.objects.filter(action="revoke lease").exists()
+
+
+def test_revocation_of_a_missing_lease_is_explained(as_editor) -> None:
+    answer = as_editor.post(url("revoke_lease", 0x5555), {"keys": "x"})
+    assert answer.status_code == 404

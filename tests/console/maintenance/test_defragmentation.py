@@ -1,0 +1,201 @@
+"""Defragmentation by point and click, against real members (spec/maintenance.md §4)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console.cluster_api import clients
+from console.maintenance import job_runner as work
+from console.models import Account, AuditRow, Cluster, Job
+from console.roles import Role
+from kvserver.proto import rpc_pb2
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.free_pages import fill_and_free, wait_until_free
+from tests.console.support.health import sampler_forgets
+from tests.console.support.leader import wait_level
+from tests.console.support.pages import cell, plain
+from tests.console.support.store import CALL_SECONDS_MAX, Store
+from tests.support.servers import Server, kinds, running
+
+ON_EVERY_SERVER = True
+SECONDS_MAX = 60
+
+
+@pytest.fixture(autouse=True)
+def at_once(monkeypatch) -> None:
+    """Jobs are worked off before the response; threads have tests of their own in the browser."""
+    monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
+    sampler_forgets()
+
+
+@pytest.fixture
+def operator(cluster: Cluster) -> Account:
+    return make_account("olga", cluster, Role.OPERATOR)
+
+
+@pytest.fixture
+def as_operator(operator: Account) -> Browser:
+    return browser_of(operator)
+
+
+def member_ids(store: Store) -> list[str]:
+    answer = store.client.read(
+        lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS_MAX
+    )
+    return [f"{member.ID:x}" for member in answer.members]
+
+
+def test_sizes_of_all_members_are_shown(as_operator, store: Store) -> None:
+    text = as_operator.get(reverse("maintenance", args=["one"])).text
+    assert cell(text, "Member") == ["m0 leader"]
+    assert cell(text, "Alarms") == ["none"]
+    assert re.search(r"\d+ %", cell(text, "Fragmentation")[0])
+    assert f"member={member_ids(store)[0]}" in text
+
+
+def test_opening_the_plan_changes_nothing_and_names_the_command(as_operator, store, server) -> None:
+    before = store.raft_index()
+    url = reverse("defragment", args=["one"]) + f"?member={member_ids(store)[0]}"
+    answer = as_operator.get(url)
+    assert answer.status_code == 200
+    assert f"etcdctl --endpoints={server.client_url} defrag" in answer.text
+    assert "the whole cluster doesn't respond until it is done" in plain(answer.text)
+    assert "autofocus>Cancel</a>" in answer.text
+    assert not Job.objects.exists()
+    assert store.raft_index() == before
+
+
+def test_member_is_defragmented_and_sizes_are_shown(as_operator, store) -> None:
+    fill_and_free(store)
+    [member] = member_ids(store)
+    revision = store.revision()
+    form = {"member": member, "step": "start"}
+    answer = as_operator.post(reverse("defragment", args=["one"]), form)
+    job = Job.objects.get()
+    assert answer.headers["Location"] == reverse("job", args=["one", job.pk])
+    assert (job.state, job.account_name, job.kind) == ("done", "olga", "defragment")
+    [step] = job.steps
+    assert step["state"] == "done"
+    assert step["after"][0] < step["before"][0]
+    assert store.revision() == revision  # D1
+    row = AuditRow.objects.get(action="defragment member")
+    assert (row.outcome, row.account_name, row.target) == ("done", "olga", "m0")
+    assert row.command.endswith(" defrag")
+    text = as_operator.get(answer.headers["Location"]).text
+    assert cell(text, "State") == ["done"]
+    assert "1 of 1 member" in plain(text)
+
+
+def test_production_cluster_requires_its_name(as_operator, cluster: Cluster, store) -> None:
+    cluster.environment = "production"
+    cluster.save()
+    form = {"member": member_ids(store)[0], "step": "start", "confirm": "two"}
+    for name in ("defragment", "defragment_all"):
+        answer = as_operator.post(reverse(name, args=["one"]), form)
+        assert answer.status_code == 422
+        assert "This is not the cluster&#x27;s name: nothing was done." in answer.text
+    assert not Job.objects.exists()
+    answer = as_operator.post(reverse("defragment", args=["one"]), form | {"confirm": "one"})
+    assert answer.status_code == 302
+
+
+def test_unknown_member_is_not_found(as_operator) -> None:
+    for member in ("", "77", "<script>"):
+        answer = as_operator.get(reverse("defragment", args=["one"]) + f"?member={member}")
+        assert answer.status_code == 400
+
+
+def test_all_members_below_the_threshold_are_skipped(as_operator, store) -> None:
+    form = {"step": "start", "threshold": "100"}
+    as_operator.post(reverse("defragment_all", args=["one"]), form)
+    job = Job.objects.get()
+    assert job.state == "done"
+    assert [step["state"] for step in job.steps] == ["skipped"]
+    assert "below 100 %" in job.steps[0]["detail"]
+    assert not AuditRow.objects.exists()  # nothing was written, so nothing is claimed
+
+
+@pytest.mark.parametrize("text", ["-1", "101", "many", "²"])
+def test_threshold_must_be_a_percentage(as_operator, text: str) -> None:
+    form = {"step": "start", "threshold": text}
+    assert as_operator.post(reverse("defragment_all", args=["one"]), form).status_code == 422
+    assert not Job.objects.exists()
+
+
+def test_hashes_of_a_sole_member_are_shown(as_operator, store) -> None:
+    text = as_operator.get(reverse("hashes", args=["one"])).text
+    assert "One member: there is nothing to compare it with." in plain(text)
+
+
+@pytest.fixture(scope="module", params=kinds("3.4"))
+def three(request, tmp_path_factory) -> Iterator[list[Server]]:
+    with running(request.param, tmp_path_factory.mktemp("rolling"), size=3) as servers:
+        wait_level(servers)
+        yield servers
+        clients.close()
+
+
+@pytest.fixture
+def as_operator_of_three(db, three: list[Server]) -> Browser:
+    endpoints = "\n".join(server.client_url for server in three)
+    cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
+    return browser_of(make_account("olga", cluster, Role.OPERATOR))
+
+
+@pytest.mark.processes
+def test_three_members_are_defragmented_in_order_with_the_leader_last(as_operator_of_three, three):
+    client = three[0].client()
+    fill_and_free(Store(client))
+    wait_until_free(client, three)
+    wait_level(three)
+    status = client.read(lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), CALL_SECONDS_MAX)
+    client.close()
+    url = reverse("defragment_all", args=["three"])
+    assert "3 of 3 members fragmented enough" in plain(as_operator_of_three.get(url).text)
+    answer = as_operator_of_three.post(url, {"step": "start", "threshold": "20"})
+    job = Job.objects.get()
+    assert (job.state, job.detail) == ("done", "")
+    assert [step["state"] for step in job.steps] == ["done"] * 3
+    assert job.steps[-1]["id"] == f"{status.leader:x}"
+    assert all(step["after"][0] < step["before"][0] for step in job.steps)
+    rows = AuditRow.objects.filter(action="defragment member").order_by("id")
+    assert [row.target for row in rows] == [step["member"] for step in job.steps]
+    assert AuditRow.objects.get(action="move leader").outcome == "done"
+    text = as_operator_of_three.get(answer.headers["Location"]).text
+    assert "3 of 3 members" in plain(text)
+
+
+@pytest.mark.processes
+def test_defragmentation_of_one_member_does_not_affect_others(as_operator_of_three, three) -> None:
+    client = three[0].client()
+    fill_and_free(Store(client))
+    wait_until_free(client, three)
+    ids = member_ids(Store(client))
+
+    def sizes() -> list[int]:
+        endpoints = [server.endpoint for server in three]
+        asked = client.fan_out(
+            endpoints, lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), 5
+        )
+        return [answer.response.dbSize for answer in asked]
+
+    before = sizes()
+    page = as_operator_of_three.get(reverse("maintenance", args=["three"])).text
+    assert len(cell(page, "Database")) == 3
+    as_operator_of_three.post(
+        reverse("defragment", args=["three"]), {"member": ids[0], "step": "start"}
+    )
+    after = sizes()
+    client.close()
+    assert sum(1 for old, new in zip(before, after, strict=True) if new < old) == 1
+
+
+@pytest.mark.processes
+def test_three_members_hold_the_same_data(as_operator_of_three) -> None:
+    text = as_operator_of_three.get(reverse("hashes", args=["three"])).text
+    assert "All 3 members hold the same data." in plain(text)

@@ -1,0 +1,63 @@
+"""A full database accepts writes again after one action, on Keydeck and on etcd."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console.cluster_api import clients
+from console.maintenance import job_runner as work
+from console.models import AuditRow, Cluster, Job
+from console.roles import Role
+from kvserver.client import CallFailed
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.pages import plain
+from tests.console.support.store import Store
+from tests.support.servers import Server, kinds, running
+
+pytestmark = pytest.mark.processes
+
+QUOTA_BYTES = 4 * 1024 * 1024
+VALUE_BYTES = 100_000
+PUTS_MAX = 200
+
+
+@pytest.fixture(params=kinds())
+def full(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server]:
+    """A member whose database is full of old values of one key."""
+    with running(request.param, tmp_path, flags=[f"--quota-backend-bytes={QUOTA_BYTES}"]) as [one]:
+        client = one.client()
+        with pytest.raises(CallFailed, match="space exceeded"):
+            for number in range(PUTS_MAX):
+                Store(client).put(b"/blob", bytes([number % 256]) * VALUE_BYTES)
+        client.close()
+        yield one
+        clients.close()
+
+
+@pytest.fixture
+def as_operator(db: None, full: Server, monkeypatch: pytest.MonkeyPatch) -> Browser:
+    monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
+    sampler_forgets()
+    cluster = Cluster.objects.create(slug="full", name="full", endpoints=full.client_url)
+    return browser_of(make_account("olga", cluster, Role.OPERATOR))
+
+
+def test_full_database_accepts_writes_again(as_operator: Browser, full: Server) -> None:
+    url = reverse("free_space", args=["full"])
+    assert "The database has reached its quota." in as_operator.get(url).text
+    answer = as_operator.post(url, {"step": "start", "keep": "none"})
+    job = Job.objects.get()
+    assert (job.state, [step["state"] for step in job.steps]) == ("done", ["done"] * 4), job.steps
+    page = plain(as_operator.get(answer.headers["Location"]).text)
+    assert "full accepts writes. Freed" in page
+    client = full.client()
+    Store(client).put(b"/after", b"x" * VALUE_BYTES)
+    client.close()
+    actions = set(AuditRow.objects.values_list("action", flat=True))
+    assert actions == {"compact", "defragment member", "disarm alarm"}

@@ -1,0 +1,164 @@
+"""Request bodies from browsers: they are kept in a file, and too large ones are discarded."""
+
+from __future__ import annotations
+
+import fcntl
+import http.client
+import re
+import socket
+import struct
+import termios
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from email.message import Message
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode, urlsplit
+
+import pytest
+
+from tests.console.support.serving import Served
+
+pytestmark = pytest.mark.processes
+
+MIB = 1024 * 1024
+UPLOAD_MIB = 100
+UPLOAD = "/c/local/maintenance/snapshots/upload"
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory) -> Iterator[Served]:
+    flags = ["--no-member", "--endpoints=http://127.0.0.1:1"]
+    one = Served(
+        tmp_path_factory.mktemp("bodies") / "data",
+        flags=flags,
+        environment={"KEYDECK_UPLOAD_MIB": str(UPLOAD_MIB)},
+    )
+    one.start()
+    yield one
+    one.stop()
+
+
+def request(served: Served, method: str, path: str, **more: Any) -> tuple[int, str, Message]:
+    address = urlsplit(served.base)
+    connection = http.client.HTTPConnection(address.hostname or "", address.port, timeout=60)
+    connection.request(method, path, **more)
+    answer = connection.getresponse()
+    text = answer.read().decode()
+    connection.close()
+    return answer.status, text, answer.headers
+
+
+@pytest.fixture(scope="module")
+def session(served: Served) -> str:
+    """The cookie of the admin."""
+    _, page, headers = request(served, "GET", "/login")
+    token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page)[0]
+    form = urlencode(
+        {"csrfmiddlewaretoken": token, "username": "admin", "password": served.password}
+    )
+    sent = {
+        "Cookie": headers["Set-Cookie"].partition(";")[0],
+        "Content-Type": "application/x-www-form-urlencoded",
+    }
+    status, _, headers = request(served, "POST", "/login", body=form, headers=sent)
+    assert status == 302
+    cookies = [each.partition(";")[0] for each in headers.get_all("Set-Cookie", [])]
+    return next(each for each in cookies if each.startswith("keydeck_session="))
+
+
+def post(
+    served: Served, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
+) -> tuple[int, str]:
+    """`size` bytes that are no form, sent a mebibyte at a time."""
+    headers = {"Content-Type": "application/octet-stream", "Cookie": cookie}
+    if not is_chunked:
+        headers["Content-Length"] = str(size)
+    blocks = (bytes(min(MIB, size - at)) for at in range(0, size, MIB))
+    status, text, _ = request(
+        served, "POST", path, body=blocks, headers=headers, encode_chunked=is_chunked
+    )
+    return status, text
+
+
+def held_file_bytes(served: Served) -> int:
+    """In deleted files that the console has open, as temporary files are."""
+    found = 0
+    for link in Path(f"/proc/{served.console_pid()}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if "(deleted)" in str(link.readlink()):
+                found += link.stat().st_size
+    return found
+
+
+def test_large_body_is_kept_in_a_file(served: Served, session: str) -> None:
+    assert post(served, UPLOAD, 1000, cookie=session)[0] == 403  # no form, so no CSRF token
+    before = served.console_peak_bytes()
+    assert post(served, UPLOAD, UPLOAD_MIB * MIB, cookie=session)[0] == 403
+    assert served.console_peak_bytes() - before < 50 * MIB
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+def test_too_large_body_is_rejected_and_not_kept(
+    served: Served, session: str, is_chunked: bool
+) -> None:
+    """With and without a Content-Length."""
+    status, text = post(served, "/login", 82 * MIB, is_chunked=is_chunked, cookie=session)
+    assert status == 413
+    assert "At most 80 MiB" in text
+    assert post(served, "/login", 1000, is_chunked=is_chunked)[0] == 403  # and it serves on
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize("path", [UPLOAD, "/x/maintenance/snapshots/upload", "/login"])
+def test_large_body_without_a_session_is_not_kept(
+    served: Served, path: str, is_chunked: bool
+) -> None:
+    with all_but_the_end(served, path, 4 * MIB, is_chunked=is_chunked) as client:
+        assert held_file_bytes(served) < MIB
+        assert status_at_the_end(client, is_chunked=is_chunked) == 413
+
+
+def all_but_the_end(
+    served: Served, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
+) -> socket.socket:
+    """A connection whose request is not finished after `size` bytes; the console has read them."""
+    client = socket.create_connection(("127.0.0.1", served.console_port), timeout=60)
+    length = "Transfer-Encoding: chunked" if is_chunked else f"Content-Length: {size + 1}"
+    head = f"POST {path} HTTP/1.1\r\nHost: elsewhere\r\nCookie: {cookie}\r\n{length}\r\n\r\n"
+    client.sendall(head.encode())
+    client.sendall(b"%x\r\n%b\r\n" % (size, bytes(size)) if is_chunked else bytes(size))
+    served.wait_until(lambda: unsent_bytes(client) == 0 and unread_bytes(served, client) == 0)
+    return client
+
+
+def status_at_the_end(client: socket.socket, *, is_chunked: bool = False) -> int:
+    client.sendall(b"0\r\n\r\n" if is_chunked else b"x")
+    return int(client.recv(65536).split()[1])
+
+
+def unsent_bytes(client: socket.socket) -> int:
+    return struct.unpack("i", fcntl.ioctl(client, termios.TIOCOUTQ, bytes(4)))[0]
+
+
+def unread_bytes(served: Served, client: socket.socket) -> int:
+    """Data that the console's socket has received and the console hasn't read."""
+    port = f":{client.getsockname()[1]:04X}"
+    for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
+        fields = line.split()
+        if fields[2].endswith(port) and fields[1].endswith(f":{served.console_port:04X}"):
+            return int(fields[4].partition(":")[2], 16)
+    raise AssertionError("the connection is closed")
+
+
+def test_all_bodies_together_are_bounded(served: Served, session: str) -> None:
+    with ExitStack() as open_connections:
+        clients = [
+            open_connections.enter_context(
+                all_but_the_end(served, UPLOAD, (UPLOAD_MIB - 5) * MIB, cookie=session)
+            )
+            for _ in range(3)
+        ]
+        assert held_file_bytes(served) < 2 * UPLOAD_MIB * MIB
+        assert [status_at_the_end(each) for each in clients] == [400, 400, 503]
+    assert post(served, UPLOAD, 80 * MIB, cookie=session)[0] == 403, "all of it is free again"

@@ -1,0 +1,278 @@
+"""`manage.py serve` from nothing: files, password, ports, the end (and the start after it)."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import socket
+import sqlite3
+import stat
+import subprocess
+import sys
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+import pytest
+
+from console.accounts.throttle import FREE_TRIES
+from console.serving.ports import taken
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.proto import rpc_pb2_grpc as services
+from tests.console.support.serving import Served
+from tests.support.ports import free_ports
+from tests.support.servers import ETCD, ROOT, kinds, program
+
+pytestmark = pytest.mark.processes
+
+ATTEMPTS_MAX = 20
+
+
+@pytest.fixture(params=kinds()[-1:])
+def served(request, tmp_path: Path):
+    one = Served(tmp_path / "data", member=program(request.param))
+    yield one
+    one.stop()
+
+
+def mode(path: Path) -> int:
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+@pytest.mark.parametrize("served", kinds(), indirect=True)
+def test_first_and_second_start_work(served: Served) -> None:
+    served.start()
+    data = served.data_dir
+    password = served.password
+    assert password
+    assert mode(data) == 0o700
+    for name in ("secret-key", "encryption-key", "console.sqlite3"):
+        assert mode(data / "console" / name) == 0o600
+    secret = (data / "console" / "secret-key").read_text()
+    with sqlite3.connect(data / "console" / "console.sqlite3") as database:
+        rows = database.execute("select username, is_admin, password from console_account")
+        [(name, is_admin, stored)] = rows.fetchall()
+        clusters = database.execute("select name, endpoints from console_cluster").fetchall()
+    database.close()
+    assert (name, is_admin) == ("admin", 1)
+    assert stored.startswith("argon2")
+    assert clusters == [("local", served.client_url)]
+
+    member = served.member_pid()
+    assert served.stop() == 0
+    assert not Path(f"/proc/{member}").exists(), "the member outlived the console"
+    assert "Stopped." in served.output()
+
+    served.start()
+    assert served.password is None, "the password is printed once only"
+    assert (data / "console" / "secret-key").read_text() == secret
+    assert urllib.request.urlopen(served.base + "/login").status == 200
+    assert served.stop(signal.SIGINT) == 0
+
+
+def ports_ten_apart(count: int) -> tuple[int, int]:
+    """A client and a peer port that are free, as are those ten and twenty higher."""
+    span = 10 * (count - 1) + 2
+    for _ in range(ATTEMPTS_MAX):
+        ports = free_ports(span)
+        if ports[-1] - ports[0] == span - 1:
+            return ports[0], ports[1]
+    raise AssertionError("one of them is always taken")
+
+
+def test_three_members_and_their_console(tmp_path: Path) -> None:
+    """`make cluster`: a failed member is reported, and the others continue."""
+    one = Served(tmp_path / "data", flags=["--members=3"])
+    one.client_port, one.peer_port = ports_ten_apart(3)
+    urls = [f"http://127.0.0.1:{one.client_port + 10 * number}" for number in range(3)]
+    try:
+        one.start()
+        assert one.password
+        assert f"Cluster   {', '.join(urls)}" in one.output()
+        names = ["keydeck-1", "keydeck-2", "keydeck-3"]
+        # Each publishes its name after its start.
+        one.wait_until(lambda: names_at(urls[2]) == names)
+        assert urllib.request.urlopen(one.base + "/login").status == 200
+        pids = one.member_pids()
+        os.kill(pids[1], signal.SIGKILL)
+        one.wait_until(lambda: "keydeck-2 ended by itself with status -9" in one.output())
+        assert urllib.request.urlopen(one.base + "/login").status == 200
+        one.wait_until(lambda: is_written(urls[0]))
+    finally:
+        assert one.stop() == 0
+    assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
+    with one.database() as database:
+        rows = database.execute("select name, endpoints from console_cluster").fetchall()
+    assert rows == [("local, 3 members", "\n".join(urls))]
+
+
+def names_at(url: str) -> list[str]:
+    """The members that this one knows; none without a leader."""
+    with grpc.insecure_channel(url.removeprefix("http://")) as channel:
+        asked = rpc.MemberListRequest(linearizable=True)
+        try:
+            found = services.ClusterStub(channel).MemberList(asked, timeout=10)
+        except grpc.RpcError:
+            return []
+    return sorted(member.name for member in found.members)
+
+
+def is_written(url: str) -> bool:
+    """False without a leader: the killed member may have been the leader."""
+    with grpc.insecure_channel(url.removeprefix("http://")) as channel:
+        put = rpc.PutRequest(key=b"two", value=b"of three")
+        try:
+            services.KVStub(channel).Put(put, timeout=10)
+        except grpc.RpcError:
+            return False
+    return True
+
+
+def has_ended(pid: int) -> bool:
+    try:
+        return ") Z " in Path(f"/proc/{pid}/stat").read_text()
+    except FileNotFoundError:
+        return True
+
+
+def test_killed_command_ends_the_member_and_the_console(served: Served) -> None:
+    served.start()
+    pids = [served.member_pid(), served.console_pid()]
+    served.kill()
+    served.wait_until(lambda: all(map(has_ended, pids)))
+
+
+def test_killed_console_is_restarted_and_the_member_continues(served: Served) -> None:
+    served.start()
+    member, console = served.member_pid(), served.console_pid()
+    os.kill(console, signal.SIGKILL)
+    served.wait_until(lambda: served.output().count("Ctrl-C stops it.") == 2)
+    assert "the console ended with status -9 and is started again" in served.output()
+    assert urllib.request.urlopen(served.base + "/login").status == 200
+    assert served.console_pid() != console
+    assert served.member_pid() == member
+    assert served.stop() == 0
+
+
+def test_parallel_sign_ins_are_throttled_and_bounded_in_memory(tmp_path: Path) -> None:
+    """Sixty at once: none fails for a locked database, and few of them are hashed."""
+    flags = ["--no-member", "--endpoints=http://127.0.0.1:1"]
+    one = Served(tmp_path / "data", flags=flags)
+    one.start()
+    try:
+        with urllib.request.urlopen(one.base + "/login") as answer:
+            cookie = answer.headers["Set-Cookie"].partition(";")[0]
+            page = answer.read().decode()
+        token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page)[0]
+
+        def guess(number: int) -> int:
+            form = {"csrfmiddlewaretoken": token, "username": "admin", "password": f"guess{number}"}
+            body = urllib.parse.urlencode(form).encode()
+            request = urllib.request.Request(one.base + "/login", body, {"Cookie": cookie})
+            try:
+                return urllib.request.urlopen(request).status
+            except urllib.error.HTTPError as error:
+                return error.code
+
+        with ThreadPoolExecutor(60) as pool:
+            answers = Counter(pool.map(guess, range(60)))
+        assert answers == {401: FREE_TRIES, 429: 60 - FREE_TRIES}
+        assert one.console_peak_bytes() < 400 * 2**20
+    finally:
+        one.stop()
+
+
+def test_failed_member_ends_the_console(served: Served) -> None:
+    served.start()
+    served.kill_member()
+    assert served.wait() == 1
+    assert "the member ended by itself" in served.output()
+
+
+def test_port_in_use_is_reported(tmp_path: Path) -> None:
+    one = Served(tmp_path / "data", member=program(ETCD))
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        taken.listen()
+        one.client_port = taken.getsockname()[1]
+        one.spawn()
+        assert one.wait() == 1
+    assert f"127.0.0.1:{one.client_port} is in use" in one.output()
+    assert "--client-port" in one.output()
+    assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        (["--no-member"], "--no-member needs --endpoints"),
+        (["--endpoints=http://h:1"], "--endpoints goes with --no-member"),
+        (["--no-member", "--endpoints=ftp://h"], "use http:// or https://"),
+    ],
+)
+def test_contradictory_options_are_explained(tmp_path: Path, flags, said: str) -> None:
+    one = Served(tmp_path / "data", flags=flags)
+    one.spawn()
+    assert one.wait() == 1
+    assert said in one.output()
+
+
+def test_member_that_fails_to_start_is_reported(tmp_path: Path) -> None:
+    one = Served(tmp_path / "data", member=[shutil.which("false") or "false"])
+    one.spawn()
+    assert one.wait() == 1
+    assert "the member ended with status" in one.output()
+
+
+def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
+    done = subprocess.run(
+        [sys.executable, "manage.py", "check", "--deploy", "--fail-level=WARNING"],
+        cwd=ROOT,
+        env=os.environ | {"KEYDECK_HTTPS": "1", "KEYDECK_DATA_DIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "no issues" in done.stdout
+
+
+def test_no_migration_is_missing(tmp_path: Path) -> None:
+    done = subprocess.run(
+        [sys.executable, "manage.py", "makemigrations", "--check", "--dry-run"],
+        cwd=ROOT,
+        env=os.environ | {"KEYDECK_DATABASE_URL": f"sqlite://{tmp_path}/db.sqlite3"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
+)
+def test_port_is_taken_while_a_program_listens(family: socket.AddressFamily, host: str) -> None:
+    with socket.create_server((host, 0), family=family) as listener:
+        port = listener.getsockname()[1]
+        assert taken(host, port)
+    assert not taken(host, port)
+
+
+def test_child_processes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
+    (tmp_path / "kvserver.py").write_text("open('imported', 'w')")
+    command = (sys.executable, str(ROOT / "manage.py"))
+    served = Served(tmp_path / "data", command=command, directory=tmp_path)
+    try:
+        served.start()
+    finally:
+        served.stop()
+        assert not (tmp_path / "imported").exists()

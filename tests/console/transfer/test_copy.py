@@ -1,0 +1,98 @@
+"""Comparing and copying keys between prefixes, revisions and backups."""
+
+from __future__ import annotations
+
+import pytest
+from django.urls import reverse
+
+from console.cluster_api import Reader
+from console.keys.byte_text import show
+from console.keys.paging import prefix_range
+from console.maintenance import job_runner as work
+from console.models import Cluster, Snapshot
+from tests.console.support.pages import hidden, plain
+from tests.console.support.store import Store
+
+ON_EVERY_SERVER = True
+
+
+@pytest.fixture(autouse=True)
+def own_directory(settings, tmp_path) -> None:
+    settings.CONSOLE_DIR = tmp_path
+    settings.SNAPSHOT_DIR = tmp_path / "snapshots"
+
+
+@pytest.fixture(autouse=True)
+def jobs_are_done_at_once(monkeypatch) -> None:
+    monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
+
+
+def compare(browser, source: bytes, target: bytes, **more: str):
+    form = {"place": "cluster:one", "prefix": show(source), "target": show(target), **more}
+    return browser.post(reverse("copy_keys", args=["one"]), form)
+
+
+def apply(browser, plan) -> None:
+    form = {**hidden(plan.text), "step": "start"}
+    answer = browser.post(reverse("import_keys", args=["one"]), form, follow=True)
+    assert answer.status_code == 200
+
+
+def values(prefix: bytes) -> dict[bytes, bytes | None]:
+    reader = Reader(Cluster.objects.get(slug="one"))
+    part = reader.part(prefix_range(prefix), 100, has_values=True)
+    return {key.key.removeprefix(prefix): key.value for key in part.keys}
+
+
+def test_target_becomes_equal_to_the_source(as_editor, store: Store, prefix: bytes) -> None:
+    source, target = prefix + b"staging/", prefix + b"production/"
+    for key, value in ((b"a", b"1"), (b"b", b"2")):
+        store.put(source + key, value)
+    for key, value in ((b"a", b"0"), (b"b", b"2"), (b"old", b"3")):
+        store.put(target + key, value)
+    plan = compare(as_editor, source, target, deletes="on")
+    assert "0 are new, 1 change, 1 are deleted, 1 are the same already" in plain(plan.text)
+    apply(as_editor, plan)
+    assert values(target) == {b"a": b"1", b"b": b"2"}
+
+
+def test_earlier_revision_can_be_copied_elsewhere(as_editor, store: Store, prefix: bytes) -> None:
+    source, target = prefix + b"a/", prefix + b"b/"
+    revision = store.put(source + b"key", b"old")
+    store.put(source + b"key", b"new")
+    plan = compare(as_editor, source, target, revision=str(revision))
+    apply(as_editor, plan)
+    assert values(target) == {b"key": b"old"}
+
+
+def test_prefix_is_restored_from_a_backup(as_admin, store: Store, prefix: bytes) -> None:
+    store.put(prefix + b"lost", b"1")
+    store.put(prefix + b"changed", b"1")
+    as_admin.post(reverse("save_snapshot", args=["one"]))
+    backup = Snapshot.objects.get(cluster=Cluster.objects.get(slug="one"), state="verified")
+    store.delete(prefix + b"lost")
+    store.put(prefix + b"changed", b"2")
+    plan = compare(as_admin, prefix, prefix, place=f"backup:{backup.pk}")
+    apply(as_admin, plan)
+    assert values(prefix) == {b"lost": b"1", b"changed": b"1"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({}, "Source and target are the same keys"),
+        ({"place": "cluster:none"}, "Choose where the keys come from"),
+        ({"place": "backup:1"}, "This backup is not here any more"),
+        ({"revision": "x"}, "'x' is not a revision"),
+    ],
+)
+def test_invalid_copy_is_explained(as_editor, fields, message) -> None:
+    answer = compare(as_editor, b"/nothing/", b"/nothing/", **fields)
+    assert answer.status_code == 422
+    assert message in plain(answer.text)
+
+
+def test_source_without_keys_is_reported(as_editor, store: Store) -> None:
+    answer = compare(as_editor, b"/nothing/", b"/nothing/", revision=str(store.revision()))
+    assert answer.status_code == 422
+    assert "There are no keys under this prefix" in plain(answer.text)
