@@ -20,7 +20,7 @@ from kvserver.errors import FatalError
 from kvserver.lease import Lessor
 from kvserver.lease.lessor import ttl_seconds_min
 from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, WAL_SEGMENT_BYTES
-from kvserver.member.state import StateMachines
+from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Member, Membership, cluster_id, member_id
 from kvserver.membership.codec import decode_conf_state, encode_conf_context
 from kvserver.observability.logs import Logger

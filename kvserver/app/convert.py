@@ -21,7 +21,7 @@ from typing import NamedTuple
 from kvserver.apply.command import Kind, decode_command
 from kvserver.errors import FatalError, RequestError
 from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, QUOTA_BYTES_DEFAULT
-from kvserver.member.conf_changes import change_membership
+from kvserver.member.applying.conf_changes import change_membership
 from kvserver.membership import Membership
 from kvserver.membership.cluster import Tables
 from kvserver.membership.codec import decode_conf_state, encode_conf_state

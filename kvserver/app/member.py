@@ -18,13 +18,13 @@ from kvserver.auth import AuthStore, make_tokens
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
 from kvserver.config import Config
 from kvserver.limits import APPEND_BYTES_MAX, APPLY_BYTES_MAX, INFLIGHT_APPENDS_MAX
-from kvserver.member.disk import Disk, LogThread
-from kvserver.member.flush_thread import FlushThread
+from kvserver.member.consensus.raft_messages import RaftInbox
+from kvserver.member.disk.flush_thread import FlushThread
+from kvserver.member.disk.interfaces import Disk, LogThread
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop, Plan
-from kvserver.member.periodic import PROBE_SECONDS, PeriodicTasks
-from kvserver.member.raft_messages import RaftInbox
+from kvserver.member.periodic_tasks import PROBE_SECONDS, PeriodicTasks
 from kvserver.member.runtime import Runtime, Wakeup
-from kvserver.member.storage import MemberStorage
 from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock

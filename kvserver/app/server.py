@@ -21,10 +21,10 @@ from kvserver.config import Config
 from kvserver.errors import FatalError, KeydeckError
 from kvserver.http.failpoints import answer_failpoints
 from kvserver.limits import PEER_DIAL_SECONDS_BASE, QUOTA_BYTES_WARN, SHUTDOWN_GRACE_SECONDS_MIN
-from kvserver.member.flush_thread import FlushThread
-from kvserver.member.raft_messages import RaftInbox
-from kvserver.member.storage import MemberStorage
-from kvserver.member.wal_thread import WalThread
+from kvserver.member.consensus.raft_messages import RaftInbox
+from kvserver.member.disk.flush_thread import FlushThread
+from kvserver.member.disk.storage import MemberStorage
+from kvserver.member.disk.wal_thread import WalThread
 from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints

@@ -24,7 +24,7 @@ from kvserver.http.peer_api import PeerApi
 from kvserver.http.pprof import ROOT as PPROF_ROOT
 from kvserver.http.pprof import Pprof
 from kvserver.limits import GRPC_OVERHEAD_BYTES
-from kvserver.member.hashing import HashWorker
+from kvserver.member.password_hasher import PasswordHasher
 from kvserver.observability.logs import Logger
 from kvserver.observability.metrics import Registry
 from kvserver.platform.clock import Clock
@@ -127,7 +127,7 @@ class Serving:
             map_bytes=lambda size: map_bytes(max(size, config.quota_bytes)),
             log=log,
         )
-        self._hashing = HashWorker(loop)
+        self._hashing = PasswordHasher(loop)
         self._turns = Turns(loop, clock.monotonic, member.run_before_clients)
         access = Access(member.applier.auth.checker, member, config.client_cert_auth, log)
         gate = Interceptor(member, access)

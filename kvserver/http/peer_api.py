@@ -13,8 +13,8 @@ from google.protobuf.message import DecodeError
 from kvserver import errors
 from kvserver.http.endpoints import TEXT
 from kvserver.limits import PEER_APPLIED_WAIT_SECONDS
-from kvserver.member.background import Background
 from kvserver.member.loop import MemberLoop
+from kvserver.member.sliced_reads import Background
 from kvserver.membership.ids import format_id
 from kvserver.membership.types import Member
 from kvserver.platform import failpoints

@@ -1,5 +1,5 @@
-"""The event loop of a member: proposals, linearizable reads, raft's Ready, applying, and its
-threads.
+"""The event loop of a member and its parts. Start with `loop.py`, which drives them.
 
-`loop.py` drives the rest.
+A write passes through `proposals.py`, `consensus/`, `disk/` and `applying/`. A read waits in
+`reads.py`, and a long one runs in `sliced_reads.py`.
 """

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from kvserver.lease.lessor import Lessor
 from kvserver.limits import INLINE_APPEND_BYTES_MAX, INLINE_APPEND_QUIET_SECONDS
+from kvserver.member.consensus.raft_messages import RaftMessageQueue
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.proposals import ProposalQueue
-from kvserver.member.raft_messages import RaftMessageQueue
 from kvserver.member.reads import ReadIndexQueue
-from kvserver.member.storage import MemberStorage
 from kvserver.transport.counters import Counters
 from kvserver.watch import WatchHub
 

@@ -20,22 +20,22 @@ from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.auth import Checker
 from kvserver.limits import GRPC_OVERHEAD_BYTES, MISSED_TICKS_MAX, REMOVED_STOP_SECONDS
-from kvserver.member.apply_loop import NO_CHANGE, ApplyLoop
-from kvserver.member.background import Background
-from kvserver.member.compaction_runner import CompactionRunner
+from kvserver.member.applying.apply_loop import NO_CHANGE, ApplyLoop
+from kvserver.member.applying.snapshot_installer import SnapshotInstaller
+from kvserver.member.consensus.heartbeat_timer import HeartbeatTimer
+from kvserver.member.consensus.raft_messages import Network, RaftInbox, RaftMessageQueue
+from kvserver.member.consensus.slow_disk_transfer import SlowDiskTransfer
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.header import HeaderBytes
-from kvserver.member.heartbeat_timer import HeartbeatTimer
 from kvserver.member.inline_append import InlineAppendPolicy
+from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
-from kvserver.member.raft_messages import Network, RaftInbox, RaftMessageQueue
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.member.runtime import Runtime
-from kvserver.member.slow_disk import SlowDiskTransfer
-from kvserver.member.snapshot_install import Installer
-from kvserver.member.state import StateMachines
-from kvserver.member.storage import MemberStorage
+from kvserver.member.sliced_reads import Background
+from kvserver.member.state_machines import StateMachines
 from kvserver.membership.ids import RequestIds
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.platform import failpoints
@@ -144,7 +144,9 @@ class MemberLoop:
         self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
         """While it is active, this member neither ticks nor steps messages, like etcd's raft loop;
         it still reads and applies."""
-        self._installer = Installer(runtime, state, storage, self.background, self.compactions)
+        self._installer = SnapshotInstaller(
+            runtime, state, storage, self.background, self.compactions
+        )
         self._storage = storage
         self._network = network
         self._clients = clients
@@ -528,7 +530,7 @@ class MemberLoop:
 
         A campaign needs that disk for the new term and the vote. One that starts before the
         previous vote is written makes the vote worthless, and a disk slower than the ticks would
-        never elect a leader. A leader sends heartbeats whatever its disk does (slow_disk.py).
+        never elect a leader. A leader sends heartbeats whatever its disk does.
         """
         if self.node.is_leader or not self._storage.appends_under_way:
             self.node.tick()

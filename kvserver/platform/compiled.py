@@ -30,10 +30,10 @@ SHARED_LIBRARY = "keydeck__mypyc"
 MODULES = {
     "apply": "alarms applier auth command decoding quota",
     "lease": "deadlines lease lessor",
-    "member": """
-        apply_loop apply_times commit_broadcast header inline_append loop proposals
-        raft_messages reads runtime storage wal_thread
-    """,
+    "member": "header inline_append loop proposals reads runtime",
+    "member/applying": "apply_loop apply_times",
+    "member/consensus": "commit_broadcaster raft_messages",
+    "member/disk": "storage wal_thread",
     "membership": "ids",
     "observability": "histogram request_times",
     "platform": "clock failpoints varint",

@@ -3,13 +3,13 @@ raft (spec/peer.md §4.2).
 
 The image is written to a temporary file and from there, in slices, into `<index>.snap.db`: a
 complete LMDB file whose applied index is the snapshot's. Only then is the message passed to raft.
-After raft has persisted it, `member/snapshot_install.py` replaces the running database by the file
+After raft has persisted it, `SnapshotInstaller` replaces the running database by the file
 and its key index, which is built here in advance to keep that step short. A crash at any time
 leaves a `tmp*` file, which the next start removes, or a complete `.snap.db`, which the next start
 uses if the WAL has a record of that snapshot.
 
 Owner: the event loop. Files are written in a thread; LMDB's many small calls are made by the flush
-thread, in slices for which the loop pauses (member/flush_thread.py).
+thread, in slices for which the loop pauses (member/disk/flush_thread.py).
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.passwords import hash_password, password_matches
 from kvserver.auth.store import NoPasswordUser, check_name, checked_permission
-from kvserver.member.hashing import HashWorker
 from kvserver.member.loop import MemberLoop
+from kvserver.member.password_hasher import PasswordHasher
 from kvserver.proto import auth_pb2, internal_pb2, rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.in_process import AnyCall
@@ -71,7 +71,7 @@ class AuthService:
         applier: AuthApplier,
         access: Access,
         gate: Interceptor,
-        hashing: HashWorker,
+        hashing: PasswordHasher,
         bcrypt_cost: int,
         choose: Callable[[str], str] = secrets.choice,
     ) -> None:

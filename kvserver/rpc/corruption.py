@@ -12,15 +12,15 @@ from collections.abc import Awaitable, Callable
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.errors import FatalError
-from kvserver.member.background import Background
-from kvserver.member.corruption import (
+from kvserver.member.loop import MemberLoop
+from kvserver.member.maintenance.corruption import (
     PeerHash,
     compare_compact_hashes,
     find_corrupt_member,
     mismatched_peers,
 )
-from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import CallbackWaiter
+from kvserver.member.sliced_reads import Background
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2

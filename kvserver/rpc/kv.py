@@ -14,11 +14,11 @@ from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.apply.quota import put_cost, txn_cost
 from kvserver.auth.identity import NOBODY
-from kvserver.member.background import Background
-from kvserver.member.compaction_runner import PhysicalWaiter
 from kvserver.member.loop import MemberLoop
+from kvserver.member.maintenance.compaction_runner import PhysicalWaiter
 from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import answer_late
+from kvserver.member.sliced_reads import Background
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
 from kvserver.proto.plain import PlainTxn, plain_get, plain_put, plain_txn

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from kvserver import errors
 from kvserver.apply.alarms import alarm_name
 from kvserver.apply.command import Kind
-from kvserver.member.background import Background
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop
 from kvserver.member.reads import answer_late
-from kvserver.member.storage import MemberStorage
+from kvserver.member.sliced_reads import Background
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.health import Health

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from kvserver import errors
 from kvserver.errors import KeydeckError
 from kvserver.limits import PEER_HASH_SECONDS
-from kvserver.member.background import Background
-from kvserver.member.corruption import PeerHash
 from kvserver.member.loop import MemberLoop
+from kvserver.member.maintenance.corruption import PeerHash
+from kvserver.member.sliced_reads import Background
 from kvserver.membership.ids import format_id
 from kvserver.membership.types import Member
 from kvserver.observability.logs import Logger

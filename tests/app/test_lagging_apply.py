@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.member import apply_loop
+from kvserver.member.applying import apply_loop
 from kvserver.proto import rpc_pb2
 from tests.support.in_process import running
 

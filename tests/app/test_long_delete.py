@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from kvserver.member import apply_loop
-from kvserver.member.wal_thread import WalThread
+from kvserver.member.applying import apply_loop
+from kvserver.member.disk.wal_thread import WalThread
 from kvserver.proto import rpc_pb2
 from kvserver.watch import hub, long_revision
 from tests.support.fake_member import until

@@ -15,7 +15,7 @@ from kvserver.apply.command import Kind
 from kvserver.auth import Identity
 from kvserver.auth.passwords import hash_password, password_matches
 from kvserver.member.entry_forms import EntryForms
-from kvserver.member.hashing import HashWorker
+from kvserver.member.password_hasher import PasswordHasher
 from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.access import Access
@@ -70,7 +70,7 @@ class Served:
         self.member: Any = FakeMember(self.applier)
         self.access = Access(self.rig.checker, self.member, False, None)
         gate = Interceptor(self.member, self.access)
-        self.hashing = HashWorker(self.member.loop)
+        self.hashing = PasswordHasher(self.member.loop)
         self.service = AuthService(self.member, self.applier, self.access, gate, self.hashing, COST)
         self.methods = {m.path.rpartition("/")[2]: m for m in self.service.methods(1 << 20)}
 
@@ -222,7 +222,7 @@ async def test_cancelled_login_is_not_proposed(served: Served, is_hashing: bool)
 async def test_number_of_concurrent_logins_is_limited(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvserver.member.hashing.HASHES_PENDING_MAX", 3)
+    monkeypatch.setattr("kvserver.member.password_hasher.HASHES_PENDING_MAX", 3)
     calls = [served.begin("Authenticate", login("u")) for _ in range(10)]
     async with asyncio.timeout(60):
         while not all(call.answers for call in calls):  # noqa: ASYNC110

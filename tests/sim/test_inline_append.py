@@ -1,4 +1,4 @@
-"""When a member writes its log on the event loop (`run_inline` of member/wal_thread.py)."""
+"""When a member writes its log on the event loop (`run_inline` of member/disk/wal_thread.py)."""
 
 from __future__ import annotations
 

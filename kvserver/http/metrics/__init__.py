@@ -29,9 +29,9 @@ from kvserver.transport import Method
 from kvserver.transport import Server as Transport
 
 if TYPE_CHECKING:
+    from kvserver.member.disk.storage import MemberStorage
     from kvserver.member.loop import MemberLoop
-    from kvserver.member.periodic import PeriodicTasks
-    from kvserver.member.storage import MemberStorage
+    from kvserver.member.periodic_tasks import PeriodicTasks
     from kvserver.rafthttp.network import PeerNetwork
     from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
     from kvserver.rpc.member_changes import MemberChanges

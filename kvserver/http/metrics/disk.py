@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvserver.member.storage import DISK_BUCKETS
+from kvserver.member.disk.storage import DISK_BUCKETS
 from kvserver.observability.histogram import Histogram
 from kvserver.observability.metrics import Registry
 
 if TYPE_CHECKING:
-    from kvserver.member.storage import MemberStorage
+    from kvserver.member.disk.storage import MemberStorage
     from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 
 

@@ -8,8 +8,8 @@ from kvserver.observability.metrics import Registry
 from kvserver.observability.watch_times import WatchTimes
 
 if TYPE_CHECKING:
+    from kvserver.member.disk.storage import MemberStorage
     from kvserver.member.loop import MemberLoop
-    from kvserver.member.storage import MemberStorage
 
 
 def register_mvcc(registry: Registry, member: MemberLoop, storage: MemberStorage) -> None:

@@ -6,7 +6,7 @@ to a file, in about the time it takes to read the database once, and streamed fr
 
 The event loop reads LMDB and builds pages (`step`); a thread writes them (`write`) and later reads
 and hashes them (`read`). The thread makes only two long system calls per megabyte, so neither side
-waits for the GIL (member/flush_thread.py describes the problem).
+waits for the GIL (member/disk/flush_thread.py describes the problem).
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import pytest
 from kvserver.apply.auth import AuthApplier
 from kvserver.auth import AuthStore
 from kvserver.auth.tokens import NoTokens, SimpleTokens
-from kvserver.member.snapshot_install import Installer
+from kvserver.member.applying.snapshot_installer import SnapshotInstaller
 from tests.sim.mutants.plant import Mutant, by_name
 from tests.support.sim.machine import Settings
 
@@ -25,16 +25,16 @@ def keeps_old_permissions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def ignores_users_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """An installed database replaces all state except users and roles."""
-    restore = Installer._restore
+    restore = SnapshotInstaller._restore
 
     class Forgetful:
         def restore(self) -> None: ...
 
-    def without_auth(self: Installer, *arguments: Any) -> None:
+    def without_auth(self: SnapshotInstaller, *arguments: Any) -> None:
         self._state = self._state._replace(auth=Forgetful())  # type: ignore[arg-type]
         restore(self, *arguments)
 
-    monkeypatch.setattr(Installer, "_restore", without_auth)
+    monkeypatch.setattr(SnapshotInstaller, "_restore", without_auth)
 
 
 def applies_writes_without_checking_permissions(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,9 +15,9 @@ import pytest
 
 from kvserver.app import bootstrap, services
 from kvserver.apply.applier import Applier
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop
 from kvserver.member.reads import ReadIndexQueue
-from kvserver.member.storage import MemberStorage
 from kvserver.raft.plan import AppendEntries
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.event import Event

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from kvserver.member.applying.snapshot_installer import SnapshotInstaller
 from kvserver.member.loop import MemberLoop
-from kvserver.member.periodic import PeriodicTasks
+from kvserver.member.periodic_tasks import PeriodicTasks
 from kvserver.member.proposals import ProposalQueue
-from kvserver.member.snapshot_install import Installer
 from kvserver.storage.backend import memory
 from kvserver.storage.backend.api import Job
 from kvserver.storage.mvcc import key_history
@@ -101,13 +101,13 @@ def flushes_the_applied_index_without_its_changes(monkeypatch: pytest.MonkeyPatc
 
 def ignores_leases_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """The lessor keeps its previous leases, so members have different ones."""
-    restore = Installer._restore
+    restore = SnapshotInstaller._restore
 
-    def without_leases(self: Installer, snapshot: Any, done: Any) -> None:
+    def without_leases(self: SnapshotInstaller, snapshot: Any, done: Any) -> None:
         self._state = self._state._replace(lessor=NoLeases())  # type: ignore[arg-type]
         restore(self, snapshot, done)
 
-    monkeypatch.setattr(Installer, "_restore", without_leases)
+    monkeypatch.setattr(SnapshotInstaller, "_restore", without_leases)
 
 
 class NoLeases:

@@ -1,4 +1,4 @@
-"""Replaces `kvserver.member.hashing`: hashes that cost nothing and are ready after a simulated
+"""Replaces `PasswordHasher`: hashes that cost nothing and are ready after a simulated
 delay, the same in every run of a seed."""
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ STAND_INS: dict[Any, Callable[..., Any]] = {
 }
 
 
-class SimHashWorker:
+class SimPasswordHasher:
     """Owner: the loop."""
 
     def __init__(self, loop: SimLoop) -> None:

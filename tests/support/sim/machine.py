@@ -22,8 +22,8 @@ from kvserver.errors import FatalError
 from kvserver.http.peer import PeerHttpApp
 from kvserver.http.peer_api import PeerApi
 from kvserver.limits import GRPC_OVERHEAD_BYTES
-from kvserver.member.raft_messages import RaftInbox
-from kvserver.member.storage import MemberStorage
+from kvserver.member.consensus.raft_messages import RaftInbox
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.membership import Membership
 from kvserver.raft import Message, Ready, plan
 from kvserver.rafthttp.identity import Identity
@@ -54,7 +54,7 @@ from kvserver.transport.traffic import Traffic
 from kvserver.transport.turns import Turns
 from kvserver.version import SERVER_VERSION
 from tests.support.sim.disk import Disk, SimAppendThread, SimFlushThread
-from tests.support.sim.hashing import SimHashWorker
+from tests.support.sim.hashing import SimPasswordHasher
 from tests.support.sim.invariants import Invariants, WatchedBackend
 from tests.support.sim.loop import SimClock, SimLoop
 from tests.support.sim.network import Fabric, SimHttpClient, SimNetwork
@@ -358,7 +358,7 @@ class Process:
                 member.applier.auth,
                 access,
                 gate,
-                SimHashWorker(loop),  # type: ignore[arg-type]
+                SimPasswordHasher(loop),  # type: ignore[arg-type]
                 core.bcrypt_cost,
                 self.rng.choice,
             ),

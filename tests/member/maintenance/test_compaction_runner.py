@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver.limits import COMPACTION_FLUSH_BYTES
-from kvserver.member.compaction_runner import CompactionRunner
+from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.storage.mvcc.compaction import Step
 
 

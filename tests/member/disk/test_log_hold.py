@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.member import storage as storage_duty
-from kvserver.member.storage import may_hold
+from kvserver.member.disk import storage as storage_module
+from kvserver.member.disk.storage import may_hold
 from kvserver.raft import Entry, EntryType, MemoryStorage
 
 
 @pytest.fixture
 def log(monkeypatch: pytest.MonkeyPatch) -> MemoryStorage:
     """Entries 1 to 20 of 100 bytes each, of which 5 are gone."""
-    monkeypatch.setattr(storage_duty, "LOG_HELD_BYTES_MAX", 1000)
-    monkeypatch.setattr(storage_duty, "LOG_HELD_ENTRIES_MAX", 1000)
+    monkeypatch.setattr(storage_module, "LOG_HELD_BYTES_MAX", 1000)
+    monkeypatch.setattr(storage_module, "LOG_HELD_ENTRIES_MAX", 1000)
     log = MemoryStorage(
         entries=[Entry(index, 1, EntryType.NORMAL, bytes(100)) for index in range(1, 21)]
     )
@@ -33,5 +33,5 @@ def test_held_log_is_limited_in_bytes(log: MemoryStorage, last: int, may: bool) 
 def test_held_log_is_limited_in_entries(
     log: MemoryStorage, monkeypatch: pytest.MonkeyPatch, last: int, may: bool
 ) -> None:
-    monkeypatch.setattr(storage_duty, "LOG_HELD_ENTRIES_MAX", 3)
+    monkeypatch.setattr(storage_module, "LOG_HELD_ENTRIES_MAX", 3)
     assert may_hold(log, last) is may

@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from kvserver import errors
 from kvserver.limits import COMPACTION_FLUSH_BYTES
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.proposals import Waiter
 from kvserver.member.runtime import Runtime
-from kvserver.member.storage import MemberStorage
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.storage.mvcc.compaction import CompactionJob
 

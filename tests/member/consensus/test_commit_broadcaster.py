@@ -1,4 +1,4 @@
-"""The commit index is sent with the next entries, or after a delay (member/commit_broadcast.py)."""
+"""The commit index is sent with the next entries, or after a delay."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvserver.limits import COMMIT_DELAY_SECONDS, COMMIT_EAGER_SECONDS
-from kvserver.member.commit_broadcast import CommitBroadcaster
+from kvserver.member.consensus.commit_broadcaster import CommitBroadcaster
 from kvserver.raft import (
     ConfChange,
     ConfChangeType,

@@ -1,6 +1,6 @@
 """Auto-compaction (spec/kv.md §10), driven by a clock of numbers."""
 
-from kvserver.member.compactor import PeriodicCompactor, RevisionCompactor
+from kvserver.member.maintenance.auto_compaction import PeriodicCompactor, RevisionCompactor
 
 
 def run_periodic(retention: float, seconds: float, *, is_leader: bool = True) -> list[tuple]:

@@ -18,11 +18,11 @@ from kvserver.limits import (
     LEASE_REVOKES_PER_ROUND_MAX,
     PURGE_INTERVAL_SECONDS,
 )
-from kvserver.member.compactor import make_compactor
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop
+from kvserver.member.maintenance.auto_compaction import make_compactor
 from kvserver.member.proposals import CallbackWaiter
 from kvserver.member.runtime import Runtime
-from kvserver.member.storage import MemberStorage
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.platform.clock import Clock
 from kvserver.proto import internal_pb2, rpc_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.member.corruption import (
+from kvserver.member.maintenance.corruption import (
     PeerHash,
     compare_compact_hashes,
     find_corrupt_member,

@@ -17,7 +17,7 @@ from kvserver.limits import HASH_THREADS, HASHES_PENDING_MAX
 T = TypeVar("T")
 
 
-class HashWorker:
+class PasswordHasher:
     """Runs slow functions without side effects in its own threads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -1,4 +1,4 @@
-"""The files of a member and the threads that write them, as `member.storage` uses them.
+"""The files of a member and the threads that write them, as `MemberStorage` uses them.
 
 Log and WAL thread are protocols, because compiled code accepts no other object where it expects a
 compiled class, and the simulator passes its own.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from kvserver.member.flush_thread import FlushThread
+from kvserver.member.disk.flush_thread import FlushThread
 from kvserver.raft import ConfState, Entry, HardState
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.backend.api import FileBackend
@@ -36,7 +36,7 @@ class Log(Protocol):
 
 
 class LogThread(Protocol):
-    """Runs the jobs that wait for the log's disk (`member.wal_thread.WalThread`)."""
+    """Runs the jobs that wait for the log's disk (`WalThread`)."""
 
     def submit(self, job: Callable[[], None], done: Callable[[float], None]) -> None: ...
 

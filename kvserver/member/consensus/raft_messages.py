@@ -15,8 +15,8 @@ from typing import Final, Protocol
 from kvserver.apply.command import decode_command
 from kvserver.errors import FatalError
 from kvserver.limits import PEER_FOREIGN_PROPOSALS_MAX, PEER_STREAM_MESSAGES_MAX
-from kvserver.member.commit_broadcast import CommitBroadcaster
-from kvserver.member.conf_changes import is_readable_conf_change
+from kvserver.member.applying.conf_changes import is_readable_conf_change
+from kvserver.member.consensus.commit_broadcaster import CommitBroadcaster
 from kvserver.member.runtime import Runtime
 from kvserver.platform import failpoints
 from kvserver.raft import Entry, EntryType, Message, MessageType, ProposalDropped, RawNode, Snapshot

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvserver.limits import SLICE_SECONDS_MAX
-from kvserver.member.background import RUNS_MAX, Background
+from kvserver.member.sliced_reads import RUNS_MAX, Background
 from kvserver.observability.logs import Logger
 
 

@@ -15,14 +15,14 @@ from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind, decode_command
 from kvserver.limits import SLICE_SECONDS_MAX, UNAPPLIED_ENTRIES_MAX
-from kvserver.member.apply_times import BATCH_SIZE, ApplyTimes
-from kvserver.member.background import Background, Caller
-from kvserver.member.conf_changes import apply_conf_change
+from kvserver.member.applying.apply_times import BATCH_SIZE, ApplyTimes
+from kvserver.member.applying.conf_changes import apply_conf_change
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.header import HeaderBytes
 from kvserver.member.proposals import Proposal, ProposalQueue
 from kvserver.member.runtime import Runtime
-from kvserver.member.storage import MemberStorage
+from kvserver.member.sliced_reads import Background, Caller
 from kvserver.platform import failpoints
 from kvserver.proto.plain import PlainTxn
 from kvserver.raft import Entry, EntryType, RawNode

@@ -13,9 +13,9 @@ from typing import Final, Protocol
 
 from kvserver import errors
 from kvserver.limits import SLICE_SECONDS_MAX
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.proposals import Waiter
 from kvserver.member.runtime import Runtime
-from kvserver.member.storage import MemberStorage
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.storage.backend.api import Upcoming
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.errors import FatalError
-from kvserver.member.flush_thread import FlushThread, LoopPause
+from kvserver.member.disk.flush_thread import FlushThread, LoopPause
 from kvserver.storage.backend.api import Grant, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 

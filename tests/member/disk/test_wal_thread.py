@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvserver.limits import INLINE_APPEND_PAUSE_SECONDS, INLINE_APPEND_SECONDS_MAX
-from kvserver.member.wal_thread import WalThread
+from kvserver.member.disk.wal_thread import WalThread
 
 
 class StepClock:

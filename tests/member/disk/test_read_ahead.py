@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvserver.member import read_ahead
+from kvserver.member.disk import read_ahead
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Span
 from kvserver.storage.backend.read_ahead import ReadAheadJob

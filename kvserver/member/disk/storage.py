@@ -23,8 +23,8 @@ from kvserver.limits import (
     LOG_HELD_ENTRIES_MAX,
     UNFLUSHED_BYTES_MAX,
 )
-from kvserver.member.disk import Disk
-from kvserver.member.read_ahead import ReadAhead
+from kvserver.member.disk.interfaces import Disk
+from kvserver.member.disk.read_ahead import ReadAhead
 from kvserver.member.runtime import Runtime
 from kvserver.membership.cluster import Membership
 from kvserver.membership.codec import encode_conf_state

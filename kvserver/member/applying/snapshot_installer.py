@@ -5,11 +5,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvserver.member.background import Background
-from kvserver.member.compaction_runner import CompactionRunner
+from kvserver.member.disk.storage import MemberStorage
+from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.runtime import Runtime
-from kvserver.member.state import StateMachines
-from kvserver.member.storage import MemberStorage
+from kvserver.member.sliced_reads import Background
+from kvserver.member.state_machines import StateMachines
 from kvserver.raft import Snapshot
 from kvserver.storage.mvcc.index import Index
 
@@ -17,7 +17,7 @@ DISCARDED_KEYS = 2000
 """Keys of the old index that are freed in one slice of about a millisecond."""
 
 
-class Installer:
+class SnapshotInstaller:
     """Owner: the event loop."""
 
     def __init__(

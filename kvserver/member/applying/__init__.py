@@ -1,0 +1,1 @@
+"""Applies committed entries and received snapshots to the state machines."""

@@ -1,0 +1,1 @@
+"""Work that keeps the store healthy: compaction and corruption checks."""
