@@ -14,8 +14,8 @@ CHOICES = {
     "watch.slice.READ_EVENTS_FIRST": (1, 2, 8),
     "watch.slice.REVISION_EVENTS_MAX": (1, 2, 500),
     "watch.held_output.RESERVED_REVISIONS_MAX": (1, 3, 128),
-    "member.apply_loop.LONG_DELETES_MAX": (1, 3, 64),
-    "member.apply_loop.DELETION_PAUSE_SECONDS": (0.001, 0.05, 0.5),
+    "member.applying.apply_loop.LONG_DELETES_MAX": (1, 3, 64),
+    "member.applying.apply_loop.DELETION_PAUSE_SECONDS": (0.001, 0.05, 0.5),
 }
 """These constants aren't `Final`, which would compile their values in."""
 
