@@ -26,7 +26,7 @@ from tests.support.etcd_binaries import (
     etcd_release,
     release_at,
 )
-from tests.support.servers_proc import ServerFailed
+from tests.support.servers import ServerFailed
 
 OUT = REPOSITORY / "bench" / "out"
 ALL_MEASURES = (

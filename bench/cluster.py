@@ -20,13 +20,8 @@ from bench.report import Samples
 from bench.targets import SETTINGS, Target
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers_proc import (
-    ServerProcess,
-    etcd_server,
-    free_port,
-    keydeck_server,
-    wait_until,
-)
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wait_until
 
 LEADER_SECONDS_MAX = 120.0
 CONCURRENCIES = ((1, 64), (8, 8), (100, 10))

@@ -25,7 +25,8 @@ from bench.hostile_clients import ATTACKS
 from bench.targets import SETTINGS, Target
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.etcd_binaries import REPOSITORY, EtcdRelease, release_at
-from tests.support.servers_proc import ServerProcess, etcd_server, free_port, keydeck_server
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, etcd_server, keydeck_server
 
 WAIT_SECONDS_MAX = 30.0
 """For one call of the ordinary client; then the attack counts as a freeze."""

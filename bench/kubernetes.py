@@ -22,7 +22,7 @@ from lightkube.resources.core_v1 import ConfigMap
 from bench.targets import SETTINGS
 from tests.support.etcd_binaries import etcd_release, release_at
 from tests.support.kubernetes import api_server
-from tests.support.servers_proc import ServerProcess, etcd_server, keydeck_server, running
+from tests.support.servers import ServerProcess, etcd_server, keydeck_server, running
 from tests.support.tools import kubernetes_programs
 
 CLIENTS = 8

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import ssl
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,7 +18,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.support.certificates import Authority
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers_proc import ServerProcess, etcd_server, keydeck_server
+from tests.support.servers import ServerProcess, etcd_server, keydeck_server
 
 SETTINGS = (
     "--quota-backend-bytes=8589934592",
@@ -156,7 +157,7 @@ class Security:
     """TLS and authentication settings for server and generator."""
 
     flags: tuple[str, ...] = ()
-    authority: bytes | None = None
+    tls: Mapping[str, bytes] = field(default_factory=dict)
     context: ssl.SSLContext | None = None
     wants_auth: bool = False
 
@@ -168,7 +169,7 @@ class Security:
         context = ssl.create_default_context(cadata=authority.certificate.decode())
         context.set_alpn_protocols(["h2"])
         flags = (f"--cert-file={cert}", f"--key-file={key}")
-        return cls(flags, authority.certificate, context)
+        return cls(flags, {"tls_ca": authority.certificate}, context)
 
 
 NO_SECURITY = Security()
@@ -179,11 +180,11 @@ def etcd_target(
 ) -> Target:
     label = label or f"etcd {release.version}"
     flags = (*SETTINGS, *security.flags)
-    server = etcd_server(release, data, flags=flags, authority=security.authority)
+    server = etcd_server(release, data, flags=flags, tls=security.tls)
     return Target(label, server, security.context, wants_auth=security.wants_auth)
 
 
 def keydeck_target(data: Path, security: Security = NO_SECURITY) -> Target:
     flags = (*SETTINGS, "--log-level=warn", *security.flags)
-    server = keydeck_server(data, flags=flags, authority=security.authority)
+    server = keydeck_server(data, flags=flags, tls=security.tls)
     return Target("Keydeck", server, security.context, wants_auth=security.wants_auth)

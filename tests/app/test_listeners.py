@@ -22,7 +22,7 @@ from kvserver.platform.clock import SystemClock
 from kvserver.transport import HttpRequest, HttpResponse, Server
 from tests.support.certificates import Authority
 from tests.support.in_process import Lines, config
-from tests.support.servers_proc import free_port
+from tests.support.ports import free_port
 
 
 def listeners(found: Config, lines: Lines) -> Listeners:

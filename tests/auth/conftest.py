@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.auth_session import AuthSession
-from tests.support.servers_proc import ServerProcess, keydeck_server, running
+from tests.support.servers import ServerProcess, keydeck_server, running
 
 FAST_HASHES = "--bcrypt-cost=4"
 

@@ -13,7 +13,7 @@ import pytest
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.auth_session import SHORT, AuthSession, Caller, Refusal
-from tests.support.servers_proc import ServerProcess, wait_until
+from tests.support.servers import ServerProcess, wait_until
 
 pytestmark = pytest.mark.processes
 

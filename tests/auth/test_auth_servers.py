@@ -16,7 +16,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.auth.conftest import FAST_HASHES
 from tests.support.auth_session import AuthSession, Caller
 from tests.support.certificates import Authority, Identity
-from tests.support.servers_proc import ServerProcess, keydeck_server, running
+from tests.support.servers import ServerProcess, keydeck_server, running
 
 pytestmark = pytest.mark.processes
 

@@ -22,7 +22,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.auth.conftest import FAST_HASHES
 from tests.support.auth_session import AuthSession, Caller
 from tests.support.certificates import Authority
-from tests.support.servers_proc import ServerProcess, keydeck_server, running, wait_until
+from tests.support.servers import ServerProcess, keydeck_server, running, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -120,7 +120,7 @@ def test_no_place_holds_a_password_a_token_or_a_key(tmp_path: Path, provider: st
     with collecting() as collector:
         server = keydeck_server(
             tmp_path / "data" / "m",
-            authority=authority.certificate,
+            tls={"tls_ca": authority.certificate},
             environment={"OTEL_BSP_SCHEDULE_DELAY": "100", "ETCD_DISCOVERY_PASSWORD": WRONG},
             flags=[
                 FAST_HASHES,
@@ -161,7 +161,7 @@ def snaps(data: Path) -> set[str]:
 
 def use(server: ServerProcess, collector: Collector) -> tuple[bytes, str, set[str]]:
     """A backup, the responses of HTTP endpoints, and the tokens."""
-    session = AuthSession(server.endpoint, grpc.ssl_channel_credentials(server.authority))
+    session = AuthSession(server.endpoint, grpc.ssl_channel_credentials(server.tls["tls_ca"]))
     root, tokens = log_in_and_out(session)
     root("KV/Put", key=FOUND, value=b"v")
     root("Maintenance/Defragment")  # everything reaches the backend's file

@@ -18,7 +18,7 @@ from kvserver.rpc.access import Access
 from kvserver.transport import Method
 from tests.auth.rig import Rig
 from tests.support.auth_session import METHODS, SHORT, AuthSession, Caller
-from tests.support.servers_proc import ServerProcess
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 

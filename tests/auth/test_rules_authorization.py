@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.proto import auth_pb2
 from tests.support.auth_session import AuthSession, Caller
-from tests.support.servers_proc import keydeck_server, running
+from tests.support.servers import keydeck_server, running
 
 pytestmark = pytest.mark.processes
 

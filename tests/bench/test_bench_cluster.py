@@ -10,8 +10,9 @@ import pytest
 from bench.cluster import MEASURES, ClusterTarget
 from bench.measures import QUICK, Run
 from bench.report import ROWS
-from tests.support.cluster_proc import CALM
-from tests.support.servers_proc import free_port, keydeck_server
+from tests.support.clusters import CALM
+from tests.support.ports import free_port
+from tests.support.servers import keydeck_server
 
 
 @pytest.mark.processes

@@ -18,7 +18,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tls import ServerTls, TlsSettings
 from kvserver.transport import Server
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers_proc import etcd_server, running
+from tests.support.servers import etcd_server, running
 from tests.transport.running import Service
 
 

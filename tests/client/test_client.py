@@ -12,7 +12,8 @@ from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.auth import auth_kinds, enable_auth
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
@@ -45,7 +46,7 @@ def test_invalid_endpoints_are_rejected(text: str) -> None:
 
 @pytest.fixture(scope="module", params=kinds())
 def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory):
-    with running(request.param, tmp_path_factory.mktemp("client")) as [one]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("client")) as [one]:
         yield one
 
 
@@ -58,9 +59,9 @@ def dead() -> Iterator[Endpoint]:
 
 
 @pytest.fixture
-def client(server: Server, dead: Endpoint) -> Iterator[Client]:
+def client(server: ServerProcess, dead: Endpoint) -> Iterator[Client]:
     """Knows a dead endpoint first and the live one second."""
-    one = Client(ClientConfig((dead, server.endpoint), connect_seconds=SECONDS_MAX))
+    one = Client(ClientConfig((dead, server.client_endpoint), connect_seconds=SECONDS_MAX))
     yield one
     one.close()
 
@@ -105,15 +106,15 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead: Endpoint) -
 
 
 def test_fan_out_returns_one_result_per_member(
-    client: Client, server: Server, dead: Endpoint
+    client: Client, server: ServerProcess, dead: Endpoint
 ) -> None:
     answers = client.fan_out(
-        [dead, server.endpoint],
+        [dead, server.client_endpoint],
         lambda s: s.maintenance.Status,
         rpc_pb2.StatusRequest(),
         SECONDS_MAX,
     )
-    assert [answer.endpoint for answer in answers] == [dead, server.endpoint]
+    assert [answer.endpoint for answer in answers] == [dead, server.client_endpoint]
     assert answers[0].failure is not None
     assert answers[0].failure.code is Code.UNAVAILABLE
     assert answers[1].response is not None
@@ -121,9 +122,9 @@ def test_fan_out_returns_one_result_per_member(
 
 
 @pytest.fixture(scope="module", params=auth_kinds())
-def guarded(request, tmp_path_factory) -> Iterator[Server]:
+def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
     directory: Path = tmp_path_factory.mktemp("guarded")
-    with running(request.param, directory) as [one]:
+    with running_cluster(request.param, directory) as [one]:
         client = one.client()
         client.write(lambda s: s.kv.Put, put(b"/pub/a"), SECONDS_MAX)
         enable_auth(client)
@@ -131,11 +132,11 @@ def guarded(request, tmp_path_factory) -> Iterator[Server]:
         yield one
 
 
-def signed_in(server: Server, user: str, password: str = "pw") -> Client:
-    return Client(ClientConfig((server.endpoint,), user=user, password=password))
+def signed_in(server: ServerProcess, user: str, password: str = "pw") -> Client:
+    return Client(ClientConfig((server.client_endpoint,), user=user, password=password))
 
 
-def test_user_can_read_what_the_roles_allow(guarded: Server) -> None:
+def test_user_can_read_what_the_roles_allow(guarded: ServerProcess) -> None:
     client = signed_in(guarded, "rita")
     assert (
         client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"/pub/a"), SECONDS_MAX).count
@@ -147,14 +148,14 @@ def test_user_can_read_what_the_roles_allow(guarded: Server) -> None:
     client.close()
 
 
-def test_wrong_password_raises_the_servers_error(guarded: Server) -> None:
+def test_wrong_password_raises_the_servers_error(guarded: ServerProcess) -> None:
     client = signed_in(guarded, "rita", "wrong")
     with pytest.raises(CallFailed, match="authentication failed"):
         client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"/pub/a"), SECONDS_MAX)
     client.close()
 
 
-def test_token_unknown_to_a_restarted_member_is_renewed(guarded: Server) -> None:
+def test_token_unknown_to_a_restarted_member_is_renewed(guarded: ServerProcess) -> None:
     """spec/auth.md: simple tokens live in memory only, a restart forgets them."""
     client = signed_in(guarded, "root")
     request = rpc_pb2.RangeRequest(key=b"/other")
@@ -167,19 +168,19 @@ def test_token_unknown_to_a_restarted_member_is_renewed(guarded: Server) -> None
 
 
 @pytest.fixture(params=auth_kinds())
-def signing(request, tmp_path: Path) -> Iterator[Server]:
+def signing(request, tmp_path: Path) -> Iterator[ServerProcess]:
     """A member whose tokens are signed and hold the auth revision."""
     key = tmp_path / "token.key"
     key.write_text("a secret of some length, for tests")
     flags = [f"--auth-token=jwt,sign-method=HS256,priv-key={key},ttl=10m", "--bcrypt-cost=4"]
-    with running(request.param, tmp_path, flags=flags) as [one]:
+    with running_cluster(request.param, tmp_path, flags=flags) as [one]:
         client = one.client()
         enable_auth(client)
         client.close()
         yield one
 
 
-def test_token_from_before_a_role_change_is_renewed(signing: Server) -> None:
+def test_token_from_before_a_role_change_is_renewed(signing: ServerProcess) -> None:
     """spec/auth.md §2: each change makes older signed tokens worthless."""
     client, other = signed_in(signing, "root"), signed_in(signing, "root")
     read = rpc_pb2.RangeRequest(key=b"/other")
@@ -197,12 +198,14 @@ def test_token_from_before_a_role_change_is_renewed(signing: Server) -> None:
 
 
 @pytest.fixture(params=auth_kinds())
-def open_server(request, tmp_path: Path) -> Iterator[Server]:
-    with running(request.param, tmp_path) as [one]:
+def open_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
+    with running_cluster(request.param, tmp_path) as [one]:
         yield one
 
 
-def test_credentials_are_ignored_while_authentication_is_disabled(open_server: Server) -> None:
+def test_credentials_are_ignored_while_authentication_is_disabled(
+    open_server: ServerProcess,
+) -> None:
     client = signed_in(open_server, "rita")
     assert client.read(
         lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"k"), SECONDS_MAX

@@ -24,7 +24,8 @@ from kvserver.client import (
 from kvserver.client.failure import TRY_ANOTHER_MEMBER
 from kvserver.client.hedging import HedgedRead
 from kvserver.proto import rpc_pb2
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 GET = rpc_pb2.RangeRequest(key=b"k")
 A, B, C = (Endpoint("h", port) for port in (1, 2, 3))
@@ -122,15 +123,15 @@ def within_bounds(call) -> object:  # type: ignore[no-untyped-def]
 
 
 @pytest.fixture(scope="module", params=kinds())
-def three(request: pytest.FixtureRequest, tmp_path_factory) -> Iterator[list[Server]]:
-    with running(request.param, tmp_path_factory.mktemp("three"), size=3) as servers:
+def three(request: pytest.FixtureRequest, tmp_path_factory) -> Iterator[list[ServerProcess]]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("three"), size=3) as servers:
         yield servers
 
 
 class Standing:
     """A member that is stopped in the middle of everything: its connections stay open."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: ServerProcess) -> None:
         assert server.process
         self._pid = server.process.pid
 
@@ -143,9 +144,11 @@ class Standing:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("number", [0, 1, 2])
-def test_stopped_member_does_not_delay_reads_or_writes(three: list[Server], number: int) -> None:
+def test_stopped_member_does_not_delay_reads_or_writes(
+    three: list[ServerProcess], number: int
+) -> None:
     """The leader is one of them."""
-    endpoints = tuple(server.endpoint for server in three)
+    endpoints = tuple(server.client_endpoint for server in three)
     client = Client(ClientConfig(endpoints[number:] + endpoints[:number]))
     get_until_answered(client)  # connected to the one that stops
     with Standing(three[number]):
@@ -175,16 +178,16 @@ def put_until_taken(client: Client) -> int:
 
 
 @pytest.mark.processes
-def test_watch_moves_away_from_a_stopped_member(three: list[Server], monkeypatch) -> None:
+def test_watch_moves_away_from_a_stopped_member(three: list[ServerProcess], monkeypatch) -> None:
     monkeypatch.setattr("kvserver.client.watch.SILENT_SECONDS", 0.2)
-    endpoints = tuple(server.endpoint for server in three)
+    endpoints = tuple(server.client_endpoint for server in three)
     client = Client(ClientConfig(endpoints, keepalive_seconds=3600))
     get_until_answered(client)  # there is a leader
     revision = put_until_taken(client)
     follow = Follow(client, rpc_pb2.WatchCreateRequest(key=b"/standing"), start=revision + 1)
     items = iter(follow)
     assert isinstance(within_bounds(lambda: next(items)), Live)
-    [serving] = [server for server in three if server.endpoint == follow.endpoint]
+    [serving] = [server for server in three if server.client_endpoint == follow.endpoint]
     with Standing(serving):
         within_bounds(lambda: get_until_answered(client))  # there is one again
         within_bounds(lambda: put_until_taken(client))

@@ -12,14 +12,15 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.certificates import Authority, Identity
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
 
 @dataclass(frozen=True)
 class Guarded:
-    server: Server
+    server: ServerProcess
     authority: Authority
     client: Identity
 
@@ -30,7 +31,7 @@ class Guarded:
             "tls_key": self.client.key,
             "tls_server_name": "db.internal",
         }
-        return Client(ClientConfig((self.server.endpoint,), **(config | changes)))
+        return Client(ClientConfig((self.server.client_endpoint,), **(config | changes)))
 
 
 @pytest.fixture(scope="module", params=kinds())
@@ -52,7 +53,7 @@ def guarded(request, tmp_path_factory) -> Iterator[Guarded]:
         f"--trusted-ca-file={directory / 'ca.crt'}",
         "--client-cert-auth=true",
     ]
-    with running(request.param, directory, flags=flags, tls=tls) as [server]:
+    with running_cluster(request.param, directory, flags=flags, tls=tls) as [server]:
         yield Guarded(server, authority, client)
 
 

@@ -12,7 +12,8 @@ from kvserver.client import CallFailed, Client, Events, Follow, Gap, Live, Repla
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.auth import auth_kinds, enable_auth
-from tests.support.servers import KEYDECK, Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import KEYDECK, ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
@@ -22,13 +23,13 @@ SECONDS_MAX = 120.0
 
 
 @pytest.fixture(params=kinds("3.4"))
-def server(request, tmp_path) -> Iterator[Server]:
-    with running(request.param, tmp_path) as [one]:
+def server(request, tmp_path) -> Iterator[ServerProcess]:
+    with running_cluster(request.param, tmp_path) as [one]:
         yield one
 
 
 @pytest.fixture
-def client(server: Server) -> Iterator[Client]:
+def client(server: ServerProcess) -> Iterator[Client]:
     one = server.client()
     yield one
     one.close()
@@ -131,7 +132,7 @@ def test_fragmented_events_are_joined(client: Client) -> None:
 
 @pytest.mark.parametrize("kind", auth_kinds())
 def test_user_with_limited_permissions_can_replay_their_ranges(kind: str, tmp_path) -> None:
-    with running(kind, tmp_path) as [one]:
+    with running_cluster(kind, tmp_path) as [one]:
         root = one.client()
         wanted = [put(root, b"/pub/a"), put(root, b"/pub/b")]
         newest = put(root, b"/other")
@@ -192,7 +193,7 @@ class Following:
 def test_progress_response_advances_the_resume_revision(tmp_path) -> None:
     """A range without events has no gap after a compaction."""
     flags = ["--watch-progress-notify-interval=100ms"]
-    with running(KEYDECK, tmp_path, flags=flags) as [one]:
+    with running_cluster(KEYDECK, tmp_path, flags=flags) as [one]:
         client = one.client()
         first = put(client, b"k1")
         following = Following(client, first)
@@ -204,7 +205,9 @@ def test_progress_response_advances_the_resume_revision(tmp_path) -> None:
         client.close()
 
 
-def test_broken_stream_is_resumed_without_missing_events(server: Server, client: Client) -> None:
+def test_broken_stream_is_resumed_without_missing_events(
+    server: ServerProcess, client: Client
+) -> None:
     wanted = [put(client, b"k1")]
     following = Following(client, wanted[0])
     following.until(lambda f: f.revisions == wanted)
@@ -212,8 +215,8 @@ def test_broken_stream_is_resumed_without_missing_events(server: Server, client:
         server.kill()
         following.until(lambda f: isinstance(f.items[-1], Resuming))
         assert following.items[-1].revision == wanted[-1] + 1
-        server.start()
-        server.wait_until_ready()
+        server.spawn()
+        server.wait_ready()
         other = server.client()
         wanted += [put(other, b"k1"), put(other, b"k2")]
         other.close()
@@ -233,7 +236,7 @@ def test_compaction_during_a_reconnect_is_reported_as_a_gap(client: Client) -> N
 
 @pytest.mark.parametrize("kind", auth_kinds())
 def test_permission_error_ends_the_watch(kind: str, tmp_path) -> None:
-    with running(kind, tmp_path) as [one]:
+    with running_cluster(kind, tmp_path) as [one]:
         root = one.client()
         newest = put(root, b"k")
         enable_auth(root)

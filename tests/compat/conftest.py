@@ -16,7 +16,7 @@ import pytest
 
 from tests.compat.etcdctl import Ctl, Kvctl, Twins
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
-from tests.support.servers_proc import ServerProcess, etcd_server, make_subject
+from tests.support.servers import ServerProcess, etcd_server, make_subject
 
 StartMember = Callable[..., ServerProcess]
 

@@ -22,7 +22,7 @@ from click.testing import CliRunner
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.tools.kvctl.main import run_kvctl
-from tests.support.servers_proc import ServerProcess, wait_for_output
+from tests.support.servers import ServerProcess, wait_for_output
 
 COMMAND_SECONDS_MAX = 120
 """Upper bound for a test that hangs."""

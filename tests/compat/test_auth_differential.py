@@ -21,7 +21,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.compat.conftest import StartMember
 from tests.support.auth_session import AuthSession, Caller, Refusal
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers_proc import ServerProcess
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 

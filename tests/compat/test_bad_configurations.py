@@ -22,7 +22,7 @@ from kvserver.config import load
 from kvserver.errors import KeydeckError
 from tests.support.certificates import Authority
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers_proc import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.processes
 

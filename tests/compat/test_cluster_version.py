@@ -8,16 +8,15 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.cluster_proc import (
+from tests.support.clusters import (
     CALL_SECONDS_MAX,
-    KEYDECK,
     SECONDS_MAX,
     ClusterMember,
     cluster_of,
     retry_during_elections,
 )
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers_proc import wait_until
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 
 def wait_for_34(member: ClusterMember) -> None:
@@ -63,7 +62,7 @@ def test_etcd_34_that_is_down_while_keydeck_starts_can_return(
         *ours, old = cluster.members
         for member in ours:
             member.process.terminate()
-            member.process.command = KEYDECK
+            member.process.command = KEYDECK_COMMAND
         for member in ours:
             member.process.spawn()
         for member in ours:

@@ -11,15 +11,9 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.cluster_proc import (
-    CALL_SECONDS_MAX,
-    KEYDECK,
-    SECONDS_MAX,
-    ClusterMember,
-    cluster_of,
-)
+from tests.support.clusters import CALL_SECONDS_MAX, SECONDS_MAX, ClusterMember, cluster_of
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers_proc import wait_until
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 SHORT_LOG = ("--snapshot-count=50",)
 PUTS = 230
@@ -68,7 +62,7 @@ def change_program(member: ClusterMember, program: Sequence[str], *, kills: bool
         process.kill()
     else:
         process.terminate()
-    if process.command == KEYDECK:
+    if process.command == KEYDECK_COMMAND:
         assert kvutl(["migrate", "--to=etcd", f"--data-dir={process.data_dir}"]) == 0
     process.command = program
     process.start()
@@ -83,7 +77,7 @@ def test_keydeck_continues_on_the_data_directory_of_etcd(
         member = cluster[0]
         write(member)
         before = state(member)
-        change_program(member, KEYDECK, kills=kills)
+        change_program(member, KEYDECK_COMMAND, kills=kills)
         assert state(member) == before
         member.put(b"new", b"1")
         before = state(member)
@@ -93,7 +87,9 @@ def test_keydeck_continues_on_the_data_directory_of_etcd(
 
 def refusal(member: ClusterMember, *flags: str) -> str:
     """Start Keydeck on the stopped member's directory; returns the log with which it ends."""
-    process = dataclasses.replace(member.process, command=KEYDECK, flags=flags, process=None)
+    process = dataclasses.replace(
+        member.process, command=KEYDECK_COMMAND, flags=flags, process=None
+    )
     process.spawn()
     assert process.wait_exit(SECONDS_MAX) == 1, process.log()
     return process.log()
@@ -118,7 +114,7 @@ def test_conversion_drops_v2_keys_only_if_told_to(puts: int, tmp_path: Path) -> 
         member.process.start()
         assert '"value":"v"' in member.process.http_get("/v2/keys/service/k")
         member.process.flags = ("--v2-deprecation=write-only-drop-data",)
-        change_program(member, KEYDECK)
+        change_program(member, KEYDECK_COMMAND)
         member.process.flags = ()
         change_program(member, command("3.7"))
 

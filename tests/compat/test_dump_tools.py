@@ -17,7 +17,7 @@ from kvserver.tools.kvutl.main import run
 from tests.compat.conftest import StartMember
 from tests.compat.driver import MAINTENANCE, Driver
 from tests.support.etcd_binaries import dump_tool, etcd_release
-from tests.support.servers_proc import ServerProcess, etcd_server, running
+from tests.support.servers import ServerProcess, etcd_server, running
 from tests.support.snapshots import fill
 
 pytestmark = pytest.mark.processes

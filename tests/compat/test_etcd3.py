@@ -11,7 +11,7 @@ import pytest
 
 from tests.compat.conftest import StartMember
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers_proc import ServerProcess
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 

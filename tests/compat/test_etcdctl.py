@@ -17,7 +17,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.compat.driver import KV, MAINTENANCE, Driver
 from tests.compat.etcdctl import Ctl, Kvctl, Twins
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers_proc import etcd_server, running, wait_for_output, wait_until
+from tests.support.servers import etcd_server, running, wait_for_output, wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -17,7 +17,7 @@ from kvserver.proto import rpc_pb2_grpc
 from tests.compat.conftest import KVCTL
 from tests.compat.driver import MAINTENANCE, Driver
 from tests.compat.etcdctl import Answer, Ctl, Kvctl, Twins
-from tests.support.servers_proc import wait_for_output
+from tests.support.servers import wait_for_output
 
 pytestmark = [
     pytest.mark.processes,

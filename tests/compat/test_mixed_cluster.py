@@ -14,9 +14,8 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.cluster_proc import (
+from tests.support.clusters import (
     CALL_SECONDS_MAX,
-    KEYDECK,
     SECONDS_MAX,
     Cluster,
     ClusterMember,
@@ -24,7 +23,7 @@ from tests.support.cluster_proc import (
     retry_during_elections,
 )
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
-from tests.support.servers_proc import wait_until
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 SHORT_LOG = ("--snapshot-count=50",)
 BOTH_SNAPSHOT_FORMS = pytest.mark.parametrize("release", ["3.5", "3.7"], indirect=True)
@@ -40,7 +39,7 @@ def etcd(release: EtcdRelease) -> tuple[str, ...]:
 
 @pytest.fixture
 def mixed(tmp_path: Path, etcd: tuple[str, ...]) -> Iterator[Cluster]:
-    with cluster_of(tmp_path, KEYDECK, etcd, etcd) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, etcd, etcd) as cluster:
         yield cluster
 
 
@@ -133,7 +132,7 @@ def test_keydeck_sends_its_database_to_an_etcd_follower(
     tmp_path: Path, etcd: tuple[str, ...]
 ) -> None:
     """To a voter that was stopped for a while (spec/peer.md case 12)."""
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, etcd, flags=SHORT_LOG) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, etcd, flags=SHORT_LOG) as cluster:
         late = cluster[2]
         cluster.lead(cluster[0])
         late.put(b"before", b"it was stopped")
@@ -233,7 +232,7 @@ def test_member_of_the_other_kind_joins_and_leads_under_load(
 ) -> None:
     """spec/peer.md cases 10 to 13 in both directions. Meanwhile the corruption checks of both kinds
     run and find no difference (spec/maintenance.md §9)."""
-    kinds = (etcd, etcd) if joiner_is_ours else (KEYDECK, KEYDECK, etcd)
+    kinds = (etcd, etcd) if joiner_is_ours else (KEYDECK_COMMAND, KEYDECK_COMMAND, etcd)
     with cluster_of(tmp_path, *kinds, starts=False) as cluster:
         for member, kind in zip(cluster.members, kinds, strict=True):
             member.process.flags = CHECKS if kind is etcd else OUR_CHECKS
@@ -242,7 +241,7 @@ def test_member_of_the_other_kind_joins_and_leads_under_load(
         cluster.lead(first)
         with loaded(cluster.members) as load:
             load.more(100, "before a member joins")
-            command, flags = (KEYDECK, OUR_CHECKS) if joiner_is_ours else (etcd, CHECKS)
+            command, flags = (KEYDECK_COMMAND, OUR_CHECKS) if joiner_is_ours else (etcd, CHECKS)
             number = join_as_learner(first, joiner := cluster.joiner("joiner", command, flags))
             load.more(100, "with a learner")
             first.promote(number)
@@ -271,7 +270,7 @@ def test_etcd_3_5_cannot_join_a_cluster_of_keydeck_members_only(
     """Keydeck members alone decide on cluster version 3.7, and no etcd joins a cluster of a later
     version than its own (spec/cluster.md §2.2). The version never decreases by itself: create the
     cluster with both kinds, or downgrade it one minor version at a time."""
-    with cluster_of(tmp_path, KEYDECK) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         joiner = cluster.joiner("m1", etcd)
         join_as_learner(cluster[0], joiner)
         assert joiner.process.wait_exit(SECONDS_MAX) == 1
@@ -303,7 +302,7 @@ def test_keydeck_joins_a_cluster_of_etcd_3_4(tmp_path: Path) -> None:
     """Attributes and cluster version are proposed in the form that 3.4 knows, whoever leads, so
     that a restarted 3.4 member can apply the whole log (spec/raft-wire.md W6, case 13)."""
     old = (str(etcd_release("3.4").etcd),)
-    with cluster_of(tmp_path, KEYDECK, old, old, starts=False) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, old, old, starts=False) as cluster:
         ours, other, late = cluster.members
         # The 3.4 members must run when Keydeck members create a cluster with them.
         for member in (other, late):

@@ -17,11 +17,11 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.raft.codec import encode_message
 from tests.support.auth_session import Refusal
-from tests.support.cluster_proc import KEYDECK, SECONDS_MAX, cluster_of
+from tests.support.clusters import SECONDS_MAX, cluster_of
 from tests.support.differential.cluster import Member, mixed_cluster
 from tests.support.differential.run import run
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers_proc import wait_until
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 from tests.support.wire import OVERFLOWING, delimited, groups, nested_put
 
 pytestmark = pytest.mark.processes
@@ -133,7 +133,7 @@ def test_transaction_that_fails_at_a_range_is_not_applied_by_old_members(tmp_pat
 
 
 def test_leader_drops_forwarded_entries_that_it_cannot_decode(tmp_path: Path) -> None:
-    with cluster_of(tmp_path, KEYDECK) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
         header = member.status().header
         entries = (
@@ -150,7 +150,7 @@ def test_leader_drops_forwarded_entries_that_it_cannot_decode(tmp_path: Path) ->
 
 
 def test_gateway_serves_the_deepest_transaction(tmp_path: Path) -> None:
-    with cluster_of(tmp_path, KEYDECK) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         txn: dict[str, object] = {"success": [{"request_put": {"key": "ag=="}}]}
         for _ in range(127):
             txn = {"success": [{"request_txn": txn}]}

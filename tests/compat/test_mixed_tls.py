@@ -9,9 +9,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvserver.tls.certificates import serial_text
 from tests.compat.test_mixed_cluster import check_writes
 from tests.support.certificates import Authority
-from tests.support.cluster_proc import KEYDECK, cluster_of
+from tests.support.clusters import cluster_of
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers_proc import wait_until
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 
 def test_mixed_cluster_uses_mutual_tls_and_rejects_revoked_certificates(
@@ -23,7 +23,7 @@ def test_mixed_cluster_uses_mutual_tls_and_rejects_revoked_certificates(
     ca.write_bytes(authority.certificate)
     crl.write_bytes(authority.revoke().public_bytes(Encoding.DER))
     issued = {}
-    with cluster_of(tmp_path, KEYDECK, etcd, etcd, starts=False, scheme="https") as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, etcd, etcd, starts=False, scheme="https") as cluster:
         for member in cluster.members:
             name = member.process.name
             issued[name] = authority.issue("member", "127.0.0.1")
@@ -55,5 +55,7 @@ def test_mixed_cluster_uses_mutual_tls_and_rejects_revoked_certificates(
 def test_mixed_cluster_works_with_peer_auto_tls(tmp_path: Path, release: EtcdRelease) -> None:
     etcd = (str(release.etcd),)
     flags = ("--peer-auto-tls",)
-    with cluster_of(tmp_path, KEYDECK, etcd, KEYDECK, flags=flags, scheme="https") as cluster:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, etcd, KEYDECK_COMMAND, flags=flags, scheme="https"
+    ) as cluster:
         check_writes(cluster, b"k")

@@ -13,13 +13,8 @@ import pytest
 
 from tests.support.certificates import Authority, Identity
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers_proc import (
-    ServerProcess,
-    etcd_server,
-    free_port,
-    keydeck_server,
-    wait_until,
-)
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -99,7 +94,7 @@ def test_rejected_connections_are_logged_like_in_etcd(
     }
     received: list[dict[str, tuple[str, str]]] = []
     for server in servers:
-        server.authority = b"-"  # its URL is https
+        server.tls = {"tls_ca": b"-"}  # its URL is https
         server.spawn()
         try:
             wait_until(lambda of=server: listens(of), SECONDS_MAX, "it listens")

@@ -19,7 +19,7 @@ from tests.compat.conftest import StartMember
 from tests.compat.driver import KV, LEASE, MAINTENANCE, Driver
 from tests.compat.operations import World
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers_proc import ServerProcess
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 

@@ -20,14 +20,8 @@ from kvserver.storage.snap import Snapshotter
 from kvserver.storage.wal import Wal, decode_metadata
 from tests.compat.conftest import StartMember
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
-from tests.support.servers_proc import (
-    ServerProcess,
-    etcd_server,
-    free_port,
-    keydeck_server,
-    running,
-    wait_until,
-)
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, etcd_server, keydeck_server, running, wait_until
 from tests.support.snapshots import (
     change,
     describe,

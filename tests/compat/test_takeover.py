@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.cluster_proc import CALL_SECONDS_MAX, KEYDECK, cluster_of
+from tests.support.clusters import CALL_SECONDS_MAX, cluster_of
+from tests.support.servers import KEYDECK_COMMAND
 from tests.support.takeover.plan import plan_of
 from tests.support.takeover.run import command_of, take_over
 
@@ -36,6 +37,6 @@ def test_learner_that_etcd_lists_as_a_voter_does_not_count_for_the_quorum(tmp_pa
         for _ in range(5):
             member.put(b"k", b"a snapshot")
         member.process.terminate()
-        member.process.command = KEYDECK
+        member.process.command = KEYDECK_COMMAND
         cluster.start()
         member.put(b"k", b"alone")

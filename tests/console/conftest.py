@@ -22,7 +22,8 @@ from tests.console.support.browser import Visit, running_chromium, sign_in, visi
 from tests.console.support.hostile import KEYS
 from tests.console.support.serving import Served
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.servers import Server, kinds, program, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds, program
 
 BOUNDS = (
     "cluster_api.events.HISTORY_SECONDS",
@@ -49,28 +50,30 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 @pytest.fixture(scope="session")
-def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], Server]]:
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], ServerProcess]]:
     """One member of each kind that is asked for, kept: modules take turns with them."""
     with ExitStack() as until_the_end:
 
         @cache
-        def of_kind(kind: str) -> Server:
+        def of_kind(kind: str) -> ServerProcess:
             directory = tmp_path_factory.mktemp(kind)
-            [one] = until_the_end.enter_context(running(kind, directory))
+            [one] = until_the_end.enter_context(running_cluster(kind, directory))
             return one
 
         yield of_kind
 
 
 @pytest.fixture(scope="session")
-def server(request: pytest.FixtureRequest, servers: Callable[[str], Server]) -> Iterator[Server]:
+def server(
+    request: pytest.FixtureRequest, servers: Callable[[str], ServerProcess]
+) -> Iterator[ServerProcess]:
     """One member, real etcd or Keydeck."""
     yield servers(request.param)
     clients.close()
 
 
 @pytest.fixture(scope="session")
-def store(server: Server) -> Iterator[Store]:
+def store(server: ServerProcess) -> Iterator[Store]:
     client = server.client()
     yield Store(client)
     client.close()
@@ -117,7 +120,7 @@ def prefix() -> bytes:
 
 
 @pytest.fixture
-def cluster(db: None, server: Server) -> Cluster:
+def cluster(db: None, server: ServerProcess) -> Cluster:
     return Cluster.objects.create(
         slug="one", name="one", endpoints=server.client_url, snapshot_directory="one"
     )

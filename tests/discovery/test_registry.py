@@ -18,10 +18,16 @@ from kvserver.errors import FatalError
 from kvserver.membership import member_id
 from kvserver.proto import rpc_pb2
 from tests.support.certificates import Authority
-from tests.support.cluster_proc import KEYDECK as KEYDECK_COMMAND
+from tests.support.clusters import running_cluster
 from tests.support.in_process import config
-from tests.support.servers import KEYDECK, Server, kinds, running
-from tests.support.servers_proc import STOPPED, ServerProcess, wait_until
+from tests.support.servers import (
+    KEYDECK,
+    KEYDECK_COMMAND,
+    STOPPED,
+    ServerProcess,
+    kinds,
+    wait_until,
+)
 
 pytestmark = pytest.mark.processes
 
@@ -31,19 +37,19 @@ _tokens = itertools.count()
 
 
 @pytest.fixture(scope="module", params=kinds())
-def service(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with running(request.param, Path(tmp_path_factory.mktemp("registry"))) as [server]:
+def service(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+    with running_cluster(request.param, Path(tmp_path_factory.mktemp("registry"))) as [server]:
         yield server
 
 
-def put(server: Server, key: str, value: str) -> None:
+def put(server: ServerProcess, key: str, value: str) -> None:
     client = server.client()
     request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode())
     client.write(lambda stubs: stubs.kv.Put, request, WAIT_SECONDS)
     client.close()
 
 
-def token_of_size(server: Server, size: str) -> str:
+def token_of_size(server: ServerProcess, size: str) -> str:
     token = f"token-{next(_tokens)}"
     put(server, f"/_etcd/registry/{token}/_config/size", size)
     return token
@@ -53,7 +59,9 @@ def told(message: str, **fields: object) -> None:
     """There is no listener."""
 
 
-def discovered(server: Server, token: str, name: str, *urls: str) -> Mapping[str, tuple[str, ...]]:
+def discovered(
+    server: ServerProcess, token: str, name: str, *urls: str
+) -> Mapping[str, tuple[str, ...]]:
     registry = Registry(server.client().config, token, WAIT_SECONDS, told)
     try:
         return register_and_wait(registry, name, urls, token, told)
@@ -61,7 +69,9 @@ def discovered(server: Server, token: str, name: str, *urls: str) -> Mapping[str
         registry.close()
 
 
-def test_first_three_members_form_the_cluster_and_the_fourth_is_rejected(service: Server) -> None:
+def test_first_three_members_form_the_cluster_and_the_fourth_is_rejected(
+    service: ServerProcess,
+) -> None:
     token = token_of_size(service, "3")
     names = ("a", "b", "c", "d")
 
@@ -87,7 +97,7 @@ def test_first_three_members_form_the_cluster_and_the_fourth_is_rejected(service
     assert discovered(service, token, name, *clusters[0][name]) == clusters[0]
 
 
-def test_registration_has_the_format_of_etcd(service: Server) -> None:
+def test_registration_has_the_format_of_etcd(service: ServerProcess) -> None:
     token = token_of_size(service, "1")
     assert discovered(service, token, "a", "http://a:1") == {"a": ("http://a:1",)}
     client = service.client()
@@ -100,18 +110,18 @@ def test_registration_has_the_format_of_etcd(service: Server) -> None:
 
 
 @pytest.mark.parametrize("size", ["", "0", "-1", "many"])
-def test_invalid_cluster_size_is_rejected(service: Server, size: str) -> None:
+def test_invalid_cluster_size_is_rejected(service: ServerProcess, size: str) -> None:
     token = token_of_size(service, size)
     with pytest.raises(FatalError, match="discovery: size key is bad"):
         discovered(service, token, "a", "http://a:1")
 
 
-def test_unknown_discovery_token_is_rejected(service: Server) -> None:
+def test_unknown_discovery_token_is_rejected(service: ServerProcess) -> None:
     with pytest.raises(FatalError, match="discovery: size key not found"):
         discovered(service, "no-such-token", "a", "http://a:1")
 
 
-def test_invalid_registration_of_a_member_is_rejected(service: Server) -> None:
+def test_invalid_registration_of_a_member_is_rejected(service: ServerProcess) -> None:
     token = token_of_size(service, "2")
     put(service, f"/_etcd/registry/{token}/members/1234", "x=ftp://nowhere")
     with pytest.raises(FatalError, match="what members have registered is bad"):
@@ -126,7 +136,9 @@ def nobodys_port() -> Iterator[int]:
         yield taken.getsockname()[1]
 
 
-def test_unavailable_discovery_service_is_retried(service: Server, nobodys_port: int) -> None:
+def test_unavailable_discovery_service_is_retried(
+    service: ServerProcess, nobodys_port: int
+) -> None:
     token = token_of_size(service, "1")
     config = service.client().config
     nobody = replace(config.endpoints[0], port=nobodys_port)
@@ -165,9 +177,9 @@ def test_discovery_works_with_tls_and_a_user(tmp_path: Path) -> None:
         "tls_server_name": "localhost",
     }
     flags = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={ca}"]
-    with running(KEYDECK, tmp_path / "service", flags=flags, tls=tls) as [server]:
+    with running_cluster(KEYDECK, tmp_path / "service", flags=flags, tls=tls) as [server]:
         token = token_of_size(server, "1")
-        port = server.endpoint.port
+        port = server.client_endpoint.port
         files = {"discovery_cert": str(own_cert), "discovery_key": str(own_key)}
         for more in (
             {"discovery_endpoints": (f"localhost:{port}",), "discovery_cacert": str(ca)},
@@ -210,7 +222,7 @@ class Discovering(ServerProcess):
 
 
 @pytest.mark.parametrize("service", kinds()[:1], indirect=True)
-def test_members_found_a_cluster_through_another(service: Server, tmp_path: Path) -> None:
+def test_members_found_a_cluster_through_another(service: ServerProcess, tmp_path: Path) -> None:
     """From the command line to a running cluster; a restart doesn't use discovery."""
     token = token_of_size(service, "2")
     flags = (
@@ -241,7 +253,7 @@ def test_members_found_a_cluster_through_another(service: Server, tmp_path: Path
 
 
 @pytest.mark.parametrize("service", kinds()[-1:], indirect=True)
-def test_member_waiting_for_others_can_be_stopped(service: Server, tmp_path: Path) -> None:
+def test_member_waiting_for_others_can_be_stopped(service: ServerProcess, tmp_path: Path) -> None:
     token = token_of_size(service, "2")
     flags = (f"--discovery-endpoints={service.client_url}", f"--discovery-token={token}")
     member = Discovering(KEYDECK_COMMAND, tmp_path / "a", "a", flags)

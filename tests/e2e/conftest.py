@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.servers_proc import ServerProcess, free_port, make_subject
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, make_subject
 
 MakeMember = Callable[..., ServerProcess]
 

@@ -14,7 +14,7 @@ import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.support.servers_proc import ServerProcess, wait_until
+from tests.support.servers import ServerProcess, wait_until
 
 CALL_SECONDS_MAX = 60.0
 WRITERS = 6

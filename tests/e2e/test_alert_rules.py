@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster_proc import CALM, KEYDECK, Cluster, ClusterMember, cluster_of
-from tests.support.servers_proc import wait_until
+from tests.support.clusters import CALM, Cluster, ClusterMember, cluster_of
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -169,7 +169,9 @@ TIMES = {
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     flags = (*CALM, "--metrics=extensive")
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, flags=flags) as three:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=flags
+    ) as three:
         yield three
 
 

@@ -17,7 +17,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from kvserver.proto import election_pb2, health_pb2, lock_pb2, rpc_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.support.servers_proc import ServerProcess, make_subject, running, wait_until
+from tests.support.servers import ServerProcess, make_subject, running, wait_until
 
 pytestmark = pytest.mark.processes
 

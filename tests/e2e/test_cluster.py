@@ -20,16 +20,15 @@ from kvserver.proto import lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.proto.lock_pb2_grpc import LockStub
-from tests.support.cluster_proc import (
+from tests.support.clusters import (
     CALM,
     CALM_ELECTION_SECONDS,
-    KEYDECK,
     Cluster,
     ClusterMember,
     cluster_of,
     retry_during_elections,
 )
-from tests.support.servers_proc import STOPPED, wait_until
+from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
 
 STRICT = ("--heartbeat-interval=50", "--election-timeout=500", "--bcrypt-cost=4")
 QUICK = (*STRICT, "--strict-reconfig-check=false")
@@ -41,14 +40,18 @@ CALL_SECONDS_MAX = 30.0
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, flags=QUICK) as three:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=QUICK
+    ) as three:
         yield three
 
 
 @pytest.fixture
 def calm(tmp_path: Path) -> Iterator[Cluster]:
     """A cluster in which only the test causes elections."""
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, flags=CALM) as three:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=CALM
+    ) as three:
         yield three
 
 
@@ -95,7 +98,9 @@ def test_every_member_accepts_writes_and_reads_those_of_others(cluster: Cluster)
 def test_new_token_is_valid_on_every_member(tmp_path: Path) -> None:
     """A member that lags waits for the entry that created the token (spec/auth.md case 26)."""
     flags = (*CALM, "--bcrypt-cost=4")
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, flags=flags) as cluster:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=flags
+    ) as cluster:
         log_in_everywhere(cluster)
 
 
@@ -435,7 +440,7 @@ def test_learner_joins_is_promoted_and_removed(cluster: Cluster) -> None:
 
 def test_leader_can_remove_itself(tmp_path: Path) -> None:
     """Leader can remove itself (spec/cluster.md cases 13 and 15)."""
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, flags=STRICT) as two:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=STRICT) as two:
         leader, (other,) = two.roles()
         other.remove(leader.status().header.member_id)
         assert leader.process.wait_exit(SECONDS_MAX) == 0
@@ -479,7 +484,9 @@ def shorten_the_logs(*members: ClusterMember) -> None:
 
 def test_member_that_lags_behind_the_log_receives_the_database(tmp_path: Path) -> None:
     """spec/cluster.md case 24; it still has the data after a SIGKILL and a restart."""
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, flags=SHORT_LOG) as cluster:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=SHORT_LOG
+    ) as cluster:
         leader, (late, other) = cluster.roles()
         late.put(b"early", b"1")
         late.process.kill()
@@ -511,7 +518,9 @@ def test_member_killed_before_installing_a_received_database_installs_it_at_star
     tmp_path: Path,
 ) -> None:
     """The next start finds the received database and installs it (spec/storage.md §5)."""
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, flags=SHORT_LOG) as cluster:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=SHORT_LOG
+    ) as cluster:
         leader, (late, other) = cluster.roles()
         late.put(b"early", b"1")
         late.process.kill()
@@ -527,7 +536,7 @@ def test_member_killed_before_installing_a_received_database_installs_it_at_star
 
 
 def test_new_learner_receives_the_database(tmp_path: Path) -> None:
-    with cluster_of(tmp_path, KEYDECK, flags=SHORT_LOG) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, flags=SHORT_LOG) as cluster:
         first = cluster[0]
         shorten_the_logs(first)
         joiner = cluster.joiner("m1", flags=SHORT_LOG)

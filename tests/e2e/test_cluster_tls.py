@@ -8,8 +8,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvserver.tls.certificates import serial_text
 from tests.support.certificates import Authority
-from tests.support.cluster_proc import KEYDECK, ClusterMember, cluster_of
-from tests.support.servers_proc import STOPPED, wait_until
+from tests.support.clusters import ClusterMember, cluster_of
+from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
 
 SECONDS_MAX = 120.0
 """Upper bound for a test that hangs."""
@@ -41,7 +41,9 @@ def test_members_reject_peers_without_a_valid_certificate(tmp_path: Path) -> Non
         "--peer-cert-allowed-cn=m0,m1,m2,m3",
         "--strict-reconfig-check=false",  # which requires connections of a certain age
     )
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, starts=False, scheme="https") as three:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, starts=False, scheme="https"
+    ) as three:
         for member in three.members:
             member.process.flags = (*flags_of(tmp_path, authority, member.process.name), *rules)
         three.start()
@@ -110,7 +112,9 @@ def test_peer_auto_tls_encrypts_all_traffic(tmp_path: Path) -> None:
     """Peers don't verify these certificates, but traffic is encrypted, including a whole database
     for a lagging member (spec/config.md §5 rule 8)."""
     flags = ("--peer-auto-tls", "--snapshot-count=20", "--snapshot-catchup-entries=5")
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, flags=flags, scheme="https") as three:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=flags, scheme="https"
+    ) as three:
         revision = three[0].put(b"k", b"v")
         assert len(three.wait_equal(revision)) == 1
         for member in three.members:

@@ -16,15 +16,15 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.transport.frames import PREFACE
 from tests.support.certificates import Authority
-from tests.support.cluster_proc import cluster_of
+from tests.support.clusters import cluster_of
 from tests.support.ports import free_port
-from tests.support.servers_proc import ServerProcess, keydeck_command, running, wait_until
+from tests.support.servers import KEYDECK_COMMAND, ServerProcess, running, wait_until
 
 pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60
 FILES_MAX = 400
-LIMITED = ("sh", "-c", f'ulimit -n {FILES_MAX} && exec "$@"', "sh", *keydeck_command())
+LIMITED = ("sh", "-c", f'ulimit -n {FILES_MAX} && exec "$@"', "sh", *KEYDECK_COMMAND)
 HALF_A_HELLO = b"\x16\x03\x01\x02\x00\x01"
 
 
@@ -36,7 +36,7 @@ def member(directory: Path, *flags: str) -> Iterator[ServerProcess]:
     cert, key = authority.issue("member", "127.0.0.1").write(directory, "member")
     flags = (f"--cert-file={cert}", f"--key-file={key}", *flags)
     server = ServerProcess(
-        LIMITED, directory / "data", flags=flags, authority=authority.certificate
+        LIMITED, directory / "data", flags=flags, tls={"tls_ca": authority.certificate}
     )
     with running(server):
         yield server

@@ -12,15 +12,8 @@ import pytest
 
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.cluster_proc import (
-    CALM,
-    KEYDECK,
-    Cluster,
-    ClusterMember,
-    cluster_of,
-    retry_during_elections,
-)
-from tests.support.servers_proc import STOPPED, wait_until
+from tests.support.clusters import CALM, Cluster, ClusterMember, cluster_of, retry_during_elections
+from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
 
 SECONDS_MAX = 120.0
 CORRUPT = (grpc.StatusCode.DATA_LOSS, "etcdserver: corrupt cluster")
@@ -59,7 +52,9 @@ def odd(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Cluste
     """Three members, and a stopped follower with one byte of its data changed. It never leads: the
     leader's own data counts as correct."""
     flags = (*CALM, *request.param)
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, flags=flags) as cluster:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=flags
+    ) as cluster:
         revision = 0
         for number in range(20):
             revision = cluster[0].put(b"k%02d" % number, b"value")

@@ -13,7 +13,7 @@ import pytest
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import Ledger, Load, audit
-from tests.support.servers_proc import ServerProcess
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 

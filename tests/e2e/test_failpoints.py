@@ -15,10 +15,10 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import Ledger, Load, audit
 from tests.e2e.test_crashes import Housekeeping
-from tests.support.cluster_proc import KEYDECK, cluster_of
+from tests.support.clusters import cluster_of
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.ports import free_port
-from tests.support.servers_proc import ServerProcess, make_subject, wait_until
+from tests.support.servers import KEYDECK_COMMAND, ServerProcess, make_subject, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -138,7 +138,9 @@ def test_member_that_dies_during_a_conf_change_has_all_or_none_of_it(
 
 def test_leader_whose_raft_loop_is_delayed_is_replaced(tmp_path: Path, failpoint_port: int) -> None:
     """It stops sending heartbeats, as if its disk hung, even without new entries."""
-    with cluster_of(tmp_path, KEYDECK, KEYDECK, KEYDECK, starts=False) as cluster:
+    with cluster_of(
+        tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, starts=False
+    ) as cluster:
         stuck, *others = cluster.members
         stuck.process.environment = {"GOFAIL_HTTP": f"127.0.0.1:{failpoint_port}"}
         cluster.start()

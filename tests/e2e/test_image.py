@@ -15,7 +15,8 @@ import pytest
 
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.missing import require_root
-from tests.support.servers_proc import free_port, wait_until
+from tests.support.ports import free_port
+from tests.support.servers import wait_until
 from tests.support.tools import system_program
 
 pytestmark = pytest.mark.processes

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.console.support.serving import Served
-from tests.support.servers import ROOT
+from tests.support.etcd_binaries import REPOSITORY
 
 pytestmark = pytest.mark.processes
 
@@ -28,11 +28,11 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the packages and `bin/`. The modules aren't compiled, which takes minutes."""
     sources = tmp_path_factory.mktemp("sources")
     for name in SOURCES:
-        if (ROOT / name).is_dir():
+        if (REPOSITORY / name).is_dir():
             ignored = shutil.ignore_patterns("__pycache__", "*.so")
-            shutil.copytree(ROOT / name, sources / name, ignore=ignored)
+            shutil.copytree(REPOSITORY / name, sources / name, ignore=ignored)
         else:
-            shutil.copy(ROOT / name, sources)
+            shutil.copy(REPOSITORY / name, sources)
     target = tmp_path_factory.mktemp("installed")
     options = ["--quiet", "--no-deps", "--disable-pip-version-check", f"--target={target}"]
     subprocess.run(

@@ -15,9 +15,9 @@ from lightkube.resources.core_v1 import ConfigMap
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support import restricted
-from tests.support.cluster_proc import KEYDECK, Cluster, cluster_of
+from tests.support.clusters import Cluster, cluster_of
 from tests.support.kubernetes import api_server
-from tests.support.servers_proc import wait_until
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 from tests.support.tools import kubernetes_programs
 
 pytestmark = pytest.mark.processes
@@ -69,7 +69,7 @@ class Watcher:
 
 def test_objects_survive_the_loss_of_a_member(binaries: Path, tmp_path: Path) -> None:
     """They are created, watched and listed in pages, while the apiserver compacts the history."""
-    with cluster_of(tmp_path, *[KEYDECK] * 3) as members:
+    with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 3) as members:
         storage = [member.process for member in members.members]
         with api_server(binaries, tmp_path, storage, "--etcd-compaction-interval=5s") as plane:
             watcher = Watcher(plane.client)

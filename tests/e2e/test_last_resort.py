@@ -11,13 +11,14 @@ from pathlib import Path
 import pytest
 
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.cluster_proc import KEYDECK, SECONDS_MAX, cluster_of
+from tests.support.clusters import SECONDS_MAX, cluster_of
+from tests.support.servers import KEYDECK_COMMAND
 
 
 def test_database_of_a_member_with_a_damaged_log_can_be_restored(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with cluster_of(tmp_path, KEYDECK) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member, process = cluster[0], cluster[0].process
         for number in range(40):
             member.put(b"k%d" % number, bytes(5000))

@@ -19,7 +19,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import Ledger, Load, audit
 from tests.support.missing import require_root
-from tests.support.servers_proc import STOPPED, ServerProcess, keydeck_command, wait_until
+from tests.support.servers import KEYDECK_COMMAND, STOPPED, ServerProcess, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -114,7 +114,7 @@ def test_unknown_etcd_variables_are_not_fatal(make_member) -> None:  # type: ign
 
 def test_version_is_printed_without_starting() -> None:
     done = subprocess.run(
-        [*keydeck_command(), "--version"], capture_output=True, text=True, timeout=30
+        [*KEYDECK_COMMAND, "--version"], capture_output=True, text=True, timeout=30
     )
     assert done.returncode == 0, done.stderr
     assert "etcd Version: " in done.stdout

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.support.restricted import Restriction, restricted
-from tests.support.servers_proc import STOPPED
+from tests.support.servers import STOPPED
 
 pytestmark = pytest.mark.processes
 

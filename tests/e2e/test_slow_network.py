@@ -10,9 +10,10 @@ from pathlib import Path
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.certificates import Authority
-from tests.support.cluster_proc import KEYDECK, Cluster, cluster_of
+from tests.support.clusters import Cluster, cluster_of
 from tests.support.peer_proxy import PeerProxy
 from tests.support.ports import free_port
+from tests.support.servers import KEYDECK_COMMAND
 
 DELAY_SECONDS = 0.3
 REQUEST_SECONDS_MAX = 5.0 + 2 * 2.5
@@ -23,7 +24,7 @@ TIMING = ("--heartbeat-interval=500", "--election-timeout=2500")
 @contextmanager
 def distant_cluster(directory: Path) -> Iterator[Cluster]:
     """Three members that reach each other through the proxy; not started."""
-    with cluster_of(directory, *(KEYDECK,) * 3, starts=False, scheme="https") as cluster:
+    with cluster_of(directory, *(KEYDECK_COMMAND,) * 3, starts=False, scheme="https") as cluster:
         processes = [member.process for member in cluster.members]
         tls = peer_tls(directory)
         proxy = PeerProxy(lambda: {p.name: p.pid for p in processes if p.process is not None})

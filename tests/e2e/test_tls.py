@@ -23,9 +23,10 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.tls.certificates import serial_text
 from tests.support.certificates import Authority, Identity
+from tests.support.clusters import running_cluster
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import KEYDECK, Server, command, free_ports, running
-from tests.support.servers_proc import wait_until
+from tests.support.ports import free_ports
+from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -38,7 +39,7 @@ READ = rpc.RangeRequest(key=b"k")
 class Guarded:
     """A member that requires client certificates on every listener."""
 
-    server: Server
+    server: ServerProcess
     directory: Path
     authority: Authority
     ports: dict[str, int]
@@ -84,7 +85,7 @@ class Guarded:
         )
 
     def rejected(self) -> list[dict[str, Any]]:
-        written = self.server.log.read_bytes()
+        written = self.server.log_path.read_bytes()
         whole = written[: written.rfind(b"\n") + 1].splitlines()  # the last may be incomplete
         lines = [json.loads(line) for line in whole if line]
         return [line for line in lines if line["msg"].startswith("rejected connection on ")]
@@ -141,9 +142,9 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
         "tls_certificate": alice.certificate,
         "tls_key": alice.key,
     }
-    with running(KEYDECK, directory, flags=flags, tls=tls) as [server]:
+    with running_cluster(KEYDECK, directory, flags=flags, tls=tls) as [server]:
         ports = {
-            "client": server.endpoint.port,
+            "client": server.client_endpoint.port,
             "http": http_port,
             "metrics": metrics_port,
             "peer": peer_port,
@@ -267,7 +268,7 @@ def test_etcdctl_works_with_mutual_tls(guarded: Guarded) -> None:
 # -- other listeners
 
 
-def etcdctl(server: Server, *arguments: str, seconds: int = 30) -> str:
+def etcdctl(server: ServerProcess, *arguments: str, seconds: int = 30) -> str:
     """Run etcdctl with a longer timeout than its default, for a busy machine."""
     done = subprocess.run(
         [etcd_release().etcdctl, *arguments],
@@ -280,7 +281,7 @@ def etcdctl(server: Server, *arguments: str, seconds: int = 30) -> str:
             "ETCDCTL_COMMAND_TIMEOUT": f"{seconds}s",
             "ETCDCTL_DIAL_TIMEOUT": f"{seconds}s",
         },
-        cwd=server.directory,
+        cwd=server.data_dir.parent,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -290,21 +291,25 @@ READY = "ready to serve client requests"
 
 
 @contextmanager
-def member(directory: Path, client_url: str, peer_url: str, *flags: str) -> Iterator[Server]:
+def member(directory: Path, client_url: str, peer_url: str, *flags: str) -> Iterator[ServerProcess]:
     """A member whose readiness can't be checked by a client before its files exist."""
-    made = command(KEYDECK, "m0", directory, client_url, peer_url, f"m0={peer_url}")
-    server = Server("m0", client_url, peer_url, directory, [*made, *flags])
+    urls = (
+        *(f"--{flag}-client-urls={client_url}" for flag in ("listen", "advertise")),
+        *(f"--{flag}-peer-urls={peer_url}" for flag in ("listen", "initial-advertise")),
+        f"--initial-cluster=m0={peer_url}",
+    )
+    server = ServerProcess(KEYDECK_COMMAND, directory / "m0", "m0", (*urls, *flags))
     try:
-        server.start()
+        server.spawn()
         wait_ready(server)
         yield server
     finally:
-        server.stop()
+        server.terminate()
 
 
-def wait_ready(server: Server, starts: int = 1) -> None:
+def wait_ready(server: ServerProcess, starts: int = 1) -> None:
     wait_until(
-        lambda: server.log.exists() and server.log.read_text().count(READY) == starts,
+        lambda: server.log_path.read_text().count(READY) == starts,
         SECONDS_MAX,
         READY,
     )
@@ -314,7 +319,8 @@ def test_auto_tls_creates_certificates_once(tmp_path: Path) -> None:
     """Certificates are generated at the first start and used afterwards (spec/config.md case
     18)."""
     fixtures = tmp_path / "m0" / "fixtures"
-    client, peer = (f"https://127.0.0.1:{port}" for port in free_ports(2))
+    port, peer_port = free_ports(2)
+    client, peer = f"https://127.0.0.1:{port}", f"https://127.0.0.1:{peer_port}"
     flags = ("--auto-tls", "--peer-auto-tls", "--self-signed-cert-validity=3")
     with member(tmp_path, client, peer, *flags) as server:
         reach = ("--endpoints", client, "--cacert", str(fixtures / "client" / "cert.pem"))
@@ -323,16 +329,16 @@ def test_auto_tls_creates_certificates_once(tmp_path: Path) -> None:
         assert {str(path.relative_to(fixtures)) for path in made} == {
             f"{kind}/{name}.pem" for kind in ("client", "peer") for name in ("cert", "key")
         }
-        shown = ssl.get_server_certificate(("127.0.0.1", server.endpoint.port))
+        shown = ssl.get_server_certificate(("127.0.0.1", port))
         certificate = x509.load_pem_x509_certificate(shown.encode())
         assert made[fixtures / "client" / "cert.pem"] == shown.encode()
         lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
         assert lifetime.days == 3 * 365
         credentials = grpc.ssl_channel_credentials(shown.encode())
-        with grpc.secure_channel(server.endpoint.target, credentials) as channel:
+        with grpc.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
             services.KVStub(channel).Put(rpc.PutRequest(key=b"a", value=b"b"), timeout=SECONDS_MAX)
-        server.stop()
-        server.start()
+        server.terminate()
+        server.spawn()
         wait_ready(server, starts=2)
         assert etcdctl(server, *reach, "get", "a") == "a\nb\n"
         assert {path: path.read_bytes() for path in fixtures.rglob("*.pem")} == made

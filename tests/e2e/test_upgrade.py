@@ -26,7 +26,7 @@ from kvserver.proto import rpc_pb2_grpc as services
 from tests.console.support.serving import Served
 from tests.fixtures.write_data_directory import LEASE, PASSWORD, describe
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers_proc import keydeck_command, keydeck_server, running
+from tests.support.servers import KEYDECK_COMMAND, keydeck_server, running
 
 pytestmark = pytest.mark.processes
 
@@ -85,7 +85,7 @@ def test_server_ignores_the_archive_of_an_earlier_version(
 def test_console_on_old_data_directory_keeps_accounts_connections_and_audit(
     old_data: Path, expected: dict[str, Any]
 ) -> None:
-    console = Served(old_data, member=keydeck_command())
+    console = Served(old_data, member=KEYDECK_COMMAND)
     try:
         console.start()
         assert console.password is None, "an account exists"

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 
 from kvserver.proto import election_pb2_grpc, kv_pb2, lock_pb2_grpc, rpc_pb2, rpc_pb2_grpc
-from tests.support.servers_proc import ServerProcess, wait_until
+from tests.support.servers import ServerProcess, wait_until
 
 SECONDS_MAX = 60.0
 """Only an upper bound for a test that hangs."""

@@ -11,7 +11,7 @@ import pytest
 from kvserver.proto import rpc_pb2
 from tests.rpc.member import SECONDS_MAX, Asker
 from tests.support.gateway_client import GatewayClient, b64
-from tests.support.servers_proc import keydeck_server, running, wait_until
+from tests.support.servers import keydeck_server, running, wait_until
 
 KEY = b64(b"foo")
 

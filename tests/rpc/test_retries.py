@@ -18,7 +18,7 @@ from kvserver.rpc.in_process import LocalCall
 from kvserver.rpc.retries import REPEATED_TEXTS
 from kvserver.transport import Peer
 from tests.rpc.member import SECONDS_MAX, Asker, refusal
-from tests.support.servers_proc import keydeck_server, running, wait_until
+from tests.support.servers import keydeck_server, running, wait_until
 from tests.transport.running import H2Client, message
 
 pytestmark = pytest.mark.processes

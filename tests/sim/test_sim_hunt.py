@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers_proc import wait_for_output
+from tests.support.servers import wait_for_output
 from tests.support.sim import hunt
 
 pytestmark = pytest.mark.processes

@@ -17,7 +17,8 @@ import yaml
 from lightkube import Client, KubeConfig
 
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers_proc import ServerProcess, free_port, keydeck_server, running, wait_until
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, keydeck_server, running, wait_until
 from tests.support.tools import system_program
 
 READY_SECONDS_MAX = 120.0

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.missing import missing, require_root
-from tests.support.servers_proc import wait_until
+from tests.support.servers import wait_until
 from tests.support.tools import system_program
 
 SECONDS_MAX = 120.0

@@ -13,7 +13,7 @@ from kvserver.proto import auth_pb2, kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.support.etcd_binaries import REPOSITORY, EtcdRelease
-from tests.support.servers_proc import ServerProcess
+from tests.support.servers import ServerProcess
 
 COMMAND_SECONDS_MAX = 180
 LEASES = 40

@@ -19,8 +19,9 @@ from tests.console.support.keyboard import Keyboard, hands
 from tests.console.support.leader import SECONDS_MAX, lead, wait_level
 from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.servers import Server, command, free_ports, kinds, running
-from tests.support.servers_proc import wait_until
+from tests.support.clusters import join, running_cluster
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, kinds, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -34,21 +35,21 @@ def base(tmp_path_factory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def three(base: Path) -> Iterator[list[Server]]:
-    with running(KIND, base, size=3, flags=["--bcrypt-cost=4"]) as servers:
+def three(base: Path) -> Iterator[list[ServerProcess]]:
+    with running_cluster(KIND, base, size=3, flags=["--bcrypt-cost=4"]) as servers:
         wait_level(servers)
         yield servers
 
 
 @pytest.fixture(scope="module")
-def served(three: list[Server], base: Path) -> Iterator[Served]:
+def served(three: list[ServerProcess], base: Path) -> Iterator[Served]:
     with in_front_of(three, base) as one:
         yield one
 
 
 @pytest.fixture(scope="module")
-def store(three: list[Server]) -> Iterator[Store]:
-    client = Client(ClientConfig(tuple(server.endpoint for server in three)))
+def store(three: list[ServerProcess]) -> Iterator[Store]:
+    client = Client(ClientConfig(tuple(server.client_endpoint for server in three)))
     yield Store(client)
     client.close()
 
@@ -199,8 +200,7 @@ def live_on(page: Page, milliseconds: int) -> None:
 
 
 def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, base: Path) -> None:
-    client_port, peer_port = free_ports(2)
-    peer, url = f"http://127.0.0.1:{peer_port}", f"http://127.0.0.1:{client_port}"
+    peer = f"http://127.0.0.1:{free_port()}"
     keys.open("/c/local")
     keys.go("e", "Members")
     keys.link("Add a member")
@@ -211,9 +211,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
     expect(page.locator("h1")).to_have_text("Start m4")
     flag = re.search(r"--initial-cluster=(\S+)", page.locator("pre").first.inner_text())
     assert flag
-    line = [*command(KIND, "m4", base, url, peer, flag[1]), "--initial-cluster-state=existing"]
-    fourth = Server("m4", url, peer, base, line)
-    fourth.start()
+    fourth = join(KIND, base / "m4", peer, flag[1])
     try:
         keys.link("Members")
         expect(page.get_by_role("link", name="Promote m4")).to_be_visible()
@@ -235,7 +233,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
         keys.insist("Remove m4", reason="only an exercise")
         expect(page.locator(".toasts")).to_contain_text("m4 is no member any more")
     finally:
-        fourth.stop()
+        fourth.terminate()
 
 
 def until_offered(page: Page, verb: str) -> None:
@@ -275,7 +273,7 @@ def test_one_or_all_members_are_defragmented_and_a_job_is_aborted(keys, page: Pa
     keys.button("Defragment all members")
     expect(page.locator("#job .sentence .chip")).to_have_text("done")
     expect(page.locator("#job-steps")).to_contain_text("skipped")
-    os.kill(three[2].process.pid, signal.SIGSTOP)
+    os.kill(three[2].pid, signal.SIGSTOP)
     try:
         keys.open("/c/local/maintenance/defragment-all")
         keys.confirm("Defragment all members")
@@ -284,7 +282,7 @@ def test_one_or_all_members_are_defragmented_and_a_job_is_aborted(keys, page: Pa
         keys.button("Stop after this member")
         expect(page.locator("#job .sentence .chip")).to_have_text("aborted")
     finally:
-        os.kill(three[2].process.pid, signal.SIGCONT)
+        os.kill(three[2].pid, signal.SIGCONT)
 
 
 def test_alarm_is_disarmed(keys: Operator, page: Page, store: Store) -> None:

@@ -20,7 +20,8 @@ from tests.console.support.free_pages import fill_and_free, wait_until_free
 from tests.console.support.leader import lead, wait_level
 from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
@@ -28,21 +29,21 @@ HERE = "/c/local/maintenance"
 
 
 @pytest.fixture(scope="module", params=kinds()[-1:])
-def three(request, tmp_path_factory) -> Iterator[list[Server]]:
-    with running(request.param, tmp_path_factory.mktemp("upkeep"), size=3) as servers:
+def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("upkeep"), size=3) as servers:
         wait_level(servers)
         yield servers
 
 
 @pytest.fixture(scope="module")
-def served(three: list[Server], tmp_path_factory) -> Iterator[Served]:
+def served(three: list[ServerProcess], tmp_path_factory) -> Iterator[Served]:
     with in_front_of(three, tmp_path_factory.mktemp("kept")) as one:
         yield one
 
 
 @pytest.fixture(scope="module")
-def store(three: list[Server]) -> Iterator[Store]:
-    client = Client(ClientConfig(tuple(server.endpoint for server in three)))
+def store(three: list[ServerProcess]) -> Iterator[Store]:
+    client = Client(ClientConfig(tuple(server.client_endpoint for server in three)))
     yield Store(client)
     client.close()
 
@@ -162,7 +163,7 @@ def test_key_is_read_from_every_member(at: Visit, store, three) -> None:
         at.open(f"{HERE}/hashes")
         at.look_until(".sentence", "2 of 3 members gave a hash")
     finally:
-        three[2].start()
+        three[2].spawn()
         wait_level(three)
 
 

@@ -16,7 +16,9 @@ from playwright.sync_api import Browser, Page, expect
 
 from tests.console.support.browser import Visit, visit
 from tests.console.support.serving import Served, in_front_of
-from tests.support.servers import Server, command, free_ports, kinds, running
+from tests.support.clusters import join, running_cluster
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
@@ -32,13 +34,13 @@ def base(kind: str, tmp_path_factory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def three(kind: str, base: Path) -> Iterator[list[Server]]:
-    with running(kind, base, size=3) as servers:
+def three(kind: str, base: Path) -> Iterator[list[ServerProcess]]:
+    with running_cluster(kind, base, size=3) as servers:
         yield servers
 
 
 @pytest.fixture(scope="module")
-def served(three: list[Server], base: Path) -> Iterator[Served]:
+def served(three: list[ServerProcess], base: Path) -> Iterator[Served]:
     with in_front_of(three, base) as one:
         yield one
 
@@ -66,7 +68,7 @@ def test_overview_shows_a_member_that_fails_and_returns(at: Visit, three) -> Non
     three[2].kill()
     assert_down(page, "m2")
     at.assert_accessible()
-    three[2].start()
+    three[2].spawn()
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
     expect(row(page, "m2").locator("[data-label=Seen]")).to_have_text("now")
     expect(page.locator("#live-chip")).to_have_text("live")  # through all of it
@@ -74,7 +76,7 @@ def test_overview_shows_a_member_that_fails_and_returns(at: Visit, three) -> Non
 
 def test_stopped_member_is_shown_on_every_page(at: Visit, three) -> None:
     page = at.page
-    os.kill(three[1].process.pid, signal.SIGSTOP)
+    os.kill(three[1].pid, signal.SIGSTOP)
     try:
         at.open("/c/local")
         assert_down(page, "m1")
@@ -85,15 +87,14 @@ def test_stopped_member_is_shown_on_every_page(at: Visit, three) -> None:
             expect(standing).to_contain_text(re.compile(r"\d+\s.* ago"))
         at.open("/c/local")
     finally:
-        os.kill(three[1].process.pid, signal.SIGCONT)
+        os.kill(three[1].pid, signal.SIGCONT)
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
 
 
 def test_assistant_replaces_a_failed_member(at: Visit, three, kind, base: Path) -> None:
     page = at.page
     three[2].kill()
-    client_port, peer_port = free_ports(2)
-    peer, url = f"http://127.0.0.1:{peer_port}", f"http://127.0.0.1:{client_port}"
+    peer = f"http://127.0.0.1:{free_port()}"
     at.open("/c/local")
     assert_down(page, "m2")
     # It may have been the leader: requests are lost until the others have elected another one.
@@ -114,9 +115,7 @@ def test_assistant_replaces_a_failed_member(at: Visit, three, kind, base: Path) 
     shown = steps.locator("pre").first.inner_text()
     flag = re.search(r"--initial-cluster=(\S+)", shown)
     assert flag and "m2=" not in flag[1]
-    line = [*command(kind, "m3", base, url, peer, flag[1]), "--initial-cluster-state=existing"]
-    third = Server("m3", url, peer, base, line)
-    third.start()
+    third = join(kind, base / "m3", peer, flag[1])
     three.append(third)  # ended with the others
     steps.get_by_role("link", name="Promote m3").click()
     until_enabled(page, "Promote m3")

@@ -16,7 +16,8 @@ from tests.console.support.browser import Visit, visit
 from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.auth import Hands
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
@@ -24,25 +25,25 @@ PASSWORD = "a password, typed"
 
 
 @pytest.fixture(scope="module", params=kinds()[-1:])
-def three(request, tmp_path_factory) -> Iterator[list[Server]]:
+def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
     directory = tmp_path_factory.mktemp("access")
-    with running(request.param, directory, size=3, flags=["--bcrypt-cost=4"]) as servers:
+    with running_cluster(request.param, directory, size=3, flags=["--bcrypt-cost=4"]) as servers:
         yield servers
 
 
 @pytest.fixture(scope="module")
-def served(three: list[Server], tmp_path_factory) -> Iterator[Served]:
+def served(three: list[ServerProcess], tmp_path_factory) -> Iterator[Served]:
     with in_front_of(three, tmp_path_factory.mktemp("console")) as one:
         yield one
 
 
-def client(three: list[Server], user: str | None = None, password: str = PASSWORD) -> Client:
-    endpoints = tuple(server.endpoint for server in three)
+def client(three: list[ServerProcess], user: str | None = None, password: str = PASSWORD) -> Client:
+    endpoints = tuple(server.client_endpoint for server in three)
     return Client(ClientConfig(endpoints, user=user, password=password if user else None))
 
 
 @pytest.fixture(scope="module")
-def behind(three: list[Server]) -> Iterator[Store]:
+def behind(three: list[ServerProcess]) -> Iterator[Store]:
     one = client(three)
     store = Store(one)
     for key in (b"/app/config", b"/apple", b"/pub/a"):
@@ -59,13 +60,13 @@ def hands(behind: Store) -> Hands:
     return one
 
 
-def puts(three: list[Server], user: str, key: bytes) -> bool:
+def puts(three: list[ServerProcess], user: str, key: bytes) -> bool:
     """Whether the servers allow this user to write the key, with a real login at each."""
     [said] = {puts_at(server, user, key) for server in three}
     return said
 
 
-def puts_at(server: Server, user: str, key: bytes) -> bool:
+def puts_at(server: ServerProcess, user: str, key: bytes) -> bool:
     one = client([server], user)
     try:
         one.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
@@ -106,7 +107,7 @@ def assert_whole(one: Visit) -> None:
 def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
     at: Visit,
     hands: Hands,
-    three: list[Server],
+    three: list[ServerProcess],
 ) -> None:
     page = at.page
     at.open("/c/local/users")
@@ -196,7 +197,7 @@ def test_signing_in_to_etcd_as_oneself(
     chromium: Browser,
     hands: Hands,
     served: Served,
-    three: list[Server],
+    three: list[ServerProcess],
     signed_in,
 ) -> None:
     hands.role("reader", (0, b"/pub/", b"/pub0"))
@@ -216,7 +217,7 @@ def test_signing_in_to_etcd_as_oneself(
         root.close()
 
 
-def as_rita(one: Visit, three: list[Server]) -> None:
+def as_rita(one: Visit, three: list[ServerProcess]) -> None:
     page = one.page
     one.open("/clusters/new")
     page.get_by_label("Name", exact=True).fill("ours")

@@ -12,7 +12,8 @@ from console.clusters import secrets, views
 from console.models import AuditRow, Cluster
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import plain
-from tests.support.servers import Server, free_ports
+from tests.support.ports import free_ports
+from tests.support.servers import ServerProcess
 
 ON_EVERY_SERVER = True
 
@@ -40,27 +41,31 @@ def tried(browser: Browser, endpoints: str, *, in_page: bool = False, **fields: 
     return plain(answer.text)
 
 
-def test_successful_test_is_reported_and_stores_nothing(as_root, server: Server) -> None:
+def test_successful_test_is_reported_and_stores_nothing(as_root, server: ServerProcess) -> None:
     text = tried(as_root, server.client_url)
     assert "works Connection test" in text and "the cluster has 1 member" in text
     assert "answers" in text and "Nothing was saved" in text
     assert not Cluster.objects.exists() and not AuditRow.objects.exists()
 
 
-def test_unreachable_endpoint_is_reported_next_to_a_good_one(as_root, server: Server) -> None:
+def test_unreachable_endpoint_is_reported_next_to_a_good_one(
+    as_root, server: ServerProcess
+) -> None:
     dead = f"http://127.0.0.1:{free_ports(1)[0]}"
     text = tried(as_root, f"{server.client_url}\n{dead}")
     assert "does not work yet" in text and "Nothing listens there" in text
     assert "the cluster has 1 member" in text
 
 
-def test_tls_connection_to_a_server_without_tls_is_explained(as_root, server: Server) -> None:
+def test_tls_connection_to_a_server_without_tls_is_explained(
+    as_root, server: ServerProcess
+) -> None:
     text = tried(as_root, server.client_url.replace("http://", "https://"))
     assert "does not work yet" in text
     assert "This endpoint does not speak TLS" in text or "cut" in text or "handshake" in text
 
 
-def test_invalid_certificate_is_reported_before_connecting(as_root, server: Server) -> None:
+def test_invalid_certificate_is_reported_before_connecting(as_root, server: ServerProcess) -> None:
     text = tried(as_root, server.client_url, tls_certificate="no certificate")
     assert "A client certificate and its key go together" in text
     assert "works" not in text
@@ -68,13 +73,17 @@ def test_invalid_certificate_is_reported_before_connecting(as_root, server: Serv
     assert "cannot be tried" in text
 
 
-def test_connection_test_works_without_scripts(as_root, server: Server, own_key: None) -> None:
+def test_connection_test_works_without_scripts(
+    as_root, server: ServerProcess, own_key: None
+) -> None:
     text = tried(as_root, server.client_url, in_page=True, etcd_password="sesame")
     assert "New connection" in text and "works Connection test" in text
     assert "is not shown again" in text and "sesame" not in text
 
 
-def test_stored_connection_is_tested_with_its_stored_secrets(as_root, server: Server) -> None:
+def test_stored_connection_is_tested_with_its_stored_secrets(
+    as_root, server: ServerProcess
+) -> None:
     cluster = Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
     answer = as_root.post(
         reverse("edit_cluster", args=["one"]),

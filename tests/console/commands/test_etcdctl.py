@@ -8,7 +8,7 @@ import pytest
 
 from console.etcdctl import Etcdctl, go_string, shell_word
 from tests.console.support.shell import run
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 
 ON_EVERY_SERVER = True
 
@@ -27,7 +27,7 @@ HOSTILE = [
 
 
 @pytest.fixture
-def tool(server: Server) -> Etcdctl:
+def tool(server: ServerProcess) -> Etcdctl:
     return Etcdctl((server.client_url,))
 
 

@@ -13,7 +13,7 @@ from console.users.rules import Permission
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.shell import run
 from tests.support.auth import Hands
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 
 ON_EVERY_SERVER = True
 
@@ -21,7 +21,7 @@ NUMBERS = {"read": 0, "write": 1, "readwrite": 2}
 
 
 @pytest.fixture
-def hands(server: Server) -> Iterator[Hands]:
+def hands(server: ServerProcess) -> Iterator[Hands]:
     client = server.client()
     one = Hands(client)
     one.clear()
@@ -31,7 +31,7 @@ def hands(server: Server) -> Iterator[Hands]:
 
 
 @pytest.fixture
-def tool(server: Server) -> Etcdctl:
+def tool(server: ServerProcess) -> Etcdctl:
     return Etcdctl((server.client_url,))
 
 

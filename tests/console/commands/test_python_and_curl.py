@@ -14,7 +14,7 @@ from console.etcdctl import Etcdctl
 from console.keys.paging import prefix_range
 from console.keys.txn import Delete, Get, Guard, Put, Txn, danger, none_newer, unchanged
 from tests.console.support.store import Store
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 from tests.support.tools import system_program
 
 ON_EVERY_SERVER = True
@@ -39,7 +39,7 @@ def by_python(command: Command) -> list[dict]:
 
 
 @pytest.fixture
-def tool(server: Server) -> Etcdctl:
+def tool(server: ServerProcess) -> Etcdctl:
     return Etcdctl((server.client_url,))
 
 

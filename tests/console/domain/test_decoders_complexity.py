@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from tests.support.servers import ROOT
+from tests.support.etcd_binaries import REPOSITORY
 
 CPU_SECONDS_MAX = 40
 """All of them together take a tenth of it; each took a minute or more when time grew with the
@@ -46,8 +46,8 @@ def test_hostile_values_are_read_in_bounded_time_and_memory() -> None:
 
     done = subprocess.run(
         [sys.executable, "-c", READ_ALL],
-        cwd=ROOT,
-        env=os.environ | {"PYTHONPATH": str(ROOT)},
+        cwd=REPOSITORY,
+        env=os.environ | {"PYTHONPATH": str(REPOSITORY)},
         capture_output=True,
         text=True,
         check=False,

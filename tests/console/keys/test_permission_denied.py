@@ -15,14 +15,15 @@ from console.roles import Role
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.store import Store
 from tests.support.auth import auth_kinds, enable_auth
-from tests.support.servers import Server, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module", params=auth_kinds())
-def guarded(request, tmp_path_factory) -> Iterator[Server]:
-    with running(request.param, tmp_path_factory.mktemp("denied")) as [one]:
+def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("denied")) as [one]:
         client = one.client()
         Store(client).put(b"/pub/a", b"v")
         enable_auth(client)
@@ -32,7 +33,7 @@ def guarded(request, tmp_path_factory) -> Iterator[Server]:
 
 
 @pytest.fixture
-def browser(db, guarded: Server, tmp_path, settings):
+def browser(db, guarded: ServerProcess, tmp_path, settings):
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
     secrets._box.cache_clear()
     cluster = Cluster.objects.create(

@@ -20,7 +20,8 @@ from tests.console.support.health import sampler_forgets
 from tests.console.support.leader import wait_level
 from tests.console.support.pages import cell, plain
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 ON_EVERY_SERVER = True
 SECONDS_MAX = 60
@@ -133,15 +134,15 @@ def test_hashes_of_a_sole_member_are_shown(as_operator, store) -> None:
 
 
 @pytest.fixture(scope="module", params=kinds("3.4"))
-def three(request, tmp_path_factory) -> Iterator[list[Server]]:
-    with running(request.param, tmp_path_factory.mktemp("rolling"), size=3) as servers:
+def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("rolling"), size=3) as servers:
         wait_level(servers)
         yield servers
         clients.close()
 
 
 @pytest.fixture
-def as_operator_of_three(db, three: list[Server]) -> Browser:
+def as_operator_of_three(db, three: list[ServerProcess]) -> Browser:
     endpoints = "\n".join(server.client_url for server in three)
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
@@ -178,7 +179,7 @@ def test_defragmentation_of_one_member_does_not_affect_others(as_operator_of_thr
     ids = member_ids(Store(client))
 
     def sizes() -> list[int]:
-        endpoints = [server.endpoint for server in three]
+        endpoints = [server.client_endpoint for server in three]
         asked = client.fan_out(
             endpoints, lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), 5
         )

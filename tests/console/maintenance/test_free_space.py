@@ -18,7 +18,8 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import plain
 from tests.console.support.store import Store
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
@@ -28,9 +29,11 @@ PUTS_MAX = 200
 
 
 @pytest.fixture(params=kinds())
-def full(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server]:
+def full(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServerProcess]:
     """A member whose database is full of old values of one key."""
-    with running(request.param, tmp_path, flags=[f"--quota-backend-bytes={QUOTA_BYTES}"]) as [one]:
+    with running_cluster(
+        request.param, tmp_path, flags=[f"--quota-backend-bytes={QUOTA_BYTES}"]
+    ) as [one]:
         client = one.client()
         with pytest.raises(CallFailed, match="space exceeded"):
             for number in range(PUTS_MAX):
@@ -41,14 +44,14 @@ def full(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.fixture
-def as_operator(db: None, full: Server, monkeypatch: pytest.MonkeyPatch) -> Browser:
+def as_operator(db: None, full: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> Browser:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
     sampler_forgets()
     cluster = Cluster.objects.create(slug="full", name="full", endpoints=full.client_url)
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
 
 
-def test_full_database_accepts_writes_again(as_operator: Browser, full: Server) -> None:
+def test_full_database_accepts_writes_again(as_operator: Browser, full: ServerProcess) -> None:
     url = reverse("free_space", args=["full"])
     assert "The database has reached its quota." in as_operator.get(url).text
     answer = as_operator.post(url, {"step": "start", "keep": "none"})

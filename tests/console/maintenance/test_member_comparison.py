@@ -25,7 +25,8 @@ from tests.console.support.health import sampler_forgets
 from tests.console.support.leader import lead, wait_level
 from tests.console.support.pages import cell, plain
 from tests.console.support.store import Store
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 
 def said(revision: int, value: bytes | None, mod: int = 5) -> MemberAnswer:
@@ -129,14 +130,14 @@ def test_members_are_compared_at_their_lowest_revision() -> None:
 
 
 @pytest.fixture(scope="module", params=kinds())
-def three(request, tmp_path_factory) -> Iterator[list[Server]]:
-    with running(request.param, tmp_path_factory.mktemp("lens"), size=3) as servers:
+def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("lens"), size=3) as servers:
         yield servers
         clients.close()
 
 
 @pytest.fixture
-def olga(db, three: list[Server]) -> Browser:
+def olga(db, three: list[ServerProcess]) -> Browser:
     sampler_forgets()
     endpoints = "\n".join(server.client_url for server in three)
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
@@ -163,7 +164,7 @@ def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
         assert "m2 did not answer." in text
         assert "connection refused" in text
     finally:
-        three[2].start()
+        three[2].spawn()
         wait_level(three)
         client.close()
 

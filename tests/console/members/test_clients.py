@@ -13,7 +13,7 @@ from console.models import AuditRow
 from kvserver.client import Follow, Live
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import Store
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.django_db
 ON_EVERY_SERVER = True
@@ -22,7 +22,7 @@ KEYS = reverse("busiest_keys", args=["one"])
 
 
 def test_clients_and_their_watches_are_listed_and_ended(
-    as_admin, server: Server, store: Store, prefix
+    as_admin, server: ServerProcess, store: Store, prefix
 ) -> None:
     page = as_admin.get(PAGE).text
     if "kvserver" not in server.command:
@@ -46,7 +46,7 @@ def test_clients_and_their_watches_are_listed_and_ended(
     assert as_admin.post(end).status_code >= 400
 
 
-def test_busiest_keys_are_counted(as_admin, server: Server, store: Store, prefix) -> None:
+def test_busiest_keys_are_counted(as_admin, server: ServerProcess, store: Store, prefix) -> None:
     waiting = as_admin.get(KEYS).text
     assert "Counting requests for" in waiting
     is_over = threading.Event()

@@ -20,8 +20,9 @@ from tests.console.support.health import sampler_forgets
 from tests.console.support.leader import wait_level
 from tests.console.support.pages import plain
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.servers import Server, command, free_ports, kinds, running
-from tests.support.servers_proc import wait_until
+from tests.support.clusters import join, running_cluster
+from tests.support.ports import free_port, free_ports
+from tests.support.servers import ServerProcess, kinds, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -39,15 +40,15 @@ def base(kind: str, tmp_path_factory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def three(kind: str, base: Path) -> Iterator[list[Server]]:
-    with running(kind, base, size=3) as servers:
+def three(kind: str, base: Path) -> Iterator[list[ServerProcess]]:
+    with running_cluster(kind, base, size=3) as servers:
         wait_level(servers)
         yield servers
         clients.close()
 
 
 @pytest.fixture(scope="module")
-def settled(three: list[Server]) -> None:
+def settled(three: list[ServerProcess]) -> None:
     """Links between members count as healthy some seconds after they came up: before that every
     change is refused (spec/cluster.md §3.6)."""
     client = three[0].client()
@@ -74,7 +75,7 @@ def fresh_looks() -> None:
 
 
 @pytest.fixture
-def cluster(db, three: list[Server]) -> Cluster:
+def cluster(db, three: list[ServerProcess]) -> Cluster:
     endpoints = "\n".join(server.client_url for server in three)
     return Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
 
@@ -89,7 +90,7 @@ def page(name: str, /, **query: str) -> str:
     return url + ("?" + "&".join(f"{k}={v}" for k, v in query.items()) if query else "")
 
 
-def ids(three: list[Server]) -> dict[str, str]:
+def ids(three: list[ServerProcess]) -> dict[str, str]:
     """Hexadecimal ids by name; of a member without a name, by its first peer URL."""
     client = three[0].client()
     request = rpc_pb2.MemberListRequest()
@@ -98,7 +99,7 @@ def ids(three: list[Server]) -> dict[str, str]:
     return {m.name or m.peerURLs[0]: f"{m.ID:x}" for m in answer.members}
 
 
-def leader_name(three: list[Server]) -> str:
+def leader_name(three: list[ServerProcess]) -> str:
     return wait_level(three).name
 
 
@@ -162,8 +163,7 @@ def test_member_is_added_started_promoted_and_removed(
     as_operator, three, kind: str, base: Path
 ) -> None:
     """The whole life of a fourth member, and every page on the way."""
-    client_port, peer_port = free_ports(2)
-    peer, url = f"http://127.0.0.1:{peer_port}", f"http://127.0.0.1:{client_port}"
+    peer = f"http://127.0.0.1:{free_port()}"
     asked = as_operator.get(page("add_member", name="m9", peer_urls=peer))
     assert "Add m9 to three?" in plain(asked.text)
     assert f"member add m9 --peer-urls={peer} --learner" in asked.text
@@ -178,12 +178,7 @@ def test_member_is_added_started_promoted_and_removed(
     assert second.status_code == 422 and "has not started" in plain(second.text)
     early = as_operator.post(page("promote_member"), {"member": number})
     assert early.status_code == 422
-    line = [
-        *command(kind, "m9", base, url, peer, cluster_flag[1]),
-        "--initial-cluster-state=existing",
-    ]
-    fourth = Server("m9", url, peer, base, line)
-    fourth.start()
+    fourth = join(kind, base / "m9", peer, cluster_flag[1])
     try:
 
         def may_be_promoted() -> bool:
@@ -209,7 +204,7 @@ def test_member_is_added_started_promoted_and_removed(
         assert gone.status_code == 302
         assert number not in ids(three).values()
     finally:
-        fourth.stop()
+        fourth.terminate()
     assert audit() == [
         ("add member as learner", "done"),
         ("promote member", "done"),
@@ -309,8 +304,7 @@ def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, b
     victim = next(s for s in three if s.name != leader)
     number = ids(three)[victim.name]
     victim.kill()
-    client_port, peer_port = free_ports(2)
-    peer, url = f"http://127.0.0.1:{peer_port}", f"http://127.0.0.1:{client_port}"
+    peer = f"http://127.0.0.1:{free_port()}"
     asked = page("replace_member", member=number, name="m8", peer_urls=peer)
 
     def link(words: str) -> str:
@@ -328,9 +322,7 @@ def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, b
     sampler_forgets()
     flag = re.search(r"--initial-cluster=(\S+)", as_operator.get(asked).text)
     assert flag
-    line = [*command(kind, "m8", base, url, peer, flag[1]), "--initial-cluster-state=existing"]
-    eighth = Server("m8", url, peer, base, line)
-    eighth.start()
+    eighth = join(kind, base / "m8", peer, flag[1])
     three.append(eighth)  # stopped with the others
 
     def is_promotable() -> bool:

@@ -30,7 +30,9 @@ from tests.console.support.health import sampler_forgets
 from tests.console.support.leader import lead, wait_level
 from tests.console.support.pages import cell, plain
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.servers import Server, free_ports, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.ports import free_ports
+from tests.support.servers import ServerProcess, kinds
 
 ON_EVERY_SERVER = True
 
@@ -69,7 +71,7 @@ def test_poll_returns_the_updated_part_of_the_page(as_viewer) -> None:
     ]
 
 
-def test_failed_first_endpoint_is_skipped(cluster: Cluster, server: Server, prefix) -> None:
+def test_failed_first_endpoint_is_skipped(cluster: Cluster, server: ServerProcess, prefix) -> None:
     """Trap 15: the console stays usable, reads and writes."""
     [dead] = free_ports(1)
     cluster.endpoints = f"http://127.0.0.1:{dead}\n{server.client_url}"
@@ -110,20 +112,20 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead_cluster) -> 
 
 
 @pytest.fixture(scope="module", params=kinds("3.4"))
-def three(request, tmp_path_factory) -> Iterator[list[Server]]:
-    with running(request.param, tmp_path_factory.mktemp("three"), size=3) as servers:
+def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("three"), size=3) as servers:
         yield servers
         clients.close()
 
 
-def three_browser(three: list[Server]) -> Browser:
+def three_browser(three: list[ServerProcess]) -> Browser:
     endpoints = "\n".join(server.client_url for server in three)
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
     return browser_of(make_account("vera", cluster, Role.VIEWER))
 
 
 @pytest.mark.processes
-def test_every_member_is_asked_and_shown(db, three: list[Server]) -> None:
+def test_every_member_is_asked_and_shown(db, three: list[ServerProcess]) -> None:
     lead(three, three[0])  # who dies is not who leads
     browser = three_browser(three)
     text = browser.get(reverse("overview", args=["three"])).text
@@ -144,7 +146,7 @@ def test_every_member_is_asked_and_shown(db, three: list[Server]) -> None:
     text = browser.get(reverse("overview", args=["three"])).text
     assert "1 of the 2 voters a quorum needs answer." in plain(text)
     for server in three[1:]:
-        server.start()
+        server.spawn()
     wait_level(three)
 
 
@@ -178,7 +180,7 @@ def silence(patience, monkeypatch) -> None:
 @pytest.mark.usefixtures("silence")
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_stopped_member_does_not_delay_pages(
-    db, three: list[Server], number: int, monkeypatch
+    db, three: list[ServerProcess], number: int, monkeypatch
 ) -> None:
     """SIGSTOP: connections stay open, but the process doesn't answer. One of the stopped members is
     the leader."""
@@ -196,7 +198,7 @@ def test_stopped_member_does_not_delay_pages(
     endpoints = "\n".join(server.client_url for server in (*three[number:], *three[:number]))
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
     browser = browser_of(make_account("eddie", cluster, Role.EDITOR))
-    client = Client(ClientConfig(tuple(server.endpoint for server in three)))
+    client = Client(ClientConfig(tuple(server.client_endpoint for server in three)))
     revision = Store(client).put(b"/app/a", b"v")
     client.close()
     assert browser.get("/c/three/keys").status_code == 200  # connected to all that is there
@@ -263,7 +265,7 @@ def operations_page(browser: Browser, name: str, slug: str):
 @pytest.mark.processes
 @pytest.mark.usefixtures("silence")
 def test_operations_pages_wait_only_once_for_a_stopped_member(
-    db, three: list[Server], monkeypatch
+    db, three: list[ServerProcess], monkeypatch
 ) -> None:
     """It is a row like the others, with what it said last; one page pays for finding out."""
     monkeypatch.setattr("console.cluster_api.reader.READ_SECONDS", 60.0)
@@ -273,7 +275,7 @@ def test_operations_pages_wait_only_once_for_a_stopped_member(
     def noted(client, asked):
         if threading.current_thread().name.startswith("silent"):
             return ask(client, asked)  # beside the page, which waits a moment at most
-        waits.extend(str(one) for one in asked if one == three[2].endpoint)
+        waits.extend(str(one) for one in asked if one == three[2].client_endpoint)
         return ask(client, asked)
 
     monkeypatch.setattr(looking, "_ask", noted)
@@ -292,7 +294,7 @@ def test_operations_pages_wait_only_once_for_a_stopped_member(
             if name in WITH_ROWS:
                 assert "m2 does not answer" in plain(answer.text), name
                 assert "unreachable" in answer.text, name
-        assert waits == [str(three[2].endpoint)]
+        assert waits == [str(three[2].client_endpoint)]
     finally:
         os.kill(process.pid, signal.SIGCONT)
         clients.close()

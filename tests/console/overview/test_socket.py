@@ -14,12 +14,12 @@ from console.models import Account
 from console.overview import consumer
 from tests.console.support.accounts import make_account
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-async def test_viewer_receives_updates(server: Server) -> None:
+async def test_viewer_receives_updates(server: ServerProcess) -> None:
     communicator = socket(await viewer(server))
     await communicator.connect(timeout=SECONDS_MAX)
     blocks = await communicator.receive_from(timeout=SECONDS_MAX)
@@ -30,7 +30,9 @@ async def test_viewer_receives_updates(server: Server) -> None:
     await communicator.disconnect(timeout=SECONDS_MAX)
 
 
-async def test_only_changed_parts_are_sent(server: Server, store, prefix, monkeypatch) -> None:
+async def test_only_changed_parts_are_sent(
+    server: ServerProcess, store, prefix, monkeypatch
+) -> None:
     monkeypatch.setattr(consumer, "TICK_SECONDS", 0.01)
     monkeypatch.setattr("console.overview.sampler.SHARED_SECONDS", 0.0)
     communicator = socket(await viewer(server))
@@ -47,7 +49,7 @@ async def test_only_changed_parts_are_sent(server: Server, store, prefix, monkey
     await communicator.disconnect(timeout=SECONDS_MAX)
 
 
-async def test_without_a_session_it_ends_with_4401(server: Server) -> None:
+async def test_without_a_session_it_ends_with_4401(server: ServerProcess) -> None:
     await viewer(server)
     assert await closed_with(socket(None)) == 4401
     assert await closed_with(socket("x" * 32)) == 4401
@@ -55,24 +57,26 @@ async def test_without_a_session_it_ends_with_4401(server: Server) -> None:
 
 @pytest.mark.parametrize("origin", ["https://evil.example", "http://testserver:81", "null", ""])
 async def test_request_from_a_foreign_origin_is_closed_with_4403(
-    server: Server, origin: str
+    server: ServerProcess, origin: str
 ) -> None:
     assert await closed_with(socket(await viewer(server), origin=origin)) == 4403
 
 
-async def test_without_a_role_it_ends_with_4403(server: Server) -> None:
+async def test_without_a_role_it_ends_with_4403(server: ServerProcess) -> None:
     await viewer(server)
     session = await sync_to_async(lambda: session_of(make_account("nobody")))()
     assert await closed_with(socket(session)) == 4403
 
 
 @pytest.mark.parametrize("path", ["/ws/c/other/overview", "/ws/nothing"])
-async def test_unknown_socket_is_closed_with_4403(server: Server, path: str) -> None:
+async def test_unknown_socket_is_closed_with_4403(server: ServerProcess, path: str) -> None:
     assert await closed_with(socket(await viewer(server), path)) == 4403
 
 
 @pytest.mark.parametrize("loss", ["signed out", "role taken", "may not sign in"])
-async def test_revoked_role_closes_the_socket(server: Server, monkeypatch, loss: str) -> None:
+async def test_revoked_role_closes_the_socket(
+    server: ServerProcess, monkeypatch, loss: str
+) -> None:
     monkeypatch.setattr(live, "RECHECK_SECONDS", 0.05)
     session = await viewer(server)
     communicator = socket(session)

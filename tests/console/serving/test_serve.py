@@ -26,8 +26,9 @@ from console.serving.ports import taken
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.console.support.serving import Served
+from tests.support.etcd_binaries import REPOSITORY
 from tests.support.ports import free_ports
-from tests.support.servers import ETCD, ROOT, kinds, program
+from tests.support.servers import ETCD, kinds, program
 
 pytestmark = pytest.mark.processes
 
@@ -233,7 +234,7 @@ def test_member_that_fails_to_start_is_reported(tmp_path: Path) -> None:
 def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "manage.py", "check", "--deploy", "--fail-level=WARNING"],
-        cwd=ROOT,
+        cwd=REPOSITORY,
         env=os.environ | {"KEYDECK_HTTPS": "1", "KEYDECK_DATA_DIR": str(tmp_path)},
         capture_output=True,
         text=True,
@@ -247,7 +248,7 @@ def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
 def test_no_migration_is_missing(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "manage.py", "makemigrations", "--check", "--dry-run"],
-        cwd=ROOT,
+        cwd=REPOSITORY,
         env=os.environ | {"KEYDECK_DATABASE_URL": f"sqlite://{tmp_path}/db.sqlite3"},
         capture_output=True,
         text=True,
@@ -269,7 +270,7 @@ def test_port_is_taken_while_a_program_listens(family: socket.AddressFamily, hos
 
 def test_child_processes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
     (tmp_path / "kvserver.py").write_text("open('imported', 'w')")
-    command = (sys.executable, str(ROOT / "manage.py"))
+    command = (sys.executable, str(REPOSITORY / "manage.py"))
     served = Served(tmp_path / "data", command=command, directory=tmp_path)
     try:
         served.start()

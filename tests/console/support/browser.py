@@ -21,7 +21,7 @@ from playwright.sync_api import (
     sync_playwright,
 )
 
-from tests.support.servers_proc import wait_until
+from tests.support.servers import wait_until
 from tests.support.tools import system_program
 
 ARGUMENTS = [

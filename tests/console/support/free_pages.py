@@ -5,8 +5,7 @@ from __future__ import annotations
 from kvserver.client import Client
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.servers import Server
-from tests.support.servers_proc import wait_until
+from tests.support.servers import ServerProcess, wait_until
 
 
 def fill_and_free(store: Store) -> None:
@@ -21,13 +20,13 @@ def fill_and_free(store: Store) -> None:
         store.put(b"/fill/after", b"%d" % i)
 
 
-def wait_until_free(client: Client, servers: list[Server]) -> None:
+def wait_until_free(client: Client, servers: list[ServerProcess]) -> None:
     """Until every member has worked off the compaction itself: followers do so later."""
 
     def is_free() -> bool:
         Store(client).put(b"/fill/after", b"again")  # pages count as free after a later commit
         asked = client.fan_out(
-            [server.endpoint for server in servers],
+            [server.client_endpoint for server in servers],
             lambda s: s.maintenance.Status,
             rpc_pb2.StatusRequest(),
             5,

@@ -8,14 +8,13 @@ from contextlib import suppress
 
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.proto import rpc_pb2
-from tests.support.servers import Server
-from tests.support.servers_proc import wait_until
+from tests.support.servers import ServerProcess, wait_until
 
 SECONDS_MAX = 60.0
 CALL_SECONDS = 5.0
 
 
-def wait_level(servers: Sequence[Server]) -> Server:
+def wait_level(servers: Sequence[ServerProcess]) -> ServerProcess:
     """Wait until all members agree on a leader, have applied the same entries and know each other's
     names and addresses. Returns the leader."""
     with Looking(servers) as looking:
@@ -25,7 +24,7 @@ def wait_level(servers: Sequence[Server]) -> Server:
         return leader
 
 
-def lead(servers: Sequence[Server], wanted: Server) -> None:
+def lead(servers: Sequence[ServerProcess], wanted: ServerProcess) -> None:
     """Make `wanted` the leader and wait until all members know it."""
     with Looking(servers) as looking:
         wait_until(lambda: looking.led_by(wanted), SECONDS_MAX, f"{wanted.name} leads")
@@ -34,11 +33,11 @@ def lead(servers: Sequence[Server], wanted: Server) -> None:
 class Looking:
     """One client of all of them."""
 
-    def __init__(self, servers: Sequence[Server]) -> None:
+    def __init__(self, servers: Sequence[ServerProcess]) -> None:
         self._servers = list(servers)
-        self._client = Client(ClientConfig(tuple(server.endpoint for server in servers)))
+        self._client = Client(ClientConfig(tuple(server.client_endpoint for server in servers)))
         self._ids: dict[str, int] = {}
-        self.leader_before: Server | None = None
+        self.leader_before: ServerProcess | None = None
 
     def __enter__(self) -> Looking:
         return self
@@ -46,10 +45,10 @@ class Looking:
     def __exit__(self, *failure: object) -> None:
         self._client.close()
 
-    def leader(self) -> Server | None:
+    def leader(self) -> ServerProcess | None:
         """None while they do not agree, or one lags."""
         answers = self._client.fan_out(
-            [server.endpoint for server in self._servers],
+            [server.client_endpoint for server in self._servers],
             lambda s: s.maintenance.Status,
             rpc_pb2.StatusRequest(),
             CALL_SECONDS,
@@ -81,7 +80,7 @@ class Looking:
             return False
         return all(member.name and member.clientURLs for member in listed.members)
 
-    def led_by(self, wanted: Server) -> bool:
+    def led_by(self, wanted: ServerProcess) -> bool:
         leader = self.leader()
         if leader is None or leader is wanted:
             return leader is wanted
@@ -89,6 +88,6 @@ class Looking:
         # After an election, the next attempt succeeds.
         with suppress(CallFailed):
             self._client.write_to(
-                leader.endpoint, lambda s: s.maintenance.MoveLeader, request, CALL_SECONDS
+                leader.client_endpoint, lambda s: s.maintenance.MoveLeader, request, CALL_SECONDS
             )
         return False

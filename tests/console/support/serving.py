@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.servers import ROOT, Server, free_ports
+from tests.support.etcd_binaries import REPOSITORY
+from tests.support.ports import free_ports
+from tests.support.servers import ServerProcess
 
 SECONDS_MAX = 120.0
 START_ATTEMPTS_MAX = 3
@@ -31,7 +33,7 @@ class Served:
         flags: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
         command: Sequence[str] = (sys.executable, "manage.py"),
-        directory: Path = ROOT,
+        directory: Path = REPOSITORY,
     ) -> None:
         self.data_dir = data_dir
         self.client_port, self.peer_port, self.console_port = free_ports(3)
@@ -171,7 +173,7 @@ def _is_console(pid: int) -> bool:
 
 
 @contextmanager
-def in_front_of(servers: Sequence[Server], directory: Path) -> Iterator[Served]:
+def in_front_of(servers: Sequence[ServerProcess], directory: Path) -> Iterator[Served]:
     """A console that is connected to a cluster which runs already."""
     endpoints = ",".join(server.client_url for server in servers)
     one = Served(directory / "console", flags=["--no-member", f"--endpoints={endpoints}"])

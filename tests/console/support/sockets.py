@@ -13,7 +13,7 @@ from console.asgi import application
 from console.models import Account, Cluster
 from console.roles import Role
 from tests.console.support.accounts import make_account
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 
 PATH = "/ws/c/one/overview"
 
@@ -31,7 +31,7 @@ def session_of(account: Account) -> str:
 
 
 @sync_to_async
-def viewer(server: Server) -> str:
+def viewer(server: ServerProcess) -> str:
     """A session whose account may look at the cluster."""
     cluster = Cluster.objects.create(slug="one", name="one", endpoints=server.client_url)
     return session_of(make_account("vera", cluster, Role.VIEWER))

@@ -13,20 +13,19 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.servers import Server
-from tests.support.servers_proc import wait_until
+from tests.support.servers import ServerProcess, wait_until
 
 
-def as_user(member: Server, name: str, password: str = "pw") -> Client:
-    return Client(ClientConfig((member.endpoint,), user=name, password=password))
+def as_user(member: ServerProcess, name: str, password: str = "pw") -> Client:
+    return Client(ClientConfig((member.client_endpoint,), user=name, password=password))
 
 
-def disable(member: Server) -> None:
+def disable(member: ServerProcess) -> None:
     """However the test left it. Under load, etcd sometimes rejects a right password."""
     wait_until(lambda: is_disabled(member), 60.0, "authentication is disabled")
 
 
-def is_disabled(member: Server) -> bool:
+def is_disabled(member: ServerProcess) -> bool:
     for password in ("root's", "pw", "new password"):
         client = as_user(member, "root", password)
         try:
@@ -56,7 +55,7 @@ def last_row() -> AuditRow:
     return row
 
 
-def may(member: Server, name: str, password: str, pick, request) -> bool:
+def may(member: ServerProcess, name: str, password: str, pick, request) -> bool:
     """The server's response to this user after a real login."""
     client = as_user(member, name, password)
     try:
@@ -69,9 +68,9 @@ def may(member: Server, name: str, password: str, pick, request) -> bool:
     return True
 
 
-def put(member: Server, name: str, key: bytes, password: str = "pw") -> bool:
+def put(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> bool:
     return may(member, name, password, lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key))
 
 
-def get(member: Server, name: str, key: bytes, password: str = "pw") -> bool:
+def get(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> bool:
     return may(member, name, password, lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=key))

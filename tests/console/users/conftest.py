@@ -16,14 +16,15 @@ from tests.console.support.users import (
     disable,
 )
 from tests.support.auth import Hands
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 
 @pytest.fixture(scope="module", params=kinds())
-def member(request, tmp_path_factory) -> Iterator[Server]:
+def member(request, tmp_path_factory) -> Iterator[ServerProcess]:
     """A member whose users and roles are this module's."""
     directory = tmp_path_factory.mktemp("users")
-    with running(request.param, directory, flags=["--bcrypt-cost=4"]) as [one]:
+    with running_cluster(request.param, directory, flags=["--bcrypt-cost=4"]) as [one]:
         yield one
         clients.close()
 
@@ -37,7 +38,7 @@ def key_file(tmp_path, settings) -> Iterator[None]:
 
 
 @pytest.fixture
-def hands(member: Server) -> Iterator[Hands]:
+def hands(member: ServerProcess) -> Iterator[Hands]:
     client = member.client()
     one = Hands(client)
     one.clear()
@@ -47,7 +48,7 @@ def hands(member: Server) -> Iterator[Hands]:
 
 
 @pytest.fixture
-def cluster(db: None, member: Server, hands: Hands, key_file: None) -> Cluster:
+def cluster(db: None, member: ServerProcess, hands: Hands, key_file: None) -> Cluster:
     clients.close()  # ids of connections come again when a test is rolled back
     return Cluster.objects.create(
         slug="one",

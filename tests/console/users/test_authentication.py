@@ -26,7 +26,7 @@ from tests.console.support.pages import compact
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.console.support.users import as_user, last_row, plain, put, url
 from tests.support.auth import Hands
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 
 REASON = {"reason": "the auditors come on Monday"}
 
@@ -42,7 +42,7 @@ def ticks(text: str) -> list[str]:
 def test_connection_works_after_authentication_is_enabled(
     admin: Browser,
     hands: Hands,
-    member: Server,
+    member: ServerProcess,
     cluster: Cluster,
 ) -> None:
     with_root(hands, "another than the connection's")
@@ -389,7 +389,7 @@ def test_own_password_change_keeps_the_session(admin, own_cluster) -> None:
 def test_password_changed_elsewhere_requires_a_new_login(
     vera: Browser,
     hands: Hands,
-    member: Server,
+    member: ServerProcess,
 ) -> None:
     sign_in(vera, "rita", "rita's own")
     assert vera.get(url("keys", prefix="/pub/")).status_code == 200

@@ -26,7 +26,8 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
@@ -37,15 +38,15 @@ VERBS = ("read", "put", "delete", "watch", "attach", "txn")
 
 
 @pytest.fixture(scope="module", params=kinds("3.4", "3.5"))
-def guarded(request, tmp_path_factory) -> Iterator[Server]:
+def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
     directory = tmp_path_factory.mktemp("oracle")
-    with running(request.param, directory, flags=["--bcrypt-cost=4"]) as [server]:
+    with running_cluster(request.param, directory, flags=["--bcrypt-cost=4"]) as [server]:
         yield server
         clients.close()
 
 
 @pytest.fixture
-def reader(guarded: Server, tmp_path, settings) -> Iterator[Reader]:
+def reader(guarded: ServerProcess, tmp_path, settings) -> Iterator[Reader]:
     """The console's own way to the cluster, as root."""
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
     secrets._box.cache_clear()
@@ -242,7 +243,7 @@ def typed(data: bytes) -> str:
     return "".join(f"\\x{byte:02x}" for byte in data)
 
 
-def test_tester_agrees_with_the_server(guarded: Server, reader: Reader) -> None:
+def test_tester_agrees_with_the_server(guarded: ServerProcess, reader: Reader) -> None:
     dice = random.Random(20_25)
     bare = guarded.client()
     world = populate(bare, dice)
@@ -250,7 +251,7 @@ def test_tester_agrees_with_the_server(guarded: Server, reader: Reader) -> None:
     names = auth.user_names(reader)
     assert names == sorted([*(f"u{i}" for i in range(USERS)), "root"])
     people = {
-        name: Client(ClientConfig((guarded.endpoint,), user=name, password="pw"))
+        name: Client(ClientConfig((guarded.client_endpoint,), user=name, password="pw"))
         for name in names
         if name != "root"
     }

@@ -25,13 +25,13 @@ from tests.console.support.users import (
     url,
 )
 from tests.support.auth import Hands
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 
 HOSTILE = "<script>\u202e'\"&/x"
 
 
 def test_role_is_created_tested_and_used_for_a_login(
-    admin: Browser, hands: Hands, member: Server, cluster: Cluster
+    admin: Browser, hands: Hands, member: ServerProcess, cluster: Cluster
 ) -> None:
     hands.enable()
     admin.post(url("new_role"), {"name": "app"})
@@ -116,7 +116,9 @@ def test_many_users_are_read_in_parts_with_progress(admin: Browser, hands, monke
     assert "Read so far: 4 of 12 users" in plain(admin.get(url("findings")).text)
 
 
-def test_revoking_a_role_shows_the_lost_permissions(admin: Browser, hands, member: Server) -> None:
+def test_revoking_a_role_shows_the_lost_permissions(
+    admin: Browser, hands, member: ServerProcess
+) -> None:
     hands.role("app", (2, b"/lost/", b"/lost0"))
     hands.user("amy", "app")
     hands.client.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=b"/lost/1"), CALL_SECONDS_MAX)
@@ -134,7 +136,7 @@ def test_revoking_a_role_shows_the_lost_permissions(admin: Browser, hands, membe
     assert [row.action for row in AuditRow.objects.all()] == ["revoke etcd role"]
 
 
-def test_new_password_is_not_stored_or_logged(admin, hands, member: Server) -> None:
+def test_new_password_is_not_stored_or_logged(admin, hands, member: ServerProcess) -> None:
     hands.role("app", (2, b"/app/", b"/app0"))
     hands.user("amy", "app")
     hands.enable()
@@ -165,7 +167,7 @@ def test_invalid_passwords_are_rejected(admin, hands, form, said: str) -> None:
 
 
 def test_changed_password_of_the_connection_is_updated(
-    admin, hands, cluster: Cluster, member: Server
+    admin, hands, cluster: Cluster, member: ServerProcess
 ) -> None:
     hands.enable()
     form = {"password": "new password", "again": "new password", "keep": "on"}
@@ -176,7 +178,9 @@ def test_changed_password_of_the_connection_is_updated(
     assert "new password" not in cluster.etcd_password_encrypted
 
 
-def test_user_without_a_password_can_be_created(admin, hands, cluster, member: Server) -> None:
+def test_user_without_a_password_can_be_created(
+    admin, hands, cluster, member: ServerProcess
+) -> None:
     hands.role("app", (2, b"/app/", b"/app0"))
     assert admin.post(url("new_user"), {"name": "certy", "with": "nothing"}).status_code == 302
     assert last_row().command.endswith("user add --no-password certy")

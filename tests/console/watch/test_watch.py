@@ -32,8 +32,7 @@ from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import revisions, words
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
 from tests.console.support.store import Store
-from tests.support.servers import Server
-from tests.support.servers_proc import wait_until
+from tests.support.servers import ServerProcess, wait_until
 
 ON_EVERY_SERVER = True
 CLOSE = "websocket.close"
@@ -241,7 +240,7 @@ async def start_of(store: Store) -> int:
     return await sync_to_async(store.revision)() + 1
 
 
-async def test_events_arrive_with_their_difference(server: Server, store, prefix) -> None:
+async def test_events_arrive_with_their_difference(server: ServerProcess, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     one = await Watching(session, prefix).open(start)
     await one.until(lambda w: 'data-live="on"' in w.text)
@@ -397,7 +396,7 @@ async def test_invalid_messages_of_a_browser_are_ignored(server, store, prefix, 
     await one.close()
 
 
-async def test_invalid_range_closes_the_socket_with_its_own_code(server: Server) -> None:
+async def test_invalid_range_closes_the_socket_with_its_own_code(server: ServerProcess) -> None:
     session = await viewer(server)
     assert await closed_with(socket(session, "/ws/c/one/watch?key=b&end=a")) == 4400
 
@@ -432,7 +431,7 @@ async def test_accounts_have_separate_watch_limits(server, store, prefix) -> Non
         await (each.close() if each is one else each.disconnect())
 
 
-async def test_closing_the_socket_ends_the_watch(server: Server, store, prefix) -> None:
+async def test_closing_the_socket_ends_the_watch(server: ServerProcess, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     one = await Watching(session, prefix).open(start)
     await one.until(lambda w: 'data-live="on"' in w.text)
@@ -442,7 +441,9 @@ async def test_closing_the_socket_ends_the_watch(server: Server, store, prefix) 
 
 
 @pytest.mark.parametrize("origin", ["https://evil.example", "null", ""])
-async def test_request_from_a_foreign_origin_cannot_watch(server: Server, origin: str) -> None:
+async def test_request_from_a_foreign_origin_cannot_watch(
+    server: ServerProcess, origin: str
+) -> None:
     session = await viewer(server)
     assert await closed_with(socket(session, "/ws/c/one/watch", origin=origin)) == 4403
     assert await closed_with(socket(None, "/ws/c/one/watch")) == 4401
@@ -450,7 +451,7 @@ async def test_request_from_a_foreign_origin_cannot_watch(server: Server, origin
 
 @pytest.mark.parametrize("loss", ["signed out", "role taken", "connection changed"])
 async def test_revoked_role_ends_the_watch(
-    server: Server, prefix, store, monkeypatch, loss: str
+    server: ServerProcess, prefix, store, monkeypatch, loss: str
 ) -> None:
     monkeypatch.setattr(live, "RECHECK_SECONDS", 0.05)
     session, start = await viewer(server), await start_of(store)

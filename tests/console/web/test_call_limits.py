@@ -19,7 +19,8 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.routes import OBJECTS, ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.servers import kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import kinds
 
 pytestmark = pytest.mark.processes
 
@@ -62,7 +63,7 @@ ASKS = {
 @pytest.fixture
 def store(tmp_path) -> Iterator[Store]:
     """A cluster of this test's own: what it holds would be in the way of others."""
-    with running(kinds()[-1], tmp_path) as [server]:
+    with running_cluster(kinds()[-1], tmp_path) as [server]:
         client = server.client()
         yield Store(client)
         client.close()

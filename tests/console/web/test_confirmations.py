@@ -29,7 +29,8 @@ from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import hidden
 from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.servers import Server, kinds, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,15 +127,15 @@ def test_every_write_to_a_cluster_has_a_danger_level_above_zero() -> None:
 
 
 @pytest.fixture(scope="module")
-def member(tmp_path_factory) -> Iterator[Server]:
+def member(tmp_path_factory) -> Iterator[ServerProcess]:
     directory = tmp_path_factory.mktemp("ladder")
-    with running(kinds()[-1], directory, flags=["--bcrypt-cost=4"]) as [one]:
+    with running_cluster(kinds()[-1], directory, flags=["--bcrypt-cost=4"]) as [one]:
         yield one
         clients.close()
 
 
 @pytest.fixture(scope="module")
-def objects(member: Server) -> Iterator[dict[str, str]]:
+def objects(member: ServerProcess) -> Iterator[dict[str, str]]:
     """The objects that URLs refer to. The alarm comes last, because it prevents writes."""
     client = member.client()
     store, write = Store(client), client.write
@@ -174,7 +175,7 @@ def alarm(client: Client, action: int) -> None:
 
 
 @pytest.fixture
-def production(db, member: Server, tmp_path, settings, monkeypatch) -> Iterator[Cluster]:
+def production(db, member: ServerProcess, tmp_path, settings, monkeypatch) -> Iterator[Cluster]:
     settings.CONSOLE_DIR = tmp_path
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
     secrets._box.cache_clear()
@@ -195,7 +196,7 @@ def admin(production: Cluster) -> Browser:
 
 
 @pytest.fixture
-def enabled(production: Cluster, member: Server, objects) -> Iterator[None]:
+def enabled(production: Cluster, member: ServerProcess, objects) -> Iterator[None]:
     """Authentication on, and the connection comes as root."""
     production.etcd_user = "root"
     production.etcd_password_encrypted = secrets.encrypt("pw")
@@ -204,7 +205,7 @@ def enabled(production: Cluster, member: Server, objects) -> Iterator[None]:
     client.write(lambda s: s.auth.AuthEnable, rpc_pb2.AuthEnableRequest(), CALL_SECONDS_MAX)
     client.close()
     yield
-    client = Client(ClientConfig((member.endpoint,), user="root", password="pw"))
+    client = Client(ClientConfig((member.client_endpoint,), user="root", password="pw"))
     client.write(lambda s: s.auth.AuthDisable, rpc_pb2.AuthDisableRequest(), CALL_SECONDS_MAX)
     client.close()
 

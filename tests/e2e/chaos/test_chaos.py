@@ -38,7 +38,7 @@ from tests.support.chaos.rounds import RoundResult, Rounds
 from tests.support.linearizability import Operation, check
 from tests.support.missing import missing
 from tests.support.peer_proxy import apart
-from tests.support.servers_proc import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.processes
 ROUNDS_MAX = 10

@@ -16,9 +16,9 @@ import pytest
 
 from tests.support.chaos.cluster import ChaosCluster, ChaosMember, chaos_cluster
 from tests.support.chaos.load import CallHistory, start_clients
-from tests.support.cluster_proc import CALM
+from tests.support.clusters import CALM
 from tests.support.linearizability import Operation
-from tests.support.servers_proc import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.processes
 WRITES = 100

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.chaos.cluster import Ports
 from tests.support.peer_proxy import PeerProxy, apart, between
-from tests.support.servers_proc import wait_until
+from tests.support.servers import wait_until
 from tests.support.socket_owner import _asked_inode, _listed_inode, socket_owner
 
 ANSWER_SECONDS_MAX = 60.0

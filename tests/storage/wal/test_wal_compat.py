@@ -28,7 +28,7 @@ from kvserver.storage.wal.payload import (
 )
 from kvserver.storage.wal.reader import SegmentReader
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
-from tests.support.servers_proc import ServerProcess, etcd_server
+from tests.support.servers import ServerProcess, etcd_server
 
 pytestmark = pytest.mark.processes
 FS = RealFileSystem()

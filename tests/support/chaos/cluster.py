@@ -16,10 +16,10 @@ import grpc
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.chaos.disks import Disk
 from tests.support.chaos.namespaces import Namespaces
-from tests.support.cluster_proc import ClusterMember
+from tests.support.clusters import ClusterMember
 from tests.support.peer_proxy import PeerProxy
 from tests.support.ports import free_port, is_free
-from tests.support.servers_proc import ServerProcess, keydeck_command
+from tests.support.servers import KEYDECK_COMMAND, ServerProcess
 
 HEARTBEAT_MS = 50
 ELECTION_MS = 500
@@ -146,7 +146,7 @@ class ChaosCluster:
     ) -> None:
         self.directory = directory
         self._flags = flags
-        self._keydeck = keydeck or keydeck_command()
+        self._keydeck = keydeck or KEYDECK_COMMAND
         self.members: list[ChaosMember] = []
         self._ports = ports
         self._has_disks = has_disks

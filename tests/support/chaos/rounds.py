@@ -25,7 +25,7 @@ from tests.support.chaos.slow_watches import overtake_slow_watches
 from tests.support.chaos.verdict import Evidence, Verdict, judge
 from tests.support.chaos.watching import ResumingWatch, read_log, start_watches
 from tests.support.linearizability import Operation, Start
-from tests.support.servers_proc import wait_until
+from tests.support.servers import wait_until
 
 WARM_OPERATIONS = 60
 MORE_SUCCESSES = 3

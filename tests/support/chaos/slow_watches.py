@@ -16,7 +16,7 @@ import grpc
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from tests.support.chaos.cluster import ChaosMember
-from tests.support.cluster_proc import retry_during_elections
+from tests.support.clusters import retry_during_elections
 
 KEY = b"slow"
 VALUE = bytes(100_000)

@@ -15,10 +15,10 @@ from google.protobuf.message_factory import GetMessageClass
 from kvserver.apply.decoding import decode_trusted
 from tests.support.auth_session import METHODS, SHORT, Refusal
 from tests.support.certificates import Authority
-from tests.support.cluster_proc import CALL_SECONDS_MAX, SECONDS_MAX, cluster_of
+from tests.support.clusters import CALL_SECONDS_MAX, SECONDS_MAX, cluster_of
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.ports import free_port
-from tests.support.servers_proc import ServerProcess, keydeck_command, wait_until
+from tests.support.servers import KEYDECK_COMMAND, ServerProcess, wait_until
 
 CERTIFICATES = {"root": ("root",), "u": ("u",), "v": ("root", "v"), "nobody": ()}
 """The common names in the certificate of each user. The last one counts."""
@@ -134,8 +134,8 @@ def mixed_cluster(
         credentials[user] = grpc.ssl_channel_credentials(
             authority.certificate, issued.key, issued.certificate
         )
-    commands = {"etcd": [str(release.etcd)], "keydeck 1": keydeck_command()}
-    commands["keydeck 2"] = keydeck_command()
+    commands = {"etcd": [str(release.etcd)], "keydeck 1": KEYDECK_COMMAND}
+    commands["keydeck 2"] = KEYDECK_COMMAND
     with (
         cluster_of(directory, *commands.values(), starts=False, scheme="https") as cluster,
         contextlib.ExitStack() as channels,
@@ -148,7 +148,7 @@ def mixed_cluster(
                 channels.enter_context(channel)
             metrics = f"--listen-metrics-urls={member.metrics_url}"
             each.process.flags = (*FLAGS, *tls, metrics, *flags)
-            each.process.authority = authority.certificate
+            each.process.tls = {"tls_ca": authority.certificate}
             each.process.spawn()
         _wait_for_version(members, release)
         members[0].ask("Auth/UserAdd", name="root", password="p")

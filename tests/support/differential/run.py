@@ -21,7 +21,7 @@ from tests.support.differential.requests import (
     needs_newer_checks,
 )
 from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers_proc import wait_until
+from tests.support.servers import wait_until
 
 REQUESTS_PER_COMPARISON = 100
 PROBES = 20

@@ -12,7 +12,7 @@ import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.support.cluster_proc import PASSING, ClusterMember
+from tests.support.clusters import PASSING, ClusterMember
 
 LOGIN_ERRORS = (
     "invalid auth token",

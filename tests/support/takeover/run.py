@@ -20,9 +20,8 @@ import grpc
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.cluster_proc import (
+from tests.support.clusters import (
     CALL_SECONDS_MAX,
-    KEYDECK,
     SECONDS_MAX,
     Cluster,
     ClusterMember,
@@ -31,7 +30,7 @@ from tests.support.cluster_proc import (
 )
 from tests.support.etcd_binaries import etcd_release
 from tests.support.ports import free_port
-from tests.support.servers_proc import wait_until
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 from tests.support.takeover.clients import Writers, is_passing, log_in
 from tests.support.takeover.plan import Plan
 
@@ -122,7 +121,7 @@ class Run:
         self._expected = self._wait_for_equal_member_lists()
         if plan.has_guest:
             self._step = "the visit of a Keydeck learner"
-            self._add_learner("guest", KEYDECK)
+            self._add_learner("guest", KEYDECK_COMMAND)
             self._remove(cluster[-1])
 
     def _restore(self) -> None:
@@ -204,11 +203,11 @@ class Run:
         plan, members = self._plan, self._cluster.members
         with Writers(members) as writers:
             some = self._rng.sample(members, MEMBERS - 1)
-            self._replace(some, KEYDECK, writers, plan.kill_chance)
+            self._replace(some, KEYDECK_COMMAND, writers, plan.kill_chance)
             self._check_new_user(some[0])
             self._replace(some, self._etcd, writers, plan.kill_chance)
             self._check_data(writers)
-            self._replace(members, KEYDECK, writers, plan.kill_chance)
+            self._replace(members, KEYDECK_COMMAND, writers, plan.kill_chance)
             self._wait_for_version("3.7")
             if plan.last_release == "3.6":
                 enable = rpc.DowngradeRequest(action="ENABLE", version="3.6")
@@ -235,7 +234,7 @@ class Run:
                 process.kill()
             else:
                 process.terminate()
-            if process.command == KEYDECK:
+            if process.command == KEYDECK_COMMAND:
                 assert kvutl(["migrate", "--to=etcd", f"--data-dir={process.data_dir}"]) == 0
             process.command = command
             process.spawn()

@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from kvserver.tools.kvctl.main import run_kvctl
-from tests.support.servers import KEYDECK, Server, running
+from tests.support.clusters import running_cluster
+from tests.support.servers import KEYDECK, ServerProcess
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,13 +37,13 @@ def call(
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with running(KEYDECK, tmp_path_factory.mktemp("kvctl")) as [one]:
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+    with running_cluster(KEYDECK, tmp_path_factory.mktemp("kvctl")) as [one]:
         yield one
 
 
 @pytest.fixture
-def kvctl(server: Server) -> Callable[..., Result]:
+def kvctl(server: ServerProcess) -> Callable[..., Result]:
     def run(*arguments: str, stdin: bytes = b"", **environment: str) -> Result:
         endpoints = f"--endpoints={server.client_url}"
         return call(endpoints, "--command-timeout=60s", *arguments, stdin=stdin, **environment)

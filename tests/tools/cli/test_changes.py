@@ -16,9 +16,8 @@ import pytest
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.client.concurrency import Claim, Session
 from kvserver.storage.author_log import ENTRY_BYTES
-from tests.support.cluster_proc import cluster_of
-from tests.support.servers import KEYDECK, Server, running
-from tests.support.servers_proc import ServerProcess, keydeck_command, wait_until
+from tests.support.clusters import cluster_of, running_cluster
+from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 from tests.tools.cli.conftest import Result, call
 
 pytestmark = pytest.mark.processes
@@ -68,7 +67,7 @@ def test_log_lists_changes_of_a_time(done: Done) -> None:
 
 
 def test_compacted_revision_is_refused(tmp_path: Path) -> None:
-    with running(KEYDECK, tmp_path) as [server]:
+    with running_cluster(KEYDECK, tmp_path) as [server]:
 
         def run(*arguments: str) -> Result:
             return call(f"--endpoints={server.client_url}", *arguments)
@@ -97,7 +96,7 @@ def test_keys_are_read_as_they_were(kvctl: Run, done: Done) -> None:
 
 
 def test_last_write_before_a_shutdown_is_recorded(tmp_path: Path) -> None:
-    with cluster_of(tmp_path, keydeck_command()) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
         member.put(b"k", b"old")
         before = moment()
@@ -109,7 +108,7 @@ def test_last_write_before_a_shutdown_is_recorded(tmp_path: Path) -> None:
 
 
 def test_revision_whose_record_a_crash_has_lost_is_not_known(tmp_path: Path) -> None:
-    with cluster_of(tmp_path, keydeck_command()) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
         member.put(b"k", b"old")
         assert get_at(member.process, moment()) == "old"
@@ -126,7 +125,7 @@ def test_revision_whose_record_a_crash_has_lost_is_not_known(tmp_path: Path) -> 
 
 
 def test_only_the_present_is_known_without_the_author_log(tmp_path: Path) -> None:
-    with cluster_of(tmp_path, keydeck_command(), flags=["--author-log-bytes=0"]) as cluster:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, flags=["--author-log-bytes=0"]) as cluster:
         cluster[0].put(b"k", b"v")
         assert "don't go back" in get_at(cluster[0].process, "1 second ago")
         assert get_at(cluster[0].process, "now") == "v"
@@ -134,7 +133,7 @@ def test_only_the_present_is_known_without_the_author_log(tmp_path: Path) -> Non
 
 def test_member_that_has_caught_up_does_not_date_the_writes_it_missed(tmp_path: Path) -> None:
     """The other members record nothing, like etcd or a member that is unreachable."""
-    command = keydeck_command()
+    command = KEYDECK_COMMAND
     silent = [*command, "--author-log-bytes=0"]
     with cluster_of(tmp_path, command, silent, silent) as cluster:
         recording, other = cluster[0], cluster[1]
@@ -147,7 +146,7 @@ def test_member_that_has_caught_up_does_not_date_the_writes_it_missed(tmp_path: 
         assert get_at(recording.process, moment()) == "new"
 
 
-def test_holder_of_a_lock_and_who_waits_are_shown(server: Server, done: Done) -> None:
+def test_holder_of_a_lock_and_who_waits_are_shown(server: ServerProcess, done: Done) -> None:
     with closing(Client(ClientConfig((Endpoint.parse(server.client_url),)))) as client:
         sessions = [Session(client, 60) for _ in range(2)]
         claims = [Claim(session, b"locks/a", b"") for session in sessions]

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 from tests.tools.cli.conftest import Result
 
 pytestmark = pytest.mark.processes
@@ -20,7 +20,7 @@ Done = Callable[..., str]
 
 
 @pytest.fixture
-def watch(server: Server) -> Iterator[grpc.Call]:
+def watch(server: ServerProcess) -> Iterator[grpc.Call]:
     """A watch of all keys below jobs/ by a client with a name."""
     options = [("grpc.primary_user_agent", "cron/1"), ("grpc.use_local_subchannel_pool", 1)]
     with grpc.insecure_channel(server.client_url.removeprefix("http://"), options) as channel:
@@ -61,7 +61,7 @@ def test_client_is_disconnected(watch: grpc.Call, kvctl: Run, done: Done) -> Non
     assert again.code == 1 and "no client is connected from" in again.err
 
 
-def test_busiest_clients_and_keys_are_part_of_top(server: Server, done: Done) -> None:
+def test_busiest_clients_and_keys_are_part_of_top(server: ServerProcess, done: Done) -> None:
     """Also keys that look like markup."""
     channel = grpc.insecure_channel(server.client_url.removeprefix("http://"))
     get = rpc_pb2_grpc.KVStub(channel).Range

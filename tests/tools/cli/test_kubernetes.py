@@ -11,8 +11,8 @@ import pytest
 from kvserver.kubernetes.json_text import Json
 from kvserver.kubernetes.objects import encode
 from kvserver.tools.kvutl.main import run as run_kvutl
-from tests.support.servers import KEYDECK, running
-from tests.support.servers_proc import wait_until
+from tests.support.clusters import running_cluster
+from tests.support.servers import KEYDECK, wait_until
 from tests.tools.cli.conftest import Result, call
 
 pytestmark = pytest.mark.processes
@@ -62,7 +62,7 @@ Get = Callable[..., Result]
 def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]]:
     """`kubernetes get` for a cluster, for a snapshot and for the directory of a running member."""
     directory = tmp_path_factory.mktemp("kubernetes")
-    with running(KEYDECK, directory) as [server]:
+    with running_cluster(KEYDECK, directory) as [server]:
         endpoints = f"--endpoints={server.client_url}"
         for key, content in OBJECTS:
             assert call(endpoints, "put", key, stdin=encode(content)).code == 0
@@ -77,7 +77,7 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]
                 "kubernetes", command, path, *arguments, program=run_kvutl
             )
 
-        stored = kvutl(str(server.directory / server.name))
+        stored = kvutl(str(server.data_dir))
         wait_until(lambda: stored("get", "ct", "nightly").code == 0, 30, "the last write on disk")
         yield {"cluster": kvctl, "snapshot": kvutl(snapshot), "directory": stored}
 

@@ -19,7 +19,7 @@ from kvserver.tools.kvutl.main import kvutl
 from kvserver.tools.kvutl.main import run as run_kvutl
 from kvserver.tools.proxy.command import proxies
 from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 from tests.tools.cli.conftest import call
 
 pytestmark = pytest.mark.processes
@@ -97,7 +97,9 @@ def test_every_command_and_flag_of_etcd_exists() -> None:
         "{to} t -i=false",
     ],
 )
-def test_kvctl_spelling_has_the_result_of_etcdctl(server: Server, keys: None, line: str) -> None:
+def test_kvctl_spelling_has_the_result_of_etcdctl(
+    server: ServerProcess, keys: None, line: str
+) -> None:
     host = server.client_url.partition("//")[2]
     words = shlex.split(line.format(to=f"--endpoints={host}", host=host, port=host.split(":")[1]))
     environment = dict([words.pop(0).split("=")]) if line.startswith("ETCDCTL") else {}
@@ -107,13 +109,13 @@ def test_kvctl_spelling_has_the_result_of_etcdctl(server: Server, keys: None, li
 
 
 @pytest.fixture(scope="module")
-def keys(server: Server) -> None:
+def keys(server: ServerProcess) -> None:
     for number in (*range(12), 1):
         assert run_kvctl([f"--endpoints={server.client_url}", "put", f"s/{number}", "v"]) == 0
     assert run_kvctl([f"--endpoints={server.client_url}", "del", "s/5"]) == 0
 
 
-def test_endpoint_status_has_the_fields_of_etcdctl(server: Server) -> None:
+def test_endpoint_status_has_the_fields_of_etcdctl(server: ServerProcess) -> None:
     words = (f"--endpoints={server.client_url}", "endpoint", "status", "-w", "fields")
     ours, theirs = call(*words).out, etcd_tool("etcdctl", *words).stdout
     assert re.findall('"(.*)" :', ours) == re.findall('"(.*)" :', theirs) != []

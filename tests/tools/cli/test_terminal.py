@@ -15,7 +15,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from kvserver.storage.bbolt.writer import write_image
-from tests.support.servers import Server
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 
@@ -43,7 +43,7 @@ def on_terminal(program: str, *arguments: str, until: bytes = b"") -> bytes:
 
 
 @pytest.fixture
-def endpoint(server: Server, done: Callable[..., str]) -> Iterator[str]:
+def endpoint(server: ServerProcess, done: Callable[..., str]) -> Iterator[str]:
     """The flag for a member with a hostile key, value and client."""
     done("put", KEY, HOSTILE)
     options = [("grpc.primary_user_agent", HOSTILE)]

@@ -25,7 +25,8 @@ from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore
 from tests.support import node
 from tests.support.etcd_binaries import REPOSITORY, etcd_release
 from tests.support.kubernetes import ControlPlane, control_plane
-from tests.support.servers_proc import free_port, wait_until
+from tests.support.ports import free_port
+from tests.support.servers import wait_until
 from tests.support.tools import kubernetes_programs, seaweedfs_programs
 
 KEYDECK, ETCD37 = "keydeck:test", "etcd:v3.7.5"

@@ -18,16 +18,9 @@ from kvserver.proto import election_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.election_pb2_grpc import ElectionStub
 from kvserver.proto.rpc_pb2_grpc import KVStub, LeaseStub, MaintenanceStub, WatchStub
-from tests.support.cluster_proc import (
-    CALM,
-    KEYDECK,
-    Cluster,
-    ClusterMember,
-    cluster_of,
-    retry_during_elections,
-)
+from tests.support.clusters import CALM, Cluster, ClusterMember, cluster_of, retry_during_elections
 from tests.support.proxies import Proxy, running_proxy
-from tests.support.servers_proc import wait_until
+from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -37,7 +30,7 @@ Fault = Callable[[ClusterMember], object]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster_of(tmp_path_factory.mktemp("three"), *[KEYDECK] * 3, flags=CALM) as three:
+    with cluster_of(tmp_path_factory.mktemp("three"), *[KEYDECK_COMMAND] * 3, flags=CALM) as three:
         yield three
 
 

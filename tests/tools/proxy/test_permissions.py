@@ -12,7 +12,7 @@ from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.rpc_pb2_grpc import AuthStub, KVStub, LeaseStub, WatchStub
 from tests.support.proxies import running_proxy
-from tests.support.servers_proc import keydeck_server, running
+from tests.support.servers import keydeck_server, running
 
 pytestmark = pytest.mark.processes
 

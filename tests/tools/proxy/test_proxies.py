@@ -32,7 +32,7 @@ from tests.compat.test_etcdctl import (  # noqa: F401
 )
 from tests.support.etcd_binaries import etcd_release
 from tests.support.proxies import running_proxy
-from tests.support.servers_proc import ServerProcess, make_subject, wait_until
+from tests.support.servers import ServerProcess, make_subject, wait_until
 from tests.support.wire import nested_put
 
 pytestmark = pytest.mark.processes

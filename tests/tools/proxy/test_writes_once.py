@@ -16,7 +16,7 @@ from h2.events import ResponseReceived
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.rpc_pb2_grpc import KVServicer, KVStub, add_KVServicer_to_server
 from tests.support.proxies import Proxy, running_proxy
-from tests.support.servers_proc import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.processes
 

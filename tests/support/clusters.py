@@ -11,21 +11,20 @@ timeouts `CALM`, in which no member campaigns only because it wasn't scheduled f
 from __future__ import annotations
 
 import contextlib
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import grpc
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.support.servers_proc import ServerProcess, free_port, wait_until
+from tests.support.ports import free_port
+from tests.support.servers import KEYDECK_COMMAND, ServerProcess, program, wait_until
 
-KEYDECK = (sys.executable, "-m", "kvserver")
 SECONDS_MAX = 120.0
 CALL_SECONDS_MAX = 30.0
 """Upper bounds for a test that hangs."""
@@ -262,7 +261,7 @@ class Cluster:
         return {member.hash_kv(revision)[0] for member in self.running()}
 
     def joiner(
-        self, name: str, command: Sequence[str] = KEYDECK, flags: Sequence[str] = ()
+        self, name: str, command: Sequence[str] = KEYDECK_COMMAND, flags: Sequence[str] = ()
     ) -> ClusterMember:
         """A member with a fixed peer URL that is not started and not added yet."""
         process = ServerProcess(
@@ -308,3 +307,40 @@ def cluster_of(
             member.close()
             if member.process.running():
                 member.process.kill()
+
+
+@contextlib.contextmanager
+def running_cluster(
+    kind: str,
+    directory: Path,
+    size: int = 1,
+    flags: Sequence[str] = (),
+    tls: Mapping[str, Any] | None = None,
+) -> Iterator[list[ServerProcess]]:
+    """The processes of a cluster of one of `kinds`. Processes that a test appends to the list end
+    with the others."""
+    with cluster_of(directory, *[program(kind)] * size, flags=flags, starts=False) as cluster:
+        processes = [member.process for member in cluster.members]
+        for process in processes:
+            process.tls = tls or {}
+        cluster.start()
+        try:
+            yield processes
+        finally:
+            for process in processes:
+                process.kill()
+
+
+def join(kind: str, data_dir: Path, peer_url: str, initial_cluster: str) -> ServerProcess:
+    """Start a member that was added to a cluster, and don't wait for it. It is named after its data
+    directory."""
+    process = ServerProcess(
+        program(kind),
+        data_dir,
+        data_dir.name,
+        ("--initial-cluster-state=existing",),
+        peer_port=int(peer_url.rpartition(":")[2]),
+        initial_cluster=initial_cluster,
+    )
+    process.spawn()
+    return process
