@@ -39,7 +39,7 @@ from kvserver.storage.backend.api import NO_GRANT, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.snap import Snapshotter, StartingPoint, open_at_newest
+from kvserver.storage.snap import Snapshotter, StartingPoint, open_starting_point
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from kvserver.storage.wal import Wal, WalMetadata, decode_metadata, encode_metadata, has_segments
 from kvserver.storage.wal.errors import WAYS_OUT
@@ -230,7 +230,7 @@ def _reopen(
     log: Logger,
     segment_bytes: int,
 ) -> Recovered:
-    point = open_at_newest(fs, wal_dir, snapshotter, segment_bytes=segment_bytes, log=log)
+    point = open_starting_point(fs, wal_dir, snapshotter, segment_bytes=segment_bytes, log=log)
     metadata = decode_metadata(point.contents.metadata)
     known = _finish_founding(point, metadata.node_id, founding)
     snapshot_index = point.snapshot.index if point.snapshot else 0

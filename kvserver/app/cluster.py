@@ -19,7 +19,7 @@ from kvserver.member.runtime import Runtime
 from kvserver.membership.legacy_requests import refuse_v2_keys
 from kvserver.proto import membership_pb2
 from kvserver.rafthttp.network import PeerNetwork
-from kvserver.rafthttp.versions import VersionMonitor, Versions
+from kvserver.rafthttp.version_monitor import VersionMonitor, Versions
 
 FAST_FORWARD_PEERS_MIN = 2
 FAST_FORWARD_SECONDS_MAX = 5.0

@@ -23,7 +23,6 @@ from kvserver.errors import FatalError, RequestError
 from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, QUOTA_BYTES_DEFAULT
 from kvserver.member.applying.conf_changes import change_membership
 from kvserver.membership import Membership
-from kvserver.membership.cluster import Tables
 from kvserver.membership.codec import decode_conf_state, encode_conf_state
 from kvserver.membership.legacy_image import (
     decode_legacy_image,
@@ -31,13 +30,13 @@ from kvserver.membership.legacy_image import (
     store_legacy_membership,
 )
 from kvserver.membership.legacy_requests import apply_legacy, refuse_v2_keys
+from kvserver.membership.membership import Tables
 from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState, Snapshot
 from kvserver.raft.codec import decode_conf_change
 from kvserver.storage.backend.api import Marks
 from kvserver.storage.backend.environment import LOCK
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.backend.tables import (
     CONSISTENT_INDEX,
     KEY,
@@ -52,7 +51,7 @@ from kvserver.storage.bbolt.reader import Image, PageMap
 from kvserver.storage.bbolt.spool import ImageBuilder
 from kvserver.storage.datadir import DataDir, etcd_excluded, replacing_database, write_format
 from kvserver.storage.filesystem import FileSystem
-from kvserver.storage.snap import Snapshotter, StartingPoint, open_at_newest
+from kvserver.storage.snap import Snapshotter, StartingPoint, open_starting_point
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from kvserver.storage.wal import has_segments
 from kvserver.storage.wal.errors import WAYS_OUT
@@ -90,7 +89,8 @@ def from_etcd(
             index = int.from_bytes(_meta(image).get(CONSISTENT_INDEX, b""))
         with _open_image(fs, _source(fs, layout, point, index)) as image:
             if not limits.drops_v2_keys:
-                refuse_v2_keys(_replay(MemoryBackend(), point, INDEX_MAX, limits))
+                with closing(LmdbBackend(new, _map_bytes(0))) as scratch:  # never flushed
+                    refuse_v2_keys(_replay(scratch, point, INDEX_MAX, limits))
             with closing(LmdbBackend(new, _map_bytes(image.size_bytes))) as backend:
                 _import(image, backend, point, limits, progress)
                 _check_quota(backend, point, limits.quota_bytes)
@@ -127,7 +127,7 @@ def _conversion(
     if not has_segments(fs, layout.wal):
         raise FatalError(f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {WAYS_OUT}")
     snapshotter = Snapshotter(fs, layout.snap, log)
-    point = open_at_newest(fs, layout.wal, snapshotter, log=log)
+    point = open_starting_point(fs, layout.wal, snapshotter, log=log)
     with closing(point.wal), replacing_database(fs, layout) as new:
         try:
             yield point, new

@@ -14,7 +14,7 @@ from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.tls import DialTls, ServerTls, TlsSettings
+from kvserver.tls import ClientTls, ServerTls, TlsSettings
 from kvserver.transport import Server as Transport
 from kvserver.transport import TlsSource, address_to_listen_at, host_and_port
 
@@ -38,7 +38,7 @@ class Listeners:
         # A private authority only signs certificates for members; then the host name is sufficient,
         # as in etcd.
         name = "" if config.peer_trusted_ca_file else config.discovery_srv
-        self.dialling = DialTls(peers, log.warn, name)
+        self.peer_client = ClientTls(peers, log.warn, name)
         """How this member connects to others."""
 
     # -- listening

@@ -9,13 +9,13 @@ from kvserver.app.bootstrap import NewCluster
 from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
-from kvserver.rafthttp.tls import DialTls
+from kvserver.tls import ClientTls
 
 if TYPE_CHECKING:
     from kvserver.rafthttp.joining import Joined
 
 
-def new_cluster_from(config: Config, tls: DialTls | None) -> NewCluster:
+def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
     """What the flags say about it. Other members are only contacted after the disk has been
     checked."""
     cluster = {name: tuple(urls) for name, urls in config.initial_cluster.items()}

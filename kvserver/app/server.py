@@ -81,7 +81,7 @@ class MemberServer:
             from_etcd(self._fs, self._layout, limits, self._clock.monotonic, self._log)
         if config.quota_bytes > QUOTA_BYTES_WARN:
             self._log.warn("quota exceeds the recommended maximum", quota_bytes=config.quota_bytes)
-        founding = new_cluster_from(config, self._listeners.dialling)
+        founding = new_cluster_from(config, self._listeners.peer_client)
         recovered = recover(
             self._fs,
             self._layout.snap,
@@ -131,7 +131,7 @@ class MemberServer:
         loop = self._loop
         client = HttpClient(
             loop,
-            self._listeners.dialling,
+            self._listeners.peer_client,
             self._local_host(),
             PEER_DIAL_SECONDS_BASE + self._config.election_timeout / 1000,
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvserver.membership.cluster import Tables
+from kvserver.membership.membership import Tables
 from kvserver.proto import rpc_pb2
 
 NONE, NOSPACE, CORRUPT = 0, 1, 2

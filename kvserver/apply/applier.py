@@ -20,8 +20,8 @@ from kvserver.apply.command import Kind
 from kvserver.apply.quota import LEASE_COST_BYTES, put_cost, txn_cost
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.lease import Lessor
-from kvserver.membership.cluster import Membership
 from kvserver.membership.legacy_requests import apply_legacy
+from kvserver.membership.membership import Membership
 from kvserver.proto import internal_pb2, legacy_pb2, membership_pb2, rpc_pb2
 from kvserver.proto.plain import PlainPut, PlainTxn
 from kvserver.storage.mvcc.compaction import CompactionJob

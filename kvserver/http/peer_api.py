@@ -16,7 +16,7 @@ from kvserver.limits import PEER_APPLIED_WAIT_SECONDS
 from kvserver.member.loop import MemberLoop
 from kvserver.member.sliced_reads import Background
 from kvserver.membership.ids import format_id
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
 from kvserver.platform import failpoints
 from kvserver.platform.json_object import JsonObject
 from kvserver.proto import lease_pb2, rpc_pb2

@@ -5,8 +5,8 @@ It is stored in the backend's `members`, `members_removed` and `cluster` tables 
 applied index, so a change can't be half done.
 """
 
-from kvserver.membership.cluster import Membership
 from kvserver.membership.ids import cluster_id, member_id
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
+from kvserver.membership.membership import Membership
 
 __all__ = ["Member", "Membership", "cluster_id", "member_id"]

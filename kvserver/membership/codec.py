@@ -10,7 +10,7 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
 from kvserver.platform.json_object import UINT64, JsonObject
 
 _GO_ESCAPES = {"<": "\\u003c", ">": "\\u003e", "&": "\\u0026", "\u2028": "\\u2028"}

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from kvserver.errors import KeydeckError
-from kvserver.membership.cluster import Membership, Tables
 from kvserver.membership.codec import encode_attributes, encode_member, encode_peer_attributes
 from kvserver.membership.ids import format_id, parse_id
 from kvserver.membership.legacy_requests import KEYS_DIRECTORY
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
+from kvserver.membership.membership import Membership, Tables
 from kvserver.platform.json_object import JsonObject
 
 

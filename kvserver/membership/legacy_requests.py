@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterable
 
 from kvserver.errors import FatalError
-from kvserver.membership.cluster import Membership
 from kvserver.membership.ids import format_id
+from kvserver.membership.membership import Membership
 from kvserver.platform.json_object import JsonObject
 from kvserver.proto import legacy_pb2
 

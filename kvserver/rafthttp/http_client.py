@@ -14,8 +14,7 @@ import httptools
 from kvserver.errors import KeydeckError
 from kvserver.limits import ELECTION_SECONDS, PEER_DIAL_SECONDS_BASE, SNAPSHOT_STALL_SECONDS
 from kvserver.rafthttp.connection_pool import ConnectionPool
-from kvserver.rafthttp.tls import DialTls
-from kvserver.tls import client_context
+from kvserver.tls import ClientTls, client_context
 
 ANSWER_BYTES_MAX = 16 * 1024 * 1024
 
@@ -158,7 +157,7 @@ class HttpClient:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        tls: DialTls | None = None,
+        tls: ClientTls | None = None,
         local_host: str = "",
         dial_seconds_max: float = PEER_DIAL_SECONDS_BASE + ELECTION_SECONDS,
     ) -> None:

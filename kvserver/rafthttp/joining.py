@@ -19,8 +19,7 @@ from kvserver.membership.codec import member_of
 from kvserver.membership.ids import format_id, parse_id
 from kvserver.platform.json_object import JsonObject
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
-from kvserver.rafthttp.tls import DialTls
-from kvserver.tls import client_context
+from kvserver.tls import ClientTls, client_context
 from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 
 CLUSTER_VERSION_MIN = (3, 0)
@@ -39,7 +38,7 @@ class Joined(NamedTuple):
 
 
 def fetch_members(
-    url: str, timeout_seconds: float, tls: DialTls | None
+    url: str, timeout_seconds: float, tls: ClientTls | None
 ) -> tuple[int, tuple[Member, ...]] | None:
     """The cluster ID and the members, as the member at `url` reports them; None if it doesn't
     answer."""
@@ -55,7 +54,7 @@ def fetch_members(
 
 
 def _get(
-    url: str, path: str, timeout_seconds: float, tls: DialTls | None
+    url: str, path: str, timeout_seconds: float, tls: ClientTls | None
 ) -> tuple[Message, bytes] | None:
     """Headers and body of a successful response, or None."""
     try:
@@ -71,7 +70,7 @@ def _get(
 class _Connection(http.client.HTTPConnection):
     """To a peer URL of any scheme."""
 
-    def __init__(self, url: str, timeout_seconds: float, tls: DialTls | None) -> None:
+    def __init__(self, url: str, timeout_seconds: float, tls: ClientTls | None) -> None:
         parts = urlsplit(url)
         super().__init__(parts.netloc or "localhost", timeout=timeout_seconds)
         self._parts = parts
@@ -95,7 +94,7 @@ class _Connection(http.client.HTTPConnection):
             raise ssl.SSLError("its certificate is not one of those allowed")
 
 
-def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: DialTls | None) -> None:
+def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: ClientTls | None) -> None:
     """A lost member must not come back empty: its votes and its log are gone (§2.1)."""
     for url in others:
         found = fetch_members(url, PRESENCE_SECONDS_MAX, tls)
@@ -108,7 +107,7 @@ def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: DialTls |
 
 
 def join(
-    name: str, cluster: Mapping[str, Sequence[str]], tls: DialTls | None, learners_max: int
+    name: str, cluster: Mapping[str, Sequence[str]], tls: ClientTls | None, learners_max: int
 ) -> Joined:
     """Find this member's place in an existing cluster, and check that it fits there (§2.2)."""
     for url in (url for other, urls in cluster.items() if other != name for url in urls):
@@ -126,7 +125,7 @@ def join(
     raise FatalError(NOT_FETCHED)
 
 
-def _check_versions(others: Sequence[Member], tls: DialTls | None) -> None:
+def _check_versions(others: Sequence[Member], tls: ClientTls | None) -> None:
     """At least one member must report the cluster version, and no version may be one that this
     release can't join."""
     versions = set(filter(None, map(_cluster_version, _first_answers(others, "/version", tls))))
@@ -151,7 +150,7 @@ def _cluster_version(body: bytes) -> tuple[int, int] | None:
         return None
 
 
-def _first_answers(members: Iterable[Member], path: str, tls: DialTls | None) -> Iterator[bytes]:
+def _first_answers(members: Iterable[Member], path: str, tls: ClientTls | None) -> Iterator[bytes]:
     """The first response of each member, from any of its URLs."""
     for member in members:
         answers = (_get(url, path, JOIN_SECONDS_MAX, tls) for url in member.peer_urls)

@@ -25,11 +25,11 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.raft import Message, MessageType
 from kvserver.rafthttp.frames import EntryCache
+from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity, RefusedPeer
 from kvserver.rafthttp.peer import Peer, RaftSide
 from kvserver.rafthttp.pipeline import Pipeline
-from kvserver.rafthttp.prober import Prober
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_reader import PeerStreamReader, Urls
@@ -75,7 +75,7 @@ class PeerNetwork:
         self.client = client
         self.stats: dict[int, PeerStats] = {}
         """By member ID, without remotes."""
-        self._prober = Prober(loop, clock, self.client, self.peers, log)
+        self._health_checker = HealthChecker(loop, clock, self.client, self.peers, log)
         self._loop = loop
         self._clock = clock
         self._membership = membership
@@ -97,13 +97,13 @@ class PeerNetwork:
     # -- who there is
 
     def start(self) -> None:
-        self._prober.start()
+        self._health_checker.start()
         self._timer = self._loop.call_later(PEER_HEARTBEAT_SECONDS, self._heartbeat)
 
     def stop(self) -> None:
         self._is_stopped = True
         self._snapshots.stop()
-        self._prober.stop()
+        self._health_checker.stop()
         self.client.stop()
         if self._timer is not None:
             self._timer.cancel()

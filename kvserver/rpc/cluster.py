@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from google.protobuf.message import Message
 
 from kvserver.member.loop import MemberLoop
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.in_process import AnyCall
 from kvserver.rpc.interceptors import Interceptor, parse

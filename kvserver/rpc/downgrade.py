@@ -13,7 +13,7 @@ from kvserver.apply.command import Kind
 from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import CallbackWaiter
 from kvserver.proto import membership_pb2, rpc_pb2
-from kvserver.rafthttp.versions import previous_minor
+from kvserver.rafthttp.version_monitor import previous_minor
 from kvserver.rpc.in_process import AnyCall
 from kvserver.rpc.interceptors import Interceptor, parse
 from kvserver.transport import Method

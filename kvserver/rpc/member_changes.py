@@ -16,7 +16,7 @@ from kvserver.limits import LEADER_ASK_SECONDS, PROMOTE_ANSWER_SECONDS
 from kvserver.member.loop import MemberLoop
 from kvserver.membership import Member, Membership, member_id
 from kvserver.membership.codec import encode_conf_context
-from kvserver.membership.strict import check_add, check_promote, check_remove, is_in_sync
+from kvserver.membership.quorum_checks import check_add, check_promote, check_remove, is_in_sync
 from kvserver.platform.clock import Clock
 from kvserver.raft.types import ConfChangeType
 from kvserver.rafthttp.network import PeerNetwork, is_peer_url

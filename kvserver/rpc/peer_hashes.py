@@ -13,7 +13,7 @@ from kvserver.member.loop import MemberLoop
 from kvserver.member.maintenance.corruption import PeerHash
 from kvserver.member.sliced_reads import Background
 from kvserver.membership.ids import format_id
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.json_object import JsonObject
 from kvserver.rafthttp.network import PeerNetwork

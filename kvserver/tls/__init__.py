@@ -1,6 +1,6 @@
 """TLS of all listeners and outgoing connections (spec/config.md §5).
 
-`TlsSettings` are the settings. `ServerTls` is used by a listener, `DialTls` by connections to
+`TlsSettings` are the settings. `ServerTls` is used by a listener, `ClientTls` by connections to
 members. Both return the context for the *next* handshake: changed files are read again, and if they
 are invalid, the previous ones stay in use. After a handshake they check what OpenSSL doesn't:
 allowed names, revoked serial numbers, and for members their address.
@@ -9,8 +9,8 @@ allowed names, revoked serial numbers, and for members their address.
 `ciphers` translates suite names.
 """
 
-from kvserver.tls.dialling import DialTls
-from kvserver.tls.listening import ServerTls
+from kvserver.tls.client import ClientTls
+from kvserver.tls.server import ServerTls
 from kvserver.tls.settings import TlsError, TlsSettings, client_context
 
-__all__ = ["DialTls", "ServerTls", "TlsError", "TlsSettings", "client_context"]
+__all__ = ["ClientTls", "ServerTls", "TlsError", "TlsSettings", "client_context"]

@@ -81,7 +81,7 @@ class TlsSettings(NamedTuple):
             # that curve. TLS 1.3 ties the hash to the curve, TLS 1.2 leaves them SHA-256.
             context.maximum_version = ssl.TLSVersion.TLSv1_2
         if self.client_cert_file:
-            load_pair(self._context(ssl.PROTOCOL_TLS_CLIENT), *self.dialling_pair)
+            load_pair(self._context(ssl.PROTOCOL_TLS_CLIENT), *self.client_pair)
         if self.demands_certificates:
             context.verify_mode = ssl.CERT_REQUIRED
             self._load_authorities(context)
@@ -99,12 +99,12 @@ class TlsSettings(NamedTuple):
             context.verify_mode = ssl.CERT_NONE
         else:
             self._load_authorities(context)
-        if self.dialling_pair[0]:
-            load_pair(context, *self.dialling_pair)
+        if self.client_pair[0]:
+            load_pair(context, *self.client_pair)
         return context
 
     @property
-    def dialling_pair(self) -> tuple[str, str]:
+    def client_pair(self) -> tuple[str, str]:
         if self.client_cert_file:
             return self.client_cert_file, self.client_key_file
         return self.cert_file, self.key_file

@@ -1,7 +1,7 @@
 """Alarms (spec/maintenance.md §2)."""
 
 from kvserver.apply.alarms import CORRUPT, NONE, NOSPACE, Alarms
-from kvserver.storage.backend.memory import MemoryBackend
+from tests.support.memory_backend import MemoryBackend
 
 
 def test_activating_an_alarm_twice_has_the_same_response() -> None:

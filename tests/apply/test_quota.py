@@ -15,9 +15,9 @@ from kvserver.apply.command import Kind
 from kvserver.apply.quota import LEASE_COST_BYTES, put_cost
 from kvserver.lease import Lessor
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.mvcc.store import Store
 from tests.auth.rig import DictTables, Rig
+from tests.support.memory_backend import MemoryBackend
 
 PUT = rpc_pb2.PutRequest(key=b"key", value=b"x" * 10_000)
 TXN = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_put=PUT)])

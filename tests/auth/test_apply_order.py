@@ -16,9 +16,9 @@ from kvserver.apply.command import Kind
 from kvserver.auth import NOBODY
 from kvserver.lease import Lessor
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.mvcc.store import Store
 from tests.auth.rig import DictTables, Rig
+from tests.support.memory_backend import MemoryBackend
 
 QUOTA_BYTES = 1 << 40
 

@@ -21,9 +21,9 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.access import Access
 from kvserver.rpc.auth import AuthService
 from kvserver.rpc.interceptors import Interceptor
-from kvserver.storage.backend.memory import MemoryBackend
 from tests.auth.rig import Rig
 from tests.auth.test_access import call_of
+from tests.support.memory_backend import MemoryBackend
 
 COST = 4
 

@@ -125,4 +125,4 @@ def test_certificates_of_discovered_members_must_have_the_domain(tmp_path: Path)
     pair = {"peer_cert_file": str(cert), "peer_key_file": str(key)}
     for more, name in (({}, "example.com"), ({"peer_trusted_ca_file": str(ca)}, "")):
         flags = config(tmp_path, discovery_srv="example.com", **pair, **more)
-        assert Listeners(flags, SystemClock(), Logger((Lines(),))).dialling.server_name == name
+        assert Listeners(flags, SystemClock(), Logger((Lines(),))).peer_client.server_name == name

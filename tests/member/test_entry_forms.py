@@ -8,11 +8,11 @@ from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.member.entry_forms import EntryForms
 from kvserver.membership import Member, Membership
-from kvserver.membership.cluster import ADD_LEARNER, ADD_VOTER
+from kvserver.membership.membership import ADD_LEARNER, ADD_VOTER
 from kvserver.proto import membership_pb2, rpc_pb2
 from kvserver.raft import ConfChangeType
-from kvserver.rafthttp.versions import previous_minor
-from kvserver.storage.backend.memory import MemoryBackend
+from kvserver.rafthttp.version_monitor import previous_minor
+from tests.support.memory_backend import MemoryBackend
 
 ATTRIBUTES = membership_pb2.ClusterMemberAttrSetRequest(member_ID=1)
 VERSION = membership_pb2.ClusterVersionSetRequest(ver="3.4.0")

@@ -11,8 +11,8 @@ from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2
 from kvserver.raft import Message, MessageType
-from kvserver.storage.backend.memory import MemoryBackend
 from tests.member.rig import Parts, Recorder
+from tests.support.memory_backend import MemoryBackend
 
 LEADER = 2
 UNKNOWN = errors.TimeoutDueToLeaderFail.message

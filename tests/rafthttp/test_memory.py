@@ -11,7 +11,7 @@ import pytest
 
 from kvserver.limits import APPEND_BYTES_MAX, PEER_STREAM_BYTES_MAX
 from kvserver.membership import Member as ClusterMember
-from kvserver.membership.cluster import ADD_LEARNER
+from kvserver.membership.membership import ADD_LEARNER
 from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.http_client import request_head
 from tests.rafthttp.test_peer_port import STRANGER, Port

@@ -13,8 +13,8 @@ from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.frames import EntryCache, MessageReader, MessageWriter
 from kvserver.rafthttp.network import is_peer_url, without_stale_acknowledgements
 from kvserver.rafthttp.stream_writer import CHUNK_BYTES_MAX, PeerStreamWriter
-from kvserver.rafthttp.versions import is_downgraded, next_version
-from kvserver.storage.backend.memory import MemoryBackend
+from kvserver.rafthttp.version_monitor import is_downgraded, next_version
+from tests.support.memory_backend import MemoryBackend
 
 
 def heartbeat(term: int) -> Message:

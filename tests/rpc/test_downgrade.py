@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2
-from kvserver.rafthttp import versions
+from kvserver.rafthttp import version_monitor
 from tests.support.in_process import Member, running
 
 VALIDATE = rpc_pb2.DowngradeRequest.VALIDATE
@@ -18,7 +18,7 @@ CANCEL = rpc_pb2.DowngradeRequest.CANCEL
 
 @pytest.fixture(autouse=True)
 def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(versions, "VERSION_POLL_SECONDS", 0.02)
+    monkeypatch.setattr(version_monitor, "VERSION_POLL_SECONDS", 0.02)
 
 
 async def downgrade(member: Member, action: int, version: str = "") -> str:
@@ -95,7 +95,9 @@ async def test_downgrade_ends_automatically(
     async with running(tmp_path, downgrade_check_time=0.02) as member:
         await downgrade(member, ENABLE, "3.6")
         await version_becomes(member, "3.6.0")
-        monkeypatch.setattr(versions, "SERVER_VERSION", "3.6.9")  # as if it had been replaced
+        monkeypatch.setattr(
+            version_monitor, "SERVER_VERSION", "3.6.9"
+        )  # as if replaced
         async with asyncio.timeout(60):
             while (await downgrade_info(member))[0]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.tls import DialTls, ServerTls, TlsError
+from kvserver.tls import ClientTls, ServerTls, TlsError
 from kvserver.tls.certificates import is_for, presented_serials, revoked_serials, serial_text
 from kvserver.tls.origin import check_origin
 from kvserver.transport import TlsRefused
@@ -83,8 +83,8 @@ def test_allowed_names_hold_for_whom_is_dialled(files: Files) -> None:
         ({"allowed_hostnames": ("127.0.0.1",)}, True),
         ({"allowed_hostnames": ("elsewhere",)}, False),
     ):
-        dialling = DialTls(files.settings(**trusted, **more), Warnings([]))
-        assert dialling.is_allowed(theirs) is is_allowed
+        client_tls = ClientTls(files.settings(**trusted, **more), Warnings([]))
+        assert client_tls.is_allowed(theirs) is is_allowed
 
 
 @pytest.mark.parametrize(

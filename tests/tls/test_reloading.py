@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from kvserver.tls import DialTls, ServerTls, TlsError, TlsSettings
+from kvserver.tls import ClientTls, ServerTls, TlsError, TlsSettings
 from tests.tls.handshakes import Files, Warnings, admitted, shake
 
 
@@ -73,7 +73,7 @@ def test_certificate_for_outgoing_connections_is_reloaded(files: Files) -> None:
     server = ServerTls(files.settings(trusted_ca_file=str(files.ca)), Warnings([]))
     member = files.authority.issue("member")
     cert, key = member.write(files.directory, "member")
-    dialling = DialTls(
+    client_tls = ClientTls(
         files.settings(
             client_cert_file=str(cert), client_key_file=str(key), trusted_ca_file=str(files.ca)
         ),
@@ -81,7 +81,7 @@ def test_certificate_for_outgoing_connections_is_reloaded(files: Files) -> None:
     )
 
     def name_seen() -> str:
-        ours, _ = shake(server.context(), dialling.context())
+        ours, _ = shake(server.context(), client_tls.context())
         subject = (ours.getpeercert() or {})["subject"]
         return str(dict(pair for relative in subject for pair in relative)["commonName"])
 
@@ -121,6 +121,6 @@ def test_cas_of_the_machine_are_read_for_the_first_connection(
 ) -> None:
     loaded: list[object] = []
     monkeypatch.setattr("ssl.SSLContext.load_default_certs", lambda context: loaded.append(context))
-    dialling = DialTls(TlsSettings(), print)
+    client_tls = ClientTls(TlsSettings(), print)
     assert not loaded
-    assert [dialling.context()] == loaded
+    assert [client_tls.context()] == loaded

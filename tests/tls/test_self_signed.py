@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvserver.platform.clock import utc
-from kvserver.tls import DialTls, ServerTls, TlsError, TlsSettings
+from kvserver.tls import ClientTls, ServerTls, TlsError, TlsSettings
 from kvserver.tls.self_signed import self_signed_pair
 from tests.tls.handshakes import Warnings, shake
 
@@ -74,5 +74,5 @@ def test_self_signed_members_do_not_verify_each_other(tmp_path: Path) -> None:
     server, client = sides
     shake(
         ServerTls(server, Warnings([])).context(),
-        DialTls(client, Warnings([])).context(),
+        ClientTls(client, Warnings([])).context(),
     )

@@ -6,9 +6,9 @@ import pytest
 
 from kvserver.lease import Lessor
 from kvserver.proto import kv_pb2, rpc_pb2
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.mvcc.store import Store
 from kvserver.watch import WatchHub
+from tests.support.memory_backend import MemoryBackend
 from tests.watch.fakes import FakeSink, encode_header
 
 

@@ -11,7 +11,7 @@ from kvserver.observability.metrics import Family, Registry, Samples, Value
 from kvserver.rafthttp.stats import SNAPSHOT_BUCKETS, PeerStats, SnapshotStats
 
 if TYPE_CHECKING:
-    from kvserver.membership.cluster import Membership
+    from kvserver.membership.membership import Membership
     from kvserver.rafthttp.network import PeerNetwork
 
 Kind = Literal["counter", "gauge", "histogram"]

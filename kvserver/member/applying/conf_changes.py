@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from kvserver import errors
 from kvserver.errors import FatalError
-from kvserver.membership.cluster import REMOVE, Membership
 from kvserver.membership.codec import decode_conf_context
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
+from kvserver.membership.membership import REMOVE, Membership
 from kvserver.raft import ConfChange, ConfState, Entry, RawNode
 from kvserver.raft.codec import decode_conf_change
 from kvserver.raft.errors import MalformedMessage

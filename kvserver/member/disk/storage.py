@@ -26,9 +26,9 @@ from kvserver.limits import (
 from kvserver.member.disk.interfaces import Disk
 from kvserver.member.disk.read_ahead import ReadAhead
 from kvserver.member.runtime import Runtime
-from kvserver.membership.cluster import Membership
 from kvserver.membership.codec import encode_conf_state
 from kvserver.membership.legacy_image import encode_legacy_image
+from kvserver.membership.membership import Membership
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.platform import failpoints
 from kvserver.raft import ConfState, Entry, HardState, MemoryStorage, RawNode, Snapshot

@@ -6,7 +6,6 @@ that order, so the event loop never waits for a disk.
 
     api.py           the interface: `Backend`, its jobs and values
     lmdb.py          `LmdbBackend`; environment.py opens its file
-    memory.py        `MemoryBackend` for tests, which loses exactly what a crash would lose
     tables.py        the tables of the file
     write_buffer.py  changes since the last flush
     flush.py         writes one buffer; partial_flush.py keeps several transactions atomic

@@ -1,5 +1,5 @@
 """The interface of the backend for the rest of the server. There is no I/O in this module.
-`LmdbBackend` and `MemoryBackend` implement the interface, and the same tests run against both.
+`LmdbBackend` implements it; tests and the simulator have a second implementation in memory.
 
 Threads: the loop owns a `Backend` and calls every method of it. Only `Job.run` runs in the flush
 thread, and it touches only what the job carries. A job goes: `begin_…` (loop) -> `run` (flush

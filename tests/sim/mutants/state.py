@@ -10,7 +10,6 @@ from kvserver.member.applying.snapshot_installer import SnapshotInstaller
 from kvserver.member.loop import MemberLoop
 from kvserver.member.periodic_tasks import PeriodicTasks
 from kvserver.member.proposals import ProposalQueue
-from kvserver.storage.backend import memory
 from kvserver.storage.backend.api import Job
 from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
@@ -18,6 +17,7 @@ from kvserver.watch import messages
 from kvserver.watch.stream import WatchStream
 from tests.sim import schedules
 from tests.sim.mutants.plant import Mutant, by_name
+from tests.support.memory_backend import MemoryBackend
 from tests.support.sim.machine import Settings
 
 
@@ -87,16 +87,16 @@ def sends_progress_before_earlier_events(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def flushes_the_applied_index_without_its_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A flush contains an applied index but not the newest change before it."""
-    begin_flush = memory.MemoryBackend.begin_flush
+    begin_flush = MemoryBackend.begin_flush
 
-    def begin(self: memory.MemoryBackend) -> Job | None:
+    def begin(self: MemoryBackend) -> Job | None:
         late = self._changes[-1:] if self._job is None else []
         self._changes = self._changes[: len(self._changes) - len(late)]
         job = begin_flush(self)
         self._changes = late + self._changes
         return job
 
-    monkeypatch.setattr(memory.MemoryBackend, "begin_flush", begin)
+    monkeypatch.setattr(MemoryBackend, "begin_flush", begin)
 
 
 def ignores_leases_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:

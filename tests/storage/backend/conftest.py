@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.storage.backend.api import NO_GRANT, Backend
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.backend.memory import MemoryBackend
+from tests.support.memory_backend import MemoryBackend
 
 MAP_SIZE_BYTES = 64 * 1024 * 1024
 

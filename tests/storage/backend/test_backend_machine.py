@@ -23,9 +23,9 @@ from hypothesis.stateful import (
 from kvserver.storage.backend import flush
 from kvserver.storage.backend.api import NO_GRANT, Backend, Job, Snapshot
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.backend.tables import SMALL_TABLES
 from tests.storage.backend.conftest import MAP_SIZE_BYTES, revision_key
+from tests.support.memory_backend import MemoryBackend
 
 small_tables = st.sampled_from(["lease", "alarm", "authUsers", "meta"])
 small_keys = st.sampled_from([b"a", b"b", b"scheduledCompactRev", b"\0\0\0\0\0\0\0\1"])

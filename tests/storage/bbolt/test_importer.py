@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from kvserver.proto import kv_pb2
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.backend.tables import MEMBERS, MEMBERS_REMOVED
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.tools.kvutl.main import run
 from tests.storage.bbolt.images import opened, revision, store_image
+from tests.support.memory_backend import MemoryBackend
 
 
 @pytest.mark.parametrize(

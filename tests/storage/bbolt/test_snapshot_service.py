@@ -17,10 +17,10 @@ from kvserver.limits import SNAPSHOT_STREAMS_MAX
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from kvserver.rpc.interceptors import Interceptor
 from kvserver.rpc.snapshot import SnapshotMessages, SnapshotService
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.bbolt.spool import ClosableView
 from tests.storage.bbolt.images import contents, revision
 from tests.support.fake_member import FakeMember, serving, until
+from tests.support.memory_backend import MemoryBackend
 
 Stub = rpc_pb2_grpc.MaintenanceStub
 

@@ -7,10 +7,10 @@ from typing import Any
 
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import NO_GRANT
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.hash import KVHash
 from kvserver.storage.mvcc.store import Store
+from tests.support.memory_backend import MemoryBackend
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 

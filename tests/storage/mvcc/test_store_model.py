@@ -14,7 +14,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from kvserver.errors import DuplicateKey, RequestError
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.memory import MemoryBackend
 from kvserver.storage.mvcc import (
     compaction,
     index,
@@ -30,6 +29,7 @@ from kvserver.storage.mvcc.range import RangeCursor
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn_check import check_txn
 from tests.storage.mvcc.rig import Compare, Delete, Leases, Put, Range, finish, flush, txn
+from tests.support.memory_backend import MemoryBackend
 from tests.support.model import Model
 
 LEASES = (5, 7)

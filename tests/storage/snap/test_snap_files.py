@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.raft.types import ConfState, HardState, Snapshot
-from kvserver.storage.snap import SnapshotFile, Snapshotter, open_at_newest, snapshot_db_name
+from kvserver.storage.snap import SnapshotFile, Snapshotter, open_starting_point, snapshot_db_name
 from kvserver.storage.snap.snapshotter import decode_file, encode_file
 from kvserver.storage.wal import WalCorrupt
 from tests.storage.wal.logs_for_tests import DIRECTORY, SEGMENT_BYTES, create, disk, entries, entry
@@ -125,7 +125,7 @@ def test_databases_that_were_swapped_in_are_released() -> None:
 
 def start(fs: SimFs, files: Snapshotter) -> tuple[int, int]:
     """(index of the snapshot, number of entries after it) of a restart."""
-    point = open_at_newest(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES)
+    point = open_starting_point(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES)
     point.wal.close()
     return (point.snapshot.index if point.snapshot else 0), len(point.contents.entries)
 
@@ -155,7 +155,7 @@ def test_snapshot_without_a_log_record_is_ignored() -> None:
 
 def test_uncommitted_snapshot_is_ignored() -> None:
     fs, files = log_with_snapshots(10, last=25)
-    wal = open_at_newest(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES).wal
+    wal = open_starting_point(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES).wal
     files.save(snapshot(40))
     wal.save_snapshot(40, 1, CONF)
     wal.close()

@@ -17,7 +17,7 @@ import pytest
 from kvserver.raft.codec import encode_hard_state
 from kvserver.raft.types import EntryType
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.storage.snap import Snapshotter, open_at_newest
+from kvserver.storage.snap import Snapshotter, open_starting_point
 from kvserver.storage.wal import Wal, decode_metadata
 from kvserver.storage.wal.frame import RecordType, encode_entries, encode_record
 from kvserver.storage.wal.payload import (
@@ -125,7 +125,7 @@ def test_log_of_etcd_is_opened_at_its_newest_snapshot(etcd: ServerProcess) -> No
     put(etcd, 1, KEYS)
     etcd.terminate()
     snapshotter = Snapshotter(FS, str(etcd.data_dir / "member" / "snap"))
-    start = open_at_newest(FS, str(wal_dir(etcd)), snapshotter)
+    start = open_starting_point(FS, str(wal_dir(etcd)), snapshotter)
     start.wal.close()
     assert start.snapshot is not None
     assert start.snapshot.index == snapshotter.files()[0].index

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
-from kvserver.storage.snap import Snapshotter, open_at_newest
+from kvserver.storage.snap import Snapshotter, open_starting_point
 from kvserver.storage.wal import Wal, WalError, WalWriteFailed, has_segments, purge_segments
 from tests.storage.wal.logs_for_tests import (
     DIRECTORY,
@@ -82,7 +82,7 @@ def recovered(fs: SimFs, done: Acknowledged) -> Wal | None:
     if not has_segments(fs, DIRECTORY):
         assert not done.is_created, "the log is gone"
         return None
-    start = open_at_newest(fs, DIRECTORY, Snapshotter(fs, SNAP), segment_bytes=SEGMENT_BYTES)
+    start = open_starting_point(fs, DIRECTORY, Snapshotter(fs, SNAP), segment_bytes=SEGMENT_BYTES)
     base = start.snapshot.index if start.snapshot else 0
     assert base >= done.snapshot
     found = start.contents.entries
@@ -115,7 +115,7 @@ def go_on(fs: SimFs, wal: Wal) -> None:
     for each in more:
         wal.save(HardState(9, 11, each.index - 1), [each])
     wal.close()
-    start = open_at_newest(fs, DIRECTORY, Snapshotter(fs, SNAP), segment_bytes=SEGMENT_BYTES)
+    start = open_starting_point(fs, DIRECTORY, Snapshotter(fs, SNAP), segment_bytes=SEGMENT_BYTES)
     assert start.contents.entries[-len(more) :] == more
     start.wal.close()
 

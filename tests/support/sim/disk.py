@@ -12,8 +12,8 @@ from typing import Any
 
 from kvserver.errors import FatalError
 from kvserver.storage.backend.api import NO_GRANT, Job
-from kvserver.storage.backend.memory import Contents, MemoryBackend
 from kvserver.storage.snap.snapshotter import snapshot_db_name
+from tests.support.memory_backend import Contents, MemoryBackend
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.world import Death, Violation
 from tests.support.sim_fs import Crash, SimFs

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import VERSION_POLL_SECONDS
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
 from kvserver.platform.json_object import JsonObject
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.version import SERVER_VERSION, minor_version

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvserver.observability.logs import Level, Logger, seconds_of, timestamp
+from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import Answer, PeerUnreachable
-from kvserver.rafthttp.prober import Prober
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_reader import Urls
 from tests.support.in_process import Lines
@@ -69,7 +69,7 @@ async def test_probe_results_are_counted_and_logged(
     client = Client(clock)
     client.ahead_seconds = ahead_seconds
     logger = Logger((log,), Level.DEBUG)
-    prober = Prober(
+    prober = HealthChecker(
         asyncio.get_running_loop(),
         clock,  # type: ignore[arg-type]
         client,  # type: ignore[arg-type]

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from kvserver import errors
-from kvserver.membership.cluster import ADD_LEARNER, ADD_VOTER, REMOVE, UPDATE, Membership
 from kvserver.membership.codec import decode_conf_context, encode_conf_context
 from kvserver.membership.legacy_image import encode_legacy_image
-from kvserver.membership.types import Member
-from kvserver.storage.backend.memory import MemoryBackend
+from kvserver.membership.member import Member
+from kvserver.membership.membership import ADD_LEARNER, ADD_VOTER, REMOVE, UPDATE, Membership
+from tests.support.memory_backend import MemoryBackend
 
 A = Member(0xA, ("http://a:2380",), "a", ("http://a:2379",))
 B = Member(0xB, ("http://b:2380",))

@@ -26,7 +26,7 @@ class Probed(Protocol):
     stats: PeerStats
 
 
-class Prober:
+class HealthChecker:
     """Asks every peer for the time, every few seconds."""
 
     def __init__(

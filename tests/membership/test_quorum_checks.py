@@ -6,7 +6,7 @@ import pytest
 
 from kvserver import errors
 from kvserver.membership import Member
-from kvserver.membership.strict import check_add, check_promote, check_remove, is_in_sync
+from kvserver.membership.quorum_checks import check_add, check_promote, check_remove, is_in_sync
 
 
 def voters(count: int, unstarted: int = 0) -> list[Member]:

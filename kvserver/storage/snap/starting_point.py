@@ -26,7 +26,7 @@ class StartingPoint(NamedTuple):
     snapshot: Snapshot | None
 
 
-def open_at_newest(
+def open_starting_point(
     fs: FileSystem,
     wal_directory: str,
     snapshotter: Snapshotter,

@@ -14,7 +14,7 @@ from typing import Protocol
 from kvserver import errors
 from kvserver.membership.codec import decode_downgrade, decode_member, encode_member
 from kvserver.membership.ids import format_id
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
 from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 
 ADD_VOTER, REMOVE, UPDATE, ADD_LEARNER = range(4)

@@ -9,7 +9,7 @@ from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
 
 
-class DialTls:
+class ClientTls:
     """Provides the context of the next connection, and checks the connection after the handshake.
     Owner: the event loop."""
 
@@ -27,7 +27,7 @@ class DialTls:
 
     def context(self) -> ssl.SSLContext:
         if self._context is None:
-            files = (*self._settings.dialling_pair, self._settings.trusted_ca_file)
+            files = (*self._settings.client_pair, self._settings.trusted_ca_file)
             self._context = Reloading(files, self._settings.client_context, self._warn)
         return self._context.value()
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Set
 
 from kvserver import errors
-from kvserver.membership.types import Member
+from kvserver.membership.member import Member
 
 LEARNER_IS_IN_SYNC_RATIO = 0.9
 """Share of the leader's log that a learner must have before it may be promoted (§3.4)."""
