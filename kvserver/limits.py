@@ -188,7 +188,7 @@ IMAGE_PAGE_RUN_BYTES_MAX: Final = 1024**3
 """Size limit of one page with its overflow pages when an image is read. It is far above any value,
 and bounds the memory for a damaged file."""
 
-# Requests (apply/decoding.py)
+# Requests (wire/decoding.py)
 TXN_DEPTH_MAX: Final = 200
 """Levels of a client's transaction, however high `--max-txn-ops` is; its default allows 129.
 Entries of other members have no such limit."""

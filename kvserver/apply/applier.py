@@ -23,9 +23,9 @@ from kvserver.lease import Lessor
 from kvserver.membership.legacy_requests import apply_legacy
 from kvserver.membership.membership import Membership
 from kvserver.proto import internal_pb2, legacy_pb2, membership_pb2, rpc_pb2
-from kvserver.proto.plain import PlainPut, PlainTxn
 from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.store import Store
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 Result = tuple[int, bytes]
 

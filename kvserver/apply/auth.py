@@ -18,7 +18,7 @@ from kvserver.apply.command import Kind
 from kvserver.auth import AuthStore, Checker, Identity
 from kvserver.auth.passwords import PasswordTooLong
 from kvserver.proto import internal_pb2, rpc_pb2
-from kvserver.storage.mvcc.kv_codec import length_delimited
+from kvserver.wire.key_value import length_delimited
 
 ADMIN_KINDS: Final = frozenset(
     {

@@ -13,12 +13,12 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from kvserver.apply.decoding import decode_trusted
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.errors import FatalError, PermissionDenied
-from kvserver.platform.varint import VARINT_BYTES_MAX, low_bits, varint
 from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
-from kvserver.proto.plain import PlainPut, PlainTxn, extent, plain_put, plain_txn
+from kvserver.wire.decoding import decode_trusted
+from kvserver.wire.plain_requests import PlainPut, PlainTxn, extent, plain_put, plain_txn
+from kvserver.wire.varint import VARINT_BYTES_MAX, low_bits, varint
 
 
 class Kind(IntEnum):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvserver.limits import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainPut, PlainTxn
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 __all__ = ["LEASE_COST_BYTES", "put_cost", "txn_cost"]
 

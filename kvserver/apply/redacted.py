@@ -11,7 +11,7 @@ from google.protobuf import text_format
 from google.protobuf.message import Message
 
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainPut, PlainTxn
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 TEXT_CHARACTERS_MAX = 2000
 """Length of one request's text; a transaction may have a hundred keys of a kilobyte."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainPut, PlainTxn
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 READ, WRITE = False, True
 Demand = tuple[bool, bytes, bytes]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvserver.kubernetes.errors import ObjectError
-from kvserver.platform.varint import varint
+from kvserver.wire.varint import varint
 
 VARINT: Final = 0
 FIXED64: Final = 1

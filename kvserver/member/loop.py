@@ -28,7 +28,6 @@ from kvserver.member.consensus.slow_disk_transfer import SlowDiskTransfer
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.failpoint_delay import FailpointDelay
-from kvserver.member.header import HeaderBytes
 from kvserver.member.inline_append import InlineAppendPolicy
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
@@ -55,6 +54,7 @@ from kvserver.raft.status import Status
 from kvserver.raft.types import HardState, Snapshot
 from kvserver.transport.traffic import Traffic
 from kvserver.watch import WatchHub
+from kvserver.wire.response_header import ResponseHeaderEncoder
 
 Plan = Callable[[Ready], Iterable[Step]]
 """`plan_ready`, or that of the simulator, which may end the member between any two steps."""
@@ -92,7 +92,7 @@ class MemberLoop:
         self.lessor = state.lessor
         self.alarms = state.alarms
         self.membership = state.membership
-        self.header = HeaderBytes(network.identity.cluster_id, node.id)
+        self.header = ResponseHeaderEncoder(network.identity.cluster_id, node.id)
         self.header.set_term(node.term)
         self.watch_times = WatchTimes(runtime.clock.monotonic)
         self.hub = WatchHub(

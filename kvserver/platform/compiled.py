@@ -28,16 +28,15 @@ SHARED_LIBRARY = "keydeck__mypyc"
 """Contains the code of all modules, which are only entry points to it."""
 
 MODULES = {
-    "apply": "alarms applier auth command decoding quota",
+    "apply": "alarms applier auth command quota",
     "lease": "deadlines lease lessor",
-    "member": "header inline_append loop proposals reads runtime",
+    "member": "inline_append loop proposals reads runtime",
     "member/applying": "apply_loop apply_times",
     "member/consensus": "commit_broadcaster raft_messages",
     "member/disk": "storage wal_thread",
     "membership": "ids",
     "observability": "histogram request_times",
-    "platform": "clock failpoints varint",
-    "proto": "plain",
+    "platform": "clock failpoints",
     "raft": """
         candidate codec commits confchange config election follower inflights invariants
         leader log plan progress quorum rawnode read_only ready reconfigure replication
@@ -48,10 +47,10 @@ MODULES = {
     "storage": "author_log",
     "storage/backend": "flush lmdb write_buffer",
     "storage/mvcc": """
-        compaction compare event index key_history key_tree kv_codec long_delete range
+        compaction compare event index key_history key_tree long_delete range
         range_slices restore revision store txn txn_check
     """,
-    "storage/wal": "encoder frame payload wal writer",
+    "storage/wal": "encoder payload wal writer",
     "transport": """
         call connection control control_frame_limiter counters deadlines endpoint frames
         grpc grpc_stream handler_turns head header_blocks hpack_cache http2_exchange
@@ -59,7 +58,11 @@ MODULES = {
         stream stream_layer timed_call traffic turns
     """,
     "watch": """
-        encoded held_output hub long_revision messages ranges slice stream synced unsynced watcher
+        encoded held_output history_batch hub interval_tree long_revision stream synced_watchers
+        unsynced_watchers watcher
+    """,
+    "wire": """
+        decoding key_value plain_requests response_header varint wal_frame watch_response
     """,
 }
 """Names of the modules to compile, by package. Exceptions are not defined in them: a compiled class

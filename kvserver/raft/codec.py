@@ -19,7 +19,6 @@ from typing import Final, TypeVar
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as ProtobufMessage
 
-from kvserver.platform.varint import varint
 from kvserver.proto import raft_pb2
 from kvserver.raft.confchange import restore
 from kvserver.raft.errors import InvariantViolation, MalformedMessage
@@ -37,6 +36,7 @@ from kvserver.raft.types import (
     MessageType,
     Snapshot,
 )
+from kvserver.wire.varint import varint
 
 # -- numbers
 

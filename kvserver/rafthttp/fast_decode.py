@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvserver.platform.varint import varint
 from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.raft.codec import decode_entry, decode_message
+from kvserver.wire.varint import varint
 
 _LOW: Final = [bytes((low | 128,)) for low in range(128)]
 """The first byte of an index above 127."""

@@ -15,7 +15,15 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from kvserver import errors
-from kvserver.auth import NOBODY, RULES, AuthStore, Checker, Identity, Rule, TokenAhead
+from kvserver.auth import (
+    METHOD_ACCESS,
+    NOBODY,
+    AuthStore,
+    Checker,
+    Identity,
+    MethodAccess,
+    TokenAhead,
+)
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
@@ -25,7 +33,7 @@ from kvserver.transport import Method
 BEARER: Final = "Bearer "
 UNKNOWN_CALLER_BYTES_MAX: Final = 64 * 1024
 """A longer request is not even parsed for a caller without a name while auth is enabled."""
-ASKED_LATER: Final = frozenset({Rule.REQUEST, Rule.APPLY, Rule.INNER})
+ASKED_LATER: Final = frozenset({MethodAccess.REQUEST, MethodAccess.APPLY, MethodAccess.INNER})
 """Rules that ask nothing before the handler."""
 GATEWAY_REFUSAL: Final = (
     "CommonName of client sending a request against gateway will be ignored and not used as "
@@ -106,7 +114,7 @@ class Access:
 
     def require_rules(self, methods: Iterable[Method]) -> None:
         """Default deny: a method without a declared rule cannot be registered."""
-        missing = [method.path for method in methods if method.path not in RULES]
+        missing = [method.path for method in methods if method.path not in METHOD_ACCESS]
         if missing:
             raise errors.FatalError(f"methods without an auth rule: {', '.join(missing)}")
 
@@ -116,12 +124,12 @@ class Access:
         method = call.method
         if method is None:
             return
-        rule = RULES.get(method.path)
+        rule = METHOD_ACCESS.get(method.path)
         if rule in ASKED_LATER:  # hot
             return
-        if rule is Rule.USER:
+        if rule is MethodAccess.USER:
             self.checker.permit_user(self.identity(call))
-        elif rule is Rule.ADMIN:
+        elif rule is MethodAccess.ADMIN:
             self.checker.permit_admin(self.identity(call))
         elif rule is None:
             raise errors.PermissionDenied

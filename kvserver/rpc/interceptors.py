@@ -9,11 +9,11 @@ from typing import Any, Final, Protocol, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
-from kvserver.apply.decoding import decode_request
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.rpc.access import Access
 from kvserver.rpc.in_process import AnyCall, AnyStream
 from kvserver.transport import Call
+from kvserver.wire.decoding import decode_request
 
 UnaryHandler = Callable[[AnyCall, bytes], Any]
 """Returns the response, a coroutine of it, or None if it answers the call later."""

@@ -21,7 +21,6 @@ from kvserver.member.reads import answer_late
 from kvserver.member.sliced_reads import Background
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainTxn, plain_get, plain_put, plain_txn
 from kvserver.rpc.access import Access
 from kvserver.rpc.in_process import AnyCall, AnyStream
 from kvserver.rpc.interceptors import Interceptor, UnaryHandler, parse
@@ -39,6 +38,7 @@ from kvserver.storage.mvcc.txn_check import (
 from kvserver.transport import Method
 from kvserver.transport.call import reply_or_join
 from kvserver.transport.turns import Turns
+from kvserver.wire.plain_requests import PlainTxn, plain_get, plain_put, plain_txn
 
 PREFIX: Final = "/etcdserverpb.KV/"
 

@@ -19,14 +19,14 @@ from kvserver.limits import LEASE_COST_BYTES
 from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import ProposalQueue
 from kvserver.platform import failpoints
-from kvserver.platform.varint import varint
 from kvserver.proto import internal_pb2, rpc_pb2
-from kvserver.proto.plain import plain_keep_alive
 from kvserver.rpc.in_process import AnyCall, AnyStream
 from kvserver.rpc.interceptors import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.transport import Method, Stream
+from kvserver.wire.plain_requests import plain_keep_alive
+from kvserver.wire.varint import varint
 
 PREFIX: Final = "/etcdserverpb.Lease/"
 APPLIED_WAIT_SECONDS_MAX: Final = 1.0

@@ -28,7 +28,6 @@ from kvserver.limits import SLICE_SECONDS_MAX
 from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import Proposal
 from kvserver.observability.logs import Logger
-from kvserver.proto.plain import PlainPut, PlainTxn
 from kvserver.rpc.in_process import AnyCall, CleanUpCall
 from kvserver.rpc.rule_limits import (
     PUT,
@@ -42,7 +41,8 @@ from kvserver.rpc.rule_limits import (
     branches_of,
     shown,
 )
-from kvserver.storage.mvcc.kv_codec import decode_kv
+from kvserver.wire.key_value import decode_kv
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 if TYPE_CHECKING:
     from kvserver.rules.checker import RuleChecker

@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
-from kvserver.apply.decoding import decode_request
 from kvserver.apply.redacted import redacted
 from kvserver.observability.logs import Logger, timestamp
 from kvserver.platform.clock import Clock
 from kvserver.proto import rpc_pb2
 from kvserver.transport.slow_calls import CompletedCall, SlowCall
+from kvserver.wire.decoding import decode_request
 
 M = TypeVar("M", bound=Message)
 UNKNOWN = -1

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from kvserver import errors
 from kvserver.auth.required_permissions import LeaseKeys
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainPut, PlainTxn
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.range import interval_end
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 if TYPE_CHECKING:
     from kvserver.rules.rule import Rule

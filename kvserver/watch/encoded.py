@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from kvserver.platform import failpoints
-from kvserver.watch.messages import Event, event_entry, fragments
 from kvserver.watch.watcher import NO_DELETE, NO_PUT, PREV_KV, Sink, Watcher
+from kvserver.wire.watch_response import Event, event_entry, fragments
 
 BEFORE_SEND: Final = "beforeSendWatchResponse"
 BODIES_MAX: Final = 16

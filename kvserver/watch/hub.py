@@ -19,15 +19,15 @@ from typing import Final
 
 from kvserver.errors import FatalError
 from kvserver.limits import GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX
-from kvserver.watch import messages
 from kvserver.watch.encoded import EncodedEvents, History, deliver, is_filtered, prev_kv_of
 from kvserver.watch.held_output import Reservation
 from kvserver.watch.long_revision import LongRevision
-from kvserver.watch.messages import Event, event_entry
 from kvserver.watch.stream import Authorize, ResumeLater, WatchStream, allow_all, no_delay
-from kvserver.watch.synced import LiveIndex
-from kvserver.watch.unsynced import READ_WORK, SERVE_WORK, STEP_WORK_MAX, CatchUp
+from kvserver.watch.synced_watchers import SyncedWatchers
+from kvserver.watch.unsynced_watchers import READ_WORK, SERVE_WORK, STEP_WORK_MAX, UnsyncedWatchers
 from kvserver.watch.watcher import NO_DELETE, PREV_KV, NoTimer, Phase, Sink, Timer, Watcher
+from kvserver.wire import watch_response
+from kvserver.wire.watch_response import Event, event_entry
 
 EXTRA_STEPS_MAX: Final = 10
 """How much longer a step may be under heavy writes."""
@@ -64,8 +64,8 @@ class WatchHub:
         self._history = history
         self._header = header
         self._fragment_bytes = fragment_bytes
-        self._live = LiveIndex()
-        self._catch_up = CatchUp(history, fragment_bytes, self._served)
+        self._live = SyncedWatchers()
+        self._catch_up = UnsyncedWatchers(history, fragment_bytes, self._served)
         self._future: list[tuple[int, int, Watcher]] = []
         self._sequence = 0
         self._lagging = 0
@@ -285,14 +285,14 @@ class WatchHub:
         """D3. The id stays taken until the client cancels it (W10)."""
         self._enter(watcher, Phase.CANCELED)
         compact_revision = self._history.compact_revision
-        watcher.sink.send(messages.compacted(self._header(0), watcher.id, compact_revision))
+        watcher.sink.send(watch_response.compacted(self._header(0), watcher.id, compact_revision))
 
     def _fail(self, watchers: Iterable[Watcher]) -> None:
         """Cancel watchers whose events can't be read. Their ids stay taken, as in W10."""
         for watcher in watchers:
             if watcher.phase is not Phase.CANCELED:
                 self.stop(watcher)
-                watcher.sink.send(messages.failed(self._header(0), watcher.id))
+                watcher.sink.send(watch_response.failed(self._header(0), watcher.id))
 
     # -- details of notify and step
 

@@ -1,18 +1,18 @@
-"""A revision with too many events for a `Slice`: it is read and encoded in steps."""
+"""A revision with too many events for a `HistoryBatch`: it is read and encoded in steps."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from kvserver.watch.encoded import CachedResponse, EncodedEvents, History
-from kvserver.watch.synced import LiveIndex
+from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.watcher import Watcher
 
 STEP_EVENTS = 100  # not Final: the simulator changes it
 
 
 class LongRevision:
-    """Its responses for the given watchers. Used like a `Slice`."""
+    """Its responses for the given watchers. Used like a `HistoryBatch`."""
 
     def __init__(
         self, history: History, revision: int, watchers: Iterable[Watcher], fragment_bytes: int
@@ -25,7 +25,7 @@ class LongRevision:
         self._next_sub = 0
         self._joined_bytes_max = fragment_bytes // 16
         """A fragment can't end within joined entries."""
-        self._watchers = LiveIndex()
+        self._watchers = SyncedWatchers()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
         """By the interval and kind of watchers."""
         for watcher in self.watchers:

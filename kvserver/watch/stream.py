@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 from kvserver.errors import Compacted
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
-from kvserver.watch import messages
 from kvserver.watch.held_output import HeldOutput
 from kvserver.watch.watcher import NO_DELETE, NO_PUT, NUL, PREV_KV, Phase, Sink, Watcher
+from kvserver.wire import watch_response
 
 if TYPE_CHECKING:
     from kvserver.watch.hub import WatchHub
@@ -125,7 +125,7 @@ class WatchStream:
             if had_events or watcher.phase is not Phase.LIVE or not self.sink.writable:
                 continue
             header = header or self._hub.header(self._hub.revision)
-            self.sink.send(messages.progress(header, watcher.id))
+            self.sink.send(watch_response.progress(header, watcher.id))
 
     def close(self) -> None:
         """The stream has ended, and with it all its watchers (W14)."""
@@ -141,7 +141,7 @@ class WatchStream:
         end = request.range_end
         reason = self._refusal(request, key, end)
         if reason is not None:
-            self.sink.send(messages.refused(hub.header(hub.revision), reason))
+            self.sink.send(watch_response.refused(hub.header(hub.revision), reason))
             return
         watcher = Watcher(self, request.watch_id or self._take_id(), key, end)
         watcher.kind = PREV_KV if request.prev_kv else 0
@@ -150,7 +150,7 @@ class WatchStream:
         watcher.wants_fragments = request.fragment
         watcher.wants_progress = request.progress_notify
         self.watchers[watcher.id] = watcher
-        self.sink.send(messages.created(hub.header(hub.revision), watcher.id))
+        self.sink.send(watch_response.created(hub.header(hub.revision), watcher.id))
         hub.start(watcher, request.start_revision)
 
     def _refusal(self, request: rpc_pb2.WatchCreateRequest, key: bytes, end: bytes) -> str | None:
@@ -179,10 +179,10 @@ class WatchStream:
             return
         self._hub.stop(watcher)
         header = self._hub.header(self._hub.revision)
-        self.sink.send(messages.canceled(header, watch_id))
+        self.sink.send(watch_response.canceled(header, watch_id))
 
     def _progress(self) -> None:
         """One answer for the whole stream, if every watcher of it is live (W11)."""
         if self.active and not self.behind and self.sink.writable:
             header = self._hub.header(self._hub.revision)
-            self.sink.send(messages.progress(header, messages.BROADCAST_ID))
+            self.sink.send(watch_response.progress(header, watch_response.BROADCAST_ID))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final, Protocol
 
-from kvserver.watch.messages import watch_id_field
+from kvserver.wire.watch_response import watch_id_field
 
 if TYPE_CHECKING:
     from kvserver.watch.stream import WatchStream

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from kvserver.apply.command import HeaderEncoder, Kind, decode_command, encode_command
 from kvserver.auth import NOBODY, Identity
 from kvserver.errors import FatalError
-from kvserver.platform.varint import varint
 from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
 from kvserver.proto.membership_pb2 import ClusterVersionSetRequest
-from kvserver.proto.plain import PlainPut
+from kvserver.wire.plain_requests import PlainPut
+from kvserver.wire.varint import varint
 
 PUT_ID = 0x8973A207AA4CC104
 LIVE = [

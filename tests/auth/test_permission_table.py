@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvserver.auth import RULES
+from kvserver.auth import METHOD_ACCESS
 from kvserver.errors import FatalError
 from kvserver.proto import auth_pb2, election_pb2, rpc_pb2
 from kvserver.rpc.access import Access
@@ -146,7 +146,7 @@ def test_table_contains_every_method() -> None:
 
 
 def test_every_method_has_one_rule() -> None:
-    assert set(METHODS) <= set(RULES)
+    assert set(METHODS) <= set(METHOD_ACCESS)
 
 
 def test_a_method_without_a_rule_cannot_be_registered() -> None:

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from kvserver.platform.varint import varint
+from kvserver.wire.varint import varint
 
 T = TypeVar("T")
 Known = Mapping[str, Sequence[Any]]

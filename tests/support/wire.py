@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
+from kvserver.wire.varint import varint
 
 OVERFLOWING = b"\x80" * 9 + b"\x02"
 """A varint with a 65th bit: etcd 3.7 rejects it, older releases ignore that bit."""

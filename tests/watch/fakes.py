@@ -6,8 +6,8 @@ from collections import deque
 from itertools import islice
 from typing import NamedTuple
 
-from kvserver.platform.varint import varint
 from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.wire.varint import varint
 
 
 class FakeEvent(NamedTuple):

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.watch.ranges import IntervalTree
-from kvserver.watch.synced import PREFIX_LENGTHS_MAX, LiveIndex, is_prefix_range
+from kvserver.watch.interval_tree import IntervalTree
+from kvserver.watch.synced_watchers import PREFIX_LENGTHS_MAX, SyncedWatchers, is_prefix_range
 from kvserver.watch.watcher import NUL, Watcher
 from tests.watch.conftest import Bench
 
@@ -69,7 +69,7 @@ def test_prefix_ranges_are_known(key: bytes, end: bytes, expected: bool) -> None
     st.lists(st.tuples(KEYS, st.one_of(st.just(b""), st.just(NUL), KEYS)), max_size=30), st.data()
 )
 def test_watcher_index_matches_a_scan(wanted: list[tuple[bytes, bytes]], data) -> None:
-    index = LiveIndex()
+    index = SyncedWatchers()
     stream = Bench().stream
     watchers = [Watcher(stream, i, key, end) for i, (key, end) in enumerate(wanted)]
     for watcher in watchers:
@@ -93,7 +93,7 @@ def holds(watcher: Watcher, key: bytes) -> bool:
 
 
 def test_many_prefix_lengths() -> None:
-    index = LiveIndex()
+    index = SyncedWatchers()
     stream = Bench().stream
     count = PREFIX_LENGTHS_MAX + 8
     watchers = [Watcher(stream, i, b"a" * i, b"a" * (i - 1) + b"b") for i in range(1, count + 1)]

@@ -8,9 +8,7 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
-from kvserver.watch import hub
-from kvserver.watch import slice as slice_module
-from kvserver.watch import unsynced as catch_up
+from kvserver.watch import history_batch, hub, unsynced_watchers
 from tests.watch.conftest import Bench
 from tests.watch.fakes import FakeSink
 
@@ -44,7 +42,7 @@ def test_step_does_a_bounded_amount_of_work(bench: Bench) -> None:  # design D6
     steps = 1
     while bench.hub.step():
         steps += 1
-    assert steps >= 5000 // catch_up.STEP_WORK_MAX
+    assert steps >= 5000 // unsynced_watchers.STEP_WORK_MAX
     assert not bench.hub.has_work
     assert revisions(bench.take()) == list(range(2, 5002))
 
@@ -61,7 +59,7 @@ def test_batches_count_the_revisions_of_the_interval(bench: Bench) -> None:  # V
 
 
 def test_history_longer_than_a_slice(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slice_module, "SLICE_EVENTS_MAX", 1500)
+    monkeypatch.setattr(history_batch, "SLICE_EVENTS_MAX", 1500)
     for _ in range(4000):
         bench.put(b"a")
     bench.create(b"a", start_revision=1)
@@ -71,7 +69,7 @@ def test_history_longer_than_a_slice(bench: Bench, monkeypatch: pytest.MonkeyPat
 
 
 def test_long_records_end_a_slice_early(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slice_module, "SLICE_BYTES_MAX", 25_000)
+    monkeypatch.setattr(history_batch, "SLICE_BYTES_MAX", 25_000)
     for _ in range(600):
         bench.put(b"a", value=b"x" * 100)
     bench.create(b"a", start_revision=1)

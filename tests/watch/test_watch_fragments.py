@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.watch.messages import fragments
+from kvserver.wire.watch_response import fragments
 from tests.watch.conftest import Bench
 
 F = 624_288

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvserver.proto import rpc_pb2
-from kvserver.watch import WatchHub, held_output, hub, long_revision
-from kvserver.watch import slice as slice_module
+from kvserver.watch import WatchHub, held_output, history_batch, hub, long_revision
 from tests.support.watch_checks import StreamLog
 from tests.watch.fakes import FakeHistory, FakeSink, encode_header
 
@@ -25,9 +24,9 @@ values = st.one_of(st.none(), st.binary(max_size=30))
 @pytest.fixture(autouse=True)
 def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads end within revisions, some revisions count as long, and held output gets full."""
-    monkeypatch.setattr(slice_module, "READ_EVENTS_FIRST", 2)
-    monkeypatch.setattr(slice_module, "READ_EVENTS_MAX", 5)
-    monkeypatch.setattr(slice_module, "REVISION_EVENTS_MAX", 1)
+    monkeypatch.setattr(history_batch, "READ_EVENTS_FIRST", 2)
+    monkeypatch.setattr(history_batch, "READ_EVENTS_MAX", 5)
+    monkeypatch.setattr(history_batch, "REVISION_EVENTS_MAX", 1)
     monkeypatch.setattr(long_revision, "STEP_EVENTS", 2)
     monkeypatch.setattr(held_output, "HELD_BYTES_MAX", 300)
 

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Iterable
 
 from google.protobuf.message import Message
 
-from kvserver.apply.decoding import decode_trusted
 from kvserver.errors import Code, RequestError
 from kvserver.http.gateway import responses as answers
 from kvserver.http.gateway.bindings import Binding, bindings
@@ -23,6 +22,7 @@ from kvserver.http.gateway.writing import encode_in_slices
 from kvserver.rpc.in_process import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method
 from kvserver.transport.deadlines import TIMER_SECONDS
+from kvserver.wire.decoding import decode_trusted
 
 JSON_BYTES_PER_BYTE = 2
 """Size of a message in JSON relative to its binary form: base64 adds a third, field names the

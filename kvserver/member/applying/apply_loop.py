@@ -19,16 +19,16 @@ from kvserver.member.applying.apply_times import BATCH_SIZE, ApplyTimes
 from kvserver.member.applying.conf_changes import apply_conf_change
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.failpoint_delay import FailpointDelay
-from kvserver.member.header import HeaderBytes
 from kvserver.member.proposals import Proposal, ProposalQueue
 from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import Background, Caller
 from kvserver.platform import failpoints
-from kvserver.proto.plain import PlainTxn
 from kvserver.raft import Entry, EntryType, RawNode
 from kvserver.storage.mvcc.long_delete import DeletionHistory, LongDelete, PreviousRecords
 from kvserver.transport.call import reply_or_join
 from kvserver.watch import WatchHub
+from kvserver.wire.plain_requests import PlainTxn
+from kvserver.wire.response_header import ResponseHeaderEncoder
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
 LONG_DELETES_MAX = 64  # not Final: the simulator changes it
@@ -66,7 +66,7 @@ class ApplyLoop:
         applier: Applier,
         storage: MemberStorage,
         proposals: ProposalQueue,
-        header: HeaderBytes,
+        header: ResponseHeaderEncoder,
         hub: WatchHub,
         background: Background,
     ) -> None:

@@ -37,9 +37,9 @@ from kvserver.storage.backend.tables import (
 )
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.tables import CLUSTER_VERSION_KEY, Tables
-from kvserver.storage.mvcc.kv_codec import numbers_of
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, main_of, revision_key
 from kvserver.version import CLUSTER_VERSION
+from kvserver.wire.key_value import numbers_of
 
 PASSED_TABLES = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, LEASE)
 ROW_MESSAGES: dict[str, type[Message]] = {

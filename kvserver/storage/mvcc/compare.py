@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.kv_codec import decode_kv
 from kvserver.storage.mvcc.range import interval_end
+from kvserver.wire.key_value import decode_kv
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store

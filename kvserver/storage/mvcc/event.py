@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvserver.storage.mvcc.kv_codec import create_revision_of, key_of, tombstone_event_kv
 from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone, main_of, sub_of
+from kvserver.wire.key_value import create_revision_of, key_of, tombstone_event_kv
 
 
 class Event(NamedTuple):

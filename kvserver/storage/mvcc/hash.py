@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from google_crc32c import extend as extend_crc
 
 from kvserver.errors import Compacted, FutureRev
-from kvserver.platform.varint import varint
 from kvserver.storage.backend.api import Backend, Pair, Span
 from kvserver.storage.mvcc.index import Index
-from kvserver.storage.mvcc.kv_codec import key_of
 from kvserver.storage.mvcc.revision import FIRST, bound_after, is_tombstone
+from kvserver.wire.key_value import key_of
+from kvserver.wire.varint import varint
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.mvcc.event import Event, event_of
-from kvserver.storage.mvcc.kv_codec import prev_kvs, tombstone_pair
 from kvserver.storage.mvcc.revision import RevisionKey, bound_after, tombstone_key
+from kvserver.wire.key_value import encode_tombstone, prev_kvs
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store
@@ -25,6 +25,11 @@ LONG_KEYS = 500  # not Final: the simulator changes it
 """Up to so many keys are removed from the index at once."""
 STEP_KEYS = 100  # not Final: the simulator changes it
 """Removed in about half a millisecond."""
+
+
+def tombstone_pair(key: bytes, main: int, sub: int) -> tuple[RevisionKey, bytes]:
+    """A deletion as the backend stores it."""
+    return tombstone_key(main, sub), encode_tombstone(key)
 
 
 class Tombstones(Sequence[Pair]):

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final
 
 from kvserver.errors import EmptyKey, InvalidSortOption
 from kvserver.limits import SLICE_SECONDS_MAX
-from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.kv_codec import create_revision_of
 from kvserver.storage.mvcc.open_reads import OpenRead
 from kvserver.storage.mvcc.range_slices import Answer, slices
 from kvserver.storage.mvcc.revision import RevisionKey, main_of
+from kvserver.wire.key_value import create_revision_of
+from kvserver.wire.varint import varint
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store

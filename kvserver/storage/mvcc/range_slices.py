@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Final
 
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.index import Page
-from kvserver.storage.mvcc.kv_codec import (
-    create_revision_of,
-    decode_kv,
-    range_kvs_parts,
-    without_value,
-)
 from kvserver.storage.mvcc.revision import (
     RevisionKey,
     bound_after,
     main_of,
+)
+from kvserver.wire.key_value import (
+    create_revision_of,
+    decode_kv,
+    range_kvs_parts,
+    without_value,
 )
 
 if TYPE_CHECKING:

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Final
 
 from kvserver.errors import Code, Compacted, RequestError
 from kvserver.limits import REQUEST_BYTES_MAX
-from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.kv_codec import length_delimited, range_kvs, without_value
 from kvserver.storage.mvcc.range import RangeQuery, check_range
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, SORT_FIELDS, count, page_of
 from kvserver.storage.mvcc.revision import RevisionKey
+from kvserver.wire.key_value import length_delimited, range_kvs, without_value
+from kvserver.wire.varint import varint
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store

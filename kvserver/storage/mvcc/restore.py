@@ -15,8 +15,8 @@ from kvserver.storage.backend.tables import (
     SCHEDULED_COMPACT_REVISION,
 )
 from kvserver.storage.mvcc.index import Index
-from kvserver.storage.mvcc.kv_codec import key_of, numbers_of
 from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone, main_of
+from kvserver.wire.key_value import key_of, numbers_of
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.compaction import CompactionJob

@@ -13,21 +13,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
 from kvserver.errors import Compacted, FatalError, FutureRev, KeyNotFound, LeaseNotFound
-from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainPut, PlainTxn
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.mvcc import compaction, hash, range_stream, restore
 from kvserver.storage.mvcc.event import Event, event_of
 from kvserver.storage.mvcc.index import Index
-from kvserver.storage.mvcc.kv_codec import (
-    decode_kv,
-    encode_kv,
-    encode_tombstone,
-    length_delimited,
-    prev_kvs,
-    tombstone_event_kv,
-)
 from kvserver.storage.mvcc.long_delete import LONG_KEYS, LongDelete, Tombstones
 from kvserver.storage.mvcc.range import RangeCursor, RangeQuery, interval_end
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS
@@ -39,6 +29,16 @@ from kvserver.storage.mvcc.revision import (
     tombstone_key,
 )
 from kvserver.storage.mvcc.txn import run_plain_txn, run_txn
+from kvserver.wire.key_value import (
+    decode_kv,
+    encode_kv,
+    encode_tombstone,
+    length_delimited,
+    prev_kvs,
+    tombstone_event_kv,
+)
+from kvserver.wire.plain_requests import PlainPut, PlainTxn
+from kvserver.wire.varint import varint
 
 Result = tuple[int, bytes]
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from kvserver.errors import Compacted, FutureRev
-from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainTxn
 from kvserver.storage.mvcc.compare import compare_holds
-from kvserver.storage.mvcc.kv_codec import length_delimited
 from kvserver.storage.mvcc.range import NEWEST, RangeQuery, range_body
+from kvserver.wire.key_value import length_delimited
+from kvserver.wire.plain_requests import PlainTxn
+from kvserver.wire.varint import varint
 
 if TYPE_CHECKING:
     from kvserver.storage.mvcc.store import Store

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from kvserver.raft.codec import encode_hard_state
 from kvserver.raft.types import ConfState, Entry, HardState
-from kvserver.storage.wal.frame import RecordType, encode_entries, encode_record
 from kvserver.storage.wal.payload import SnapshotRecord, encode_snapshot_record
 from kvserver.storage.wal.segment import SegmentName
+from kvserver.wire.wal_frame import RecordType, encode_entries, encode_record
 
 _NO_STATE: Final = HardState()
 

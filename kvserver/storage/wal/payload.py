@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvserver.platform.varint import varint
 from kvserver.proto import legacy_pb2, raft_pb2, record_pb2
 from kvserver.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
 from kvserver.storage.wal.errors import RESTORE_ADVICE, WalError
+from kvserver.wire.varint import varint
 
 ENTRY_TYPES: Final = tuple(EntryType)
 NORMAL_HEAD: Final = b"\x08\x00"

@@ -26,7 +26,6 @@ from kvserver.storage.wal.errors import (
     WalError,
     WalTorn,
 )
-from kvserver.storage.wal.frame import FRAME_LENGTH_BYTES, RecordType, split_length
 from kvserver.storage.wal.payload import (
     SnapshotRecord,
     decode_hard_state,
@@ -34,6 +33,7 @@ from kvserver.storage.wal.payload import (
     entry_value,
     parse_entry,
 )
+from kvserver.wire.wal_frame import FRAME_LENGTH_BYTES, RecordType, split_length
 
 _LENGTH = Struct("<Q")
 _decode_record = record_pb2.Record.FromString

@@ -16,7 +16,6 @@ from kvserver.raft.types import ConfState, Entry, HardState
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.wal.encoder import AppendBatch, Position, WalEncoder, segment_head
 from kvserver.storage.wal.errors import WalError, WalExists, WalLocked, WalTorn
-from kvserver.storage.wal.frame import RecordType, encode_record
 from kvserver.storage.wal.payload import SnapshotRecord, encode_snapshot_record
 from kvserver.storage.wal.purge import purge_segments
 from kvserver.storage.wal.reader import LogReader, WalContents
@@ -30,6 +29,7 @@ from kvserver.storage.wal.segment import (
     select_from,
 )
 from kvserver.storage.wal.writer import SegmentWriter
+from kvserver.wire.wal_frame import RecordType, encode_record
 
 
 class Wal:

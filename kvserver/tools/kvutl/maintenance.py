@@ -24,12 +24,12 @@ from kvserver.storage.datadir import (
 )
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.hash import STEP_RECORDS, HashScan, KVHash
-from kvserver.storage.mvcc.kv_codec import decode_kv
 from kvserver.storage.mvcc.revision import bound_after, is_tombstone, main_of
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed
 from kvserver.tools.kvutl.commands import UtlCommand, UtlSettings, one_file, output
 from kvserver.tools.kvutl.database import Database, open_database
 from kvserver.tools.kvutl.inspect import write_compact_copy
+from kvserver.wire.key_value import decode_kv
 
 RETRY_SECONDS = 0.1
 

@@ -20,7 +20,6 @@ import grpc.aio
 from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
 
-from kvserver.apply.decoding import decode_request, decode_trusted
 from kvserver.errors import Code
 from kvserver.observability.metrics import CONTENT_TYPE, Registry
 from kvserver.platform.clock import SystemClock
@@ -43,6 +42,7 @@ from kvserver.tools.proxy.upstream import (
 )
 from kvserver.tools.proxy.watches import PAUSE_SECONDS, WATCH, Watches
 from kvserver.transport import Call, HttpRequest, HttpResponse, Method, RpcError, Stream
+from kvserver.wire.decoding import decode_request, decode_trusted
 
 monotonic = SystemClock().monotonic
 SERVICES = [

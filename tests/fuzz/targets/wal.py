@@ -8,7 +8,7 @@ from pathlib import Path
 from google_crc32c import extend as extend_crc
 
 from kvserver.proto import internal_pb2, raft_pb2, record_pb2
-from kvserver.storage.wal.frame import RecordType, encode_record
+from kvserver.wire.wal_frame import RecordType, encode_record
 from tests.fuzz import api, files
 from tests.fuzz.choices import Choices, field
 from tests.fuzz.member import running, stopped_by

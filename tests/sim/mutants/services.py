@@ -8,8 +8,8 @@ import pytest
 
 from kvserver.rpc import lock_queue
 from kvserver.storage.mvcc import event
-from kvserver.storage.mvcc.kv_codec import read_varint
 from kvserver.watch.held_output import HeldOutput
+from kvserver.wire.key_value import read_varint
 from tests.sim.mutants.plant import Mutant, by_name
 from tests.support.sim import machine
 

@@ -13,8 +13,8 @@ from kvserver.member.proposals import ProposalQueue
 from kvserver.storage.backend.api import Job
 from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
-from kvserver.watch import messages
 from kvserver.watch.stream import WatchStream
+from kvserver.wire import watch_response
 from tests.sim import schedules
 from tests.sim.mutants.plant import Mutant, by_name
 from tests.support.memory_backend import MemoryBackend
@@ -80,7 +80,7 @@ def sends_progress_before_earlier_events(monkeypatch: pytest.MonkeyPatch) -> Non
 
     def progress(self: WatchStream) -> None:
         header = self._hub.header(self._hub.revision)
-        self.sink.send(messages.progress(header, messages.BROADCAST_ID))
+        self.sink.send(watch_response.progress(header, watch_response.BROADCAST_ID))
 
     monkeypatch.setattr(WatchStream, "_progress", progress)
 

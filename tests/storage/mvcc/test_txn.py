@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.apply.decoding import decode_trusted
 from kvserver.errors import Compacted, FutureRev, KeyNotFound, LeaseNotFound
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import plain_txn
+from kvserver.wire.decoding import decode_trusted
+from kvserver.wire.plain_requests import plain_txn
 from tests.storage.mvcc.rig import ALL, Compare, Delete, Put, Range, Rig, keys, ops, txn
 from tests.support.wire import nested_put
 

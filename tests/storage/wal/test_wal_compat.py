@@ -19,7 +19,6 @@ from kvserver.raft.types import EntryType
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap import Snapshotter, open_starting_point
 from kvserver.storage.wal import Wal, decode_metadata
-from kvserver.storage.wal.frame import RecordType, encode_entries, encode_record
 from kvserver.storage.wal.payload import (
     decode_entry,
     decode_hard_state,
@@ -27,6 +26,7 @@ from kvserver.storage.wal.payload import (
     encode_snapshot_record,
 )
 from kvserver.storage.wal.reader import SegmentReader
+from kvserver.wire.wal_frame import RecordType, encode_entries, encode_record
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
 from tests.support.servers import ServerProcess, etcd_server
 

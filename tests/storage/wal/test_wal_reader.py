@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.platform.varint import varint
 from kvserver.proto import raft_pb2
 from kvserver.raft.codec import encode_hard_state
 from kvserver.raft.types import EntryType, HardState
 from kvserver.storage.wal import WalCorrupt, WalError
-from kvserver.storage.wal.frame import RecordType, encode_record, frame_length
 from kvserver.storage.wal.reader import LogReader, WalContents
+from kvserver.wire.varint import varint
+from kvserver.wire.wal_frame import RecordType, encode_record, frame_length
 
 HEAD = ((RecordType.CRC, b""), (RecordType.METADATA, b"\x08\x01\x10\x02"))
 ROOT = (RecordType.SNAPSHOT, b"\x08\x00\x10\x00")

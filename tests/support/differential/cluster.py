@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 from google.protobuf.message_factory import GetMessageClass
 
-from kvserver.apply.decoding import decode_trusted
+from kvserver.wire.decoding import decode_trusted
 from tests.support.auth_session import METHODS, SHORT, Refusal
 from tests.support.certificates import Authority
 from tests.support.clusters import CALL_SECONDS_MAX, SECONDS_MAX, cluster_of

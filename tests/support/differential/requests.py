@@ -9,9 +9,9 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
-from kvserver.apply.decoding import decode_trusted
 from kvserver.limits import AUTH_NAME_BYTES_MAX
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.wire.decoding import decode_trusted
 from tests.support.auth_session import METHODS, SHORT
 from tests.support.wire import OVERFLOWING, delimited, groups, nested
 

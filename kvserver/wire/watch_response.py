@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from kvserver.platform.varint import varint
+from kvserver.wire.varint import varint
 
 CREATED: Final = b"\x18\x01"
 CANCELED: Final = b"\x20\x01"

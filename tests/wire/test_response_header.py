@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.member.header import HeaderBytes
 from kvserver.proto import rpc_pb2
+from kvserver.wire.response_header import ResponseHeaderEncoder
 
 
 @given(
@@ -16,7 +16,7 @@ from kvserver.proto import rpc_pb2
 def test_header_bytes_equal_those_of_protobuf(
     cluster: int, member: int, revision: int, term: int
 ) -> None:
-    header = HeaderBytes(cluster, member)
+    header = ResponseHeaderEncoder(cluster, member)
     header.set_term(term)
     response = rpc_pb2.PutResponse()
     response.header.cluster_id = cluster

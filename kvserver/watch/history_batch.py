@@ -8,8 +8,8 @@ from typing import Final
 
 from kvserver.limits import WATCH_CATCH_UP_REVISIONS_MAX
 from kvserver.watch.encoded import CachedResponse, EncodedEvents, History
-from kvserver.watch.messages import Event
 from kvserver.watch.watcher import NUL, Watcher
+from kvserver.wire.watch_response import Event
 
 SLICE_EVENTS_MAX: Final = 10_000
 """Its keys are sorted at once."""
@@ -25,7 +25,7 @@ READ_BYTES: Final = 192 * 1024
 """Size of one read from the store; a single event may be larger."""
 
 
-class Slice:
+class HistoryBatch:
     """Whole revisions from `first` to `last`, in order. Grows by `read` until `is_whole`.
 
     If not all of them fit, `last` is lowered: below `first` if that is a `LongRevision`.

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from kvserver import errors
 from kvserver.apply.command import HeaderEncoder, Kind, decode_command, encode_command
-from kvserver.apply.decoding import decode_request, decode_trusted
 from kvserver.apply.quota import txn_cost
 from kvserver.apply.redacted import redacted
 from kvserver.auth import Identity
@@ -17,6 +16,7 @@ from kvserver.auth.required_permissions import WRITE, demands
 from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.tools.kvutl.text import message_text
+from kvserver.wire.decoding import decode_request, decode_trusted
 from tests.support.wire import OVERFLOWING, delimited, groups, nested, nested_put
 
 PUT = b"\x0a\x01k\x12\x01v"

@@ -11,9 +11,9 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final
 
-from kvserver.watch.messages import Event
-from kvserver.watch.ranges import IntervalTree
+from kvserver.watch.interval_tree import IntervalTree
 from kvserver.watch.watcher import NUL, Watcher
+from kvserver.wire.watch_response import Event
 
 PREFIX_LENGTHS_MAX: Final = 32
 """Look-ups per event among prefixes; ranges of further lengths go to the tree."""
@@ -30,7 +30,7 @@ class Group:
         self.by_kind: dict[int, dict[Watcher, None]] = {}
 
 
-class LiveIndex:
+class SyncedWatchers:
     """Synced watchers by key range. Owner: the loop, through the hub."""
 
     __slots__ = ("_keys", "_length_counts", "_lengths", "_prefixes", "_ranges", "_trees", "size")

@@ -14,8 +14,8 @@ from typing import Final
 
 from kvserver.platform import failpoints
 from kvserver.watch.encoded import CachedResponse, History
+from kvserver.watch.history_batch import HistoryBatch
 from kvserver.watch.long_revision import LongRevision
-from kvserver.watch.slice import Slice
 from kvserver.watch.watcher import Watcher
 
 STEP_WORK_MAX: Final = 1500
@@ -26,7 +26,7 @@ SERVE_WORK: Final = 3
 """Units for one watcher, besides one for each event it gets."""
 
 
-class CatchUp:
+class UnsyncedWatchers:
     """The lagging watchers that may go on, and the slice they share. Owner: the loop."""
 
     def __init__(
@@ -39,7 +39,7 @@ class CatchUp:
         self._history = history
         self._fragment_bytes = fragment_bytes
         self._served = served
-        self._slice: Slice | LongRevision | None = None
+        self._slice: HistoryBatch | LongRevision | None = None
         self._pending: deque[Watcher] = deque()
         self._responses: dict[tuple[bytes, bytes, int, int], CachedResponse] = {}
 
@@ -62,12 +62,12 @@ class CatchUp:
         elif current.is_whole and not current.can_serve(head):
             current = None
         if current is None:
-            current = self._slice = Slice(self._history, head.next_revision, revision)
+            current = self._slice = HistoryBatch(self._history, head.next_revision, revision)
         count = 0
         if not current.is_whole:
             failpoints.hit("beforeSyncWatchers")
             count = current.read()
-        if isinstance(current, Slice) and current.last < current.first:
+        if isinstance(current, HistoryBatch) and current.last < current.first:
             waiting = [each for each in self.ready if each.next_revision == current.first]
             self._slice = LongRevision(self._history, current.first, waiting, self._fragment_bytes)
         elif current.is_whole:
@@ -99,7 +99,7 @@ class CatchUp:
             self._pending.append(watcher)
         return work, True, response.event_count
 
-    def _response(self, watcher: Watcher, current: Slice | LongRevision) -> CachedResponse:
+    def _response(self, watcher: Watcher, current: HistoryBatch | LongRevision) -> CachedResponse:
         shared_by = watcher.key, watcher.end, watcher.kind, watcher.next_revision
         if shared_by not in self._responses:
             self._responses[shared_by] = current.response(watcher)

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvserver.proto import rpc_pb2
-from kvserver.proto.plain import PlainPut, plain_get, plain_keep_alive, plain_put, plain_txn
+from kvserver.wire.plain_requests import PlainPut, plain_get, plain_keep_alive, plain_put, plain_txn
 
 KEYS = st.binary(min_size=1, max_size=300)
 LEASES = st.one_of(st.just(0), st.integers(1, 2**63 - 1))

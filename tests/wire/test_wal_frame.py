@@ -11,13 +11,6 @@ from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.codec import encode_hard_state
 from kvserver.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
 from kvserver.storage.wal import WalError
-from kvserver.storage.wal.frame import (
-    RecordType,
-    encode_entries,
-    encode_record,
-    frame_length,
-    split_length,
-)
 from kvserver.storage.wal.payload import (
     SnapshotRecord,
     WalMetadata,
@@ -29,6 +22,13 @@ from kvserver.storage.wal.payload import (
     encode_metadata,
     encode_snapshot,
     encode_snapshot_record,
+)
+from kvserver.wire.wal_frame import (
+    RecordType,
+    encode_entries,
+    encode_record,
+    frame_length,
+    split_length,
 )
 
 UINT64 = st.integers(0, 2**64 - 1)

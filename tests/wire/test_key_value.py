@@ -6,9 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.platform.varint import varint
 from kvserver.proto import kv_pb2, rpc_pb2
-from kvserver.storage.mvcc import kv_codec
 from kvserver.storage.mvcc.revision import (
     bound_after,
     is_tombstone,
@@ -17,6 +15,8 @@ from kvserver.storage.mvcc.revision import (
     sub_of,
     tombstone_key,
 )
+from kvserver.wire import key_value
+from kvserver.wire.varint import varint
 
 numbers = st.one_of(
     st.integers(1, 300), st.integers(1, 2**63 - 1), st.sampled_from([2**k for k in range(63)])
@@ -43,7 +43,7 @@ ci = settings(derandomize=True, deadline=None, max_examples=200)
 @ci
 @given(kvs)
 def test_records(kv: kv_pb2.KeyValue) -> None:
-    record = kv_codec.encode_kv(
+    record = key_value.encode_kv(
         kv.key,
         varint(kv.create_revision),
         varint(kv.mod_revision),
@@ -52,15 +52,15 @@ def test_records(kv: kv_pb2.KeyValue) -> None:
         kv.lease,
     )
     assert record == kv.SerializeToString()
-    assert kv_codec.key_of(record) == kv.key
-    assert kv_codec.create_revision_of(record) == kv.create_revision
-    assert kv_codec.decode_kv(record) == kv
+    assert key_value.key_of(record) == kv.key
+    assert key_value.create_revision_of(record) == kv.create_revision
+    assert key_value.decode_kv(record) == kv
 
 
 @ci
 @given(kvs, st.booleans())
 def test_without_value(kv: kv_pb2.KeyValue, keeps_lease: bool) -> None:
-    shown = kv_codec.without_value(kv.SerializeToString(), keeps_lease)
+    shown = key_value.without_value(kv.SerializeToString(), keeps_lease)
     kv.value = b""
     if not keeps_lease:
         kv.lease = 0
@@ -70,19 +70,19 @@ def test_without_value(kv: kv_pb2.KeyValue, keeps_lease: bool) -> None:
 @ci
 @given(key_bytes, numbers)
 def test_tombstones(key: bytes, main: int) -> None:
-    record = kv_codec.encode_tombstone(key)
+    record = key_value.encode_tombstone(key)
     assert record == kv_pb2.KeyValue(key=key).SerializeToString()
     shown = kv_pb2.KeyValue(key=key, mod_revision=main).SerializeToString()
-    assert kv_codec.tombstone_event_kv(record, main) == shown
+    assert key_value.tombstone_event_kv(record, main) == shown
 
 
 @ci
 @given(st.lists(kvs, max_size=5))
 def test_repeated_fields(records: list[kv_pb2.KeyValue]) -> None:
     encoded = [kv.SerializeToString() for kv in records]
-    assert kv_codec.range_kvs(encoded) == rpc_pb2.RangeResponse(kvs=records).SerializeToString()
+    assert key_value.range_kvs(encoded) == rpc_pb2.RangeResponse(kvs=records).SerializeToString()
     assert (
-        kv_codec.prev_kvs(encoded)
+        key_value.prev_kvs(encoded)
         == rpc_pb2.DeleteRangeResponse(prev_kvs=records).SerializeToString()
     )
 
@@ -92,7 +92,7 @@ def test_repeated_fields(records: list[kv_pb2.KeyValue]) -> None:
 def test_varints(number: int) -> None:
     encoded = kv_pb2.KeyValue(lease=number).SerializeToString()
     assert encoded == (b"\x30" + varint(number) if number else b"")
-    assert kv_codec.read_varint(varint(number), 0) == (number % 2**64, len(varint(number)))
+    assert key_value.read_varint(varint(number), 0) == (number % 2**64, len(varint(number)))
 
 
 @ci
@@ -127,10 +127,10 @@ def test_bounds(main: int) -> None:
 )
 def test_decoders_agree_with_protobuf_whatever_fields_are_missing(kv: kv_pb2.KeyValue) -> None:
     record = kv.SerializeToString()
-    assert kv_codec.key_of(record) == kv.key
-    assert kv_codec.create_revision_of(record) == kv.create_revision
-    assert kv_codec.numbers_of(record) == (kv.create_revision, kv.version, kv.lease)
+    assert key_value.key_of(record) == kv.key
+    assert key_value.create_revision_of(record) == kv.create_revision
+    assert key_value.numbers_of(record) == (kv.create_revision, kv.version, kv.lease)
     kv.value = b""
-    assert kv_codec.without_value(record, True) == kv.SerializeToString()
+    assert key_value.without_value(record, True) == kv.SerializeToString()
     kv.lease = 0
-    assert kv_codec.without_value(record, False) == kv.SerializeToString()
+    assert key_value.without_value(record, False) == kv.SerializeToString()

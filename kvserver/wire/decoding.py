@@ -16,8 +16,8 @@ from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
 from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
-from kvserver.platform.varint import varint
 from kvserver.proto import rpc_pb2
+from kvserver.wire.varint import varint
 
 M = TypeVar("M", bound=Message)
 

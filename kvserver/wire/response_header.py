@@ -6,10 +6,10 @@ The IDs never change and the term rarely does, so usually only the revision has 
 
 from __future__ import annotations
 
-from kvserver.platform.varint import varint
+from kvserver.wire.varint import varint
 
 
-class HeaderBytes:
+class ResponseHeaderEncoder:
     """Encodes `header { cluster_id member_id revision raft_term }` with its tag and length."""
 
     __slots__ = ("_encoded", "_head", "_revision", "_tail", "_term")

@@ -14,14 +14,11 @@ import struct
 from collections.abc import Iterable
 from enum import IntEnum
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from google_crc32c import extend as extend_crc
 
-from kvserver.platform.varint import low_bits, spread, varint
-
-if TYPE_CHECKING:
-    from kvserver.raft.types import Entry
+from kvserver.wire.varint import low_bits, spread, varint
 
 
 class RecordType(IntEnum):
@@ -93,7 +90,9 @@ def _index_end(high: int) -> bytes:
     return varint(high) + b'"'
 
 
-def encode_entries(entries: Iterable[Entry], crc: int, out: list[bytes]) -> int:
+def encode_entries(
+    entries: Iterable[tuple[int, int, int, bytes]], crc: int, out: list[bytes]
+) -> int:
     """Append the frames of `entries` to `out`; returns the chain's value after them.
 
     Hot: one pass over tuples, no call but extend_crc and join in the common case.

@@ -14,9 +14,8 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from kvserver.platform.varint import SHORT_VARINTS, varint
 from kvserver.proto import kv_pb2
-from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
+from kvserver.wire.varint import SHORT_VARINTS, varint
 
 _KVS_TAG: Final = [b"\x12" + length for length in SHORT_VARINTS]
 """Field 2 and a length: `RangeResponse.kvs`."""
@@ -53,11 +52,6 @@ def encode_kv(
 def encode_tombstone(key: bytes) -> bytes:
     """The record of a deletion, which only contains the key (M7)."""
     return b"\x0a" + varint(len(key)) + key
-
-
-def tombstone_pair(key: bytes, main: int, sub: int) -> tuple[RevisionKey, bytes]:
-    """A deletion as the backend stores it."""
-    return tombstone_key(main, sub), encode_tombstone(key)
 
 
 def tombstone_event_kv(tombstone: bytes, main: int) -> bytes:
