@@ -36,4 +36,4 @@ def key_at(path: str, place: bytes) -> Key | None:
 
 def _kept(record: BackupRecord) -> Kept:
     held = None if record.is_tombstone else wire.key(record.kv, has_value=True)
-    return Kept(record.place, record.kv.key, record.revision, held)
+    return Kept(record.revision_key, record.kv.key, record.revision, held)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from console.cluster_api import clients
 from console.cluster_api.errors import domain_error
 from console.models import Cluster
-from kvserver.client import CallFailed, connected
+from kvserver.client import CallFailed, clients_service
 from kvserver.errors import Code
 from kvserver.proto.clients_pb2 import BusyKey, ConnectedClient
 
@@ -28,7 +28,7 @@ def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClie
     """Those with most traffic first; with `address` only that one, with its watches. None if the
     members are not Keydeck's. Raises `ClusterError`."""
     try:
-        return connected.connected_clients(clients.of(cluster), CALL_SECONDS, address)
+        return clients_service.list_clients(clients.of(cluster), CALL_SECONDS, address)
     except CallFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             return None
@@ -39,7 +39,7 @@ def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
     """Requests by key from now on, for so many seconds; the busiest keys first. None if the members
     are not Keydeck's. Raises `ClusterError`."""
     try:
-        return connected.busy_keys(clients.of(cluster), seconds, CALL_SECONDS)
+        return clients_service.busy_keys(clients.of(cluster), seconds, CALL_SECONDS)
     except CallFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             return None
@@ -49,14 +49,14 @@ def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
 def disconnect(cluster: Cluster, address: str) -> None:
     """Raises `ClusterError`."""
     with _errors():
-        connected.disconnect(clients.of(cluster), CALL_SECONDS, address)
+        clients_service.disconnect(clients.of(cluster), CALL_SECONDS, address)
 
 
 def cancel_watch(cluster: Cluster, address: str, stream_id: int, watch_id: int) -> None:
     """Raises `ClusterError`."""
     with _errors():
         client = clients.of(cluster)
-        connected.cancel_watch(client, CALL_SECONDS, address, stream_id, watch_id)
+        clients_service.cancel_watch(client, CALL_SECONDS, address, stream_id, watch_id)
 
 
 @contextmanager

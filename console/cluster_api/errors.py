@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvserver.client import CallFailed
-from kvserver.client.failure import DEFINITE_FAILURES
+from kvserver.client.errors import DEFINITE_FAILURES
 from kvserver.errors import Code
 
 

@@ -17,7 +17,7 @@ from console.cluster_api.errors import domain_error
 from console.cluster_api.events import wire_end
 from console.cluster_api.records import Event
 from console.keys.paging import KeyRange
-from kvserver.client import CallFailed, Client, Events, Follow, Gap, Live, Resuming
+from kvserver.client import CallFailed, Client, Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.proto import kv_pb2, rpc_pb2
 
 KEPT_BYTES_MAX = 8 * 1024 * 1024
@@ -171,7 +171,7 @@ class Feed:
 class Part:
     """One range of a feed, followed in its own thread. Only that thread writes the attributes."""
 
-    def __init__(self, feed: Feed, keys: KeyRange, follow: Follow) -> None:
+    def __init__(self, feed: Feed, keys: KeyRange, follow: ResumableWatch) -> None:
         self._feed = feed
         self.keys = keys
         self.follow = follow
@@ -192,11 +192,11 @@ class Part:
     def note(self, item: object) -> None:
         if isinstance(item, Events):
             self._feed.note_events(self, item.events, self.follow.next_revision)
-        elif isinstance(item, Live):
+        elif isinstance(item, Progress):
             self._feed.note_reached(self, item.revision)
             self.connection = Connection("live", item.revision)
         elif isinstance(item, Resuming):
-            self.connection = Connection("resuming", item.revision, item.why.message)
+            self.connection = Connection("resuming", item.revision, item.error.message)
         elif isinstance(item, Gap):
             self._feed.note_gap(self, item)
 
@@ -217,7 +217,7 @@ def feed_of(
             request.filters.append(rpc_pb2.WatchCreateRequest.NOPUT)
         if not deletes:
             request.filters.append(rpc_pb2.WatchCreateRequest.NODELETE)
-        feed.parts.append(Part(feed, keys, Follow(client, request, start=start)))
+        feed.parts.append(Part(feed, keys, ResumableWatch(client, request, start=start)))
     return feed
 
 

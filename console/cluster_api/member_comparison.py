@@ -8,7 +8,7 @@ from console.cluster_api import wire
 from console.cluster_api.reader import Reader
 from console.maintenance.member_comparison import MemberAnswer, Reading
 from console.overview.health import Member
-from kvserver.client import Answer, Endpoint
+from kvserver.client import Endpoint, EndpointResult
 from kvserver.proto import rpc_pb2
 
 COMPARISON_SECONDS_MAX = 2.0
@@ -42,7 +42,7 @@ def _ask(
     return [_said(answer) for answer in answers]
 
 
-def _said(answer: Answer) -> MemberAnswer:
+def _said(answer: EndpointResult) -> MemberAnswer:
     if answer.response is None:
         assert answer.failure is not None
         return MemberAnswer(failure=f"{answer.failure.code.name}: {answer.failure.message}")

@@ -13,7 +13,7 @@ from console.cluster_api.errors import domain_error
 from console.cluster_api.writer import WRITE_SECONDS, Writer
 from console.overview.health import Member
 from kvserver.client import CallFailed, Endpoint
-from kvserver.client.client import Pick
+from kvserver.client.client import MethodSelector
 from kvserver.proto import rpc_pb2
 
 PROMOTE_SECONDS = 15.0
@@ -60,14 +60,18 @@ def move_leader(writer: Writer, leader: Member, target: Member) -> None:
     _write_to(writer, leader, lambda stubs: stubs.maintenance.MoveLeader, request, MOVE_SECONDS)
 
 
-def _write(writer: Writer, pick: Pick, request: Any, seconds: float = WRITE_SECONDS) -> Any:
+def _write(
+    writer: Writer, pick: MethodSelector, request: Any, seconds: float = WRITE_SECONDS
+) -> Any:
     try:
         return writer._client.write(pick, request, seconds)
     except CallFailed as error:
         raise domain_error(error) from None
 
 
-def _write_to(writer: Writer, member: Member, pick: Pick, request: Any, seconds: float) -> Any:
+def _write_to(
+    writer: Writer, member: Member, pick: MethodSelector, request: Any, seconds: float
+) -> Any:
     try:
         return writer._client.write_to(Endpoint.parse(member.reached_at), pick, request, seconds)
     except CallFailed as error:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from console.cluster_api.clients import client_config
 from console.cluster_api.wire import why_silent
 from console.models import Cluster
-from kvserver.client import Answer, CallFailed, Client
+from kvserver.client import CallFailed, Client, EndpointResult
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -88,7 +88,7 @@ def probe(cluster: Cluster) -> Probe:
         client.close()
 
 
-def _tried(answer: Answer) -> ProbeResult:
+def _tried(answer: EndpointResult) -> ProbeResult:
     endpoint = str(answer.endpoint)
     if answer.response is not None:
         header = answer.response.header
@@ -117,7 +117,7 @@ def _is_refusal(failure: CallFailed) -> bool:
     )
 
 
-def _read(client: Client, answers: Sequence[Answer]) -> tuple[str, int]:
+def _read(client: Client, answers: Sequence[EndpointResult]) -> tuple[str, int]:
     """A read and the member list, as the connection's user; why not, and how many members."""
     if not any(a.failure is None or _is_refusal(a.failure) for a in answers):
         return "No endpoint answers.", 0

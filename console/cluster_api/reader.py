@@ -17,7 +17,7 @@ from console.keys.paging import PAGE_KEYS, KeyRange, Page
 from console.models import Cluster
 from console.overview.health import Member
 from kvserver.client import CallFailed, Client
-from kvserver.client.client import Pick
+from kvserver.client.client import MethodSelector
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -224,7 +224,7 @@ class Reader:
         request.serializable = self.is_serializable
         return self._read(lambda stubs: stubs.kv.Range, request)
 
-    def _read(self, pick: Pick, request: Any) -> Any:
+    def _read(self, pick: MethodSelector, request: Any) -> Any:
         try:
             return self._client.read(pick, request, READ_SECONDS)
         except CallFailed as error:

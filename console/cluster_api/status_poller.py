@@ -15,7 +15,7 @@ from concurrent.futures import TimeoutError as StillSilent
 from weakref import WeakKeyDictionary
 
 from console.cluster_api.wire import STATUS_SECONDS
-from kvserver.client import Answer, CallFailed, Client, Endpoint
+from kvserver.client import CallFailed, Client, Endpoint, EndpointResult
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -30,12 +30,12 @@ class MemberStatusPoller:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._pool = ThreadPoolExecutor(LOOKS_AT_ONCE, thread_name_prefix="silent")
-        self._silent: WeakKeyDictionary[Client, dict[Endpoint, Future[Answer] | None]] = (
+        self._silent: WeakKeyDictionary[Client, dict[Endpoint, Future[EndpointResult] | None]] = (
             WeakKeyDictionary()
         )
         """Endpoints that are silent, each with the look that may end it."""
 
-    def status(self, client: Client, endpoints: Sequence[Endpoint]) -> list[Answer]:
+    def status(self, client: Client, endpoints: Sequence[Endpoint]) -> list[EndpointResult]:
         """The Status of each endpoint, in the same order."""
         began_at = time.monotonic()
         beside = self._begin(client, endpoints)
@@ -64,9 +64,9 @@ class MemberStatusPoller:
 
     def _begin(
         self, client: Client, endpoints: Sequence[Endpoint]
-    ) -> dict[Endpoint, Future[Answer]]:
+    ) -> dict[Endpoint, Future[EndpointResult]]:
         """Starts a request to each silent endpoint among these, unless there is one already."""
-        begun: dict[Endpoint, Future[Answer]] = {}
+        begun: dict[Endpoint, Future[EndpointResult]] = {}
         with self._lock:
             known = self._silent.get(client, {})
             for endpoint in (one for one in endpoints if one in known):
@@ -76,12 +76,12 @@ class MemberStatusPoller:
                 begun[endpoint] = look
         return begun
 
-    def _look(self, client: Client, endpoint: Endpoint) -> Answer:
+    def _look(self, client: Client, endpoint: Endpoint) -> EndpointResult:
         [answer] = _ask(client, [endpoint])
         self._note(client, endpoint, answer)
         return answer
 
-    def _note(self, client: Client, endpoint: Endpoint, answer: Answer) -> None:
+    def _note(self, client: Client, endpoint: Endpoint, answer: EndpointResult) -> None:
         """A refused connection counts as an answer, because it costs no time."""
         code = answer.failure.code if answer.failure else None
         if code is Code.DEADLINE_EXCEEDED:
@@ -91,7 +91,7 @@ class MemberStatusPoller:
                 self._silent.get(client, {}).pop(endpoint, None)
 
 
-def _ask(client: Client, endpoints: Sequence[Endpoint]) -> list[Answer]:
+def _ask(client: Client, endpoints: Sequence[Endpoint]) -> list[EndpointResult]:
     if not endpoints:
         return []
     return client.fan_out(
@@ -99,9 +99,9 @@ def _ask(client: Client, endpoints: Sequence[Endpoint]) -> list[Answer]:
     )
 
 
-def _still_silent(endpoint: Endpoint) -> Answer:
+def _still_silent(endpoint: Endpoint) -> EndpointResult:
     failure = CallFailed(Code.DEADLINE_EXCEEDED, "still silent", str(endpoint), was_sent=True)
-    return Answer(endpoint, None, failure, UNRESPONSIVE_TIMEOUT_SECONDS)
+    return EndpointResult(endpoint, None, failure, UNRESPONSIVE_TIMEOUT_SECONDS)
 
 
 looks = MemberStatusPoller()

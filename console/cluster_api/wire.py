@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from console.cluster_api.records import Event, Key
 from console.overview.health import Member, MemberStatus
-from kvserver.client import Answer, CallFailed, Endpoint
+from kvserver.client import CallFailed, Endpoint, EndpointResult
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 
@@ -47,13 +47,15 @@ def endpoints_of(urls: Iterable[str]) -> list[Endpoint]:
     return endpoints
 
 
-def is_of(answer: Answer, cluster_id: int) -> bool:
+def is_of(answer: EndpointResult, cluster_id: int) -> bool:
     """Whether an endpoint belongs to this cluster. An advertised address such as
     http://localhost:2379 may lead to another one from here."""
     return answer.response is not None and answer.response.header.cluster_id == cluster_id
 
 
-def member_of(member: rpc_pb2.Member, ours: list[Answer], answers: list[Answer]) -> Member:
+def member_of(
+    member: rpc_pb2.Member, ours: list[EndpointResult], answers: list[EndpointResult]
+) -> Member:
     said = [a for a in ours if a.response and a.response.header.member_id == member.ID]
     best = min(said, key=lambda answer: answer.round_trip_seconds, default=None)
     tried = set(endpoints_of(member.clientURLs))
@@ -82,7 +84,7 @@ def why_silent(failure: CallFailed) -> str:
     return f"{failure.code.name}: {failure.message}"[:120]
 
 
-def nameless_member(answer: Answer) -> Member:
+def nameless_member(answer: EndpointResult) -> Member:
     """Represents the member behind an endpoint if the member list can't be read."""
     response, failure = answer.response, answer.failure
     return Member(

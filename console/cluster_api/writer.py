@@ -10,7 +10,7 @@ from console.cluster_api.records import LeaseTime, Written
 from console.cluster_api.txns import txn_request, txn_result
 from console.keys.txn import Delete, Get, Put, Txn, TxnResult, unchanged
 from kvserver.client import CallFailed
-from kvserver.client.client import Pick
+from kvserver.client.client import MethodSelector
 from kvserver.proto import rpc_pb2
 
 WRITE_SECONDS = 8.0
@@ -61,7 +61,7 @@ class Writer(Reader):
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         return int(self._write(lambda stubs: stubs.lease.LeaseRevoke, request).header.revision)
 
-    def _write(self, pick: Pick, request: Any) -> Any:
+    def _write(self, pick: MethodSelector, request: Any) -> Any:
         try:
             return self._client.write(pick, request, WRITE_SECONDS)
         except CallFailed as error:

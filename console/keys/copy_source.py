@@ -9,7 +9,7 @@ from dataclasses import replace
 from console.cluster_api import Key, Reader, backups
 from console.keys.import_file import ENTRIES_MAX, Source, keep
 from console.keys.paging import KeyRange, after, prefix_range
-from kvserver.client.key_files import BadFile, written
+from kvserver.client.key_files import KeyFileError, encode_entry
 
 PAGE = 200
 
@@ -42,15 +42,17 @@ def keys_in_backup(path: str, prefix: bytes) -> Iterator[Key]:
 
 
 def source_of(keys: Iterable[Key], prefix: bytes, target: bytes, name: str) -> Source:
-    """A file of the keys, which begin with `target` instead of `prefix`. Raises `BadFile`."""
+    """A file of the keys, which begin with `target` instead of `prefix`. Raises `KeyFileError`."""
 
     def lines() -> Iterator[bytes]:
         count = 0
         for count, key in enumerate(keys, 1):
             if count > ENTRIES_MAX:
-                raise BadFile(f"there are more than {ENTRIES_MAX} keys: choose a longer prefix")
-            yield written(replace(key, key=target + key.key[len(prefix) :]), "ndjson")
+                raise KeyFileError(
+                    f"there are more than {ENTRIES_MAX} keys: choose a longer prefix"
+                )
+            yield encode_entry(replace(key, key=target + key.key[len(prefix) :]), "ndjson")
         if not count:
-            raise BadFile("there are no keys under this prefix")
+            raise KeyFileError("there are no keys under this prefix")
 
     return keep(lines(), "ndjson", name)

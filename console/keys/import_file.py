@@ -21,7 +21,7 @@ from console.keys.batches import Change
 from console.keys.byte_text import parse
 from console.keys.paging import prefix_range
 from console.keys.rewind import walk
-from kvserver.client.key_files import BadFile, Entry, read
+from kvserver.client.key_files import Entry, KeyFileError, read_entries
 
 ENTRIES_MAX = 100_000
 KEPT_SECONDS = 3600
@@ -84,9 +84,9 @@ def _directory() -> Path:
 def first_entry(source: Source) -> Entry:
     """The file is readable by the console's account only."""
     with source.path.open("rb") as file:
-        for entry in read(file, source.kind):
+        for entry in read_entries(file, source.kind):
             return entry
-    raise BadFile("the file has no entries")
+    raise KeyFileError("the file has no entries")
 
 
 def lines(source: Source) -> int:
@@ -104,7 +104,7 @@ def compared(
     alive: dict[int, bool] = {}
     seen: set[bytes] = set()
     with source.path.open("rb") as file:
-        for block in _blocks(read(file, source.kind), seen):
+        for block in _blocks(read_entries(file, source.kind), seen):
             held = reader.keys_at([entry.key for entry in block], base)
             for entry, now in zip(block, held, strict=True):
                 lease = entry.lease if source.takes_leases else 0
@@ -141,9 +141,9 @@ def _blocks(entries: Iterator[Entry], seen: set[bytes]) -> Iterator[list[Entry]]
     for entry in entries:
         mark = _mark(entry.key)
         if mark in seen:
-            raise BadFile(f"line {entry.line}: this key stands in the file twice")
+            raise KeyFileError(f"line {entry.line}: this key stands in the file twice")
         if len(seen) == ENTRIES_MAX:
-            raise BadFile(f"more than {ENTRIES_MAX} entries: split the file")
+            raise KeyFileError(f"more than {ENTRIES_MAX} entries: split the file")
         seen.add(mark)
         block.append(entry)
         size += len(entry.value)

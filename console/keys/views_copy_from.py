@@ -28,7 +28,7 @@ from console.maintenance.archive import ArchiveError
 from console.maintenance.jobs import Busy
 from console.models import Cluster, Snapshot
 from console.roles import Role
-from kvserver.client.key_files import BadFile
+from kvserver.client.key_files import KeyFileError
 
 BACKUPS_SHOWN = 50
 
@@ -54,7 +54,7 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
         if "deletes" in given:
             source = replace(source, deletes_under=fields["target"])
         return compare_source(request, frame | {"existing": "change", "leases": "none"}, source)
-    except (BadFile, BadAddress, BackupError, ArchiveError, OSError) as error:
+    except (KeyFileError, BadAddress, BackupError, ArchiveError, OSError) as error:
         return render(request, "keys/copy_from.html", frame | {"problem": str(error)}, status=422)
     except Busy:
         return busy(request)
@@ -84,20 +84,20 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
     if kind == "backup":
         found = next((one for one in _backups(request) if str(one.pk) == name), None)
         if found is None:
-            raise BadFile("this backup is not here any more")
+            raise KeyFileError("this backup is not here any more")
         keys = keys_in_backup(str(snapshot_job.archive().path(found.file)), prefix)
         said = f"backup {found.file.rpartition('/')[2]}"
     else:
         cluster = next((one for one in _clusters(request) if one.slug == name), None)
         if cluster is None:
-            raise BadFile("choose where the keys come from")
+            raise KeyFileError("choose where the keys come from")
         revision = number_of(fields["revision"]) if fields["revision"] else 0
         if cluster.pk == request.cluster.pk and prefix == target and not revision:
-            raise BadFile("source and target are the same keys")
+            raise KeyFileError("source and target are the same keys")
         if cluster.asks_sign_in:
             cluster.own = recall(request.session, cluster)
             if cluster.own is None:
-                raise BadFile(f"sign in to {cluster.name} first")
+                raise KeyFileError(f"sign in to {cluster.name} first")
         keys = keys_under(Reader(cluster), prefix, revision)
         said = f"{cluster.name}{f' at revision {revision}' if revision else ''}"
     return source_of(keys, prefix, target, f"{said}: {show(prefix) or 'all keys'}")

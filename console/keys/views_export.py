@@ -18,7 +18,7 @@ from console.keys.view_options import ViewOptions
 from console.keys.views_key import file_name
 from console.keys.views_selected import selected_keys
 from console.roles import Role
-from kvserver.client.key_files import FORMATS, cut_short, written
+from kvserver.client.key_files import FORMATS, encode_entry, encode_error
 
 PAGE = 200
 Download = TypeVar("Download", HttpResponse, StreamingHttpResponse)
@@ -62,7 +62,7 @@ def export_selected(request: ConsoleRequest) -> HttpResponse:
         found = request.gateway.keys_at(keys, revision)
     except ClusterError as error:
         return cluster_error(request, error, "Exporting keys", rail_current="keys")
-    body = b"".join(written(key, "ndjson") for key in found if key)
+    body = b"".join(encode_entry(key, "ndjson") for key in found if key)
     response = HttpResponse(body, content_type=TYPES["ndjson"])
     return _as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")
 
@@ -80,10 +80,10 @@ def exported(reader: Any, keys: KeyRange, revision: int, kind: str) -> Iterator[
         try:
             part = reader.part(KeyRange(start, keys.end), PAGE, revision, has_values=True)
         except ClusterError as error:
-            yield cut_short(f"{error.code}: {error.message}", kind)
+            yield encode_error(f"{error.code}: {error.message}", kind)
             return
         found: tuple[Key, ...] = part.keys
-        yield b"".join(written(key, kind) for key in found)
+        yield b"".join(encode_entry(key, kind) for key in found)
         if not part.has_more or not found:
             return
         start = after(found[-1].key)

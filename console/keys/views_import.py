@@ -31,7 +31,7 @@ from console.maintenance.confirmation import WRONG_NAME, is_confirmed
 from console.maintenance.jobs import Busy
 from console.models import Job
 from console.roles import Role
-from kvserver.client.key_files import BadFile
+from kvserver.client.key_files import KeyFileError
 
 FILE_BYTES_MAX = 256 * 1024 * 1024
 AT_ONCE_BYTES_MAX = 512 * 1024
@@ -59,7 +59,7 @@ def import_keys(request: ConsoleRequest) -> HttpResponse:
         if "plan" in request.GET:
             return _show(request, frame, *_compared_before(request))
         return render(request, "keys/import.html", frame)
-    except BadFile as error:
+    except KeyFileError as error:
         return render(request, "keys/import.html", frame | {"bad_file": str(error)}, status=422)
     except Busy:
         return busy(request)
@@ -70,9 +70,9 @@ def import_keys(request: ConsoleRequest) -> HttpResponse:
 def _upload(request: ConsoleRequest, frame: dict[str, Any]) -> HttpResponse:
     sent = request.FILES.get("file")
     if sent is None or not sent.size:
-        raise BadFile("no file was sent, or an empty one")
+        raise KeyFileError("no file was sent, or an empty one")
     if sent.size > FILE_BYTES_MAX:
-        raise BadFile(f"the file is larger than {FILE_BYTES_MAX // 2**20} MiB")
+        raise KeyFileError(f"the file is larger than {FILE_BYTES_MAX // 2**20} MiB")
     name = sent.name or ""
     kind = "yaml" if name.lower().endswith((".yaml", ".yml")) else "ndjson"
     source = keep(sent.chunks(), kind, show(name[:200].encode()))
@@ -89,7 +89,7 @@ def compare_source(request: ConsoleRequest, frame: dict[str, Any], source: Sourc
             return _show(request, frame, source, _compare(request, source))
         about = {"source": source.to_json()}
         job = begin(request, Job.Kind.COMPARE, about, stages("Entries compared", lines(source)))
-    except (BadFile, Busy, ClusterError):
+    except (KeyFileError, Busy, ClusterError):
         _forget(request)
         raise
     request.session[SESSION] = waiting | {"job": job.pk}
@@ -104,9 +104,9 @@ def _as_chosen(request: ConsoleRequest, source: Source) -> Source:
 def _waiting(request: ConsoleRequest) -> dict[str, Any]:
     waiting: dict[str, Any] = request.session.get(SESSION) or {}
     if waiting.get("cluster") != request.cluster.pk:
-        raise BadFile("the file is not here any more: send it again")
+        raise KeyFileError("the file is not here any more: send it again")
     if not Source.from_json(waiting["source"]).path.exists():
-        raise BadFile("the file is not here any more: send it again")
+        raise KeyFileError("the file is not here any more: send it again")
     return waiting
 
 
@@ -173,7 +173,7 @@ def _start(request: ConsoleRequest, frame: dict[str, Any]) -> HttpResponse:
     except BadAddress:
         base = total = 0
     if not base:
-        raise BadFile("the form does not say which revision was compared")
+        raise KeyFileError("the form does not say which revision was compared")
     if not is_confirmed(request):
         plan = _compared_before(request)[1] if waiting["job"] else _compare(request, source)
         return _show(request, frame, source, plan, confirm_error=WRONG_NAME)

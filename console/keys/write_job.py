@@ -24,7 +24,7 @@ from console.keys.rewind import Rewind
 from console.maintenance.jobs import Actor, Step, Worker, stage
 from console.models import Job, JobBatch
 from console.roles import Role
-from kvserver.client.key_files import BadFile
+from kvserver.client.key_files import KeyFileError
 
 CONFLICTS_KEPT = 20
 READS_TRIED = 4
@@ -60,7 +60,7 @@ class _KeysJob(Worker):
         self.begin(step, step["total"])
         try:
             return self.go_through(step) or (Job.State.DONE, "")
-        except BadFile as error:
+        except KeyFileError as error:
             return Job.State.STOPPED, f"The file: {error}."
         except FileNotFoundError:
             return Job.State.STOPPED, "The file is not here any more: send it again."

@@ -5,29 +5,29 @@ when a member forgot it, and one rule about retries: **a read may be tried on ev
 write is sent at most once**. If it is unknown whether a write was executed, the error says so
 (`CallFailed.is_outcome_unknown`) instead of being repeated.
 
-Watches come in two shapes: `Replay` reads history to a known end, `Follow` goes on from a revision
-over broken streams. It is not a cache and not a session: no leases are kept alive. Thread-safe;
-share one `Client` per cluster.
+`Replay` reads the history of a range up to a revision; `ResumableWatch` continues after broken
+streams. The client caches nothing and keeps no leases alive. It is thread-safe: share one `Client`
+per cluster.
 """
 
-from kvserver.client.client import Answer, Client
+from kvserver.client.client import Client, EndpointResult
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.download import Download
-from kvserver.client.failure import CallFailed
-from kvserver.client.follow import Events, Follow, Gap, Live, Resuming
+from kvserver.client.errors import CallFailed
 from kvserver.client.replay import Replay
+from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
 
 __all__ = [
-    "Answer",
     "CallFailed",
     "Client",
     "ClientConfig",
     "Download",
     "Endpoint",
+    "EndpointResult",
     "Events",
-    "Follow",
     "Gap",
-    "Live",
+    "Progress",
     "Replay",
+    "ResumableWatch",
     "Resuming",
 ]

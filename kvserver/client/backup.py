@@ -17,7 +17,7 @@ from kvserver.storage.bbolt.status import image_status
 
 KEY_BUCKET = b"key"
 PUT_LENGTH, TOMBSTONE_LENGTH = 17, 18
-"""Of a record's place: 8-byte main revision, `_`, 8-byte sub, `t` for a tombstone
+"""Of a record's revision key: 8-byte main revision, `_`, 8-byte sub, `t` for a tombstone
 (spec/storage.md §4.1)."""
 
 
@@ -38,7 +38,7 @@ class BackupStatus:
 
 def backup_status(path: str) -> BackupStatus:
     """Verify the digest, then read every page. Raises BackupError, and OSError of the disk."""
-    with _failures(), open_snapshot_file(path) as file:
+    with _as_backup_error(), open_snapshot_file(path) as file:
         file.verify_digest()
         found = image_status(file.image)
     return BackupStatus(
@@ -48,38 +48,38 @@ def backup_status(path: str) -> BackupStatus:
 
 @dataclass(frozen=True, slots=True)
 class BackupRecord:
-    """One version of a key. `backup_record` finds it by its `place`. A tombstone has only a key."""
+    """One version of a key, stored under `revision_key`. A tombstone has only a key."""
 
-    place: bytes
+    revision_key: bytes
     kv: kv_pb2.KeyValue
 
     @property
     def is_tombstone(self) -> bool:
-        return len(self.place) == TOMBSTONE_LENGTH
+        return len(self.revision_key) == TOMBSTONE_LENGTH
 
     @property
     def revision(self) -> int:
-        return int.from_bytes(self.place[:8])
+        return int.from_bytes(self.revision_key[:8])
 
 
 def backup_records(path: str) -> Iterator[list[BackupRecord]]:
     """Every record in the order of revisions, page by page; the digest is verified first.
     Raises BackupError, and OSError of the disk."""
-    with _failures(), open_snapshot_file(path) as file:
+    with _as_backup_error(), open_snapshot_file(path) as file:
         file.verify_digest()
         for pairs in _key_bucket(file.image).items():
-            yield [_record(place, data) for place, data in pairs]
+            yield [_record(revision_key, data) for revision_key, data in pairs]
 
 
-def backup_record(path: str, place: bytes) -> BackupRecord | None:
+def backup_record(path: str, revision_key: bytes) -> BackupRecord | None:
     """The record at a position that `backup_records` returned."""
-    with _failures(), open_snapshot_file(path) as file:
-        data = _key_bucket(file.image).get(place)
-    return None if data is None else _record(place, data)
+    with _as_backup_error(), open_snapshot_file(path) as file:
+        data = _key_bucket(file.image).get(revision_key)
+    return None if data is None else _record(revision_key, data)
 
 
 @contextmanager
-def _failures() -> Iterator[None]:
+def _as_backup_error() -> Iterator[None]:
     try:
         yield
     except ImageError as error:
@@ -93,10 +93,10 @@ def _key_bucket(image: Image) -> Bucket:
     raise BackupError("it is no backup of an etcd: it has no bucket of keys")
 
 
-def _record(place: bytes, data: bytes) -> BackupRecord:
-    if len(place) not in (PUT_LENGTH, TOMBSTONE_LENGTH):
-        raise BackupError(f"the key bucket holds {place[:32].hex()}, which is no revision")
+def _record(revision_key: bytes, data: bytes) -> BackupRecord:
+    if len(revision_key) not in (PUT_LENGTH, TOMBSTONE_LENGTH):
+        raise BackupError(f"the key bucket holds {revision_key[:32].hex()}, which is no revision")
     try:
-        return BackupRecord(place, kv_pb2.KeyValue.FromString(data))
+        return BackupRecord(revision_key, kv_pb2.KeyValue.FromString(data))
     except DecodeError:
-        raise BackupError(f"the record at {place.hex()} is no key-value") from None
+        raise BackupError(f"the record at {revision_key.hex()} is no key-value") from None

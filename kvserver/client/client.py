@@ -1,8 +1,8 @@
 """Calls to a cluster: reads with failover, writes without repetition, and calls to many members at
 once.
 
-A member that doesn't answer delays a read only briefly: the next one is asked too (hedging.py), and
-an endpoint that failed is tried last for some seconds.
+A member that doesn't respond delays a read only briefly: the read is also sent to the next one
+(hedged_read.py), and an endpoint that failed is tried last for some seconds.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Any
 import grpc
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.failure import LEADER_CHANGED, TRY_ANOTHER_MEMBER, CallFailed
-from kvserver.client.hedging import HedgedRead, is_there
+from kvserver.client.errors import FAILOVER_CODES, LEADER_CHANGED, CallFailed
+from kvserver.client.hedged_read import HedgedRead, probe_succeeded
 from kvserver.client.stubs import Stubs
 from kvserver.errors import Code
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 
-Pick = Callable[[Stubs], Any]
+MethodSelector = Callable[[Stubs], Any]
 """Names a method: `lambda stubs: stubs.kv.Range`."""
 
 monotonic = SystemClock().monotonic
@@ -32,15 +32,15 @@ monotonic = SystemClock().monotonic
 SIGN_IN_SECONDS_MAX = 3.0
 HEDGE_SECONDS = 0.5
 """Longer than nearly every response takes, and so short that people don't notice the delay."""
-PASSING_SECONDS = 0.1
-FAILED_SECONDS = 5.0
+LEADER_CHANGE_RETRY_SECONDS = 0.1
+FAILED_ENDPOINT_SECONDS = 5.0
 """An endpoint that failed comes after the others for so long."""
-DEAD_LOOK_SECONDS = 1.0
+FAILED_PROBE_SECONDS = 1.0
 """If all endpoints have failed, the maximum time to check whether one is back."""
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class EndpointResult:
     """The result of one member in a call to many: a response or an error, and the duration."""
 
     endpoint: Endpoint
@@ -63,8 +63,8 @@ class Client:
     def close(self) -> None:
         with self._lock:
             stubs, self._stubs = list(self._stubs.values()), {}
-        for one in stubs:
-            one.close()
+        for channel_stubs in stubs:
+            channel_stubs.close()
 
     def stubs(self, endpoint: Endpoint) -> Stubs:
         with self._lock:
@@ -72,52 +72,52 @@ class Client:
                 self._stubs[endpoint] = Stubs(endpoint, self.config)
             return self._stubs[endpoint]
 
-    def read(self, pick: Pick, request: Any, seconds: float) -> Any:
+    def read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Ask endpoint after endpoint, the last good one first, until one answers.
 
         Only for calls that change nothing. Raises the last `CallFailed` when none answered or
         the answer is a refusal that every member would give.
         """
         try:
-            return self._read(pick, request, seconds)
+            return self._read(select_method, request, seconds)
         except CallFailed as error:
             # Refused before anything ran: with a fresh token it may be asked again.
-            if not self.config.user or not is_stale(error):
+            if not self.config.user or not is_token_expired(error):
                 raise
             self._token = None
-            return self._read(pick, request, seconds)
+            return self._read(select_method, request, seconds)
 
-    def _read(self, pick: Pick, request: Any, seconds: float) -> Any:
+    def _read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         deadline = monotonic() + seconds
         metadata = self.metadata()
         failure: CallFailed | None = None
 
-        def begin(endpoint: Endpoint) -> Any:
+        def start_call(endpoint: Endpoint) -> Any:
             left = max(deadline - monotonic(), 0.1)
-            return self._begin(endpoint, pick, request, left, metadata)
+            return self._start_call(endpoint, select_method, request, left, metadata)
 
-        race = self._race(begin)
-        for endpoint, call in race:
+        read = self._hedged_read(start_call)
+        for endpoint, call in read:
             try:
-                answer = call.result()
+                response = call.result()
             except grpc.RpcError as error:
                 failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
-                if failure.code not in TRY_ANOTHER_MEMBER:
+                if failure.code not in FAILOVER_CODES:
                     break
                 if failure.message == LEADER_CHANGED:
-                    race.ask_again(endpoint, PASSING_SECONDS)
+                    read.retry(endpoint, LEADER_CHANGE_RETRY_SECONDS)
                 else:
-                    self._note_failed(endpoint)
+                    self._mark_failed(endpoint)
             else:
-                self._note_good(endpoint)
-                return answer
+                self._mark_healthy(endpoint)
+                return response
         assert failure is not None
         raise failure
 
-    def write(self, pick: Pick, request: Any, seconds: float) -> Any:
+    def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send once, to the first endpoint that answers. Never repeated after sending."""
-        for endpoint in self.answering():
-            return self._call(endpoint, pick, request, seconds)
+        for endpoint in self.reachable_endpoints():
+            return self._call(endpoint, select_method, request, seconds)
         tried = ", ".join(str(endpoint) for endpoint in self.config.endpoints)
         raise CallFailed(
             Code.UNAVAILABLE,
@@ -127,37 +127,39 @@ class Client:
             is_write=True,
         )
 
-    def write_to(self, endpoint: Endpoint, pick: Pick, request: Any, seconds: float) -> Any:
+    def write_to(
+        self, endpoint: Endpoint, select_method: MethodSelector, request: Any, seconds: float
+    ) -> Any:
         """Send once, to this member: for requests that only concern one member."""
-        return self._call(endpoint, pick, request, seconds)
+        return self._call(endpoint, select_method, request, seconds)
 
-    def write_once(self, pick: Pick, request: Any, seconds: float) -> Any:
+    def write_once(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """One request on a stream that answers each of its requests once, such as a keepalive."""
 
-        def answer_of(stubs: Stubs) -> Any:
-            method = pick(stubs)
+        def select_unary(stubs: Stubs) -> Any:
+            method = select_method(stubs)
 
             def call(request: Any, **options: Any) -> Any:
                 stream = method(iter([request]), **options)
-                answer = next(stream, None)
+                response = next(stream, None)
                 stream.cancel()
-                if answer is None:
+                if response is None:
                     text = "the stream ended without an answer"
                     raise CallFailed(Code.INTERNAL, text, "", was_sent=True, is_write=True)
-                return answer
+                return response
 
             return call
 
-        return self.write(answer_of, request, seconds)
+        return self.write(select_unary, request, seconds)
 
     def fan_out(
         self,
         endpoints: Iterable[Endpoint],
-        pick: Pick,
+        select_method: MethodSelector,
         request: Any,
         seconds: float,
         others_seconds: float | None = None,
-    ) -> list[Answer]:
+    ) -> list[EndpointResult]:
         """One call to every endpoint at once, each with its own deadline; answers in order.
 
         A member that does not answer costs the others nothing. With `others_seconds` the rest is
@@ -166,30 +168,30 @@ class Client:
         try:
             metadata = self.metadata()
         except CallFailed as error:
-            if error.code not in TRY_ANOTHER_MEMBER:
-                return [Answer(endpoint, None, error, 0.0) for endpoint in endpoints]
+            if error.code not in FAILOVER_CODES:
+                return [EndpointResult(endpoint, None, error, 0.0) for endpoint in endpoints]
             metadata = ()  # no token: each member returns its own error
         pending = []
         for endpoint in endpoints:
-            clock = Timer()
-            call = self._begin(endpoint, pick, request, seconds, metadata)
-            call.add_done_callback(clock.stop)
-            pending.append((endpoint, call, clock))
+            timer = Timer()
+            call = self._start_call(endpoint, select_method, request, seconds, metadata)
+            call.add_done_callback(timer.stop)
+            pending.append((endpoint, call, timer))
         if others_seconds is not None:
             _cancel_slow([call for _, call, _ in pending], seconds, others_seconds)
-        return [self._collect(endpoint, call, clock) for endpoint, call, clock in pending]
+        return [self._collect(endpoint, call, timer) for endpoint, call, timer in pending]
 
     def stream(
         self,
         endpoint: Endpoint,
-        pick: Pick,
+        select_method: MethodSelector,
         requests: Any,
         seconds: float | None,
         metadata: tuple[tuple[str, str], ...] = (),
     ) -> Any:
         """A call that answers in a stream, to one request or to an iterator of them; iterating it
-        raises what gRPC raises (watch.py and download.py convert it)."""
-        method = pick(self.stubs(endpoint))
+        raises what gRPC raises (watch_stream.py and download.py convert it)."""
+        method = select_method(self.stubs(endpoint))
         return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
 
     def forget_token(self) -> None:
@@ -197,32 +199,34 @@ class Client:
         earlier simple tokens."""
         self._token = None
 
-    def answering(self) -> Iterator[Endpoint]:
+    def reachable_endpoints(self) -> Iterator[Endpoint]:
         """Endpoints that answer at all, the last good one first."""
-        for endpoint, look in self._race(self._look, doubts=False):
-            if is_there(look):
-                self._note_good(endpoint)
+        for endpoint, probe in self._hedged_read(self._probe, probes_idle=False):
+            if probe_succeeded(probe):
+                self._mark_healthy(endpoint)
                 yield endpoint
             else:
-                self._note_failed(endpoint)
+                self._mark_failed(endpoint)
 
-    def answers(self, endpoint: Endpoint) -> bool:
+    def is_reachable(self, endpoint: Endpoint) -> bool:
         """Whether this member answers at all."""
-        return is_there(self._look(endpoint))
+        return probe_succeeded(self._probe(endpoint))
 
-    def _race(self, begin: Callable[[Endpoint], Any], *, doubts: bool = True) -> HedgedRead:
+    def _hedged_read(
+        self, start_call: Callable[[Endpoint], Any], *, probes_idle: bool = True
+    ) -> HedgedRead:
         """The last good endpoint first, recently failed ones last. If all have failed, all are
         asked without waiting."""
-        rotation = self._rotation()
+        endpoints = self._ordered_endpoints()
         return HedgedRead(
-            rotation,
-            begin,
-            hedge_seconds=0.0 if self._has_failed(rotation[0]) else HEDGE_SECONDS,
+            endpoints,
+            start_call,
+            hedge_seconds=0.0 if self._has_failed(endpoints[0]) else HEDGE_SECONDS,
             # There is no other endpoint, so a busy member gets the whole time.
-            look=self._look if doubts and len(rotation) > 1 else None,
+            probe=self._probe if probes_idle and len(endpoints) > 1 else None,
         )
 
-    def _rotation(self) -> list[Endpoint]:
+    def _ordered_endpoints(self) -> list[Endpoint]:
         endpoints = self.config.endpoints
         first = endpoints.index(self._preferred)
         return sorted(endpoints[first:] + endpoints[:first], key=self._has_failed)
@@ -230,36 +234,38 @@ class Client:
     def _has_failed(self, endpoint: Endpoint) -> bool:
         return self._failed_until.get(endpoint, 0.0) > monotonic()
 
-    def _note_good(self, endpoint: Endpoint) -> None:
+    def _mark_healthy(self, endpoint: Endpoint) -> None:
         self._failed_until.pop(endpoint, None)
         self._preferred = endpoint
 
-    def _note_failed(self, endpoint: Endpoint) -> None:
-        self._failed_until[endpoint] = monotonic() + FAILED_SECONDS
+    def _mark_failed(self, endpoint: Endpoint) -> None:
+        self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
 
-    def _look(self, endpoint: Endpoint) -> Any:
+    def _probe(self, endpoint: Endpoint) -> Any:
         """Asks whether the member is there, with a Status request, which is cheap and changes
         nothing.
 
         (gRPC's own ready future polls from a thread, which raises an error if the channel is closed
         meanwhile.)
         """
-        patience = self.config.connect_seconds
+        timeout = self.config.connect_seconds
         if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
-            patience = min(patience, DEAD_LOOK_SECONDS)
+            timeout = min(timeout, FAILED_PROBE_SECONDS)
         status = self.stubs(endpoint).maintenance.Status
-        return status.future(rpc_pb2.StatusRequest(), timeout=patience)
+        return status.future(rpc_pb2.StatusRequest(), timeout=timeout)
 
-    def _call(self, endpoint: Endpoint, pick: Pick, request: Any, seconds: float) -> Any:
+    def _call(
+        self, endpoint: Endpoint, select_method: MethodSelector, request: Any, seconds: float
+    ) -> Any:
         """Send a write to this endpoint. It is only repeated if the member rejects the token."""
         metadata = self.metadata()
-        method = pick(self.stubs(endpoint))
+        method = select_method(self.stubs(endpoint))
         try:
             return method(request, timeout=seconds, metadata=metadata)
         except grpc.RpcError as error:
             failure = CallFailed.from_rpc(error, str(endpoint), is_write=True)
         # Refused before anything ran, so asking again with a fresh one repeats nothing.
-        if not self.config.user or not is_stale(failure):
+        if not self.config.user or not is_token_expired(failure):
             raise failure
         self._token = None
         metadata = self.metadata()
@@ -268,15 +274,17 @@ class Client:
         except grpc.RpcError as error:
             raise CallFailed.from_rpc(error, str(endpoint), is_write=True) from None
 
-    def _begin(
+    def _start_call(
         self,
         endpoint: Endpoint,
-        pick: Pick,
+        select_method: MethodSelector,
         request: Any,
         seconds: float,
         metadata: tuple[tuple[str, str], ...],
     ) -> Any:
-        return pick(self.stubs(endpoint)).future(request, timeout=seconds, metadata=metadata)
+        return select_method(self.stubs(endpoint)).future(
+            request, timeout=seconds, metadata=metadata
+        )
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """What is sent with every call: the token. Signs in if there is none."""
@@ -296,35 +304,35 @@ class Client:
             name=self.config.user or "", password=self.config.password or ""
         )
 
-        def begin(endpoint: Endpoint) -> Any:
+        def start_call(endpoint: Endpoint) -> Any:
             sign_in = self.stubs(endpoint).auth.Authenticate
             return sign_in.future(request, timeout=SIGN_IN_SECONDS_MAX, metadata=())
 
         failure: CallFailed | None = None
-        for endpoint, call in self._race(begin):
+        for endpoint, call in self._hedged_read(start_call):
             try:
                 return str(call.result().token)
             except grpc.RpcError as error:
                 failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
                 if "authentication is not enabled" in failure.message:
                     return None
-                if failure.code not in TRY_ANOTHER_MEMBER:
+                if failure.code not in FAILOVER_CODES:
                     break
-                self._note_failed(endpoint)
+                self._mark_failed(endpoint)
         assert failure is not None
         raise failure
 
-    def _collect(self, endpoint: Endpoint, call: Any, clock: Timer) -> Answer:
+    def _collect(self, endpoint: Endpoint, call: Any, timer: Timer) -> EndpointResult:
         try:
-            return Answer(endpoint, call.result(), None, clock.seconds())
+            return EndpointResult(endpoint, call.result(), None, timer.seconds())
         except grpc.FutureCancelledError:
-            why = "slower than the others"
-            failure = CallFailed(Code.CANCELLED, why, str(endpoint), was_sent=True)
+            message = "slower than the others"
+            failure = CallFailed(Code.CANCELLED, message, str(endpoint), was_sent=True)
         except grpc.RpcError as error:
             failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
-        if is_stale(failure):
+        if is_token_expired(failure):
             self._token = None
-        return Answer(endpoint, None, failure, clock.seconds())
+        return EndpointResult(endpoint, None, failure, timer.seconds())
 
 
 def _cancel_slow(calls: list[Any], seconds: float, others_seconds: float) -> None:
@@ -341,7 +349,7 @@ def _cancel_slow(calls: list[Any], seconds: float, others_seconds: float) -> Non
         call.cancel()
 
 
-def is_stale(failure: CallFailed) -> bool:
+def is_token_expired(failure: CallFailed) -> bool:
     """Whether the token is no longer valid: a member that restarted has forgotten it, or it was
     signed before the last change of users and roles (spec/auth.md §2, §8)."""
     is_old = failure.message.endswith("revision of auth store is old")

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Iterator
 
 from kvserver.client.client import Client, monotonic
-from kvserver.client.failure import CallFailed
-from kvserver.client.follow import Events, Follow
+from kvserver.client.errors import CallFailed
+from kvserver.client.resumable_watch import Events, ResumableWatch
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 
@@ -91,7 +91,7 @@ class Claim:
             found = client.read(lambda stubs: stubs.kv.Range, older, CALL_SECONDS)
             if not found.kvs:
                 break
-            changes = follow_key(client, found.kvs[0].key, found.header.revision + 1)
+            changes = watch_events(client, found.kvs[0].key, found.header.revision + 1)
             next(event for event in changes if event.type == kv_pb2.Event.DELETE)
         own = rpc_pb2.RangeRequest(key=self.key)
         response: rpc_pb2.RangeResponse = client.read(lambda s: s.kv.Range, own, CALL_SECONDS)
@@ -105,22 +105,22 @@ class Claim:
         self._session.client.write(lambda stubs: stubs.kv.DeleteRange, request, CALL_SECONDS)
 
 
-def follow_key(
+def watch_events(
     client: Client, key: bytes, revision: int, range_end: bytes = b""
 ) -> Iterator[kv_pb2.Event]:
     """Events of a key or a range from a revision on."""
     request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end)
-    follow = Follow(client, request, start=revision)
+    watch = ResumableWatch(client, request, start=revision)
     try:
-        for item in follow:
+        for item in watch:
             if isinstance(item, Events):
                 yield from item.events
     finally:
-        follow.close()
+        watch.close()
     raise CallFailed(Code.CANCELLED, "the watch was closed", "", was_sent=True)
 
 
-def leaders(client: Client, name: bytes) -> Iterator[rpc_pb2.RangeResponse]:
+def observe_leader(client: Client, name: bytes) -> Iterator[rpc_pb2.RangeResponse]:
     """The leader of an election, again whenever it or its value changes."""
     prefix = name + b"/"
     oldest = rpc_pb2.RangeRequest(
@@ -134,12 +134,12 @@ def leaders(client: Client, name: bytes) -> Iterator[rpc_pb2.RangeResponse]:
         found = client.read(lambda stubs: stubs.kv.Range, oldest, CALL_SECONDS)
         header, revision = found.header, found.header.revision
         if not found.kvs:
-            changes = follow_key(client, prefix, revision + 1, oldest.range_end)
+            changes = watch_events(client, prefix, revision + 1, oldest.range_end)
             next(event for event in changes if event.type == kv_pb2.Event.PUT)
             continue
         leader = found.kvs[0]
         yield rpc_pb2.RangeResponse(header=header, kvs=[leader])
-        for event in follow_key(client, leader.key, revision + 1):
+        for event in watch_events(client, leader.key, revision + 1):
             if event.type == kv_pb2.Event.DELETE:
                 break
             header.revision = event.kv.mod_revision

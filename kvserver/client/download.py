@@ -11,20 +11,25 @@ from typing import Any
 
 import grpc
 
-from kvserver.client.client import Client, Pick
+from kvserver.client.client import Client, MethodSelector
 from kvserver.client.config import Endpoint
-from kvserver.client.failure import CallFailed
+from kvserver.client.errors import CallFailed
 
 
 class Download:
     """A server stream from one member. Iterate it from one thread, `cancel` it from any."""
 
     def __init__(
-        self, client: Client, endpoint: Endpoint, pick: Pick, request: Any, seconds: float
+        self,
+        client: Client,
+        endpoint: Endpoint,
+        select_method: MethodSelector,
+        request: Any,
+        seconds: float,
     ) -> None:
         self.endpoint = endpoint
         self._is_cancelled = False
-        self._call: Any = client.stream(endpoint, pick, request, seconds)
+        self._call: Any = client.stream(endpoint, select_method, request, seconds)
 
     def __iter__(self) -> Iterator[Any]:
         """The messages. Raises `CallFailed` when the stream breaks; `cancel` ends it quietly."""

@@ -24,11 +24,11 @@ escaped."""
 INT64_MAX = 2**63 - 1
 FORMATS = ("ndjson", "yaml")
 FIELDS = {"key", "key_base64", "value", "value_base64", "lease"}
-NOTED = {"create_revision", "mod_revision", "version"}
+INFORMATIONAL_FIELDS = {"create_revision", "mod_revision", "version"}
 """For information only: imported keys get new revisions."""
 
 
-class BadFile(ValueError):
+class KeyFileError(ValueError):
     """The file is not a valid export; the message says where and why."""
 
 
@@ -60,17 +60,17 @@ class Entry:
     line: int
 
 
-def written(key: KeyValue, kind: str) -> bytes:
+def encode_entry(key: KeyValue, kind: str) -> bytes:
     """The text of one entry."""
-    return _written(_fields(key), kind)
+    return _encode(_fields(key), kind)
 
 
-def cut_short(why: str, kind: str) -> bytes:
+def encode_error(reason: str, kind: str) -> bytes:
     """The last line of a file whose export failed, so that it isn't mistaken for a complete one."""
-    return _written({"error": f"this export is not complete: {why}"}, kind)
+    return _encode({"error": f"this export is not complete: {reason}"}, kind)
 
 
-def _written(fields: dict[str, Any], kind: str) -> bytes:
+def _encode(fields: dict[str, Any], kind: str) -> bytes:
     if kind == "ndjson":
         return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
     text: str = yaml.dump(
@@ -84,7 +84,7 @@ class _Dumper(yaml.SafeDumper):
     line breaks."""
 
 
-def _quoted(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
+def _represent_text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
     style = '"' if UNSAFE.search(text) else "|" if "\n" in text else None
     return dumper.represent_scalar("tag:yaml.org,2002:str", text, style)
 
@@ -92,7 +92,7 @@ def _quoted(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
 UNSAFE = re.compile(
     "[^\n\t -~\u00a0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]|[\u2028\u2029\ufeff]"
 )
-_Dumper.add_representer(str, _quoted)
+_Dumper.add_representer(str, _represent_text)
 
 
 def _fields(key: KeyValue) -> dict[str, Any]:
@@ -100,7 +100,7 @@ def _fields(key: KeyValue) -> dict[str, Any]:
     if key.lease:
         fields["lease"] = f"{key.lease:x}"
     numbers = {name: getattr(key, name) for name in ("create_revision", "mod_revision", "version")}
-    # 64-bit numbers are strings (console.md §3 trap 3).
+    # 64-bit numbers are strings, because JavaScript would round them.
     return fields | {name: str(number) for name, number in numbers.items()}
 
 
@@ -111,7 +111,7 @@ def _text(name: str, data: bytes) -> dict[str, str]:
         return {f"{name}_base64": base64.b64encode(data).decode()}
 
 
-def read(stream: IO[bytes], kind: str) -> Iterator[Entry]:
+def read_entries(stream: IO[bytes], kind: str) -> Iterator[Entry]:
     """Entry after entry, never more than one in memory. Raises BadFile."""
     fields = _ndjson(stream) if kind == "ndjson" else _yaml(stream)
     for line, found in fields:
@@ -123,12 +123,12 @@ def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
     while text := stream.readline(LINE_BYTES_MAX + 1):
         number += 1
         if len(text) > LINE_BYTES_MAX:
-            raise BadFile(f"line {number}: longer than {LINE_BYTES_MAX} bytes")
+            raise KeyFileError(f"line {number}: longer than {LINE_BYTES_MAX} bytes")
         if text.strip():
             try:
                 yield number, json.loads(text)
             except (ValueError, RecursionError) as error:
-                raise BadFile(f"line {number}: no JSON: {error}") from None
+                raise KeyFileError(f"line {number}: no JSON: {error}") from None
 
 
 def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
@@ -138,10 +138,10 @@ def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         where = f"line {mark.line + 1}: " if mark else ""
-        said = getattr(error, "problem", None) or str(error)
-        raise BadFile(f"{where}no YAML: {said}") from None
+        problem = getattr(error, "problem", None) or str(error)
+        raise KeyFileError(f"{where}no YAML: {problem}") from None
     except UnicodeDecodeError:
-        raise BadFile("the file is not UTF-8") from None
+        raise KeyFileError("the file is not UTF-8") from None
 
 
 def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
@@ -152,7 +152,9 @@ def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
         if isinstance(event, yaml.SequenceStartEvent | yaml.MappingStartEvent):
             depth += 1
             if isinstance(event, yaml.MappingStartEvent) is (depth == 1) or depth > 2:
-                raise BadFile(f"line {at}: a list of entries is expected, each of plain fields")
+                raise KeyFileError(
+                    f"line {at}: a list of entries is expected, each of plain fields"
+                )
             if depth == 2:
                 found, name, line = {}, None, at
         elif isinstance(event, yaml.SequenceEndEvent | yaml.MappingEndEvent):
@@ -160,44 +162,44 @@ def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
                 yield line, found
             depth -= 1
         elif isinstance(event, yaml.AliasEvent):
-            raise BadFile(f"line {at}: aliases are not read")
+            raise KeyFileError(f"line {at}: aliases are not read")
         elif isinstance(event, yaml.ScalarEvent):
             if depth != 2:
-                raise BadFile(f"line {at}: a list of entries is expected")
+                raise KeyFileError(f"line {at}: a list of entries is expected")
             if name is None:
                 name = event.value
                 continue
             if event.implicit[0] and event.value in {"", "~", "null"}:
-                raise BadFile(f"line {at}: {name} is nothing; empty text is written ''")
+                raise KeyFileError(f"line {at}: {name} is nothing; empty text is written ''")
             found[name] = event.value
             name = None
 
 
 def _entry(fields: Any, line: int) -> Entry:
     if not isinstance(fields, dict):
-        raise BadFile(f"line {line}: an entry is a mapping of fields")
+        raise KeyFileError(f"line {line}: an entry is a mapping of fields")
     if "error" in fields:
-        raise BadFile(f"line {line}: {fields['error']}")
-    unknown = fields.keys() - FIELDS - NOTED
+        raise KeyFileError(f"line {line}: {fields['error']}")
+    unknown = fields.keys() - FIELDS - INFORMATIONAL_FIELDS
     if unknown:
-        raise BadFile(f"line {line}: {min(unknown)!r} is no field of an entry")
+        raise KeyFileError(f"line {line}: {min(unknown)!r} is no field of an entry")
     key, value = (_bytes(fields, name, line) for name in ("key", "value"))
     if not key:
-        raise BadFile(f"line {line}: a key has at least one byte")
+        raise KeyFileError(f"line {line}: a key has at least one byte")
     return Entry(key, value, _lease(fields.get("lease", ""), line), line)
 
 
 def _bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
     given = [each for each in (name, f"{name}_base64") if each in fields]
     if len(given) != 1:
-        raise BadFile(f"line {line}: an entry has either {name} or {name}_base64")
+        raise KeyFileError(f"line {line}: an entry has either {name} or {name}_base64")
     text = fields[given[0]]
     if not isinstance(text, str):
-        raise BadFile(f"line {line}: {given[0]} is text, in quotes")
+        raise KeyFileError(f"line {line}: {given[0]} is text, in quotes")
     try:
         return text.encode() if given[0] == name else base64.b64decode(text, validate=True)
     except (binascii.Error, UnicodeEncodeError):
-        raise BadFile(f"line {line}: {given[0]} is not what it says it is") from None
+        raise KeyFileError(f"line {line}: {given[0]} is not what it says it is") from None
 
 
 def _lease(text: Any, line: int) -> int:
@@ -206,5 +208,5 @@ def _lease(text: Any, line: int) -> int:
     except ValueError:
         lease = -1
     if not 0 <= lease <= INT64_MAX:
-        raise BadFile(f"line {line}: a lease is an id in hexadecimal")
+        raise KeyFileError(f"line {line}: a lease is an id in hexadecimal")
     return lease

@@ -50,7 +50,7 @@ class Lock:
 
 def find_locks(client: Client, prefix: bytes, seconds: float) -> list[Lock]:
     """All locks, or those under a prefix. Raises `CallFailed` and `TooManyLeases`."""
-    keys = _under(client, prefix, seconds) if prefix else _of_leases(client, seconds)
+    keys = _keys_under(client, prefix, seconds) if prefix else _leased_keys(client, seconds)
     queues: dict[bytes, list[kv_pb2.KeyValue]] = {}
     for kv in keys:
         name = lock_name(kv.key, kv.lease)
@@ -71,7 +71,7 @@ def lock_name(key: bytes, lease: int) -> bytes:
     return key.removesuffix(suffix) if lease and key.endswith(suffix) else b""
 
 
-def _of_leases(client: Client, seconds: float) -> Iterator[kv_pb2.KeyValue]:
+def _leased_keys(client: Client, seconds: float) -> Iterator[kv_pb2.KeyValue]:
     """Keys of locks among those that are attached to a lease."""
     listed = client.read(
         lambda stubs: stubs.lease.LeaseLeases, rpc_pb2.LeaseLeasesRequest(), seconds
@@ -81,24 +81,24 @@ def _of_leases(client: Client, seconds: float) -> Iterator[kv_pb2.KeyValue]:
 
     def names_of(lease: rpc_pb2.LeaseStatus) -> set[bytes]:
         request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease.ID, keys=True)
-        told = client.read(lambda stubs: stubs.lease.LeaseTimeToLive, request, seconds)
-        return {lock_name(key, lease.ID) for key in told.keys}
+        response = client.read(lambda stubs: stubs.lease.LeaseTimeToLive, request, seconds)
+        return {lock_name(key, lease.ID) for key in response.keys}
 
     with ThreadPoolExecutor(CALLS_AT_ONCE) as pool:
         names = set[bytes]().union(*pool.map(names_of, listed.leases))
     for name in sorted(names - {b""}):
-        yield from _under(client, name + b"/", seconds)
+        yield from _keys_under(client, name + b"/", seconds)
 
 
-def _under(client: Client, prefix: bytes, seconds: float) -> Iterable[kv_pb2.KeyValue]:
+def _keys_under(client: Client, prefix: bytes, seconds: float) -> Iterable[kv_pb2.KeyValue]:
     start, end = prefix, prefix_end(prefix)
     while True:
         request = rpc_pb2.RangeRequest(key=start, range_end=end, limit=PAGE)
-        answer = client.read(lambda stubs: stubs.kv.Range, request, seconds)
-        yield from answer.kvs
-        if not answer.more:
+        response = client.read(lambda stubs: stubs.kv.Range, request, seconds)
+        yield from response.kvs
+        if not response.more:
             return
-        start = answer.kvs[-1].key + b"\0"
+        start = response.kvs[-1].key + b"\0"
 
 
 def _participant(
@@ -106,6 +106,6 @@ def _participant(
 ) -> Participant:
     if kv.lease not in remaining:
         request = rpc_pb2.LeaseTimeToLiveRequest(ID=kv.lease)
-        told = client.read(lambda stubs: stubs.lease.LeaseTimeToLive, request, seconds)
-        remaining[kv.lease] = told.TTL
+        response = client.read(lambda stubs: stubs.lease.LeaseTimeToLive, request, seconds)
+        remaining[kv.lease] = response.TTL
     return Participant(kv.key, kv.lease, kv.create_revision, kv.value, remaining[kv.lease])

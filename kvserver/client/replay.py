@@ -20,14 +20,14 @@ from collections.abc import Iterator
 from typing import Any
 
 from kvserver.client.client import Client
-from kvserver.client.failure import CallFailed
-from kvserver.client.watch import WatchStream, is_progress, refusal
+from kvserver.client.errors import CallFailed
+from kvserver.client.watch_stream import WatchStream, cancellation_error, is_progress
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
 FROM_NUL = b"\x00"
-PASSES_FOR_CERTAIN = 2
-ANSWERS_WITHOUT_SENTINEL = 3
+SENTINEL_PASSES = 2
+PROGRESS_RESPONSES_WITHOUT_SENTINEL = 3
 FULL_PASS_REVISIONS = 1000
 
 SERVER_DEADLINE = "context deadline exceeded"
@@ -66,7 +66,7 @@ class Replay:
         self.last_revision = self.first_revision - 1
         self.compact_revision = 0
         self.is_complete = False
-        self._has_seen = False
+        self._has_events = False
 
     def batches(self) -> Iterator[list[Any]]:
         """Lists of `mvccpb.Event`, oldest first. Raises `CallFailed` if no member answers."""
@@ -77,7 +77,7 @@ class Replay:
         if self._seconds <= 0:
             return
         failure: CallFailed | None = None
-        for endpoint in self._client.answering():
+        for endpoint in self._client.reachable_endpoints():
             stream = WatchStream(self._client, endpoint, seconds=self._seconds)
             try:
                 yield from self._read(stream)
@@ -86,7 +86,7 @@ class Replay:
                 failure = error
                 if error.code is Code.DEADLINE_EXCEEDED or error.message == SERVER_DEADLINE:
                     return
-                if error.code is not Code.UNAVAILABLE or self._has_seen:
+                if error.code is not Code.UNAVAILABLE or self._has_events:
                     raise
             finally:
                 stream.close()
@@ -101,7 +101,7 @@ class Replay:
             if response.created:
                 watchers.created(response)
             elif response.compact_revision and response.watch_id == watchers.main_id:
-                if self._has_seen:
+                if self._has_events:
                     return  # the member compacted what was not read yet: a hole is no history
                 self.compact_revision = self.last_revision = response.compact_revision
                 self.first_revision = response.compact_revision + 1
@@ -112,11 +112,11 @@ class Replay:
                 else:
                     self._create(watchers)
             elif response.events and response.watch_id == watchers.main_id:
-                watchers.main_said(response)
+                watchers.on_main_events(response)
                 yield self._take(response)
                 if self.last_revision >= self._last:
                     self._complete()
-            elif watchers.have_passed(response):
+            elif watchers.is_caught_up(response):
                 self._complete()
             if self.is_complete:
                 return
@@ -132,7 +132,7 @@ class Replay:
         )
 
     def _take(self, response: rpc_pb2.WatchResponse) -> list[Any]:
-        self._has_seen = True
+        self._has_events = True
         newest = response.events[-1].kv.mod_revision
         # Of a batch in pieces the newest revision may be in the next piece too.
         self.last_revision = newest - 1 if response.fragment else newest
@@ -156,9 +156,9 @@ class _Watchers:
         self._until = until
         self._id = 0
         self.main_id = self._sentinel_id = 0
-        self._awaited: list[int] = []
-        self._passes = self._answers = self._revisions = 0
-        self._answers_needed = 1
+        self._pending_ids: list[int] = []
+        self._passes = self._progress_responses = self._revisions = 0
+        self._progress_responses_needed = 1
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
         """Start the main watcher, again after a compaction, and a first sentinel after it."""
@@ -173,34 +173,34 @@ class _Watchers:
 
     def created(self, response: rpc_pb2.WatchResponse) -> None:
         """Created responses come in the order of the requests (W4); a refusal names no id."""
-        watch_id = self._awaited.pop(0)
+        watch_id = self._pending_ids.pop(0)
         if not response.canceled:
             return
         if watch_id == self.main_id:
-            raise refusal(response, self._stream.endpoint)
-        self._answers_needed = ANSWERS_WITHOUT_SENTINEL
-        self._stream.asks_progress = True
+            raise cancellation_error(response, self._stream.endpoint)
+        self._progress_responses_needed = PROGRESS_RESPONSES_WITHOUT_SENTINEL
+        self._stream.polls_progress = True
 
-    def main_said(self, response: rpc_pb2.WatchResponse) -> None:
-        self._answers = 0
+    def on_main_events(self, response: rpc_pb2.WatchResponse) -> None:
+        self._progress_responses = 0
         self._revisions += len({event.kv.mod_revision for event in response.events})
 
-    def have_passed(self, response: rpc_pb2.WatchResponse) -> bool:
+    def is_caught_up(self, response: rpc_pb2.WatchResponse) -> bool:
         """Whether this response proves that the main watcher has sent all events."""
         if response.watch_id == self._sentinel_id and response.events and not response.fragment:
             self._stream.cancel(self._sentinel_id)
             is_full = self._revisions >= FULL_PASS_REVISIONS
             self._passes = 0 if is_full else self._passes + 1
             self._revisions = 0
-            if self._passes >= PASSES_FOR_CERTAIN:
-                self._stream.asks_progress = True
+            if self._passes >= SENTINEL_PASSES:
+                self._stream.polls_progress = True
             else:
                 self._next_sentinel()
             return False
-        if not is_progress(response) or not self._stream.asks_progress:
+        if not is_progress(response) or not self._stream.polls_progress:
             return False
-        self._answers += response.header.revision >= self._until
-        return self._answers >= self._answers_needed
+        self._progress_responses += response.header.revision >= self._until
+        return self._progress_responses >= self._progress_responses_needed
 
     def _next_sentinel(self) -> None:
         self._sentinel_id = self._create(
@@ -210,6 +210,6 @@ class _Watchers:
     def _create(self, request: rpc_pb2.WatchCreateRequest) -> int:
         self._id += 1
         request.watch_id = self._id
-        self._awaited.append(self._id)
+        self._pending_ids.append(self._id)
         self._stream.create(request)
         return self._id

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
-from kvserver.client.follow import Events, Follow, Resuming
+from kvserver.client.resumable_watch import Events, ResumableWatch, Resuming
 from kvserver.config import Config, ConfigError
 from kvserver.config.complete import parse_initial_cluster
 from kvserver.discovery.insecure_tls import disable_verification
@@ -85,11 +85,11 @@ class Registry:
         request = rpc_pb2.WatchCreateRequest(
             key=self._members_prefix, range_end=_after(self._members_prefix)
         )
-        follow = Follow(self._client, request, start=revision + 1)
+        follow = ResumableWatch(self._client, request, start=revision + 1)
         try:
             for item in follow:
                 if isinstance(item, Resuming):
-                    self._warn("waiting for members is interrupted", error=str(item.why))
+                    self._warn("waiting for members is interrupted", error=str(item.error))
                 elif isinstance(item, Events):
                     for event in item.events:
                         is_new = event.kv.create_revision == event.kv.mod_revision

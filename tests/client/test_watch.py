@@ -8,7 +8,16 @@ from dataclasses import replace
 
 import pytest
 
-from kvserver.client import CallFailed, Client, Events, Follow, Gap, Live, Replay, Resuming
+from kvserver.client import (
+    CallFailed,
+    Client,
+    Events,
+    Gap,
+    Progress,
+    Replay,
+    ResumableWatch,
+    Resuming,
+)
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.support.auth import auth_kinds, enable_auth
@@ -149,11 +158,11 @@ def test_user_with_limited_permissions_can_replay_their_ranges(kind: str, tmp_pa
 
 
 class Following:
-    """A `Follow` in its own thread, as in the console."""
+    """A `ResumableWatch` in its own thread, as in the console."""
 
     def __init__(self, client: Client, start: int, key: bytes = b"k", end: bytes = b"l") -> None:
         request = rpc_pb2.WatchCreateRequest(key=key, range_end=end)
-        self.follow = Follow(client, request, start=start)
+        self.follow = ResumableWatch(client, request, start=start)
         self.items: list[object] = []
         self.failure: CallFailed | None = None
         self._changed = threading.Condition()
@@ -199,7 +208,7 @@ def test_progress_response_advances_the_resume_revision(tmp_path) -> None:
         following = Following(client, first)
         following.until(lambda f: f.revisions == [first])
         last = put(client, b"elsewhere")
-        following.until(lambda f: f.items[-1] == Live(last + 1))
+        following.until(lambda f: f.items[-1] == Progress(last + 1))
         assert following.follow.next_revision == last + 1
         following.stop()
         client.close()
@@ -230,7 +239,7 @@ def test_compaction_during_a_reconnect_is_reported_as_a_gap(client: Client) -> N
     following = Following(client, first)
     following.until(lambda f: f.revisions == [third])
     assert Gap(first, second) in following.items
-    assert following.items.count(Live(second + 1)) == 1
+    assert following.items.count(Progress(second + 1)) == 1
     following.stop()
 
 

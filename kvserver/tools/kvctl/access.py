@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from kvserver.client.client import Pick
+from kvserver.client.client import MethodSelector
 from kvserver.client.key_ranges import prefix_end
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments
@@ -34,7 +34,7 @@ def _expect(arguments: Sequence[str], count: int, error: str) -> None:
         bad_arguments(error)
 
 
-def _change(settings: CtlSettings, pick: Pick, request: Any, done: str) -> None:
+def _change(settings: CtlSettings, pick: MethodSelector, request: Any, done: str) -> None:
     """A request whose response has a header only."""
     connection = Connection(settings)
     response = connection.write(pick, request)

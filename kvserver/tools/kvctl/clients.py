@@ -8,8 +8,7 @@ from contextlib import contextmanager
 
 import click
 
-from kvserver.client import CallFailed, connected
-from kvserver.client.connected import connected_clients
+from kvserver.client import CallFailed, clients_service
 from kvserver.client.key_ranges import prefix_end
 from kvserver.errors import Code
 from kvserver.platform.durations import format_duration
@@ -41,7 +40,7 @@ def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         bad_arguments("clients list takes at most one address")
     connection = every_member(settings)
     with saying_why():
-        found = connected_clients(connection.client, connection.seconds, *arguments)
+        found = clients_service.list_clients(connection.client, connection.seconds, *arguments)
     lines = columns(COLUMNS, [client_cells(client) for client in found])
     for client in found:
         lines += [
@@ -62,7 +61,7 @@ def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         bad_arguments("clients disconnect needs the address of a client")
     connection = every_member(settings)
     with saying_why():
-        connected.disconnect(connection.client, connection.seconds, arguments[0])
+        clients_service.disconnect(connection.client, connection.seconds, arguments[0])
     connection.output.show([f"Disconnected {arguments[0]}"], data={"disconnected": arguments[0]})
 
 
@@ -82,7 +81,7 @@ def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = every_member(settings)
     numbers = int(stream_id), int(watch_id)
     with saying_why():
-        connected.cancel_watch(connection.client, connection.seconds, address, *numbers)
+        clients_service.cancel_watch(connection.client, connection.seconds, address, *numbers)
     connection.output.show([f"Cancelled the watch {watch}"], data={"cancelled": watch})
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 import click
 
 from kvserver.client import CallFailed
-from kvserver.client.concurrency import Claim, Session, SessionExpired, leaders
+from kvserver.client.concurrency import Claim, Session, SessionExpired, observe_leader
 from kvserver.client.locks import LEASES_MAX, Lock, Participant, TooManyLeases, find_locks
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
@@ -210,7 +210,7 @@ def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> No
         return
 
     def show_leaders() -> None:
-        for leader in leaders(connection.client, os.fsencode(arguments[0])):
+        for leader in observe_leader(connection.client, os.fsencode(arguments[0])):
             _show(connection, leader)
 
     outcomes = Outcomes()

@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 import click
 
-from kvserver.client import Answer, CallFailed, Client, ClientConfig, Endpoint
-from kvserver.client.client import Pick, monotonic
+from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, EndpointResult
+from kvserver.client.client import MethodSelector, monotonic
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -202,22 +202,40 @@ class Connection:
             raise command_failure(failure, EXIT_BAD_CONNECTION) from None
 
     def read(
-        self, pick: Pick, request: Any, seconds: float | None = None, code: int = EXIT_FAILED
+        self,
+        select_method: MethodSelector,
+        request: Any,
+        seconds: float | None = None,
+        code: int = EXIT_FAILED,
     ) -> Any:
         """Ask any member. If none answers, ask again until `seconds` are over."""
-        return self._call(lambda left: self.client.read(pick, request, left), seconds, code)
+        return self._call(
+            lambda left: self.client.read(select_method, request, left), seconds, code
+        )
 
     def write(
-        self, pick: Pick, request: Any, seconds: float | None = None, code: int = EXIT_FAILED
+        self,
+        select_method: MethodSelector,
+        request: Any,
+        seconds: float | None = None,
+        code: int = EXIT_FAILED,
     ) -> Any:
         """Send a request once, as soon as a member answers."""
-        return self._call(lambda left: self.client.write(pick, request, left), seconds, code)
+        return self._call(
+            lambda left: self.client.write(select_method, request, left), seconds, code
+        )
 
     def write_once(
-        self, pick: Pick, request: Any, seconds: float | None = None, code: int = EXIT_FAILED
+        self,
+        select_method: MethodSelector,
+        request: Any,
+        seconds: float | None = None,
+        code: int = EXIT_FAILED,
     ) -> Any:
         """Like `write`, for a stream that answers each of its requests once."""
-        return self._call(lambda left: self.client.write_once(pick, request, left), seconds, code)
+        return self._call(
+            lambda left: self.client.write_once(select_method, request, left), seconds, code
+        )
 
     def _call(self, call: Callable[[float], T], seconds: float | None, code: int) -> T:
         deadline = monotonic() + (self.seconds if seconds is None else seconds)
@@ -230,11 +248,13 @@ class Connection:
                     raise command_failure(failure, code) from None
             threading.Event().wait(min(RETRY_SECONDS, max(deadline - monotonic(), 0.0)))
 
-    def ask_each(self, pick: Pick, request: Any, seconds: float | None = None) -> list[Answer]:
+    def ask_each(
+        self, select_method: MethodSelector, request: Any, seconds: float | None = None
+    ) -> list[EndpointResult]:
         """Ask every endpoint at once; answers in the order of `endpoints`."""
         return self.client.fan_out(
             self.client.config.endpoints,
-            pick,
+            select_method,
             request,
             self.seconds if seconds is None else seconds,
         )

@@ -16,9 +16,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from kvserver.client import CallFailed, Endpoint, Events, Follow
+from kvserver.client import CallFailed, Endpoint, Events, ResumableWatch
 from kvserver.client.client import monotonic
-from kvserver.client.connected import busy_keys, connected_clients, traffic_bytes
+from kvserver.client.clients_service import busy_keys, list_clients, traffic_bytes
 from kvserver.proto import clients_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import human_size
@@ -85,7 +85,7 @@ class WriteCounter:
             found = self._connection.read(lambda stubs: stubs.kv.Range, request)
             everything = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0")
             start = found.header.revision + 1
-            for item in Follow(self._connection.client, everything, start=start):
+            for item in ResumableWatch(self._connection.client, everything, start=start):
                 if isinstance(item, Events):
                     self._count(item)
         except (CommandFailed, CallFailed):
@@ -155,7 +155,7 @@ def sample(connection: Connection, settings: CtlSettings) -> Sample:
         with suppress(OSError, ValueError):
             found.metrics[name] = read_metrics(url, settings)
     with suppress(CallFailed):  # not Keydeck, or not permitted
-        connected = connected_clients(connection.client, settings.command_timeout)
+        connected = list_clients(connection.client, settings.command_timeout)
         found.clients = {client.address: client for client in connected}
     return found
 

@@ -11,7 +11,7 @@ from typing import IO
 
 import click
 
-from kvserver.client.key_files import FORMATS, BadFile, Entry, read, written
+from kvserver.client.key_files import FORMATS, Entry, KeyFileError, encode_entry, read_entries
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,
@@ -122,7 +122,7 @@ def export(
 def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
     count = 0
     for kv in kvs:
-        file.write(written(kv, kind))
+        file.write(encode_entry(kv, kind))
         count += 1
     return count
 
@@ -153,8 +153,8 @@ def import_keys(
     connection = Connection(settings)
     try:
         with nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
-            changes = list(_changes(connection, read(file, kind)))
-    except BadFile as error:
+            changes = list(_changes(connection, read_entries(file, kind)))
+    except KeyFileError as error:
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
     except OSError as error:
         raise CommandFailed(f"{name}: {(error.strerror or str(error)).lower()}") from None

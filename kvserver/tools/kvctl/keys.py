@@ -244,7 +244,7 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
     whole = rpc_pb2.RangeResponse()
     client = connection.client
     try:
-        for endpoint in client.answering():
+        for endpoint in client.reachable_endpoints():
             parts = Download(
                 client, endpoint, lambda stubs: stubs.kv.RangeStream, request, connection.seconds
             )

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from kvserver.client import Answer
-from kvserver.client.client import Pick, monotonic
+from kvserver.client import EndpointResult
+from kvserver.client.client import MethodSelector, monotonic
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -170,7 +170,9 @@ def _added(response: rpc_pb2.MemberAddResponse, name: str, peer_urls: str) -> It
     yield 'ETCD_INITIAL_CLUSTER_STATE="existing"'
 
 
-def _change_member(settings: CtlSettings, pick: Pick, request: Any, number: int, done: str) -> None:
+def _change_member(
+    settings: CtlSettings, pick: MethodSelector, request: Any, number: int, done: str
+) -> None:
     connection = Connection(settings)
     response = connection.write(pick, request)
     connection.output.show(
@@ -222,15 +224,17 @@ def endpoint() -> None:
 
 
 def ask_endpoints(
-    settings: CtlSettings, pick: Pick, request: Any
-) -> tuple[Connection, list[tuple[str, Answer]]]:
+    settings: CtlSettings, pick: MethodSelector, request: Any
+) -> tuple[Connection, list[tuple[str, EndpointResult]]]:
     """The answers of all endpoints, each with the endpoint as it was written."""
     texts = member_endpoints(settings)
     connection = Connection(settings, texts)
     return connection, list(zip(texts, connection.ask_each(pick, request), strict=True))
 
 
-def _answered(asked: Iterable[tuple[str, Answer]], what: str) -> tuple[list[tuple[str, Any]], str]:
+def _answered(
+    asked: Iterable[tuple[str, EndpointResult]], what: str
+) -> tuple[list[tuple[str, Any]], str]:
     """The responses, and the last failure; each failure is printed."""
     responses, last = [], ""
     for text, answer in asked:
@@ -292,7 +296,7 @@ def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         raise CommandFailed("unhealthy cluster")
 
 
-def _problem(answer: Answer, alarm: Answer) -> str:
+def _problem(answer: EndpointResult, alarm: EndpointResult) -> str:
     """Why an endpoint isn't healthy. A read that is rejected for lack of permission still shows
     that the cluster works."""
     if answer.failure is not None:

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 import click
 
-from kvserver.client import CallFailed, Events, Follow, Gap
-from kvserver.client.watch import COMPACTED
+from kvserver.client import CallFailed, Events, Gap, ResumableWatch
+from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.kvctl.connection import (
@@ -135,7 +135,7 @@ class Mirror:
         were compacted before they could be copied."""
         key, range_end = prefix_range(self._prefix)
         request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end)
-        for item in Follow(self._source.client, request, start=revision):
+        for item in ResumableWatch(self._source.client, request, start=revision):
             if isinstance(item, Gap):
                 raise CommandFailed(f"etcdserver: mvcc: {COMPACTED}")
             if isinstance(item, Events):

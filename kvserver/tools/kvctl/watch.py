@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from kvserver.client import CallFailed, Events, Follow, Gap, Live
-from kvserver.client.watch import COMPACTED
+from kvserver.client import CallFailed, Events, Gap, Progress, ResumableWatch
+from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,
@@ -140,7 +140,7 @@ class EventPrinter:
         self._connection = connection
         self._program = list(program)
         self._tells_progress = tells_progress
-        self._follow: Follow | None = None
+        self._follow: ResumableWatch | None = None
 
     def request_progress(self) -> None:
         if self._follow is not None:
@@ -150,7 +150,7 @@ class EventPrinter:
         """Ends when the server cancels the watch, after a message about the reason."""
         output = self._connection.output
         start = revision or self._next_revision(request)
-        follow = self._follow = Follow(self._connection.client, request, start=start)
+        follow = self._follow = ResumableWatch(self._connection.client, request, start=start)
         try:
             for item in follow:
                 if isinstance(item, Events):
@@ -160,7 +160,7 @@ class EventPrinter:
                     _say_why(COMPACTED_MESSAGE)
                     self._show_cancelled(item, output)
                     return
-                elif isinstance(item, Live) and item.is_progress and self._tells_progress:
+                elif isinstance(item, Progress) and item.is_progress and self._tells_progress:
                     print(f"progress notify: {item.revision - 1}", flush=True)
         except CallFailed as failure:
             _say_why(failure_text(failure))

@@ -74,7 +74,7 @@ def test_backup_contains_the_records_of_the_store(cluster, store, prefix, direct
             if record.is_tombstone:
                 places.pop(record.kv.key, None)
             else:
-                places[record.kv.key] = record.place
+                places[record.kv.key] = record.revision_key
     assert places.keys() == expected.keys()
     for key, place in places.items():
         found = backup_record(path, place)

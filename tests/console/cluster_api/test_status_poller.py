@@ -8,7 +8,7 @@ import pytest
 
 from console.cluster_api import status_poller as module
 from console.cluster_api.status_poller import MemberStatusPoller
-from kvserver.client import Answer, CallFailed, Endpoint
+from kvserver.client import CallFailed, Endpoint, EndpointResult
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -26,20 +26,20 @@ class Members:
         self.may_end = threading.Event()
         self.code = Code.DEADLINE_EXCEEDED
 
-    def fan_out(self, endpoints, pick, request, seconds) -> list[Answer]:
+    def fan_out(self, endpoints, pick, request, seconds) -> list[EndpointResult]:
         self.asked += endpoints
         return [self._answer(endpoint) for endpoint in endpoints]
 
-    def _answer(self, endpoint: Endpoint) -> Answer:
+    def _answer(self, endpoint: Endpoint) -> EndpointResult:
         if endpoint == SILENT:
             assert self.may_end.wait(SECONDS_MAX)
         if endpoint == GOOD or self.is_there.is_set():
-            return Answer(endpoint, rpc_pb2.StatusResponse(), None, 0.001)
+            return EndpointResult(endpoint, rpc_pb2.StatusResponse(), None, 0.001)
         failure = CallFailed(self.code, "…", str(endpoint), was_sent=True)
-        return Answer(endpoint, None, failure, 2.0)
+        return EndpointResult(endpoint, None, failure, 2.0)
 
 
-def answered(found: list[Answer]) -> list[bool]:
+def answered(found: list[EndpointResult]) -> list[bool]:
     return [answer.response is not None for answer in found]
 
 

@@ -18,7 +18,7 @@ from console.maintenance.preflight import data_checks, space_checks
 from console.models import Cluster
 from console.overview.health import Member, MemberStatus, assess
 from console.roles import Role
-from kvserver.client import Answer
+from kvserver.client import EndpointResult
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
@@ -118,7 +118,9 @@ def test_members_are_compared_at_their_lowest_revision() -> None:
             asked.append(request)
             header = [rpc_pb2.ResponseHeader(revision=revision) for revision in (9, 7)]
             answers = [rpc_pb2.RangeResponse(header=one) for one in header]
-            return [Answer(e, a, None, 0.0) for e, a in zip(endpoints, answers, strict=True)]
+            return [
+                EndpointResult(e, a, None, 0.0) for e, a in zip(endpoints, answers, strict=True)
+            ]
 
     members = [Member(i, f"m{i}", False, (), None, reached_at=f"http://m{i}:1") for i in (1, 2)]
     silent = Member(3, "m3", False, (), None, "gone")

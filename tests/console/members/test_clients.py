@@ -10,7 +10,7 @@ import pytest
 from django.urls import reverse
 
 from console.models import AuditRow
-from kvserver.client import Follow, Live
+from kvserver.client import Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
@@ -29,8 +29,8 @@ def test_clients_and_their_watches_are_listed_and_ended(
         assert "The members don't say who is connected" in page
         return
     create = rpc_pb2.WatchCreateRequest(key=prefix, range_end=prefix[:-1] + b"0")
-    follow = iter(Follow(store.client, create, start=store.revision() + 1))
-    assert isinstance(next(follow), Live)
+    follow = iter(ResumableWatch(store.client, create, start=store.revision() + 1))
+    assert isinstance(next(follow), Progress)
     pages = {
         address: as_admin.get(PAGE, {"address": unquote(address)}).text
         for address in re.findall(r'\?address=([^"]+)"', as_admin.get(PAGE).text)

@@ -16,7 +16,7 @@ from console.keys.byte_text import show
 from console.maintenance import job_runner as work
 from console.models import AuditRow, Cluster
 from kvserver.client import key_files
-from kvserver.client.key_files import BadFile, read, written
+from kvserver.client.key_files import KeyFileError, encode_entry, read_entries
 from tests.console.support.keys import apply, upload
 from tests.console.support.pages import plain
 from tests.console.support.store import Store
@@ -37,14 +37,14 @@ BYTES = st.one_of(
 @pytest.mark.parametrize("kind", key_files.FORMATS)
 def test_exported_keys_are_imported_unchanged(kind, items) -> None:
     keys = [Key(key, value, 2, 2**62 + 1, 1, lease) for key, value, lease in items]
-    file = io.BytesIO(b"".join(written(key, kind) for key in keys))
-    found = [(one.key, one.value, one.lease) for one in read(file, kind)]
+    file = io.BytesIO(b"".join(encode_entry(key, kind) for key in keys))
+    found = [(one.key, one.value, one.lease) for one in read_entries(file, kind)]
     assert found == items
 
 
 def test_numbers_of_64_bits_are_strings() -> None:
     """Trap 3, in files too."""
-    text = written(Key(b"k", b"v", 1, 2**62 + 1, 1, 2**62 + 3), "ndjson")
+    text = encode_entry(Key(b"k", b"v", 1, 2**62 + 1, 1, 2**62 + 3), "ndjson")
     assert b'"mod_revision": "4611686018427387905"' in text
     assert b'"lease": "4000000000000003"' in text
 
@@ -68,21 +68,21 @@ BAD = [
     ("yaml", b"- {key: a", "no YAML"),
     ("yaml", b"- a\n", "a list of entries is expected"),
     ("yaml", b"\xff\xfe\xff", "YAML"),
-    ("ndjson", key_files.cut_short("UNAVAILABLE: gone", "ndjson"), "is not complete"),
-    ("yaml", key_files.cut_short("UNAVAILABLE: gone", "yaml"), "is not complete"),
+    ("ndjson", key_files.encode_error("UNAVAILABLE: gone", "ndjson"), "is not complete"),
+    ("yaml", key_files.encode_error("UNAVAILABLE: gone", "yaml"), "is not complete"),
 ]
 
 
 @pytest.mark.parametrize(("kind", "text", "said"), BAD, ids=range(len(BAD)))
 def test_invalid_file_is_rejected_with_the_line_number(kind, text, said) -> None:
-    with pytest.raises(BadFile, match=re.escape(said)):
-        list(read(io.BytesIO(text), kind))
+    with pytest.raises(KeyFileError, match=re.escape(said)):
+        list(read_entries(io.BytesIO(text), kind))
 
 
 def test_very_long_line_is_not_read_into_memory(monkeypatch) -> None:
     monkeypatch.setattr(key_files, "LINE_BYTES_MAX", 1000)
-    with pytest.raises(BadFile, match="longer than 1000"):
-        list(read(io.BytesIO(b" " * 5000), "ndjson"))
+    with pytest.raises(KeyFileError, match="longer than 1000"):
+        list(read_entries(io.BytesIO(b" " * 5000), "ndjson"))
 
 
 # --- served ---------------------------------------------------------------------------------------
@@ -164,8 +164,8 @@ def test_failed_export_is_marked_as_incomplete(
     store.put(prefix + b"x", b"v")
     store.compact(store.revision())
     data += b"".join(pages)
-    with pytest.raises(BadFile, match="not complete: OUT_OF_RANGE"):
-        list(read(io.BytesIO(data), "ndjson"))
+    with pytest.raises(KeyFileError, match="not complete: OUT_OF_RANGE"):
+        list(read_entries(io.BytesIO(data), "ndjson"))
 
 
 def test_import_options_decide_about_existing_keys(as_editor, store: Store, prefix) -> None:
@@ -188,7 +188,7 @@ def test_leases_of_a_file_are_attached_if_they_exist(as_editor, store: Store, pr
     lease = store.grant_lease(3600)
     data = b""
     for name, number in ((b"alive", lease), (b"gone", 0x7F00_0000_0000_0001)):
-        data += written(Key(prefix + name, b"v", 1, 1, 1, number), "ndjson")
+        data += encode_entry(Key(prefix + name, b"v", 1, 1, 1, number), "ndjson")
     apply(as_editor, upload(as_editor, data, leases="file"))
     assert store.get(prefix + b"alive").lease == lease
     assert store.get(prefix + b"gone").lease == 0
@@ -198,7 +198,9 @@ def test_key_changed_since_the_plan_is_a_conflict(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(batches, "OPS_MAX", 2)
-    data = b"".join(written(Key(prefix + b"%d" % n, b"v", 1, 1, 1, 0), "ndjson") for n in range(4))
+    data = b"".join(
+        encode_entry(Key(prefix + b"%d" % n, b"v", 1, 1, 1, 0), "ndjson") for n in range(4)
+    )
     plan = upload(as_editor, data)
     store.put(prefix + b"1", b"theirs")
     done = apply(as_editor, plan)
@@ -214,7 +216,7 @@ def test_production_import_requires_the_clusters_name(
 ) -> None:
     cluster.environment = Cluster.Environment.PRODUCTION
     cluster.save()
-    plan = upload(as_editor, written(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
+    plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
     assert apply(as_editor, plan, confirm="no").status_code == 422
     assert store.get(prefix) is None
     assert apply(as_editor, plan, confirm="one").status_code == 200
@@ -239,14 +241,14 @@ def test_rejected_file_is_deleted(as_editor, prefix, tmp_path, monkeypatch) -> N
 
 
 def test_upload_of_another_session_is_not_found(as_editor, as_admin, store, prefix) -> None:
-    plan = upload(as_editor, written(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
+    plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
     assert apply(as_admin, plan).status_code == 422
     assert store.get(prefix) is None
 
 
 @pytest.mark.parametrize("base", ["", "0", "x", "²", "9" * 30])
 def test_import_without_a_revision_writes_nothing(as_editor, store, prefix, base) -> None:
-    plan = upload(as_editor, written(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
+    plan = upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
     assert apply(as_editor, plan, base=base).status_code == 422
     assert store.get(prefix) is None
 
@@ -259,7 +261,7 @@ def test_old_uploads_are_deleted(as_editor, tmp_path, prefix) -> None:
     old = directory / "old"
     old.write_bytes(b"x")
     os.utime(old, (1, 1))
-    upload(as_editor, written(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
+    upload(as_editor, encode_entry(Key(prefix, b"v", 1, 1, 1, 0), "ndjson"))
     [waiting] = directory.iterdir()
     assert waiting.name != "old"
     assert waiting.stat().st_mode & 0o777 == 0o600

@@ -21,7 +21,7 @@ from console.keys.views_job import DONE_SHOWN
 from console.maintenance import job_runner as work
 from console.maintenance import jobs
 from console.models import AuditRow, Cluster, ClusterGrant, Job, JobBatch
-from kvserver.client.key_files import written
+from kvserver.client.key_files import encode_entry
 from tests.console.support.keys import apply, upload
 from tests.console.support.pages import hidden, plain
 from tests.console.support.store import Store
@@ -38,7 +38,7 @@ def alone(settings, tmp_path, monkeypatch) -> None:
 
 def lines(prefix: bytes, count: int) -> bytes:
     keys = (Key(prefix + b"%03d" % n, b"v%d" % n, 1, 1, 1, 0) for n in range(count))
-    return b"".join(written(key, "ndjson") for key in keys)
+    return b"".join(encode_entry(key, "ndjson") for key in keys)
 
 
 def page(browser: Browser, job: Job) -> str:

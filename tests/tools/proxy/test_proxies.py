@@ -14,7 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvserver.client import Client, ClientConfig, Endpoint, Events, Follow, Live
+from kvserver.client import Client, ClientConfig, Endpoint, Events, Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
 from kvserver.proto.rpc_pb2_grpc import KVStub
 from tests.compat.conftest import quick_directory
@@ -177,8 +177,8 @@ def test_equal_watches_are_one_watch_of_the_member(member: ServerProcess) -> Non
         def follow(number: int) -> None:
             request = rpc_pb2.WatchCreateRequest(key=b"shared/", range_end=b"shared0")
             start = first if number % 2 else put(writer, b"unrelated") + 1
-            for item in Follow(client_at(port), request, start=start):
-                if isinstance(item, Live):
+            for item in ResumableWatch(client_at(port), request, start=start):
+                if isinstance(item, Progress):
                     ready.release()
                 elif isinstance(item, Events):
                     seen[number] += [event.kv.key for event in item.events]

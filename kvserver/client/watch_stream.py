@@ -1,7 +1,6 @@
 """One watch stream to one member; requests and responses keep their order.
 
-Iterate over a `WatchStream` from one thread; `close` it from any. follow.py resumes broken watches,
-replay.py reads the history.
+Iterate over a `WatchStream` from one thread; `close` it from any.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import grpc
 
 from kvserver.client.client import Client, monotonic
 from kvserver.client.config import Endpoint
-from kvserver.client.failure import CallFailed
+from kvserver.client.errors import CallFailed
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -22,7 +21,7 @@ PROGRESS_SECONDS = 0.1
 """Interval of progress requests. A member that is still sending past events doesn't answer them
 (spec/watch.md W11), so the request is repeated."""
 
-SILENT_SECONDS = 3.0
+IDLE_SECONDS = 3.0
 """A stream without messages for this long is checked, because a stopped process or a network that
 drops packets doesn't close the connection."""
 
@@ -42,16 +41,15 @@ class WatchStream:
         *,
         seconds: float | None = None,
         needs_leader: bool = False,
-        is_checked: bool = False,
+        probes_idle: bool = False,
     ) -> None:
-        """`is_checked`: a silent member is asked whether it is there, and the stream ends when it
-        is not."""
+        """With `probes_idle`, an idle stream ends if its member doesn't respond to a probe."""
         self.endpoint = endpoint
         self._client = client
-        self._is_checked = is_checked
+        self._probes_idle = probes_idle
         self._is_lost = False
-        self._heard_at = monotonic()
-        self.asks_progress = False
+        self._last_response_at = monotonic()
+        self.polls_progress = False
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
         self._is_closed = False
         extra = (("hasleader", "true"),) if needs_leader else ()
@@ -60,7 +58,7 @@ class WatchStream:
         )
 
     def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        # Without fragments a batch of a thousand large values would not fit one message (D6, D7).
+        # Without fragments a batch of a thousand large values would not fit one message.
         request.fragment = True
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
 
@@ -80,7 +78,7 @@ class WatchStream:
     def __iter__(self) -> Iterator[rpc_pb2.WatchResponse]:
         try:
             for response in self._call:
-                self._heard_at = monotonic()
+                self._last_response_at = monotonic()
                 yield response
         except grpc.RpcError as error:
             if self._is_lost:
@@ -99,20 +97,20 @@ class WatchStream:
             except queue.Empty:
                 if self._is_closed or not self._call_is_active():
                     return
-                if self._is_checked and not self._still_there():
+                if self._probes_idle and not self._check_member():
                     return
-                if self.asks_progress:
+                if self.polls_progress:
                     self.request_progress()
                 continue
             if request is None:
                 return
             yield request
 
-    def _still_there(self) -> bool:
-        if monotonic() - self._heard_at < SILENT_SECONDS:
+    def _check_member(self) -> bool:
+        if monotonic() - self._last_response_at < IDLE_SECONDS:
             return True
-        self._heard_at = monotonic()
-        if self._client.answers(self.endpoint):
+        self._last_response_at = monotonic()
+        if self._client.is_reachable(self.endpoint):
             return True
         self._is_lost = True
         self._call.cancel()
@@ -128,7 +126,7 @@ def is_progress(response: rpc_pb2.WatchResponse) -> bool:
     return not (response.events or response.created or response.canceled)
 
 
-def refusal(response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> CallFailed:
+def cancellation_error(response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> CallFailed:
     """A watch that was not created, or ended for another reason than compaction, as a failure.
 
     The reason is a text that may wrap a gRPC status (A1).

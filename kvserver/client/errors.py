@@ -7,17 +7,17 @@ import grpc
 from kvserver.errors import Code
 
 # After these a write that was handed to the network may have been applied all the same.
-FATE_UNKNOWN = frozenset(
+OUTCOME_UNKNOWN_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
 )
-TRY_ANOTHER_MEMBER = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
+FAILOVER_CODES = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
 """Whether an error is caused by one member, so that others may succeed."""
 LEADER_CHANGED = "etcdserver: leader changed"
 """The error of a read that was in progress when the leader changed. It succeeds when it is
 repeated."""
 DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster"})
 """Messages of errors that occur before anything is proposed, although their code is one of
-FATE_UNKNOWN (spec/cluster.md §3.6)."""
+OUTCOME_UNKNOWN_CODES (spec/cluster.md §3.6)."""
 
 
 class CallFailed(Exception):
@@ -39,7 +39,7 @@ class CallFailed(Exception):
         return (
             self.is_write
             and self.was_sent
-            and self.code in FATE_UNKNOWN
+            and self.code in OUTCOME_UNKNOWN_CODES
             and self.message not in DEFINITE_FAILURES
         )
 

@@ -1,11 +1,11 @@
-"""Who is connected to the members, as Keydeck's own service says. etcd has none."""
+"""Calls of Keydeck's Clients service, which lists and disconnects clients. etcd doesn't have it."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from kvserver.client.client import Client, Pick
-from kvserver.client.failure import CallFailed
+from kvserver.client.client import Client, MethodSelector
+from kvserver.client.errors import CallFailed
 from kvserver.errors import Code
 from kvserver.proto import clients_pb2
 
@@ -19,15 +19,15 @@ MOST_INFORMATIVE = (
 most."""
 
 
-def connected_clients(
+def list_clients(
     client: Client, seconds: float, address: str = ""
 ) -> list[clients_pb2.ConnectedClient]:
     """The clients of all endpoints, those with most traffic first; with `address` only that one,
     with its watches. Raises `CallFailed`: UNIMPLEMENTED if no member is Keydeck's."""
     request = clients_pb2.ClientsRequest(address=address)
-    responses = _ask(client, lambda stubs: stubs.clients.List, request, seconds)
+    responses = _call_all(client, lambda stubs: stubs.clients.List, request, seconds)
     # Two endpoints may lead to one member.
-    found = {one.address: one for response in responses for one in response.clients}
+    found = {item.address: item for response in responses for item in response.clients}
     return sorted(found.values(), key=traffic_bytes, reverse=True)
 
 
@@ -36,15 +36,15 @@ def busy_keys(client: Client, seconds: int, timeout: float) -> list[clients_pb2.
     seconds; those with most requests first. `timeout`: for the call itself, in addition. Raises
     `CallFailed`."""
     request = clients_pb2.BusyKeysRequest(seconds=seconds)
-    responses = _ask(client, lambda stubs: stubs.clients.BusyKeys, request, seconds + timeout)
+    responses = _call_all(client, lambda stubs: stubs.clients.BusyKeys, request, seconds + timeout)
     total: dict[tuple[bytes, bytes], clients_pb2.BusyKey] = {}
     for response in {response.member_id: response for response in responses}.values():
-        for one in response.keys:
-            found = total.setdefault((one.key, one.range_end), one)
-            if found is not one:
-                found.reads += one.reads
-                found.writes += one.writes
-    return sorted(total.values(), key=lambda one: one.reads + one.writes, reverse=True)
+        for item in response.keys:
+            found = total.setdefault((item.key, item.range_end), item)
+            if found is not item:
+                found.reads += item.reads
+                found.writes += item.writes
+    return sorted(total.values(), key=lambda item: item.reads + item.writes, reverse=True)
 
 
 def traffic_bytes(client: clients_pb2.ConnectedClient) -> int:
@@ -54,7 +54,7 @@ def traffic_bytes(client: clients_pb2.ConnectedClient) -> int:
 def disconnect(client: Client, seconds: float, address: str) -> None:
     """Raises `CallFailed`: NOT_FOUND if no client is connected from there."""
     request = clients_pb2.DisconnectRequest(address=address)
-    _ask(client, lambda stubs: stubs.clients.Disconnect, request, seconds)
+    _call_all(client, lambda stubs: stubs.clients.Disconnect, request, seconds)
 
 
 def cancel_watch(
@@ -64,16 +64,18 @@ def cancel_watch(
     request = clients_pb2.CancelWatchRequest(
         address=address, stream_id=stream_id, watch_id=watch_id
     )
-    _ask(client, lambda stubs: stubs.clients.CancelWatch, request, seconds)
+    _call_all(client, lambda stubs: stubs.clients.CancelWatch, request, seconds)
 
 
-def _ask(client: Client, pick: Pick, request: Any, seconds: float) -> list[Any]:
+def _call_all(
+    client: Client, select_method: MethodSelector, request: Any, seconds: float
+) -> list[Any]:
     """The answers of the members that have one."""
-    answers = client.fan_out(client.config.endpoints, pick, request, seconds)
-    found = [answer.response for answer in answers if answer.response is not None]
+    results = client.fan_out(client.config.endpoints, select_method, request, seconds)
+    found = [result.response for result in results if result.response is not None]
     if found:
         return found
-    failures = [answer.failure for answer in answers if answer.failure is not None]
+    failures = [result.failure for result in results if result.failure is not None]
     raise min(failures, key=_importance)
 
 

@@ -17,12 +17,12 @@ from kvserver.client import (
     ClientConfig,
     Endpoint,
     Events,
-    Follow,
-    Live,
+    Progress,
+    ResumableWatch,
     Resuming,
 )
-from kvserver.client.failure import TRY_ANOTHER_MEMBER
-from kvserver.client.hedging import HedgedRead
+from kvserver.client.errors import FAILOVER_CODES
+from kvserver.client.hedged_read import HedgedRead
 from kvserver.proto import rpc_pb2
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
@@ -79,7 +79,7 @@ def test_next_member_is_asked_at_once_after_a_failure() -> None:
 
 def test_call_to_an_unreachable_member_is_cancelled() -> None:
     members, looks = Members(), Members(a=Failed(), b=Failed())
-    race = HedgedRead([A, B], members.begin, hedge_seconds=0.0, look=looks.begin)
+    race = HedgedRead([A, B], members.begin, hedge_seconds=0.0, probe=looks.begin)
     outcomes = {endpoint: call.exception() for endpoint, call in race}
     assert outcomes.keys() == {A, B}
     assert all(isinstance(failed, Failed) for failed in outcomes.values())
@@ -91,7 +91,7 @@ def test_slow_member_is_asked_a_second_time(look: object) -> None:
     """A refusal is a sign of life too."""
     members, looks = Members(), Members(a=look)
     race = iter(
-        HedgedRead([A], members.begin, hedge_seconds=0.0, look=looks.begin, again_seconds=0.0)
+        HedgedRead([A], members.begin, hedge_seconds=0.0, probe=looks.begin, retry_seconds=0.0)
     )
     found: list[object] = []
     thread = threading.Thread(target=lambda: found.append(next(race)[1].result()))
@@ -164,7 +164,7 @@ def get_until_answered(client: Client) -> object:
         try:
             return client.read(lambda s: s.kv.Range, GET, 600)
         except CallFailed as error:
-            assert error.code in TRY_ANOTHER_MEMBER, error
+            assert error.code in FAILOVER_CODES, error
 
 
 def put_until_taken(client: Client) -> int:
@@ -179,14 +179,16 @@ def put_until_taken(client: Client) -> int:
 
 @pytest.mark.processes
 def test_watch_moves_away_from_a_stopped_member(three: list[ServerProcess], monkeypatch) -> None:
-    monkeypatch.setattr("kvserver.client.watch.SILENT_SECONDS", 0.2)
+    monkeypatch.setattr("kvserver.client.watch_stream.IDLE_SECONDS", 0.2)
     endpoints = tuple(server.client_endpoint for server in three)
     client = Client(ClientConfig(endpoints, keepalive_seconds=3600))
     get_until_answered(client)  # there is a leader
     revision = put_until_taken(client)
-    follow = Follow(client, rpc_pb2.WatchCreateRequest(key=b"/standing"), start=revision + 1)
+    follow = ResumableWatch(
+        client, rpc_pb2.WatchCreateRequest(key=b"/standing"), start=revision + 1
+    )
     items = iter(follow)
-    assert isinstance(within_bounds(lambda: next(items)), Live)
+    assert isinstance(within_bounds(lambda: next(items)), Progress)
     [serving] = [server for server in three if server.client_endpoint == follow.endpoint]
     with Standing(serving):
         within_bounds(lambda: get_until_answered(client))  # there is one again

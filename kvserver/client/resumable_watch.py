@@ -14,12 +14,12 @@ from typing import Any
 
 from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
-from kvserver.client.failure import CallFailed
-from kvserver.client.watch import WatchStream, refusal
+from kvserver.client.errors import CallFailed
+from kvserver.client.watch_stream import WatchStream, cancellation_error
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
-TEMPORARY = frozenset(
+RETRYABLE_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
 )
 PAUSE_SECONDS = 0.2
@@ -27,7 +27,7 @@ PAUSE_SECONDS_MAX = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class Live:
+class Progress:
     """A member serves the watch; every event from `revision` on will come. Repeated with
     `is_progress` when the member reports that it has sent all earlier events."""
 
@@ -40,7 +40,7 @@ class Resuming:
     """The stream ended with an error. It is opened again from `revision` on."""
 
     revision: int
-    why: CallFailed
+    error: CallFailed
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +61,10 @@ class Events:
     header: rpc_pb2.ResponseHeader = field(default_factory=rpc_pb2.ResponseHeader, compare=False)
 
 
-Item = Live | Resuming | Gap | Events
+WatchUpdate = Progress | Resuming | Gap | Events
 
 
-class Follow:
+class ResumableWatch:
     """Iterate over it in one thread; `close` can be called from any. `next_revision` is the
     revision at which it would continue."""
 
@@ -92,18 +92,17 @@ class Follow:
             stream.close()
 
     def request_progress(self) -> None:
-        """Ask up to which revision the member has sent all events; a `Live` with `is_progress` is
-        the answer."""
+        """Request a progress notification. It arrives as a `Progress` with `is_progress`."""
         stream = self._stream
         if stream is not None:
             stream.request_progress()
 
-    def __iter__(self) -> Iterator[Item]:
+    def __iter__(self) -> Iterator[WatchUpdate]:
         pause = PAUSE_SECONDS
         has_fresh_token = False
         while not self._closed.is_set():
             try:
-                for item in self._once():
+                for item in self._read_stream():
                     pause, has_fresh_token = PAUSE_SECONDS, False
                     yield item
                 failure = self._failure("the member ended the watch")
@@ -112,7 +111,7 @@ class Follow:
                 if error.code is Code.UNAUTHENTICATED and not has_fresh_token:
                     self._client.forget_token()
                     has_fresh_token = True
-                elif error.code not in TEMPORARY:
+                elif error.code not in RETRYABLE_CODES:
                     raise
             if self._closed.is_set():
                 return
@@ -120,42 +119,44 @@ class Follow:
             self._closed.wait(pause)
             pause = min(pause * 2, PAUSE_SECONDS_MAX)
 
-    def _once(self) -> Iterator[Item]:
+    def _read_stream(self) -> Iterator[WatchUpdate]:
         """One stream, to its end."""
-        endpoint = next(self._client.answering(), None)
+        endpoint = next(self._client.reachable_endpoints(), None)
         if endpoint is None:
             raise self._failure("no endpoint answers")
         # A member without a leader receives no new events: an error is better, so that another
         # member is tried (§7).
         stream = self._stream = WatchStream(
-            self._client, endpoint, needs_leader=True, is_checked=True
+            self._client, endpoint, needs_leader=True, probes_idle=True
         )
         try:
             self._create(stream)
             skip, self._seen = self._delivered, 0
             for response in stream:
                 if response.created and response.canceled:
-                    raise refusal(response, endpoint)
+                    raise cancellation_error(response, endpoint)
                 if response.created:
-                    yield Live(self.next_revision)
+                    yield Progress(self.next_revision)
                 elif response.compact_revision:
                     yield Gap(self.next_revision, response.compact_revision, response.header)
                     self.next_revision = response.compact_revision + 1
                     self._delivered = skip = 0
                     self._create(stream)
                 elif response.canceled:
-                    raise refusal(response, endpoint)
+                    raise cancellation_error(response, endpoint)
                 elif response.events:
                     skip = yield from self._deliver(response, skip)
                 else:  # progress: nothing came up to this revision (W12)
                     self.next_revision = max(self.next_revision, response.header.revision + 1)
-                    yield Live(self.next_revision, is_progress=True)
+                    yield Progress(self.next_revision, is_progress=True)
                 if self._closed.is_set():
                     return
         finally:
             stream.close()
 
-    def _deliver(self, response: rpc_pb2.WatchResponse, skip: int) -> Generator[Item, None, int]:
+    def _deliver(
+        self, response: rpc_pb2.WatchResponse, skip: int
+    ) -> Generator[WatchUpdate, None, int]:
         events = list(response.events)
         newest = events[-1].kv.mod_revision
         if response.fragment:
