@@ -1,8 +1,7 @@
 """Counts the Python functions of kvserver that one request enters: `python -m bench.calls`.
 
 Unlike a timing, the number doesn't depend on the machine or its load. A member with one voter runs
-in this process; requests are sent one at a time over one gRPC connection. Reads alternate with
-writes, so that the WAL is always written by its thread (see `member/inline_append.py`).
+in this process; requests are sent one at a time over one gRPC connection.
 """
 
 from __future__ import annotations

@@ -95,14 +95,6 @@ ELECTION_SECONDS: Final = 1.0
 APPEND_BYTES_MAX: Final = 1024 * 1024
 INFLIGHT_APPENDS_MAX: Final = 512
 APPLY_BYTES_MAX: Final = 1024 * 1024
-INLINE_APPEND_BYTES_MAX: Final = 16 * 1024
-"""Larger appends are never written on the event loop."""
-INLINE_APPEND_QUIET_SECONDS: Final = 1.0
-"""A request other than a write prevents inline appends for this long."""
-INLINE_APPEND_SECONDS_MAX: Final = 0.03
-"""An append on the event loop that takes longer moves the next ones to the WAL's thread."""
-INLINE_APPEND_PAUSE_SECONDS: Final = 10.0
-"""How long slow appends prevent inline appends."""
 SNAPSHOT_ENTRIES: Final = 10_000
 SNAPSHOT_CATCH_UP_ENTRIES: Final = 5000
 

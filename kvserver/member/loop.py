@@ -28,7 +28,6 @@ from kvserver.member.consensus.slow_disk_transfer import SlowDiskTransfer
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.failpoint_delay import FailpointDelay
-from kvserver.member.inline_append import InlineAppendPolicy
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.member.reads import ReadIndexQueue
@@ -130,15 +129,6 @@ class MemberLoop:
             self.hub,
             self.background,
         )
-        self.inline_append = InlineAppendPolicy(
-            self.proposals,
-            self.reads,
-            self.messages,
-            self.hub,
-            state.lessor,
-            storage,
-            clients.counters,
-        )
         self._heartbeats = HeartbeatTimer(runtime, node)
         self._slow_disk = SlowDiskTransfer(runtime, node)
         self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
@@ -230,16 +220,7 @@ class MemberLoop:
             return
         hard_state = step.hard_state or self._unsynced_hard_state
         self._unsynced_hard_state = None
-        batch = self._storage.encode(hard_state, step.entries)
-        if self.leader and self.inline_append.allowed(
-            len(step.entries), len(batch.data), leads=self.is_leader
-        ):
-            took_seconds = self._storage.append_inline(batch)
-            if took_seconds is not None:
-                self._persisted(step.number)
-                self._clients.on_loop_blocked(took_seconds)
-                return
-        self._storage.append(batch, partial(self._appended, step.number))
+        self._storage.append(hard_state, step.entries, partial(self._appended, step.number))
 
     def _appended(self, number: int) -> None:
         if not self.is_stopped:
@@ -336,9 +317,8 @@ class MemberLoop:
         if self._unsynced_hard_state is not None:
             # The commit index has to reach the disk now. A member that restarts without it would
             # wait for the vote of one that was removed.
-            batch = self._storage.encode(self._unsynced_hard_state, [])
+            self._storage.append(self._unsynced_hard_state, [], self.wake)
             self._unsynced_hard_state = None
-            self._storage.append(batch, self.wake)
         self.wake()
 
     def _follow_membership(self) -> None:
@@ -554,7 +534,6 @@ class MemberLoop:
         if now - self.proposals.now > self._stall_seconds and self.node.leader == self.member_id:
             self._has_stalled = True
         self.proposals.now = now
-        self.inline_append.look(now)
         self._heartbeats.tick(now)
         self._tick_raft()
         self._campaign_alone()

@@ -101,8 +101,6 @@ class ProposalQueue:
         """The time of the last tick."""
         self.new: list[Proposal] = []
         """Not given to raft yet."""
-        self.taken = 0
-        """Proposals since the start of the process."""
         self.appended: dict[int, Proposal] = {}
         """In this member's log and not applied yet, by entry index."""
         self.forwarded: dict[bytes, Proposal] = {}
@@ -151,7 +149,6 @@ class ProposalQueue:
             data = encode_command(kind, request, header)
         if len(data) > self._request_bytes_max:
             raise errors.RequestTooLarge
-        self.taken += 1
         now = self._monotonic()
         self.new.append(Proposal(kind, request, data, request_id, waiter, now, identity))
         self._wakeup.request()

@@ -30,7 +30,7 @@ SHARED_LIBRARY = "keydeck__mypyc"
 MODULES = {
     "apply": "alarms applier auth command quota",
     "lease": "deadlines lease lessor",
-    "member": "inline_append loop proposals reads runtime",
+    "member": "loop proposals reads runtime",
     "member/applying": "apply_loop apply_times",
     "member/consensus": "commit_broadcaster raft_messages",
     "member/disk": "storage wal_thread",

@@ -59,7 +59,7 @@ class Server:
     ) -> None:
         """Without `websocket_refusal` no WebSocket is accepted. Deadlines use the clock of
         `turns`."""
-        self.counters = Counters() if traffic is None else traffic.counters
+        self.counters = Counters()
         self._methods = {method.path: method for method in methods}
         for path, method in self._methods.items():
             self.counters.methods[path] = method.counters

@@ -84,28 +84,19 @@ class SlowCallMonitor:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        self._timer = self._loop.call_later(self._interval_seconds, self._look)
+        self._timer = self._loop.call_later(self._interval_seconds, self._check)
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def on_loop_blocked(self, seconds: float) -> None:
-        """The event loop was blocked for `seconds` and made no checks: calls that are open now were
-        already open before."""
-        if seconds >= self._threshold_seconds:
-            self._look_at_calls(seconds)
-
-    def _look(self) -> None:
-        self._look_at_calls(0.0)
+    def _check(self) -> None:
         self.start()
-
-    def _look_at_calls(self, seconds_before: float) -> None:
         now = self._loop.time()
         before, self._seen = self._seen, {}
         for call in self._open_calls():
-            since = min(before.get(call, now), now - seconds_before)
+            since = before.get(call, now)
             if now - since >= self._threshold_seconds:
                 call.is_monitored = True
                 observe_completion(call, since, self._tell)

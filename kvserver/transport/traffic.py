@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from kvserver.transport.counters import Counters
 from kvserver.transport.endpoint import Endpoint
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.slow_calls import SlowCall, SlowCallMonitor, Tell
@@ -23,7 +22,6 @@ class Traffic:
         recent_slow_calls: deque[SlowCall] | None = None,
     ) -> None:
         """`report_slow_call` is called for unary calls that took at least `slow_call_seconds`."""
-        self.counters = Counters()
         self.outbox = Outbox(loop)
         self.endpoints: list[Endpoint] = []
         self.recent_slow_calls = deque() if recent_slow_calls is None else recent_slow_calls
@@ -32,8 +30,3 @@ class Traffic:
             self.slow_calls = SlowCallMonitor(
                 loop, lambda: self.endpoints, slow_call_seconds, report_slow_call
             )
-
-    def on_loop_blocked(self, seconds: float) -> None:
-        """The event loop was blocked for this time and served no connection."""
-        if self.slow_calls is not None:
-            self.slow_calls.on_loop_blocked(seconds)

@@ -69,7 +69,6 @@ async def test_blocked_raft_loop_or_disk_is_live_but_not_ready(
 ) -> None:
     thawed = threading.Event()
     async with running(tmp_path, heartbeat_interval=10, election_timeout=100) as member:
-        await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=600))  # no inline appends
         if failpoint == "walBeforeSync":
             failpoints.arm_call(failpoint, thawed.wait)  # type: ignore[arg-type]
         else:

@@ -268,24 +268,6 @@ async def test_defragmentation_waits_for_a_flush_without_changes(tmp_path: Path)
         assert member.log.find("finished defragment")
 
 
-async def test_requests_other_than_writes_are_counted(tmp_path: Path) -> None:
-    """member/inline_append.py: no read waits for a disk that stalls."""
-    async with running(tmp_path) as member:
-        loop = member.server._core.member
-
-        def others() -> int:
-            return loop.inline_append._clients.messages_received() - loop.proposals.taken
-
-        before = others()
-        for _ in range(3):
-            await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
-        assert others() == before
-        await member.kv.Range(rpc_pb2.RangeRequest(key=b"k", serializable=True))
-        assert others() == before + 1
-        assert (await member.get("/v3/kv/range", "POST"))[0] in {200, 400}
-        assert others() == before + 2
-
-
 async def test_quota_is_checked_before_credentials(tmp_path: Path) -> None:
     """Quota is checked before credentials (spec/kv.md §4, spec/lease.md G1)."""
     async with running(tmp_path, quota_backend_bytes=1000, bcrypt_cost=4) as member:

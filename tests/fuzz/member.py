@@ -51,7 +51,7 @@ class WalThread:
     def start(self, *_: object) -> None:
         """There is no thread."""
 
-    stop = let_run = run_inline = start
+    stop = let_run = start
 
 
 class FlushThread(WalThread):

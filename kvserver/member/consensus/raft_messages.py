@@ -94,8 +94,6 @@ class RaftMessageQueue:
     """Raft messages between the network and raft. Owner: the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode, inbox: RaftInbox, network: Network) -> None:
-        self.reads_asked = 0
-        """Number of ReadIndex requests that other members have sent for their clients."""
         self.pending_persist: deque[SendAfterPersist | InstallSnapshot] = deque()
         """Steps that wait for the disk, in their order."""
         self._node = node
@@ -127,7 +125,6 @@ class RaftMessageQueue:
                 self._step_proposal(message, now)
             else:
                 if kind is MessageType.READ_INDEX:
-                    self.reads_asked += 1
                     self._commits.expect(message.from_)
                 step(message)
         if leads:

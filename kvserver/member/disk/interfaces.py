@@ -42,8 +42,6 @@ class LogThread(Protocol):
 
     def let_run(self) -> None: ...
 
-    def run_inline(self, job: Callable[[], None]) -> float | None: ...
-
 
 class Disk(NamedTuple):
     """Passed to the constructor of `MemberStorage`."""

@@ -35,10 +35,9 @@ from kvserver.raft import ConfState, Entry, HardState, MemoryStorage, RawNode, S
 from kvserver.storage.backend.api import Job
 from kvserver.storage.backend.api import Snapshot as BackendSnapshot
 from kvserver.storage.mvcc.restore import ReceivedIndex
-from kvserver.storage.wal import AppendBatch
 
 INSTALL_RETRY_SECONDS: Final = 0.005
-JOB_LOOK_SECONDS: Final = 0.01
+DEFRAGMENT_RETRY_SECONDS: Final = 0.01
 """How often a defragmentation checks whether the job before it has ended."""
 DISK_BUCKETS: Final = exponential(0.001, 2, 14)
 
@@ -85,10 +84,10 @@ class MemberStorage:
         self._clock = runtime.clock
         self._wakeup = runtime.wakeup
         self._log = runtime.log
-        self._flush = disk.flush_thread
+        self._flush_thread = disk.flush_thread
         self._wal = disk.wal
         self._snapshotter = disk.snapshotter
-        self._append = disk.wal_thread
+        self._wal_thread = disk.wal_thread
         self._node = node
         self._membership = membership
         self._snapshot_index = node.storage.snapshot.index
@@ -113,12 +112,6 @@ class MemberStorage:
         """Total size of the new records of all flushes that have begun."""
         self._waiters: list[tuple[int, Callable[[], None]]] = []
 
-    @property
-    def is_busy(self) -> bool:
-        """Whether a whole database is being read for another member, rewritten or installed, so
-        that the disk may be slow."""
-        return bool(self._log_holds) or self.is_defragmenting or self.is_installing
-
     # -- the WAL
 
     @property
@@ -127,47 +120,34 @@ class MemberStorage:
         batch (group commit)."""
         return not (self.appends_under_way or self._is_backlogged)
 
-    def encode(self, hard_state: HardState | None, entries: list[Entry]) -> AppendBatch:
-        """The bytes of one append."""
-        batch = self._wal.encode(hard_state, entries, True)
-        self.stats.wal_bytes += len(batch.data)
-        return batch
-
-    def append(self, batch: AppendBatch, done: Callable[[], None]) -> None:
+    def append(
+        self, hard_state: HardState | None, entries: list[Entry], done: Callable[[], None]
+    ) -> None:
         """Write and sync one batch in the WAL's thread, then call `done` on the event loop."""
 
         def finished(took_seconds: float) -> None:
             self.appends_under_way -= 1
-            self._note_append(took_seconds)
+            self.stats.wal_fsync.observe(took_seconds)
+            if took_seconds > 1.0:
+                self._log.warn("slow fdatasync", took=took_seconds, expected_duration=1.0)
             done()
 
+        batch = self._wal.encode(hard_state, entries, True)
+        self.stats.wal_bytes += len(batch.data)
         self.appends_under_way += 1
-        self._append.submit(partial(self._wal.write, batch), finished)
+        self._wal_thread.submit(partial(self._wal.write, batch), finished)
 
     def after_appends(self, done: Callable[[], None]) -> None:
         """Call `done` when the appends that are under way have finished."""
         if self.appends_under_way:
-            self._append.submit(lambda: None, lambda took_seconds: done())
+            self._wal_thread.submit(lambda: None, lambda took_seconds: done())
         else:
             done()
 
     def let_append_run(self) -> None:
         """Let the WAL's thread go on before this thread continues. Called between slices that
         follow each other without a pause, which would starve it (`WalThread.let_run`)."""
-        self._append.let_run()
-
-    def append_inline(self, batch: AppendBatch) -> float | None:
-        """Write and sync one batch before this returns. Returns the seconds it took, or None if
-        nothing was written because the disk may be slow."""
-        took_seconds = self._append.run_inline(partial(self._wal.write, batch))
-        if took_seconds is not None:
-            self._note_append(took_seconds)
-        return took_seconds
-
-    def _note_append(self, took_seconds: float) -> None:
-        self.stats.wal_fsync.observe(took_seconds)
-        if took_seconds > 1.0:
-            self._log.warn("slow fdatasync", took=took_seconds, expected_duration=1.0)
+        self._wal_thread.let_run()
 
     # -- the backend
 
@@ -208,7 +188,7 @@ class MemberStorage:
             self._is_job_under_way = True
             self._flush_started = self._clock.monotonic()
             self.flushed_bytes += self.backend.pending_bytes
-            self._flush.submit(job, self._flushed)
+            self._flush_thread.submit(job, self._flushed)
 
     def _flushed(self, job: Job) -> None:
         self._is_job_under_way = False
@@ -256,14 +236,14 @@ class MemberStorage:
             # applied index. So this retries, instead of waiting for durability again.
             job = None if self._is_job_under_way else self.backend.begin_defragment()
             if job is None:
-                self._loop.call_later(JOB_LOOK_SECONDS, begin)
+                self._loop.call_later(DEFRAGMENT_RETRY_SECONDS, begin)
                 return
             self._is_job_under_way = True
-            self._flush.submit(job, copied)
+            self._flush_thread.submit(job, copied)
 
         def copied(job: Job) -> None:
             outcome, close = self.backend.finish_defragment(job)
-            self._flush.submit(close, lambda _: None)
+            self._flush_thread.submit(close, lambda _: None)
             self._is_job_under_way = False
             self.is_defragmenting = False
             took = self._clock.monotonic() - started
@@ -306,7 +286,7 @@ class MemberStorage:
             durable, self._conf_state, encode_legacy_image(self._membership)
         )
         self.stats.snapshot_marshalling.observe(self._clock.monotonic() - began)
-        self._append.submit(
+        self._wal_thread.submit(
             lambda: self._save_snapshot_file(snapshot),
             lambda took: self._record_snapshot(snapshot, took),
         )
@@ -335,7 +315,7 @@ class MemberStorage:
             self._log.info("saved snapshot", snapshot_index=snapshot.index)
             self._compact_log(snapshot.index)
 
-        self._append.submit(write, done)
+        self._wal_thread.submit(write, done)
 
     def _compact_log(self, index: int) -> None:
         """Keep some entries in memory for followers that lag (spec/storage.md §3)."""
@@ -377,7 +357,7 @@ class MemberStorage:
             self._wal.write(record)
             failpoints.hit("raftAfterSaveSnap")
 
-        self._append.submit(write, lambda took: self.stats.snapshot_save.observe(took))
+        self._wal_thread.submit(write, lambda took: self.stats.snapshot_save.observe(took))
 
     def install(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
         """Replace the backend's file with the one received with the snapshot, after the current job
@@ -390,7 +370,7 @@ class MemberStorage:
             self._timer = None
         failpoints.hit("applyBeforeOpenSnapshot")
         path = self._snapshotter.database_path(snapshot.index)
-        self._flush.submit(self.backend.adopt(path), lambda _: None)
+        self._flush_thread.submit(self.backend.adopt(path), lambda _: None)
         failpoints.hit("applyAfterOpenSnapshot")
         self._is_backlogged = False
         self.note_conf_state(snapshot.conf_state, snapshot.index)
@@ -407,7 +387,7 @@ class MemberStorage:
             self._wal.purge(self._wal_files_max)
             self._snapshotter.purge(self._snapshot_files_max)
 
-        self._append.submit(purge, lambda took: None)
+        self._wal_thread.submit(purge, lambda took: None)
 
     def stop(self) -> None:
         if self._timer is not None:

@@ -2,9 +2,6 @@
 
 A job that raises is fatal, because a failed sync must never be retried: the event loop gets the
 error once and the thread ends.
-
-While the disk is fast, a short job may run on the event loop instead (`run_inline`): handing it to
-the thread and back takes longer than the disk (see `inline_append.py`).
 """
 
 from __future__ import annotations
@@ -16,8 +13,6 @@ from queue import SimpleQueue
 
 from kvserver.limits import (
     GIL_YIELD_SECONDS,
-    INLINE_APPEND_PAUSE_SECONDS,
-    INLINE_APPEND_SECONDS_MAX,
 )
 from kvserver.platform.clock import Clock
 
@@ -41,8 +36,6 @@ class WalThread:
         self._under_way = 0
         self._locked = threading.Lock()
         self._locked.acquire()
-        self._inline_from = 0.0
-        """When inline jobs are allowed again after the disk was slow."""
 
     def start(self) -> None:
         self._worker.start()
@@ -57,23 +50,6 @@ class WalThread:
         GIL often, but takes it again before the thread has woken up."""
         if self._under_way:
             self._locked.acquire(timeout=GIL_YIELD_SECONDS)
-
-    def run_inline(self, job: Job) -> float | None:
-        """Run `job` before this returns: the seconds it took. None, and nothing is done, while
-        other jobs are under way or if the disk was slow recently: submit the job then."""
-        started = self._clock.monotonic()
-        if self._under_way or started < self._inline_from:
-            return None
-        try:
-            job()
-        except BaseException as error:
-            self._queue.put(None)  # jobs submitted from now on never run
-            self._on_fatal(error)
-            return None
-        now = self._clock.monotonic()
-        if now - started > INLINE_APPEND_SECONDS_MAX:
-            self._inline_from = now + INLINE_APPEND_PAUSE_SECONDS
-        return now - started
 
     def stop(self) -> None:
         """Finish what is queued, then end. Blocks for at most one job's time."""

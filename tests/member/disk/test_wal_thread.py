@@ -2,12 +2,10 @@
 
 import asyncio
 import sys
-import threading
 from collections.abc import Iterator
 
 import pytest
 
-from kvserver.limits import INLINE_APPEND_PAUSE_SECONDS, INLINE_APPEND_SECONDS_MAX
 from kvserver.member.disk.wal_thread import WalThread
 
 
@@ -89,50 +87,3 @@ async def test_busy_loop_lets_a_job_run(rig: Rig) -> None:
     finally:
         sys.setswitchinterval(before)
     assert ran == ["there"]
-
-
-async def test_short_job_can_run_inline(rig: Rig) -> None:
-    rig.clock.durations += [0.0, 0.002]
-    ran: list[str] = []
-    assert rig.thread.run_inline(lambda: ran.append("here")) is not None
-    assert ran == ["here"]
-
-
-async def test_inline_job_waits_for_submitted_jobs(rig: Rig) -> None:
-    """The log's bytes are written in their order."""
-    gate = threading.Event()
-    last: asyncio.Future[float] = asyncio.get_running_loop().create_future()
-    rig.thread.submit(lambda: gate.wait(60) and None, last.set_result)
-    assert rig.thread.run_inline(lambda: None) is None
-    gate.set()
-    await last
-    assert rig.thread.run_inline(lambda: None) is not None
-
-
-async def test_after_a_slow_job_the_thread_is_used_for_a_while(rig: Rig) -> None:
-    clock = rig.clock
-    ran: list[float] = []
-
-    def slow() -> None:
-        clock.durations.append(INLINE_APPEND_SECONDS_MAX * 2)
-
-    assert rig.thread.run_inline(slow) == pytest.approx(INLINE_APPEND_SECONDS_MAX * 2)
-    assert rig.thread.run_inline(lambda: ran.append(clock.now)) is None
-    clock.now += INLINE_APPEND_PAUSE_SECONDS + 1
-    assert rig.thread.run_inline(lambda: ran.append(clock.now)) is not None
-    assert len(ran) == 1
-
-
-async def test_no_job_runs_after_a_failed_inline_job(rig: Rig) -> None:
-    ran: list[str] = []
-
-    def fail() -> None:
-        raise OSError("no space")
-
-    assert rig.thread.run_inline(fail) is None
-    rig.thread.submit(fail, lambda took: ran.append("done"))
-    rig.thread.submit(lambda: ran.append("later"), lambda took: None)
-    rig.thread.stop()
-    await asyncio.sleep(0)
-    assert [str(error) for error in rig.errors] == ["no space"]
-    assert ran == []

@@ -15,7 +15,6 @@ import pytest
 
 from kvserver.app import bootstrap, services
 from kvserver.apply.applier import Applier
-from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.raft.plan import AppendEntries
@@ -69,7 +68,6 @@ def early_durability(monkeypatch: pytest.MonkeyPatch) -> None:
             self._persisted(step.number)
             self.wake()
 
-    monkeypatch.setattr(MemberStorage, "append_inline", lambda self, batch: None)
     monkeypatch.setattr(MemberLoop, "_append_entries", append_entries)
     monkeypatch.setattr(MemberLoop, "_appended", lambda self, number: self.wake())
 

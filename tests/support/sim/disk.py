@@ -134,7 +134,6 @@ class SimAppendThread:
         loop: SimLoop,
         on_fatal: Callable[[BaseException], None],
         latency: Latency,
-        is_quick: bool,
     ) -> None:
         self._loop = loop
         self._on_fatal = on_fatal
@@ -143,8 +142,6 @@ class SimAppendThread:
         self._is_busy = False
         self._is_running = False
         self._has_failed = False
-        self._is_quick = is_quick
-        """Whether a short job may run on the loop, where it takes no simulated time."""
 
     def start(self) -> None:
         """There is no thread."""
@@ -154,17 +151,6 @@ class SimAppendThread:
 
     def let_run(self) -> None:
         """There is no thread."""
-
-    def run_inline(self, job: Callable[[], None]) -> float | None:
-        if not self._is_quick or self._jobs or self._has_failed:
-            return None
-        try:
-            job()
-        except Exception as error:
-            self._has_failed = True
-            self._loop.call_soon(self._on_fatal, error)
-            return None
-        return 0.0
 
     def submit(self, job: Callable[[], None], done: Callable[[float], None]) -> None:
         self._jobs.append((job, done))

@@ -123,7 +123,6 @@ def profile_of(seed: int) -> Profile:
         corruption_check_seconds=extra.choice((0.0, 0.0, 1.0, 4.0)),
         stutter_seconds=extra.choice((0.0, 0.0, 0.0, 0.002)),
         quota_bytes=extra.choice((0,) * 7 + (30_000,)),
-        quick_disk_chance=extra.choice((0.0, 0.5, 1.0)),
         transfer_limits=LIMITS._replace(transfers_max=1) if tiny else LIMITS,
     )
     features = random.Random(f"{seed}/features")

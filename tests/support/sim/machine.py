@@ -85,8 +85,6 @@ class Settings:
     quota_bytes: int = 0
     """0: etcd's default, which no run reaches."""
     transfer_limits: TransferLimits = LIMITS
-    quick_disk_chance: float = 0.0
-    """Probability that a member writes short appends on its loop, in no simulated time."""
 
 
 class Log:
@@ -249,9 +247,7 @@ class Process:
         self.fabric.names[found.member_id] = self.name
         found.wal = self.invariants.watch_log(self, found)
         found.backend = WatchedBackend(self, found.backend)  # type: ignore[assignment]
-        chance = loop.world.rng(f"quick disk of {self.name}").random()
-        is_quick = chance < settings.quick_disk_chance
-        self.append = SimAppendThread(loop, self.fatal, machine.latency, is_quick)
+        self.append = SimAppendThread(loop, self.fatal, machine.latency)
         self.flush = SimFlushThread(loop, self.fatal, machine.latency)
         self.transfers = Transfers(self, layout.snap)
         deps = Dependencies(
