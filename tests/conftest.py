@@ -24,6 +24,7 @@ from kvserver.platform.compiled import use_compiled_modules
 
 if os.environ.setdefault("KEYDECK_COMPILED", "0") == "1":
     use_compiled_modules()
+pytest.register_assert_rewrite("tests.compat", "tests.e2e")  # their helpers contain checks
 gc.disable()  # until the tests are collected, which then takes a third less time
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

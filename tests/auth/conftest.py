@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.auth import FAST_HASHES
 from tests.support.auth_session import AuthSession
 from tests.support.servers import ServerProcess, keydeck_server, running
-
-FAST_HASHES = "--bcrypt-cost=4"
 
 
 @pytest.fixture(scope="module")

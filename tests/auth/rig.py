@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from types import SimpleNamespace
+from typing import Any
 
 from kvserver.auth import AuthStore, Checker, Identity, Tokens
 from kvserver.auth.tokens import SimpleTokens
 from kvserver.proto import auth_pb2
+from kvserver.rpc.access import Access
+from kvserver.transport import Peer
 
 
 class DictTables:
@@ -66,3 +70,51 @@ class Rig:
 
     def who(self, name: str) -> Identity:
         return Identity(name, self.store.revision)
+
+
+MEMBER_LIST = "/etcdserverpb.Cluster/MemberList"
+
+
+class FakeMember:
+    """Applied up to an index; a linearizable read brings it to another."""
+
+    def __init__(self, applied: int, committed: int) -> None:
+        self.applied_index = applied
+        self.committed = committed
+        self.loop = None
+        self.reads = self
+        self.read_count = 0
+
+    async def readable(self) -> None:
+        self.read_count += 1
+        self.applied_index = self.committed
+
+
+class FakeCall:
+    def __init__(self, metadata: dict[str, str], peer: Peer, path: str) -> None:
+        self.metadata = metadata
+        self.peer = peer
+        self.method = SimpleNamespace(path=path, is_task=False)
+        self.on_cancel = None
+        self.answers: list[Any] = []
+
+    def reply(self, body: bytes) -> None:
+        self.answers.append(body)
+
+    def fail(self, code: int, message: str) -> None:
+        self.answers.append(message)
+
+    def fail_with(self, error: BaseException) -> None:
+        self.answers.append(str(error))
+
+
+def call_of(common_name: str | None = None, path: str = MEMBER_LIST, **metadata: str) -> Any:
+    fields = {name.replace("_", "-"): value for name, value in metadata.items()}
+    return FakeCall(fields, Peer("127.0.0.1:1", True, common_name), path)
+
+
+def make_access(
+    client_cert_auth: bool = True, member: Any = None, rig: Rig | None = None
+) -> Access:
+    found = rig or Rig()
+    return Access(found.checker, member or FakeMember(9, 9), client_cert_auth, None)

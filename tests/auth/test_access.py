@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,57 +10,10 @@ import pytest
 from kvserver import errors
 from kvserver.auth import NOBODY, Identity
 from kvserver.auth.jwt_tokens import JwtTokens
-from kvserver.rpc.access import GATEWAY_REFUSAL, UNKNOWN_CALLER_BYTES_MAX, Access
-from kvserver.transport import Peer
-from tests.auth.rig import Rig
+from kvserver.rpc.access import GATEWAY_REFUSAL, UNKNOWN_CALLER_BYTES_MAX
+from tests.auth.rig import FakeMember, Rig, call_of, make_access
 
 SECRET = b"0123456789abcdef" * 4
-MEMBER_LIST = "/etcdserverpb.Cluster/MemberList"
-
-
-class FakeMember:
-    """Applied up to an index; a linearizable read brings it to another."""
-
-    def __init__(self, applied: int, committed: int) -> None:
-        self.applied_index = applied
-        self.committed = committed
-        self.loop = None
-        self.reads = self
-        self.read_count = 0
-
-    async def readable(self) -> None:
-        self.read_count += 1
-        self.applied_index = self.committed
-
-
-class FakeCall:
-    def __init__(self, metadata: dict[str, str], peer: Peer, path: str) -> None:
-        self.metadata = metadata
-        self.peer = peer
-        self.method = SimpleNamespace(path=path, is_task=False)
-        self.on_cancel = None
-        self.answers: list[Any] = []
-
-    def reply(self, body: bytes) -> None:
-        self.answers.append(body)
-
-    def fail(self, code: int, message: str) -> None:
-        self.answers.append(message)
-
-    def fail_with(self, error: BaseException) -> None:
-        self.answers.append(str(error))
-
-
-def call_of(common_name: str | None = None, path: str = MEMBER_LIST, **metadata: str) -> Any:
-    fields = {name.replace("_", "-"): value for name, value in metadata.items()}
-    return FakeCall(fields, Peer("127.0.0.1:1", True, common_name), path)
-
-
-def make_access(
-    client_cert_auth: bool = True, member: Any = None, rig: Rig | None = None
-) -> Access:
-    found = rig or Rig()
-    return Access(found.checker, member or FakeMember(9, 9), client_cert_auth, None)
 
 
 def test_certificate_identifies_a_user_only_if_enabled_and_direct() -> None:

@@ -13,7 +13,7 @@ import pytest
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from tests.auth.conftest import FAST_HASHES
+from tests.support.auth import FAST_HASHES
 from tests.support.auth_session import AuthSession, Caller
 from tests.support.certificates import Authority, Identity
 from tests.support.servers import ServerProcess, keydeck_server, running

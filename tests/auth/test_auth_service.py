@@ -21,8 +21,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.access import Access
 from kvserver.rpc.auth import AuthService
 from kvserver.rpc.interceptors import Interceptor
-from tests.auth.rig import Rig
-from tests.auth.test_access import call_of
+from tests.auth.rig import Rig, call_of
 from tests.support.memory_backend import MemoryBackend
 
 COST = 4

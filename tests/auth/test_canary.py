@@ -19,7 +19,7 @@ import pytest
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.auth.conftest import FAST_HASHES
+from tests.support.auth import FAST_HASHES
 from tests.support.auth_session import AuthSession, Caller
 from tests.support.certificates import Authority
 from tests.support.servers import ServerProcess, keydeck_server, running, wait_until

@@ -16,8 +16,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.rpc.kv import KVService
 from kvserver.rpc.read_times import ReadTimes
 from kvserver.transport.turns import Turns
-from tests.auth.rig import Rig
-from tests.auth.test_access import call_of, make_access
+from tests.auth.rig import Rig, call_of, make_access
 
 
 class TwoSteps:

@@ -6,45 +6,21 @@ itself.
 
 from __future__ import annotations
 
-import contextlib
-import shutil
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.compat.etcdctl import Ctl, Kvctl, Twins
+from tests.compat.etcdctl import KVCTL, Ctl, Kvctl, Twins
+from tests.compat.members import StartMember, quick_directory
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
 from tests.support.servers import ServerProcess, etcd_server, make_subject
-
-StartMember = Callable[..., ServerProcess]
 
 
 @pytest.fixture
 def release(request: pytest.FixtureRequest) -> EtcdRelease:
     """The reference, or the releases that a test names with an indirect parameter."""
     return etcd_release(getattr(request, "param", "3.7"))
-
-
-MEMORY = Path("/dev/shm")
-MEMORY_BYTES_MIN = 4 << 30
-"""Required free memory: each log is preallocated in segments of 64 MB."""
-
-
-@contextlib.contextmanager
-def quick_directory(otherwise: Path) -> Iterator[Path]:
-    """A directory for the compared members, in memory if there is enough. Otherwise syncs would
-    take half of the time, and other tests cover them."""
-    try:
-        has_room = shutil.disk_usage(MEMORY).free >= MEMORY_BYTES_MIN
-    except OSError:
-        has_room = False
-    if not has_room:
-        yield otherwise
-        return
-    with tempfile.TemporaryDirectory(prefix="keydeck-compat-", dir=MEMORY) as directory:
-        yield Path(directory)
 
 
 @pytest.fixture
@@ -78,7 +54,6 @@ def starter(tmp_path: Path, name: str, make: Callable[..., ServerProcess]) -> It
 
 
 LINES = ("3.4", "3.7")
-KVCTL = "kvctl"
 
 
 def start_twins(line: str, base: Path) -> Iterator[Twins]:

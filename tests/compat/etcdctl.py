@@ -240,3 +240,6 @@ def _difference(command: str, one: Answer, other: Answer) -> str:
 
 def outputs(answers: Sequence[Answer]) -> list[str]:
     return [answer.stdout for answer in answers]
+
+
+KVCTL = "kvctl"

@@ -18,7 +18,7 @@ import pytest
 
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from tests.compat.conftest import StartMember
+from tests.compat.members import StartMember
 from tests.support.auth_session import AuthSession, Caller, Refusal
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.servers import ServerProcess

@@ -11,7 +11,7 @@ import os
 
 import pytest
 
-from tests.compat.conftest import StartMember
+from tests.compat.members import StartMember
 from tests.compat.runner import Comparison
 from tests.support.etcd_binaries import EtcdRelease
 

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run
-from tests.compat.conftest import StartMember
 from tests.compat.driver import MAINTENANCE, Driver
+from tests.compat.members import StartMember
 from tests.support.etcd_binaries import dump_tool, etcd_release
 from tests.support.servers import ServerProcess, etcd_server, running
 from tests.support.snapshots import fill

@@ -14,9 +14,8 @@ from google.protobuf.message import Message
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc
-from tests.compat.conftest import KVCTL
 from tests.compat.driver import MAINTENANCE, Driver
-from tests.compat.etcdctl import Answer, Ctl, Kvctl, Twins
+from tests.compat.etcdctl import KVCTL, Answer, Ctl, Kvctl, Twins
 from tests.support.servers import wait_for_output
 
 pytestmark = [

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from websockets.sync.client import connect
 
-from tests.compat.conftest import StartMember
+from tests.compat.members import StartMember
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.gateway_client import SECONDS_MAX, Answer, GatewayClient, Refused, b64
 

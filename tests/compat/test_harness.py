@@ -9,8 +9,8 @@ import pytest
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat import differences
 from tests.compat.compare import Outcome, stream_story
-from tests.compat.conftest import StartMember
 from tests.compat.driver import KV, LEASE, Driver
+from tests.compat.members import StartMember
 from tests.compat.operations import SHORT_LEASE, Generator, World
 from tests.compat.runner import Comparison
 from tests.support.etcd_binaries import EtcdRelease

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from tests.compat.conftest import StartMember
+from tests.compat.members import StartMember
 from tests.support.etcd_binaries import EtcdRelease
 
 pytestmark = pytest.mark.processes

@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.compat.members import check_writes
 from tests.support.clusters import (
     CALL_SECONDS_MAX,
     SECONDS_MAX,
@@ -41,14 +42,6 @@ def etcd(release: EtcdRelease) -> tuple[str, ...]:
 def mixed(tmp_path: Path, etcd: tuple[str, ...]) -> Iterator[Cluster]:
     with cluster_of(tmp_path, KEYDECK_COMMAND, etcd, etcd) as cluster:
         yield cluster
-
-
-def check_writes(cluster: Cluster, prefix: bytes) -> None:
-    for number, member in enumerate(cluster.members):
-        revision = member.put(b"%b-%d" % (prefix, number), b"v%d" % number)
-    for member in cluster.members:
-        assert [member.get(b"%b-%d" % (prefix, i)) for i in range(3)] == [b"v0", b"v1", b"v2"]
-    assert len(cluster.wait_equal(revision)) == 1
 
 
 def check_leases(cluster: Cluster) -> None:

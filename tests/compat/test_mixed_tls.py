@@ -7,7 +7,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvserver.tls.certificates import serial_text
-from tests.compat.test_mixed_cluster import check_writes
+from tests.compat.members import check_writes
 from tests.support.certificates import Authority
 from tests.support.clusters import cluster_of
 from tests.support.etcd_binaries import EtcdRelease

@@ -15,8 +15,8 @@ from kvserver.proto import election_pb2 as election
 from kvserver.proto import lock_pb2 as lock
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat import compare
-from tests.compat.conftest import StartMember
 from tests.compat.driver import KV, LEASE, MAINTENANCE, Driver
+from tests.compat.members import StartMember
 from tests.compat.operations import World
 from tests.support.etcd_binaries import EtcdRelease
 from tests.support.servers import ServerProcess

@@ -18,7 +18,7 @@ from kvserver.raft.codec import decode_conf_change
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap import Snapshotter
 from kvserver.storage.wal import Wal, decode_metadata
-from tests.compat.conftest import StartMember
+from tests.compat.members import StartMember
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
 from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, running, wait_until

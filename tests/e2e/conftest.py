@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.ledger import MakeMember
 from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, make_subject
-
-MakeMember = Callable[..., ServerProcess]
 
 
 @pytest.fixture

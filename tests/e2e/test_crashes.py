@@ -3,57 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import random
-import threading
 
 import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.e2e.ledger import Ledger, Load, audit
+from tests.e2e.ledger import SECONDS_MAX, Housekeeping, Ledger, Load, audit
 from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes
 
 ROUNDS = 8
-SECONDS_MAX = 60.0
-
-
-class Housekeeping:
-    """Compacts during a load, and defragments after every fifth compaction."""
-
-    def __init__(self, member: ServerProcess) -> None:
-        self._stop = threading.Event()
-        self._channel = grpc.insecure_channel(member.endpoint)
-        self._thread = threading.Thread(target=self._work, daemon=True)
-
-    def __enter__(self) -> Housekeeping:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._thread.join(SECONDS_MAX * 2)
-        self._channel.close()
-
-    def _work(self) -> None:
-        kv, maintenance = services.KVStub(self._channel), services.MaintenanceStub(self._channel)
-        # The member may be killed at any time, so any error ends this thread.
-        with contextlib.suppress(grpc.RpcError):
-            for compactions in itertools.count(1):
-                if self._stop.wait(0.05):
-                    return
-                now = kv.Range(rpc.RangeRequest(key=b"x"), timeout=SECONDS_MAX).header.revision
-                try:
-                    old = max(now - 200, 1)
-                    kv.Compact(rpc.CompactionRequest(revision=old), timeout=SECONDS_MAX)
-                except grpc.RpcError as error:
-                    if error.code() != grpc.StatusCode.OUT_OF_RANGE:
-                        raise
-                if compactions % 5 == 0:
-                    maintenance.Defragment(rpc.DefragmentRequest(), timeout=SECONDS_MAX)
 
 
 def test_killed_member_keeps_every_acknowledged_write(make_member) -> None:  # type: ignore[no-untyped-def]

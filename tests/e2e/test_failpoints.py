@@ -13,8 +13,7 @@ import pytest
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.e2e.ledger import Ledger, Load, audit
-from tests.e2e.test_crashes import Housekeeping
+from tests.e2e.ledger import Housekeeping, Ledger, Load, audit
 from tests.support.clusters import cluster_of
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.ports import free_port

@@ -11,7 +11,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.e2e.conftest import MakeMember
+from tests.e2e.ledger import MakeMember
 from tests.support.chaos.disks import mount_tmpfs, unmount
 from tests.support.missing import missing
 from tests.support.tools import system_program

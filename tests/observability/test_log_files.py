@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.config import load
 from kvserver.observability.log_rotation import FileSink, Rotation
-from tests.observability.test_log_lines import NOON, FixedClock
+from tests.observability.clocks import NOON, FixedClock
 
 DAY = 86_400.0
 

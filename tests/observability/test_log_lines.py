@@ -21,17 +21,7 @@ from kvserver.observability.logs import (
     json_line,
     timestamp,
 )
-
-
-class FixedClock:
-    def __init__(self, wall: float) -> None:
-        self.now = wall
-
-    def wall(self) -> float:
-        return self.now
-
-    def monotonic(self) -> float:
-        return self.now
+from tests.observability.clocks import NOON, FixedClock
 
 
 class Lines(list[str]):
@@ -40,9 +30,6 @@ class Lines(list[str]):
 
     def close(self) -> None:
         self.append("closed")
-
-
-NOON = 1_767_355_445.123456
 
 
 def test_log_line_is_a_json_object_with_etcds_fields() -> None:

@@ -14,7 +14,7 @@ from kvserver.membership import Member as ClusterMember
 from kvserver.membership.membership import ADD_LEARNER
 from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.http_client import request_head
-from tests.rafthttp.test_peer_port import STRANGER, Port
+from tests.rafthttp.peer_port import STRANGER, Port
 from tests.support.in_process import running
 
 PATHS = {

@@ -14,41 +14,10 @@ from kvserver.proto import rpc_pb2
 from kvserver.raft import ConfState, Message, MessageType, Snapshot
 from kvserver.raft.codec import encode_message
 from kvserver.rafthttp.frames import LENGTH
-from kvserver.rafthttp.http_client import Answer, HttpClient, HttpConnection, close, request_head
+from kvserver.rafthttp.http_client import HttpConnection, close, request_head
 from kvserver.rafthttp.identity import Identity
-from tests.support.in_process import Member, running
-
-STRANGER = 0x1234
-
-
-class Port:
-    """The peer port of a member alone, and a stranger's headers that it would accept."""
-
-    def __init__(self, member: Member) -> None:
-        self.member = member
-        self.url = "http://" + member.log.find("serving peer traffic")[0]["address"]
-        self.client = HttpClient(asyncio.get_running_loop())
-        (known,) = member.server._core.state.membership.members()
-        self.member_id = known.id
-        self.cluster_id = member.server._recovered.cluster_id
-        self.headers = Identity(STRANGER, self.cluster_id, ("http://127.0.0.1:1",)).request_headers(
-            self.member_id
-        )
-
-    async def ask(
-        self, method: str, path: str, body: bytes = b"", **changed: str | None
-    ) -> tuple[int, str]:
-        answer = await self.full(method, path, body, **changed)
-        return answer.status, answer.body.decode()
-
-    async def full(
-        self, method: str, path: str, body: bytes = b"", **changed: str | None
-    ) -> Answer:
-        headers = dict(self.headers)
-        for name, value in changed.items():
-            headers[name.replace("_", "-")] = value  # type: ignore[assignment]
-        kept = {name: value for name, value in headers.items() if value is not None}
-        return await self.client.request(self.url, method, path, kept, body)
+from tests.rafthttp.peer_port import STRANGER, Port
+from tests.support.in_process import running
 
 
 @pytest.fixture

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import grpc
 
+from kvserver.platform import failpoints
 from kvserver.proto import election_pb2_grpc, kv_pb2, lock_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from tests.support.servers import ServerProcess, wait_until
 
@@ -56,3 +58,12 @@ def refusal(call: Callable[[], Any]) -> tuple[grpc.StatusCode, str]:
     except grpc.RpcError as error:
         return error.code(), error.details()
     raise AssertionError("it was not refused")
+
+
+@contextmanager
+def slow_disk(seconds: float = 0.4) -> Iterator[None]:
+    failpoints.arm("raftBeforeSave", f'sleep("{round(seconds * 1000)}ms")')
+    try:
+        yield
+    finally:
+        failpoints.disarm("raftBeforeSave")

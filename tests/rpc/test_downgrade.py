@@ -95,9 +95,7 @@ async def test_downgrade_ends_automatically(
     async with running(tmp_path, downgrade_check_time=0.02) as member:
         await downgrade(member, ENABLE, "3.6")
         await version_becomes(member, "3.6.0")
-        monkeypatch.setattr(
-            version_monitor, "SERVER_VERSION", "3.6.9"
-        )  # as if replaced
+        monkeypatch.setattr(version_monitor, "SERVER_VERSION", "3.6.9")  # as if replaced
         async with asyncio.timeout(60):
             while (await downgrade_info(member))[0]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)

@@ -4,8 +4,6 @@ etcd's `trace[n]` lines of what the store was asked for.
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
@@ -13,23 +11,14 @@ import pytest
 from google.protobuf.message import Message
 
 from kvserver.observability.logs import Logger, seconds_of
-from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.request_stats import LINES_PER_SECOND_MAX, RequestStats
 from kvserver.rpc.request_traces import TRACE_SECONDS, RequestTraces
 from kvserver.transport.slow_calls import CompletedCall
+from tests.rpc.member import slow_disk
 from tests.support.in_process import Lines, Member, running
 
 THRESHOLD_SECONDS = 0.05
-
-
-@contextmanager
-def slow_disk(seconds: float = 0.4) -> Iterator[None]:
-    failpoints.arm("raftBeforeSave", f'sleep("{round(seconds * 1000)}ms")')
-    try:
-        yield
-    finally:
-        failpoints.disarm("raftBeforeSave")
 
 
 async def stats(member: Member, count: int = 1) -> list[dict]:

@@ -78,3 +78,6 @@ class Hands:
         self.client.write(
             lambda s: s.auth.AuthEnable, rpc_pb2.AuthEnableRequest(), CALL_SECONDS_MAX
         )
+
+
+FAST_HASHES = "--bcrypt-cost=4"

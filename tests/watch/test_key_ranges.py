@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvserver.watch.interval_tree import IntervalTree
 from kvserver.watch.synced_watchers import PREFIX_LENGTHS_MAX, SyncedWatchers, is_prefix_range
 from kvserver.watch.watcher import NUL, Watcher
-from tests.watch.conftest import Bench
+from tests.watch.fakes import Bench
 
 KEYS = st.binary(min_size=1, max_size=3).map(lambda b: bytes(c % 4 * 85 for c in b))
 ENDS = st.one_of(st.none(), KEYS)

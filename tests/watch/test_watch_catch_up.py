@@ -9,8 +9,7 @@ import pytest
 from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
 from kvserver.watch import history_batch, hub, unsynced_watchers
-from tests.watch.conftest import Bench
-from tests.watch.fakes import FakeSink
+from tests.watch.fakes import Bench, FakeSink
 
 
 def revisions(responses: list[rpc_pb2.WatchResponse]) -> list[int]:

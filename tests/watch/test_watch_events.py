@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvserver.proto import kv_pb2, rpc_pb2
-from tests.watch.conftest import Bench
+from tests.watch.fakes import Bench
 
 PUT, DELETE = kv_pb2.Event.PUT, kv_pb2.Event.DELETE
 NOPUT, NODELETE = rpc_pb2.WatchCreateRequest.NOPUT, rpc_pb2.WatchCreateRequest.NODELETE

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.wire.watch_response import fragments
-from tests.watch.conftest import Bench
+from tests.watch.fakes import Bench
 
 F = 624_288
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.watch.conftest import Bench
+from tests.watch.fakes import Bench
 
 
 def test_request_answered_when_all_are_live(at_six: Bench) -> None:  # case 25

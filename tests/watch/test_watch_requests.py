@@ -5,8 +5,7 @@ from __future__ import annotations
 from kvserver.proto import rpc_pb2
 from kvserver.watch import WatchHub
 from kvserver.watch.watcher import Sink
-from tests.watch.conftest import Bench
-from tests.watch.fakes import FakeHistory, FakeSink, encode_header
+from tests.watch.fakes import Bench, FakeHistory, FakeSink, encode_header
 
 EMPTY = "mvcc: watcher range is empty"
 DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"

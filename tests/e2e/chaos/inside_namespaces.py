@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.chaos.test_chaos import at, play
+from tests.e2e.chaos.scripts import at, play
 from tests.support.chaos.cluster import chaos_cluster
 from tests.support.chaos.faults import (
     DropIncoming,

@@ -6,7 +6,6 @@ long recovery took; no test asserts it.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,11 +14,11 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.e2e.chaos.scripts import at, play
 from tests.support.chaos.cluster import ChaosMember, chaos_cluster
 from tests.support.chaos.disks import can_mount
 from tests.support.chaos.faults import (
     Compact,
-    Fault,
     FullDisk,
     Isolate,
     Kill,
@@ -29,12 +28,10 @@ from tests.support.chaos.faults import (
     Resets,
     SlowDisk,
 )
-from tests.support.chaos.journal import save
 from tests.support.chaos.load import CallHistory
-from tests.support.chaos.plan import Planned
 from tests.support.chaos.planted import planted
 from tests.support.chaos.replacement import Replace
-from tests.support.chaos.rounds import RoundResult, Rounds
+from tests.support.chaos.rounds import Rounds
 from tests.support.linearizability import Operation, check
 from tests.support.missing import missing
 from tests.support.peer_proxy import apart
@@ -42,21 +39,6 @@ from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.processes
 ROUNDS_MAX = 10
-KEPT = "KEYDECK_CHAOS_KEEP"
-"""Directory in which failed rounds are kept; default: the test's own directory."""
-
-
-def play(rounds: Rounds, directory: Path, *plan: Planned, number: int) -> RoundResult:
-    result = rounds.run(plan, number)
-    kept = Path(os.environ.get(KEPT, directory)) / f"round-{number}"
-    if result.violations:
-        save(kept, result)
-    print(result)
-    return result
-
-
-def at(begins: float, fault: Fault, ends: float) -> Planned:
-    return Planned(fault, begins, ends)
 
 
 def test_three_members_survive_kills_partitions_and_full_disks(tmp_path: Path) -> None:

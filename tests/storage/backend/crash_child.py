@@ -15,7 +15,7 @@ import sys
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import NO_GRANT
 from kvserver.storage.backend.lmdb import LmdbBackend
-from tests.storage.backend.conftest import MAP_SIZE_BYTES, flush, revision_key
+from tests.storage.backend.backends import MAP_SIZE_BYTES, flush, revision_key
 
 KEPT_RECORDS = 20
 ENTRIES_PER_FLUSH = 7

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.storage.backend.lmdb import LmdbBackend
-from tests.storage.backend.conftest import MAP_SIZE_BYTES
+from tests.storage.backend.backends import MAP_SIZE_BYTES
 from tests.storage.backend.crash_child import ENTRIES_PER_FLUSH, KEPT_RECORDS
 
 pytestmark = pytest.mark.processes

@@ -17,7 +17,7 @@ from kvserver.storage.backend.flush import FlushJob, record_slices, slices
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.backend.write_buffer import WriteBuffer
-from tests.storage.backend.conftest import MAP_SIZE_BYTES, fill, flush, revision_key
+from tests.storage.backend.backends import MAP_SIZE_BYTES, fill, flush, revision_key
 
 Open = Callable[..., LmdbBackend]
 

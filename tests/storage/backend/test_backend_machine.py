@@ -24,7 +24,7 @@ from kvserver.storage.backend import flush
 from kvserver.storage.backend.api import NO_GRANT, Backend, Job, Snapshot
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import SMALL_TABLES
-from tests.storage.backend.conftest import MAP_SIZE_BYTES, revision_key
+from tests.storage.backend.backends import MAP_SIZE_BYTES, revision_key
 from tests.support.memory_backend import MemoryBackend
 
 small_tables = st.sampled_from(["lease", "alarm", "authUsers", "meta"])

@@ -7,7 +7,7 @@ import pytest
 from kvserver.errors import FatalError
 from kvserver.proto import auth_pb2
 from kvserver.storage.backend.api import NO_GRANT, Backend, Defragmented, Marks
-from tests.storage.backend.conftest import Subject, fill, flush, revision_key
+from tests.storage.backend.backends import Subject, fill, flush, revision_key
 
 EVERYTHING = (b"", b"\xff", 10**9)
 

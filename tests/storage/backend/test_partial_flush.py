@@ -14,7 +14,7 @@ from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.file_reader import open_file
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY
-from tests.storage.backend.conftest import MAP_SIZE_BYTES, fill, flush, revision_key
+from tests.storage.backend.backends import MAP_SIZE_BYTES, fill, flush, revision_key
 
 TOMBSTONES = [(revision_key(5, sub, tombstone=True), bytes(1000)) for sub in range(2000)]
 

@@ -2,38 +2,13 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
 
 import pytest
-from click.testing import CliRunner
 
-from kvserver.tools.kvctl.main import run_kvctl
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess
-
-
-@dataclass(frozen=True, slots=True)
-class Result:
-    """Exit code and output of a command."""
-
-    code: int
-    out: str
-    err: str
-
-
-Program = Callable[[Sequence[str]], int]
-
-
-def call(
-    *arguments: str, stdin: bytes = b"", program: Program = run_kvctl, **environment: str
-) -> Result:
-    with CliRunner(env=environment).isolation(stdin) as (out, err, _):
-        code = program(arguments)
-        sys.stdout.flush()
-        sys.stderr.flush()
-    return Result(code, *(each.getvalue().decode(errors="backslashreplace") for each in (out, err)))
+from tests.tools.cli.calling import Result, call
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from kvserver.tools.cli.printing import aligned, quoted, unquoted
 from kvserver.tools.kvctl.edit import kind_of, problem
 from kvserver.tools.kvctl.keys import parse_comparison, split_words
 from kvserver.tools.kvctl.main import SECTIONS
-from tests.tools.cli.conftest import call
+from tests.tools.cli.calling import call
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from kvserver.client.concurrency import Claim, Session
 from kvserver.storage.author_log import ENTRY_BYTES
 from tests.support.clusters import cluster_of, running_cluster
 from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
-from tests.tools.cli.conftest import Result, call
+from tests.tools.cli.calling import Result, call
 
 pytestmark = pytest.mark.processes
 

@@ -11,7 +11,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from tests.support.servers import ServerProcess
-from tests.tools.cli.conftest import Result
+from tests.tools.cli.calling import Result
 
 pytestmark = pytest.mark.processes
 

@@ -13,7 +13,7 @@ from kvserver.kubernetes.objects import encode
 from kvserver.tools.kvutl.main import run as run_kvutl
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, wait_until
-from tests.tools.cli.conftest import Result, call
+from tests.tools.cli.calling import Result, call
 
 pytestmark = pytest.mark.processes
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd_binaries import etcd_release
-from tests.tools.cli.conftest import Result
+from tests.tools.cli.calling import Result
 
 pytestmark = pytest.mark.processes
 

@@ -20,7 +20,7 @@ from kvserver.tools.kvutl.main import run as run_kvutl
 from kvserver.tools.proxy.command import proxies
 from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import ServerProcess
-from tests.tools.cli.conftest import call
+from tests.tools.cli.calling import call
 
 pytestmark = pytest.mark.processes
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.tools.operator.conftest import ETCD37, KEYDECK, Kubernetes, Writer, cluster
+from tests.tools.operator.deployment import ETCD37, KEYDECK, Kubernetes, Writer, cluster
 
 pytestmark = pytest.mark.processes
 

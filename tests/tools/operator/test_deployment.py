@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from tests.support.etcd_binaries import REPOSITORY
-from tests.tools.operator.conftest import KEYDECK, Kubernetes, cluster
+from tests.tools.operator.deployment import KEYDECK, Kubernetes, cluster
 
 pytestmark = pytest.mark.processes
 

@@ -12,7 +12,7 @@ import pytest
 
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
-from tests.tools.operator.conftest import SEAWEEDFS, Kubernetes, cluster
+from tests.tools.operator.deployment import SEAWEEDFS, Kubernetes, cluster
 
 pytestmark = pytest.mark.processes
 

@@ -17,19 +17,9 @@ import pytest
 from kvserver.client import Client, ClientConfig, Endpoint, Events, Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
 from kvserver.proto.rpc_pb2_grpc import KVStub
-from tests.compat.conftest import quick_directory
 from tests.compat.etcdctl import Ctl, Twins
-from tests.compat.test_etcd3 import session
-
-# These tests run again here, with the fixtures of this module.
-from tests.compat.test_etcdctl import (  # noqa: F401
-    test_delete,
-    test_leases,
-    test_put_and_get,
-    test_transactions,
-    test_watch,
-    test_watch_prints_later_events,
-)
+from tests.compat.etcdctl_scripts import SCRIPTS
+from tests.compat.members import quick_directory, run_etcd3_session
 from tests.support.etcd_binaries import etcd_release
 from tests.support.proxies import running_proxy
 from tests.support.servers import ServerProcess, make_subject, wait_until
@@ -83,6 +73,13 @@ def twins(
         yield Twins(Ctl(etcdctl, members[0]), fronted)
 
 
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_etcdctl_prints_the_same_through_a_proxy(
+    twins: Twins, script: Callable[[Twins], None]
+) -> None:
+    script(twins)
+
+
 @pytest.mark.parametrize("kind", PROXIES)
 def test_etcd3_client_session_has_the_same_output(kind: str, tmp_path: Path) -> None:
     told = []
@@ -95,7 +92,7 @@ def test_etcd3_client_session_has_the_same_output(kind: str, tmp_path: Path) -> 
                 one.client_port = ends.enter_context(
                     proxy(kind, one, *["--advertise-client-url="] * (kind == "grpc-proxy"))
                 )
-            told.append(session(one))
+            told.append(run_etcd3_session(one))
     assert told[0] == told[1]
 
 
