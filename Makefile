@@ -11,10 +11,15 @@ VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 PACKAGES := -c constraints.txt --config-settings editable_mode=compat -e '.[test,dev]'
+BIOME := $(PY) -m tests.support.biome
 # Some machines set it, and every process would compile all its modules anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run cluster tools test quick processes alone check lock compile bench bench-kubernetes chaos differential takeover sim fuzz proto image manifests clean
+.PHONY: help run cluster tools test quick processes alone check format lock compile bench \
+  bench-kubernetes chaos differential takeover sim fuzz proto image manifests clean
+
+help: ## List the targets; their options are described in the Makefile
+	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "make %-17s %s\n", $$1, $$2 }' Makefile
 
 # uv takes a tenth of pip's time, but doesn't read pip's configuration: if it fails, pip is tried.
 $(STAMP): pyproject.toml constraints.txt
@@ -25,88 +30,90 @@ $(STAMP): pyproject.toml constraints.txt
 	  || $(PY) -m pip install --quiet --disable-pip-version-check $(PACKAGES)
 	touch $@
 
-run: $(STAMP)
+run: $(STAMP) ## Start a member and the console, and print the address and the initial password
 	$(PY) manage.py serve
 
-# Three members on this machine and the console over them: MEMBERS=5 for five.
-cluster: $(STAMP)
+cluster: $(STAMP) ## The same with three members (MEMBERS=5 for five)
 	$(PY) manage.py serve --members $(or $(MEMBERS),3)
 
-# Tests that start no process, in about two minutes. ARGS="-n 0 -k lease tests/raft" selects, as in pytest;
+# Takes about two minutes. ARGS="-n 0 -k lease tests/raft" selects, as in pytest;
 # COVERAGE=1 lists the lines that none of them runs.
-quick: $(STAMP)
+quick: $(STAMP) ## Run the tests that start no process
 	$(PY) $(if $(COVERAGE),-m slipcover) -m pytest -n 2 --dist worksteal -m "not processes" $(ARGS)
 
-# Everything: tests that start processes mostly wait, so four run at once; those that measure or break
-# whole clusters run alone. If this machine can compile the server's busiest modules, both use them.
-test: quick processes alone
+# Tests that start processes mostly wait, so four run at once. Their servers use compiled modules if
+# this machine can compile them.
+test: quick processes alone ## Run all tests: quick, processes and alone
 
-# The programs that tests run: system packages, with root or sudo, and real etcds and Kubernetes in
-# the user's cache directory. Tests that still lack one are skipped, and fail if CI is set.
-tools: $(STAMP)
+# System packages need root or sudo; etcd and Kubernetes are installed in the user's cache
+# directory. Tests that still lack one are skipped, and fail if CI is set.
+tools: $(STAMP) ## Install the programs that tests run
 	@tests/install-packages $$(awk '!/^#/ { print $$1 }' tests/system-packages.txt)
 	$(PY) -m tests.support
 
-processes: tools
+processes: tools ## Run the tests that start servers and browsers
 	-$(PY) -m kvserver.tools.compile --quick
 	KEYDECK_COMPILED=servers $(PY) -m pytest -n 4 --dist loadfile --no-loadscope-reorder -m "processes and not alone"
 
-alone: tools
+alone: tools ## Run the tests that need the machine to themselves (benchmarks, chaos)
 	-$(PY) -m kvserver.tools.compile --quick
 	KEYDECK_COMPILED=1 $(PY) -m pytest -m alone tests/bench tests/e2e/chaos
 
-check: $(STAMP)
+check: $(STAMP) ## Check formatting, lint, types and imports
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/ruff check .
 	$(VENV)/bin/mypy
 	PYTHONPATH=. $(VENV)/bin/lint-imports --no-logo
 
-# Newest versions that pyproject.toml allows, written to constraints.txt.
-lock: $(STAMP)
+format: $(STAMP) ## Format Python, CSS and JavaScript
+	$(VENV)/bin/ruff format .
+	$(BIOME) format --write
+
+lock: $(STAMP) ## Update the pinned versions in constraints.txt
 	$(VENV)/bin/uv pip compile --quiet --upgrade --all-extras --universal --python-version 3.11 \
 	  --no-emit-index-url --no-annotate --custom-compile-command 'make lock' pyproject.toml -o constraints.txt
 
-# Compiles the server's busiest modules; `make run` does it in the background.
-compile: $(STAMP)
+# `make run` does this in the background.
+compile: $(STAMP) ## Compile the server's busiest modules
 	$(PY) -m kvserver.tools.compile
 
-bench: compile
+bench: compile ## Compare Keydeck's speed with etcd's
 	$(PY) -m bench $(if $(QUICK),--quick) $(if $(CLUSTER),--cluster $(CLUSTER)) $(ARGS)
 
-# kube-apiserver over Keydeck and etcd: ARGS="--objects 10000"
-bench-kubernetes: compile
+# For example, ARGS="--objects 10000"
+bench-kubernetes: compile ## Compare them as the storage of kube-apiserver
 	$(PY) -m bench.kubernetes $(ARGS)
 
-# Real processes broken under load, round after round: MINUTES=10 MEMBERS=3 SEED=… MIXED=1 NETNS=1
-chaos: $(STAMP)
+# Options: MINUTES=10 MEMBERS=3 SEED=… MIXED=1 NETNS=1
+chaos: $(STAMP) ## Inject faults into real processes under load
 	$(PY) -m tests.support.chaos $(if $(MINUTES),--minutes $(MINUTES)) $(if $(MEMBERS),--members $(MEMBERS)) \
 		$(if $(SEED),--seed $(SEED)) $(if $(MIXED),--mixed) $(if $(NETNS),--netns) $(ARGS)
 
-# Clusters of etcd 3.4 to 3.7 replaced by Keydeck and back: MINUTES=10 with new seeds; SEED=n replays one.
-takeover: $(STAMP)
+# MINUTES=10 runs new seeds; SEED=n replays one.
+takeover: $(STAMP) ## Replace the members of etcd clusters by Keydeck, and back
 	$(PY) -m tests.support.takeover $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
-# Odd requests for a cluster of etcd and Keydeck, whose members must stay equal: MINUTES=5 SEED=… ETCD=3.5
-differential: $(STAMP)
+# Options: MINUTES=5 SEED=… ETCD=3.5
+differential: $(STAMP) ## Compare etcd and Keydeck members under unusual requests
 	$(PY) -m tests.support.differential $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
 		$(if $(ETCD),--etcd $(ETCD))
 
-# SEED=n replays one run; HOURS=1, MINUTES=5 or RUNS=100 hunt over fresh seeds until one fails (GO_ON=1:
-# and beyond), JOBS=2 on two cores. COMPILED=1 compiles the server's busiest modules and runs them.
-sim: $(STAMP) $(if $(COMPILED),compile)
+# SEED=n replays one run. HOURS=1, MINUTES=5 or RUNS=100 runs new seeds until one fails (GO_ON=1
+# continues), JOBS=2 on two cores. COMPILED=1 compiles the server's busiest modules and runs them.
+sim: $(STAMP) $(if $(COMPILED),compile) ## Run simulated clusters with random faults
 	KEYDECK_COMPILED=$(if $(COMPILED),1,0) $(PY) -m tests.support.sim $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(HOURS),--minutes $$(($(HOURS) * 60))) $(if $(MINUTES),--minutes $(MINUTES)) \
 	  $(if $(RUNS),--runs $(RUNS)) $(if $(FIRST),--first $(FIRST)) $(if $(JOBS),--jobs $(JOBS)) \
 	  $(if $(GO_ON),--go-on)
 
-# Odd input for everything that reads foreign bytes: MINUTES=5 SEED=… TARGET=peers,wal; INPUT=file replays
+# Options: MINUTES=5 SEED=… TARGET=peers,wal; INPUT=file replays
 # a failure. On platforms for which atheris has no wheel, inputs are random instead of guided by coverage.
-fuzz: $(STAMP)
+fuzz: $(STAMP) ## Fuzz the parsers of requests, peer messages and files
 	-$(PY) -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt atheris
 	$(PY) -m tests.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
 	  $(if $(TARGET),--target $(TARGET)) $(if $(INPUT),--input $(INPUT))
 
-proto: $(STAMP)
+proto: $(STAMP) ## Generate the Python code for the .proto files
 	$(PY) -m grpc_tools.protoc -I. --python_out=. --pyi_out=. kvserver/proto/*.proto
 	$(PY) -m grpc_tools.protoc -I. --grpc_python_out=. $(foreach f,rpc lock election health changes clients,kvserver/proto/$(f).proto)
 
@@ -121,20 +128,19 @@ static/vendor/codemirror.js: static/vendor/codemirror.exports.js Makefile
 	  --global-name=CodeMirror --legal-comments=none --banner:js="/* CodeMirror 6, MIT license, https://codemirror.net */" \
 	  --outfile=$@
 
-# An image with everything, by buildah or docker: IMAGE=registry/keydeck:1 names it.
+# Needs buildah or docker. IMAGE=registry/keydeck:1 names the image.
 BUILDER := $(shell command -v buildah || command -v docker)
-image:
+image: ## Build the container image
 	$(BUILDER) build $(if $(findstring buildah,$(BUILDER)),--format docker --ignorefile deploy/image/Dockerfile.dockerignore) \
 	  $(ARGS) --file deploy/image/Dockerfile --tag $(or $(IMAGE),keydeck:0.1.0) .
 
-# What `kubectl apply -f` takes, written from the Helm chart.
 HELM ?= helm
-manifests:
+manifests: ## Generate deploy/manifests from the Helm chart
 	$(HELM) template keydeck deploy/chart --namespace keydeck --include-crds > deploy/manifests/operator.yaml
 	$(HELM) template keydeck deploy/chart --namespace keydeck --set operator.enabled=false \
 	  --set cluster.enabled=true,cluster.certificate=keydeck-tls > deploy/manifests/cluster.yaml
 	$(HELM) template keydeck deploy/chart --namespace keydeck --set operator.enabled=false \
 	  --set console.enabled=true,console.endpoints=https://keydeck:2379,console.clientCertificate=keydeck-tls > deploy/manifests/console.yaml
 
-clean:
+clean: ## Remove the virtual environment and build results
 	rm -rf $(VENV) build dist *.egg-info
