@@ -23,7 +23,7 @@ from tests.console.support.hostile import KEYS
 from tests.console.support.serving import Served
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds, program
+from tests.support.servers import KEYDECK, ServerProcess, kinds, program
 
 BOUNDS = (
     "cluster_api.events.HISTORY_SECONDS",
@@ -42,10 +42,9 @@ BOUNDS = (
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Modules that say ON_EVERY_SERVER run against each kind, the others against one: what they
-    test is the console's own."""
+    """Run tests against Keydeck, and those with the marker `also_on_etcd` against etcd too."""
     if "server" in metafunc.fixturenames:
-        wanted = kinds() if getattr(metafunc.module, "ON_EVERY_SERVER", False) else kinds()[-1:]
+        wanted = kinds() if metafunc.definition.get_closest_marker("also_on_etcd") else [KEYDECK]
         metafunc.parametrize("server", wanted, indirect=True, scope="session")
 
 
@@ -152,7 +151,7 @@ def chromium() -> Iterator[Chromium]:
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     """The console as `manage.py serve` starts it, with a member that holds `KEYS`."""
-    one = Served(tmp_path_factory.mktemp("served") / "data", member=program(kinds()[-1]))
+    one = Served(tmp_path_factory.mktemp("served") / "data", member=program(KEYDECK))
     one.start()
     fill(one)
     yield one

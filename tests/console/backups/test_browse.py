@@ -24,8 +24,6 @@ from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import plain
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
-ON_EVERY_SERVER = True
-
 
 @pytest.fixture(autouse=True)
 def directory(settings, tmp_path, monkeypatch):
@@ -55,6 +53,7 @@ def listing(store: Store) -> dict[bytes, bytes]:
     return {kv.key: kv.value for kv in answer.kvs}
 
 
+@pytest.mark.also_on_etcd
 def test_backup_contains_the_records_of_the_store(cluster, store, prefix, directory) -> None:
     """Many enough for branch pages; overwritten, deleted and put again."""
     for i in range(300):
@@ -143,6 +142,7 @@ def test_file_name_cannot_leave_the_directory(cluster, olga, name: str) -> None:
     assert browser.post(url, {"file": name}).status_code == 404
 
 
+@pytest.mark.also_on_etcd
 def test_key_is_restored_from_a_backup_file(cluster, olga, store, prefix, directory) -> None:
     changed, deleted, same = prefix + b"changed", prefix + b"deleted", prefix + b"same"
     for key in (changed, deleted, same):
@@ -208,6 +208,7 @@ def test_next_page_continues_after_the_last_key(cluster, olga, store, prefix, di
     assert (prefix + b"100").decode() in text and (prefix + b"099").decode() not in text
 
 
+@pytest.mark.also_on_etcd
 def test_damaged_backup_is_rejected(cluster, olga, store, prefix, directory) -> None:
     store.put(prefix, b"x" * 5000)
     path = taken(cluster, directory)

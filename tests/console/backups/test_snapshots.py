@@ -29,8 +29,6 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import cell, plain
 
-ON_EVERY_SERVER = True
-
 
 @pytest.fixture(autouse=True)
 def directory(settings, tmp_path):
@@ -53,6 +51,7 @@ def files(directory) -> list[str]:
     return sorted(path.name for path in directory.rglob("*") if path.is_file())
 
 
+@pytest.mark.also_on_etcd
 def test_snapshot_is_saved_verified_and_listed(olga, cluster, store, prefix, directory, at_once):
     revision = store.put(prefix, b"kept" * 1000)
     browser = browser_of(olga)
@@ -456,6 +455,7 @@ def test_snapshot_of_another_cluster_is_not_found(cluster, olga) -> None:
     assert browser_of(olga).post(url).status_code == 404
 
 
+@pytest.mark.also_on_etcd
 def test_snapshot_of_a_real_member_is_accepted_by_etcdutl(cluster, store, prefix, tmp_path) -> None:
     revision = store.put(prefix, b"x" * 5000)
     [found], _ = Reader(cluster).members()
@@ -470,6 +470,7 @@ def test_snapshot_of_a_real_member_is_accepted_by_etcdutl(cluster, store, prefix
         backup_status(str(path))
 
 
+@pytest.mark.also_on_etcd
 def test_address_that_belongs_to_another_member_now_is_rejected(cluster) -> None:
     [found], _ = Reader(cluster).members()
     wrong = Member(77, "m", False, (), found.status, reached_at=found.reached_at)

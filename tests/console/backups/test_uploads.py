@@ -21,8 +21,6 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
-
 
 @pytest.fixture
 def directory(tmp_path: Path, settings) -> Path:
@@ -61,6 +59,7 @@ def kept(directory: Path) -> list[str]:
 
 
 @pytest.mark.usefixtures("at_once")
+@pytest.mark.also_on_etcd
 def test_uploaded_backup_is_opened_and_a_key_restored(
     olga, backup, store, prefix: bytes, directory: Path
 ) -> None:
@@ -86,6 +85,7 @@ def test_uploaded_backup_is_opened_and_a_key_restored(
 
 
 @pytest.mark.usefixtures("at_once")
+@pytest.mark.also_on_etcd
 def test_invalid_backup_is_reported_and_deleted(olga, backup, directory: Path) -> None:
     spoilt = bytearray(backup)
     spoilt[len(spoilt) // 2] ^= 1

@@ -17,7 +17,7 @@ from playwright.sync_api import Browser, expect
 
 from kvserver.proto import auth_pb2
 from tests.console.support.browser import Visit, visit
-from tests.console.support.routes import OBJECTS, ROUTES, SCRIPT, rule_of
+from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, SCRIPT, rule_of
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
 from tests.support.auth import Hands
@@ -25,10 +25,6 @@ from tests.support.auth import Hands
 pytestmark = pytest.mark.processes
 
 
-REFUSED = {
-    "at_moment": 400,  # it leads on; without a page to lead to it says so
-    "disarm": 400,  # the alarm is not raised: the page that says so is the one there is
-}
 GET_ROUTES = [name for name in ROUTES if "GET" in rule_of(name).methods]
 
 
@@ -123,16 +119,9 @@ def test_every_page_is_accessible_in_both_themes_and_fits_a_phone(
 
 
 def sweep(one: Visit, path: str, *, is_refused: bool) -> None:
-    one.page.emulate_media(color_scheme="light")
-    one.page.set_viewport_size({"width": 1280, "height": 844})
     one.open(path)
     # Collapsed parts are checked too; menus of the frame would cover each other.
     one.page.evaluate("document.querySelectorAll('main details').forEach(d => { d.open = true })")
-    # Between themes only colours differ, so the other rules are checked once.
-    for scheme, width, rule in (("dark", 1280, "color-contrast"), ("light", 390, None)):
-        one.page.emulate_media(color_scheme=scheme)
-        one.page.set_viewport_size({"width": width, "height": 844})
-        one.assert_accessible(rule)
-        one.assert_fits()
+    one.assert_accessible_in_all_layouts()
     assert [text for text in one.complaints if not (is_refused and "400" in text)] == [], path
     assert one.page.title() != "owned"

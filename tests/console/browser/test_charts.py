@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 
 from tests.console.support.browser import running_chromium, sign_in, visit
 from tests.console.support.serving import Served
-from tests.support.servers import kinds, program
+from tests.support.servers import KEYDECK, program
 
 pytestmark = pytest.mark.processes
 
@@ -20,9 +20,9 @@ SHOTS = os.environ.get("KEYDECK_SHOTS", "")
 """A directory to leave pictures in, for who wants to look."""
 
 
-@pytest.fixture(scope="module", params=kinds()[-1:])
-def served(request, tmp_path_factory) -> Iterator[Served]:
-    one = Served(tmp_path_factory.mktemp("samples") / "data", member=program(request.param))
+@pytest.fixture(scope="module")
+def served(tmp_path_factory) -> Iterator[Served]:
+    one = Served(tmp_path_factory.mktemp("samples") / "data", member=program(KEYDECK))
     one.start()
     yield one
     one.stop()

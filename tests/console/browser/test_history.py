@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 
 import pytest
-from playwright.sync_api import Browser, expect
+from playwright.sync_api import expect
 
-from tests.console.support.browser import Visit, visit
-from tests.console.support.serving import Served
+from tests.console.support.browser import Visit
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
@@ -24,40 +23,6 @@ def versions(behind: Store) -> list[int]:
     return made
 
 
-PAGES = [
-    "/c/local/key/history?key=/history/<b>key",
-    "/c/local/key/history?key=/history/<b>key&a={0}&b={2}",
-    "/c/local/key/history?key=/history/nothing",
-    "/c/local/key/restore?key=/history/<b>key&rev={0}",
-    "/c/local/history",
-    "/c/local/history?prefix=/history/&show=deleted",
-    "/c/local/revision/{0}",
-    r"/c/local/key/history?key=/hostile/%5Cxff%5Cxfe%5Cx80",
-]
-
-
-@pytest.mark.parametrize("path", PAGES)
-def test_every_page_is_accessible_and_fits(
-    chromium: Browser,
-    served: Served,
-    signed_in,
-    versions,
-    path: str,
-) -> None:
-    with visit(chromium, served.base, storage_state=signed_in, reduced_motion="reduce") as one:
-        one.open(path.format(*versions))
-        for scheme, width, rule in (
-            ("light", 1280, "color-contrast"),
-            ("dark", 1280, None),
-            ("light", 390, None),
-        ):
-            one.page.emulate_media(color_scheme=scheme)
-            one.page.set_viewport_size({"width": width, "height": 844})
-            one.assert_accessible(rule)
-            one.assert_fits()
-        one.assert_quiet()
-
-
 def test_two_versions_are_compared_by_mouse(at: Visit, versions) -> None:
     at.open("/c/local/key?key=/history/<b>key")
     page = at.page
@@ -66,6 +31,7 @@ def test_two_versions_are_compared_by_mouse(at: Visit, versions) -> None:
     page.get_by_role("button", name="Compare a with b").click()
     expect(page.locator(".diff .del")).to_have_text("−line 0")
     expect(page.locator(".diff .add")).to_have_text("+line 2")
+    at.assert_accessible_in_all_layouts()
 
 
 def test_old_version_is_restored_by_keyboard_and_undone(at: Visit, behind, versions) -> None:
@@ -90,6 +56,8 @@ def test_deleted_key_is_found_and_restored(at: Visit, behind, versions) -> None:
     at.chord("g", "h")
     expect(page).to_have_url(re.compile("/history$"))
     page.get_by_role("link", name="Deleted keys").click()
+    expect(page.locator("table.deleted")).to_be_visible()
+    at.assert_accessible_in_all_layouts()
     page.get_by_label("Restore /history/gone").click()
     page.get_by_role("button", name="Restore version 1").click()
     expect(page.get_by_role("status")).to_contain_text("Restored /history/gone")

@@ -21,11 +21,10 @@ from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import join, running_cluster
 from tests.support.ports import free_port
-from tests.support.servers import ServerProcess, kinds, wait_until
+from tests.support.servers import KEYDECK, ServerProcess, wait_until
 
 pytestmark = pytest.mark.processes
 
-KIND = kinds()[-1]
 PASSWORD = "typed by hand"
 
 
@@ -36,7 +35,7 @@ def base(tmp_path_factory) -> Path:
 
 @pytest.fixture(scope="module")
 def three(base: Path) -> Iterator[list[ServerProcess]]:
-    with running_cluster(KIND, base, size=3, flags=["--bcrypt-cost=4"]) as servers:
+    with running_cluster(KEYDECK, base, size=3, flags=["--bcrypt-cost=4"]) as servers:
         wait_level(servers)
         yield servers
 
@@ -211,7 +210,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
     expect(page.locator("h1")).to_have_text("Start m4")
     flag = re.search(r"--initial-cluster=(\S+)", page.locator("pre").first.inner_text())
     assert flag
-    fourth = join(KIND, base / "m4", peer, flag[1])
+    fourth = join(KEYDECK, base / "m4", peer, flag[1])
     try:
         keys.link("Members")
         expect(page.get_by_role("link", name="Promote m4")).to_be_visible()

@@ -9,17 +9,17 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from kvserver.client import Client, ClientConfig, Endpoint
-from tests.console.support.browser import Visit, assert_whole, sign_in, visit
+from tests.console.support.browser import Visit, sign_in, visit
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
-from tests.support.servers import kinds, program
+from tests.support.servers import KEYDECK, program
 
 pytestmark = pytest.mark.processes
 
 
-@pytest.fixture(scope="module", params=kinds()[-1:])
-def served(request, tmp_path_factory) -> Iterator[Served]:
-    one = Served(tmp_path_factory.mktemp("kept") / "data", member=program(request.param))
+@pytest.fixture(scope="module")
+def served(tmp_path_factory) -> Iterator[Served]:
+    one = Served(tmp_path_factory.mktemp("kept") / "data", member=program(KEYDECK))
     one.start()
     yield one
     one.stop()
@@ -46,23 +46,19 @@ def test_defragment_by_mouse_and_see_the_sizes(at: Visit) -> None:
     at.open("/c/local")
     page.get_by_role("link", name="Maintenance").click()
     expect(page.locator("h1")).to_have_text("Maintenance")
-    assert_whole(at)
     page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
-    assert_whole(at)
     page.get_by_role("button", name=re.compile("^Defragment ")).click()
     expect(page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))
     expect(page.locator("#job .sentence")).to_contain_text("done")
     expect(page.locator("#live-chip")).to_contain_text("live")
     expect(page.locator('#job [data-label="After"]')).to_contain_text(re.compile("[KM]iB"))
-    assert_whole(at)
 
 
 def test_hashes_are_compared(at: Visit) -> None:
     at.open("/c/local/maintenance")
     at.page.get_by_role("link", name="Compare hashes").click()
     expect(at.page.locator(".sentence")).to_contain_text("nothing to compare it with")
-    assert_whole(at)
 
 
 def test_without_scripts_a_plain_form_does_it(chromium: Browser, served: Served, signed_in) -> None:

@@ -15,22 +15,22 @@ from playwright.sync_api import expect
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
-from tests.console.support.browser import Visit, assert_whole
+from tests.console.support.browser import Visit
 from tests.console.support.free_pages import fill_and_free, wait_until_free
 from tests.console.support.leader import lead, wait_level
 from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.servers import KEYDECK, ServerProcess
 
 pytestmark = pytest.mark.processes
 
 HERE = "/c/local/maintenance"
 
 
-@pytest.fixture(scope="module", params=kinds()[-1:])
-def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
-    with running_cluster(request.param, tmp_path_factory.mktemp("upkeep"), size=3) as servers:
+@pytest.fixture(scope="module")
+def three(tmp_path_factory) -> Iterator[list[ServerProcess]]:
+    with running_cluster(KEYDECK, tmp_path_factory.mktemp("upkeep"), size=3) as servers:
         wait_level(servers)
         yield servers
 
@@ -111,7 +111,7 @@ def test_compaction_is_previewed_and_done_by_keyboard(at: Visit, store) -> None:
         "/compact/gone"
     )
     expect(page.get_by_role("region", name="Freed by prefix, table")).to_contain_text("/compact/")
-    assert_whole(at)
+    at.assert_accessible_in_all_layouts()
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.keyboard.press("Shift+Tab")
     page.keyboard.press("Enter")
@@ -135,11 +135,11 @@ def test_alarm_is_explained_and_disarmed_with_the_mouse(at: Visit, store, reques
     page = at.page
     at.open(HERE)
     expect(page.locator(".alarms")).to_contain_text("Every member refuses puts")
-    assert_whole(at)
+    at.assert_accessible_in_all_layouts()
     page.get_by_role("link", name="Disarm NOSPACE on 4d").click()
     expect(page.get_by_role("region", name="Checks")).to_contain_text("MiB")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
-    assert_whole(at)
+    at.assert_accessible_in_all_layouts()
     page.get_by_role("button", name="Disarm NOSPACE").click()
     expect(page.locator(".toasts")).to_contain_text("Disarmed NOSPACE on 4d")
     expect(page.locator(".alarms")).to_have_count(0)
@@ -155,7 +155,6 @@ def test_key_is_read_from_every_member(at: Visit, store, three) -> None:
     page.keyboard.press("Enter")
     at.look_until(".sentence", "all 3 members tell the same")
     expect(page.locator("#readings tbody tr")).to_have_count(9)
-    assert_whole(at)
     three[2].kill()
     try:
         page.get_by_role("button", name="Read from every member").click()
@@ -176,11 +175,11 @@ def test_size_scan_explains_a_large_database(at: Visit, store) -> None:
     page.get_by_role("button", name="Scan the keyspace").click()
     expect(page.locator("#job .sentence")).to_contain_text("done")
     expect(page.locator("#live-chip")).to_contain_text("live")
-    assert_whole(at)
+    at.assert_accessible_in_all_layouts()
     page.get_by_role("link", name="Storage by prefix").click()
     expect(page.locator("#prefixes")).to_contain_text("/big/hot/")
     expect(page.locator(".findings")).to_contain_text("is rewritten often")
-    assert_whole(at)
+    at.assert_accessible_in_all_layouts()
     page.get_by_role("navigation", name="Depth of prefixes").get_by_role("link", name="1").click()
     expect(page.locator("#prefixes")).not_to_contain_text("/big/hot/")
     page.get_by_role("link", name="Plan a compaction").first.click()
@@ -202,7 +201,6 @@ def test_snapshots_are_saved_and_downloaded_whole(at: Visit, store, three, tmp_p
     page = at.page
     save_a_snapshot(at)
     expect(page.locator("#saved")).to_contain_text("verified")
-    assert_whole(at)
     for number, name in enumerate(("Download a snapshot", "Download the snapshot of")):
         with page.expect_download() as started:
             page.get_by_role("button", name=re.compile(f"^{name}")).first.click()
@@ -228,10 +226,8 @@ def test_key_is_restored_from_a_snapshot(at: Visit, store, three) -> None:
     page.get_by_role("searchbox", name="Prefix").fill("/snapshot/")
     page.keyboard.press("Enter")
     expect(page.locator("#kept tbody tr")).to_have_count(1)
-    assert_whole(at)
     page.get_by_role("link", name="/snapshot/key").click()
     expect(page.locator(".facts").first).to_contain_text("it does not exist now")
-    assert_whole(at)
     page.get_by_role("button", name="Restore this value").click()
     expect(page.locator(".toasts")).to_contain_text("Restored /snapshot/key")
     assert store.get(b"/snapshot/key").value == b"x" * 1000

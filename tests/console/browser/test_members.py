@@ -18,24 +18,19 @@ from tests.console.support.browser import Visit, visit
 from tests.console.support.serving import Served, in_front_of
 from tests.support.clusters import join, running_cluster
 from tests.support.ports import free_port
-from tests.support.servers import ServerProcess, kinds
+from tests.support.servers import KEYDECK, ServerProcess
 
 pytestmark = pytest.mark.processes
 
 
-@pytest.fixture(scope="module", params=kinds()[-1:])
-def kind(request) -> str:
-    return request.param
-
-
 @pytest.fixture(scope="module")
-def base(kind: str, tmp_path_factory) -> Path:
+def base(tmp_path_factory) -> Path:
     return tmp_path_factory.mktemp("members")
 
 
 @pytest.fixture(scope="module")
-def three(kind: str, base: Path) -> Iterator[list[ServerProcess]]:
-    with running_cluster(kind, base, size=3) as servers:
+def three(base: Path) -> Iterator[list[ServerProcess]]:
+    with running_cluster(KEYDECK, base, size=3) as servers:
         yield servers
 
 
@@ -91,7 +86,7 @@ def test_stopped_member_is_shown_on_every_page(at: Visit, three) -> None:
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
 
 
-def test_assistant_replaces_a_failed_member(at: Visit, three, kind, base: Path) -> None:
+def test_assistant_replaces_a_failed_member(at: Visit, three, base: Path) -> None:
     page = at.page
     three[2].kill()
     peer = f"http://127.0.0.1:{free_port()}"
@@ -115,7 +110,7 @@ def test_assistant_replaces_a_failed_member(at: Visit, three, kind, base: Path) 
     shown = steps.locator("pre").first.inner_text()
     flag = re.search(r"--initial-cluster=(\S+)", shown)
     assert flag and "m2=" not in flag[1]
-    third = join(kind, base / "m3", peer, flag[1])
+    third = join(KEYDECK, base / "m3", peer, flag[1])
     three.append(third)  # ended with the others
     steps.get_by_role("link", name="Promote m3").click()
     until_enabled(page, "Promote m3")

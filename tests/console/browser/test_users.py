@@ -17,17 +17,17 @@ from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.auth import Hands
 from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.servers import KEYDECK, ServerProcess
 
 pytestmark = pytest.mark.processes
 
 PASSWORD = "a password, typed"
 
 
-@pytest.fixture(scope="module", params=kinds()[-1:])
-def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
+@pytest.fixture(scope="module")
+def three(tmp_path_factory) -> Iterator[list[ServerProcess]]:
     directory = tmp_path_factory.mktemp("access")
-    with running_cluster(request.param, directory, size=3, flags=["--bcrypt-cost=4"]) as servers:
+    with running_cluster(KEYDECK, directory, size=3, flags=["--bcrypt-cost=4"]) as servers:
         yield servers
 
 
@@ -90,18 +90,6 @@ def create_user(page: Page, name: str) -> None:
     page.get_by_label("Confirm password").fill(PASSWORD)
     page.get_by_role("button", name="Create user").click()
     expect(page.get_by_role("status")).to_contain_text(f"Created user {name}")
-
-
-def assert_whole(one: Visit) -> None:
-    """Themes differ in colours only, a phone in widths only."""
-    one.page.emulate_media(color_scheme="light", reduced_motion="reduce")
-    one.assert_accessible()
-    one.assert_fits()
-    one.page.emulate_media(color_scheme="dark", reduced_motion="reduce")
-    one.assert_accessible("color-contrast")
-    one.page.set_viewport_size({"width": 390, "height": 844})
-    one.assert_fits()
-    one.page.set_viewport_size({"width": 1280, "height": 844})
 
 
 def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
@@ -226,7 +214,7 @@ def as_rita(one: Visit, three: list[ServerProcess]) -> None:
     page.get_by_label("Ask each person for their own etcd user").check()
     page.get_by_role("button", name="Add cluster").click()
     expect(page.locator("h1")).to_have_text("Sign in to ours as yourself")
-    assert_whole(one)
+    one.assert_accessible_in_all_layouts()
     page.get_by_label("etcd user").fill("rita")
     page.get_by_label("Password").fill("wrong")
     page.get_by_role("button", name="Sign in to etcd").click()
@@ -251,10 +239,7 @@ def as_rita(one: Visit, three: list[ServerProcess]) -> None:
 
 PAGES = [
     "/users",
-    "/users/new",
     "/user?name=amy",
-    "/user/role?user=amy&role=audit",
-    "/user/password?name=amy",
     "/roles",
     "/role?name=app",
     "/role/grant?name=app&kind=readwrite&shape=prefix&key=/orders",
@@ -264,13 +249,10 @@ PAGES = [
     "/permissions/txn?user=amy&txn=compare+/app/x%0Adel+/zzz",
     "/permissions/who?shape=prefix&key=/app/",
     "/permissions/findings",
-    "/access",
-    "/key/access?key=/app/config",
-    "/auth/enable",
 ]
 
 
-def test_every_page_is_accessible_in_both_themes_and_fits_a_phone(at: Visit, hands: Hands) -> None:
+def test_pages_with_results_and_long_names_are_accessible(at: Visit, hands: Hands) -> None:
     grants = ((2, b"/app/", b"/app0"), (0, b"/app/config", b""), (0, b"/shared", b"/sharee"))
     hands.role("app", *grants, (1, b"\xff\x00", b"\xff" * 40))
     hands.role("audit", (0, b"\x00", b"\x00"))
@@ -281,5 +263,5 @@ def test_every_page_is_accessible_in_both_themes_and_fits_a_phone(at: Visit, han
     hands.user("<script>document.title='owned'</script>" + "long-name-" * 12, "audit", "app")
     for path in PAGES:
         at.open("/c/local" + path)
-        assert_whole(at)
+        at.assert_accessible_in_all_layouts()
         assert at.page.title() != "owned"

@@ -57,32 +57,6 @@ class Flooding:
             self.events += 1000
 
 
-@pytest.mark.parametrize(
-    "path",
-    ["?key=a&end=b&show=deletes", "?prefix=/app/&key=b&end=a", "?key=b&end=a"],
-)
-def test_every_page_is_accessible_and_fits(
-    chromium: Browser,
-    served: Served,
-    signed_in,
-    path: str,
-) -> None:
-    with visit(chromium, served.base, storage_state=signed_in, reduced_motion="reduce") as one:
-        one.open("/c/local/watch" + path)
-        if path != "?key=b&end=a":  # nothing else is watched on that one
-            expect(one.page.locator(CHIP)).to_have_text("live")
-        for scheme, width, rule in (
-            ("light", 1280, "color-contrast"),
-            ("dark", 1280, None),
-            ("light", 390, None),
-        ):
-            one.page.emulate_media(color_scheme=scheme)
-            one.page.set_viewport_size({"width": width, "height": 844})
-            one.assert_accessible(rule)
-            one.assert_fits()
-        assert [text for text in one.complaints if "400" not in text] == []
-
-
 def test_events_appear_and_open_by_keyboard(at: Visit, behind) -> None:
     at.open("/c/local/keys")
     page = at.page
@@ -152,6 +126,7 @@ def test_invalid_new_range_keeps_the_watch_running(
         one.page.keyboard.press("Enter")
         expect(one.page.locator("#bad")).to_contain_text("a backslash is written")
         expect(one.page.get_by_label("Add a prefix")).to_have_value("\\")
+        one.assert_accessible_in_all_layouts()
         expect(one.page.locator(CHIP)).to_have_text("live")
         behind.put(b"/slip/b", b"v")
         expect(one.page.locator(ROWS)).to_have_count(2)

@@ -9,7 +9,7 @@ import pytest
 from console.cluster_api.disk_times import Histograms, histograms_of, percentile
 from console.models import Cluster
 
-ON_EVERY_SERVER = True
+pytestmark = pytest.mark.also_on_etcd
 
 
 def test_percentile_is_that_of_prometheus() -> None:

@@ -15,8 +15,6 @@ from tests.console.support.pages import plain
 from tests.support.ports import free_ports
 from tests.support.servers import ServerProcess
 
-ON_EVERY_SERVER = True
-
 
 @pytest.fixture
 def own_key(settings, tmp_path) -> Iterator[None]:
@@ -41,6 +39,7 @@ def tried(browser: Browser, endpoints: str, *, in_page: bool = False, **fields: 
     return plain(answer.text)
 
 
+@pytest.mark.also_on_etcd
 def test_successful_test_is_reported_and_stores_nothing(as_root, server: ServerProcess) -> None:
     text = tried(as_root, server.client_url)
     assert "works Connection test" in text and "the cluster has 1 member" in text
@@ -57,6 +56,7 @@ def test_unreachable_endpoint_is_reported_next_to_a_good_one(
     assert "the cluster has 1 member" in text
 
 
+@pytest.mark.also_on_etcd
 def test_tls_connection_to_a_server_without_tls_is_explained(
     as_root, server: ServerProcess
 ) -> None:

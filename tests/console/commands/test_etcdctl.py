@@ -10,7 +10,7 @@ from console.etcdctl import Etcdctl, go_string, shell_word
 from tests.console.support.shell import run
 from tests.support.servers import ServerProcess
 
-ON_EVERY_SERVER = True
+pytestmark = pytest.mark.also_on_etcd
 
 HOSTILE = [
     b"plain",

@@ -15,7 +15,7 @@ from tests.console.support.shell import run
 from tests.support.auth import Hands
 from tests.support.servers import ServerProcess
 
-ON_EVERY_SERVER = True
+pytestmark = pytest.mark.also_on_etcd
 
 NUMBERS = {"read": 0, "write": 1, "readwrite": 2}
 

@@ -17,7 +17,7 @@ from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
 from tests.support.tools import system_program
 
-ON_EVERY_SERVER = True
+pytestmark = pytest.mark.also_on_etcd
 
 HOSTILE = [b"plain", b'it\'s "quoted" $HOME `id` \\n', b"\xff\xfe\x00 \n", "größe/日本".encode()]
 

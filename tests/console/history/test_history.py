@@ -22,7 +22,7 @@ from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import revisions, rows, words
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
-ON_EVERY_SERVER = True
+pytestmark = pytest.mark.also_on_etcd
 
 
 def get(browser: Browser, key: bytes, view: str = "key_history", **params: object) -> str:

@@ -21,8 +21,6 @@ from tests.console.support.keys import page_of, page_url, post_to
 from tests.console.support.pages import compact, plain
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
-
 
 def listed(browser: Browser, prefix: bytes = b"", **params: object) -> str:
     query = {"prefix": show(prefix), **params}
@@ -84,6 +82,7 @@ def test_pinned_revision_is_shown_with_a_link_to_the_newest(as_viewer, store, pr
     assert "101 – 101 of 101" in plain(second)
 
 
+@pytest.mark.also_on_etcd
 def test_page_of_a_compacted_revision_is_explained(as_viewer, store: Store, prefix) -> None:
     for number in range(3):
         store.put(prefix + b"%d" % number, b"v")
@@ -145,6 +144,7 @@ def test_invalid_revision_is_rejected(as_viewer, rev) -> None:
     assert as_viewer.get(reverse("keys", args=["one"]), {"rev": rev}).status_code == 400
 
 
+@pytest.mark.also_on_etcd
 def test_keys_are_listed_without_values_that_are_too_large(as_viewer, store, prefix) -> None:
     for number in range(33):
         store.put(prefix + b"%02d" % number, b"x" * 1_040_000)
@@ -158,6 +158,7 @@ def test_keys_are_listed_without_values_that_are_too_large(as_viewer, store, pre
 # --- one key ----------------------------------------------------------------------------------
 
 
+@pytest.mark.also_on_etcd
 def test_key_page_shows_metadata(as_viewer, store, prefix) -> None:
     created = store.put(prefix, b"one")
     modified = store.put(prefix, b'{"a": [1]}')
@@ -223,6 +224,7 @@ def test_equivalent_command_is_shown(as_viewer, server, store, prefix) -> None:
 # --- writing ----------------------------------------------------------------------------------
 
 
+@pytest.mark.also_on_etcd
 def test_rejected_form_keeps_its_input(as_editor, store, prefix) -> None:
     value = "x" * 1_600_000
     answer = as_editor.post(reverse("new_key", args=["one"]), {"key": show(prefix), "value": value})
@@ -416,6 +418,7 @@ def test_key_deleted_meanwhile_is_not_recreated(as_editor, store, prefix) -> Non
     assert store.get(prefix) is None
 
 
+@pytest.mark.also_on_etcd
 def test_conflict_with_a_compacted_original_is_shown(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"base")
     store.put(prefix, b"theirs")

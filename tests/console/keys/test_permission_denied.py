@@ -14,14 +14,14 @@ from console.models import Cluster
 from console.roles import Role
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.store import Store
-from tests.support.auth import auth_kinds, enable_auth
+from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess
+from tests.support.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.processes
 
 
-@pytest.fixture(scope="module", params=auth_kinds())
+@pytest.fixture(scope="module", params=kinds())
 def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
     with running_cluster(request.param, tmp_path_factory.mktemp("denied")) as [one]:
         client = one.client()

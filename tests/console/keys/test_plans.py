@@ -23,8 +23,6 @@ from console.models import AuditRow, Cluster
 from tests.console.support.pages import hidden, plain
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
-
 
 @pytest.fixture(autouse=True)
 def jobs_are_done_at_once(monkeypatch) -> None:
@@ -255,6 +253,7 @@ def test_range_can_be_given_by_its_bounds(as_editor, store, prefix) -> None:
 # --- rewind ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.also_on_etcd
 def test_rewind_restores_changed_and_deleted_keys_and_removes_new_ones(
     as_editor, store: Store, prefix
 ) -> None:
@@ -324,6 +323,7 @@ def test_batch_with_a_conflict_is_skipped_and_reported(
     assert sorted(row.outcome for row in AuditRow.objects.all()) == ["conflict", "done", "done"]
 
 
+@pytest.mark.also_on_etcd
 def test_rewind_before_the_compact_revision_is_explained(as_editor, store, prefix) -> None:
     old = store.put(prefix, b"v")
     store.put(prefix, b"w")

@@ -18,7 +18,6 @@ from console.keys.search import Needle, scan
 from tests.console.support.pages import compact, plain
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
 EVERYTHING = KeyRange(FROM_NUL, FROM_NUL)
 
 
@@ -145,6 +144,7 @@ def test_search_can_read_an_earlier_revision(as_viewer, store, prefix) -> None:
     assert f"as of revision {old}" in plain(page)
 
 
+@pytest.mark.also_on_etcd
 def test_search_of_a_compacted_revision_is_explained(as_viewer, store, prefix) -> None:
     old = store.put(prefix, b"v")
     store.put(prefix, b"w")

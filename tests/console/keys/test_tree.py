@@ -17,8 +17,6 @@ from console.keys.tree import NODES_MAX, Branch, base_of, folder_of, folders_of,
 from tests.console.support.pages import compact
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
-
 
 class Model:
     """Keys in a list, read as a server reads them (spec/kv.md R3, R4, R9); every call counted."""

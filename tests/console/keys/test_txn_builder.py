@@ -13,8 +13,6 @@ from console.models import AuditRow, Cluster
 from tests.console.support.pages import plain
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
-
 
 def line(part: str, **fields: str) -> dict[str, list[str]]:
     base = (
@@ -37,6 +35,7 @@ def send(browser, fields: dict[str, list[str]], step: str, **more: str):
     return browser.post(reverse("build_txn", args=["one"]), {**fields, "step": step, **more})
 
 
+@pytest.mark.also_on_etcd
 def test_transaction_is_built_reviewed_and_sent(as_editor, store: Store, prefix) -> None:
     key = prefix.decode()
     lease = store.grant_lease(3600)

@@ -16,8 +16,6 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.pages import rows, words
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
-ON_EVERY_SERVER = True
-
 
 def url(view: str, lease: int) -> str:
     return reverse(view, args=["one", f"{lease:x}"])
@@ -32,6 +30,7 @@ def digest_on(browser: Browser, lease: int) -> str:
     return re.search(r'name="keys" value="(\w+)"', browser.get(url("revoke_lease", lease)).text)[1]
 
 
+@pytest.mark.also_on_etcd
 def test_lease_list_shows_keys_and_is_sorted_by_expiry(as_viewer, store, prefix) -> None:
     later, sooner = store.grant_lease(5000), store.grant_lease(4000)
     for number in range(4):
@@ -97,6 +96,7 @@ def test_grant(as_editor, store) -> None:
     assert (row.action, row.target, row.outcome) == ("grant lease", f"{lease:x}", "done")
 
 
+@pytest.mark.also_on_etcd
 def test_granted_ttl_above_the_requested_one_is_shown(as_editor) -> None:
     """Granted ttl above the requested one is shown (spec/lease.md G4)."""
     page = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "1"}, follow=True)
@@ -128,6 +128,7 @@ def test_existing_lease_id_is_reported(as_editor, store) -> None:
     assert "a lease with this id already" in answer.text
 
 
+@pytest.mark.also_on_etcd
 def test_keep_alive_once(as_editor, store) -> None:
     lease = store.grant_lease(600)
     page = as_editor.post(url("keep_alive", lease), follow=True)
@@ -135,6 +136,7 @@ def test_keep_alive_once(as_editor, store) -> None:
     assert AuditRow.objects.latest("id").outcome == "done"
 
 
+@pytest.mark.also_on_etcd
 def test_expired_lease_is_not_reported_as_renewed(as_editor) -> None:
     """spec/lease.md K3: TTL 0 and no error."""
     page = as_editor.post(url("keep_alive", 0x5555), follow=True)

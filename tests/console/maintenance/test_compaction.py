@@ -13,7 +13,7 @@ from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import plain
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
+pytestmark = pytest.mark.also_on_etcd
 
 
 @pytest.fixture

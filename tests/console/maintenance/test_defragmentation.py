@@ -23,7 +23,6 @@ from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
 
-ON_EVERY_SERVER = True
 SECONDS_MAX = 60
 
 
@@ -51,6 +50,7 @@ def member_ids(store: Store) -> list[str]:
     return [f"{member.ID:x}" for member in answer.members]
 
 
+@pytest.mark.also_on_etcd
 def test_sizes_of_all_members_are_shown(as_operator, store: Store) -> None:
     text = as_operator.get(reverse("maintenance", args=["one"])).text
     assert cell(text, "Member") == ["m0 leader"]
@@ -71,6 +71,7 @@ def test_opening_the_plan_changes_nothing_and_names_the_command(as_operator, sto
     assert store.raft_index() == before
 
 
+@pytest.mark.also_on_etcd
 def test_member_is_defragmented_and_sizes_are_shown(as_operator, store) -> None:
     fill_and_free(store)
     [member] = member_ids(store)
@@ -128,12 +129,13 @@ def test_threshold_must_be_a_percentage(as_operator, text: str) -> None:
     assert not Job.objects.exists()
 
 
+@pytest.mark.also_on_etcd
 def test_hashes_of_a_sole_member_are_shown(as_operator, store) -> None:
     text = as_operator.get(reverse("hashes", args=["one"])).text
     assert "One member: there is nothing to compare it with." in plain(text)
 
 
-@pytest.fixture(scope="module", params=kinds("3.4"))
+@pytest.fixture(scope="module", params=kinds())
 def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
     with running_cluster(request.param, tmp_path_factory.mktemp("rolling"), size=3) as servers:
         wait_level(servers)

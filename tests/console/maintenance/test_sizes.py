@@ -27,7 +27,6 @@ from tests.console.support.events import history
 from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import cell, plain
 
-ON_EVERY_SERVER = True
 MIB = 1024 * 1024
 
 
@@ -310,6 +309,7 @@ def test_old_scans_lose_their_rows(cluster, olga) -> None:
     assert kept == {job.pk for job in made[2:]}
 
 
+@pytest.mark.also_on_etcd
 def test_size_scan_works_from_the_button_to_the_result(
     cluster, olga, store, prefix, monkeypatch
 ) -> None:
@@ -340,6 +340,7 @@ def test_size_scan_works_from_the_button_to_the_result(
     assert browser.get(reverse("sizes", args=["one"]) + "?depth=99&sort=<b>").status_code == 200
 
 
+@pytest.mark.also_on_etcd
 def test_walk_works_on_a_real_member(cluster, store, prefix) -> None:
     names = [prefix + b"%03d" % i for i in range(250)]
     for name in names:

@@ -15,8 +15,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
 
-pytestmark = pytest.mark.django_db
-ON_EVERY_SERVER = True
+pytestmark = [pytest.mark.django_db, pytest.mark.also_on_etcd]
 PAGE = reverse("connected", args=["one"])
 KEYS = reverse("busiest_keys", args=["one"])
 

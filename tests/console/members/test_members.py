@@ -29,7 +29,7 @@ pytestmark = pytest.mark.processes
 SECONDS_MAX = 60
 
 
-@pytest.fixture(scope="module", params=kinds("3.4"))
+@pytest.fixture(scope="module", params=kinds())
 def kind(request) -> str:
     return request.param
 

@@ -34,7 +34,7 @@ from tests.support.clusters import running_cluster
 from tests.support.ports import free_ports
 from tests.support.servers import ServerProcess, kinds
 
-ON_EVERY_SERVER = True
+pytestmark = pytest.mark.also_on_etcd
 
 
 def test_sole_healthy_member_is_shown(as_viewer, store) -> None:

@@ -28,14 +28,14 @@ from kvserver.proto import rpc_pb2_grpc as services
 from tests.console.support.serving import Served
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.ports import free_ports
-from tests.support.servers import ETCD, kinds, program
+from tests.support.servers import ETCD, KEYDECK, kinds, program
 
 pytestmark = pytest.mark.processes
 
 ATTEMPTS_MAX = 20
 
 
-@pytest.fixture(params=kinds()[-1:])
+@pytest.fixture(params=[KEYDECK])
 def served(request, tmp_path: Path):
     one = Served(tmp_path / "data", member=program(request.param))
     yield one

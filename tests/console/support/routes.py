@@ -57,7 +57,10 @@ OBJECTS: dict[str, list[str]] = {
     "duplicate_key": ["/c/local/key/duplicate" + LEASED],
     "delete_range": ["/c/local/keys/delete?prefix=/app/"],
     "rewind": ["/c/local/keys/rewind?prefix=/app/" + more for more in ("", "&to={revision}")],
-    "key_history": ["/c/local/key/history" + KEY, f"/c/local/key/history?key={SCRIPT}"],
+    "key_history": [
+        "/c/local/key/history" + query
+        for query in (KEY + "&a=1&b={revision}", "?key=/nothing", f"?key={SCRIPT}", f"?key={BYTES}")
+    ],
     "restore_key": ["/c/local/key/restore" + KEY + "&rev={revision}"],
     "key_raw": ["/c/local/key/raw" + KEY],
     "key_access": ["/c/local/key/access" + KEY],
@@ -101,3 +104,8 @@ OBJECTS: dict[str, list[str]] = {
     "reset_password": ["/accounts/1/password"],
     "palette": ["/go", "/go?q=/hostile/"],
 }
+REFUSED = {
+    "at_moment": 400,  # no page to redirect to is given
+    "disarm": 400,  # the alarm is not raised
+}
+"""Routes whose sample address is answered with an error page, and its status."""

@@ -8,14 +8,13 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.ports import free_ports
-from tests.support.servers import ServerProcess
+from tests.support.servers import ServerProcess, wait_until
 
 SECONDS_MAX = 120.0
 START_ATTEMPTS_MAX = 3
@@ -109,11 +108,19 @@ class Served:
         return self._log.read_text(errors="replace")
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + SECONDS_MAX
-        while not condition():
-            assert time.monotonic() < deadline, self.output()[-3000:]
-            assert self._process is None or self._process.poll() is None, self.output()[-3000:]
-            time.sleep(0.02)
+        """Fail with the end of the output if the console ends or the time is over."""
+
+        def is_met() -> bool:
+            if condition():
+                return True
+            assert self._process is None or self._process.poll() is None, "the console has ended"
+            return False
+
+        try:
+            wait_until(is_met, SECONDS_MAX, "a condition of the console")
+        except AssertionError as error:
+            error.add_note(self.output()[-3000:])
+            raise
 
     def wait(self) -> int:
         assert self._process is not None

@@ -13,19 +13,15 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.servers import ServerProcess, wait_until
+from tests.support.servers import ServerProcess
 
 
 def as_user(member: ServerProcess, name: str, password: str = "pw") -> Client:
     return Client(ClientConfig((member.client_endpoint,), user=name, password=password))
 
 
-def disable(member: ServerProcess) -> None:
-    """However the test left it. Under load, etcd sometimes rejects a right password."""
-    wait_until(lambda: is_disabled(member), 60.0, "authentication is disabled")
-
-
-def is_disabled(member: ServerProcess) -> bool:
+def try_to_disable_auth(member: ServerProcess) -> bool:
+    """Try every password that the tests give to root."""
     for password in ("root's", "pw", "new password"):
         client = as_user(member, "root", password)
         try:

@@ -13,8 +13,6 @@ from console.models import Cluster, Snapshot
 from tests.console.support.pages import hidden, plain
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
-
 
 @pytest.fixture(autouse=True)
 def own_directory(settings, tmp_path) -> None:

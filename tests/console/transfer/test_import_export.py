@@ -21,8 +21,6 @@ from tests.console.support.keys import apply, upload
 from tests.console.support.pages import plain
 from tests.console.support.store import Store
 
-ON_EVERY_SERVER = True
-
 BYTES = st.one_of(
     st.binary(max_size=20),
     st.text(max_size=20).map(lambda text: text.encode(errors="ignore")),
@@ -138,6 +136,7 @@ def test_export_can_be_imported_into_another_cluster(
     assert "22 are the same" in plain(upload(as_editor, data, kind).text)
 
 
+@pytest.mark.also_on_etcd
 def test_export_reads_one_revision(as_viewer, store: Store, prefix, monkeypatch) -> None:
     monkeypatch.setattr("console.keys.views_export.PAGE", 2)
     for number in range(6):

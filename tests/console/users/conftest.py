@@ -12,19 +12,22 @@ from console.clusters import secrets
 from console.models import Cluster
 from console.roles import Role
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.users import (
-    disable,
-)
+from tests.console.support.users import try_to_disable_auth
 from tests.support.auth import Hands
 from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 
 @pytest.fixture(scope="module", params=kinds())
-def member(request, tmp_path_factory) -> Iterator[ServerProcess]:
+def kind(request) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def member(kind: str, tmp_path_factory) -> Iterator[ServerProcess]:
     """A member whose users and roles are this module's."""
     directory = tmp_path_factory.mktemp("users")
-    with running_cluster(request.param, directory, flags=["--bcrypt-cost=4"]) as [one]:
+    with running_cluster(kind, directory, flags=["--bcrypt-cost=4"]) as [one]:
         yield one
         clients.close()
 
@@ -38,12 +41,15 @@ def key_file(tmp_path, settings) -> Iterator[None]:
 
 
 @pytest.fixture
-def hands(member: ServerProcess) -> Iterator[Hands]:
+def hands(kind: str, member: ServerProcess) -> Iterator[Hands]:
     client = member.client()
     one = Hands(client)
     one.clear()
     yield one
-    disable(member)
+    if kind == KEYDECK:
+        assert try_to_disable_auth(member)
+    else:  # under load, etcd sometimes rejects a correct password
+        wait_until(lambda: try_to_disable_auth(member), 60.0, "authentication is disabled")
     client.close()
 
 

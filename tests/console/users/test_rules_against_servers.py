@@ -37,8 +37,9 @@ BYTES = [b"a", b"b", b"/", b"\x00", b"\xff"]
 VERBS = ("read", "put", "delete", "watch", "attach", "txn")
 
 
-@pytest.fixture(scope="module", params=kinds("3.4", "3.5"))
+@pytest.fixture(scope="module", params=kinds("3.4"))
 def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
+    """etcd 3.4 differs: it checks only the first key of a watch without an end."""
     directory = tmp_path_factory.mktemp("oracle")
     with running_cluster(request.param, directory, flags=["--bcrypt-cost=4"]) as [server]:
         yield server

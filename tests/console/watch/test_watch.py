@@ -34,7 +34,6 @@ from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, 
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess, wait_until
 
-ON_EVERY_SERVER = True
 CLOSE = "websocket.close"
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -56,6 +55,7 @@ def place_in(text: str) -> dict:
     return json.loads(html.unescape(re.search(r'data-place="([^"]*)"', text)[1]))
 
 
+@pytest.mark.also_on_etcd
 def test_without_scripts_the_newest_events_are_there(as_viewer, store: Store, prefix) -> None:
     made = [store.put(prefix + b"a", b"1"), store.put(prefix + b"a", b"2")]
     made.append(store.delete(prefix + b"a"))
@@ -67,6 +67,7 @@ def test_without_scripts_the_newest_events_are_there(as_viewer, store: Store, pr
     assert (bytes.fromhex(start), int(revision)) == (prefix, made[-1] + 1)
 
 
+@pytest.mark.also_on_etcd
 def test_events_of_several_ranges_are_one_list(as_viewer, store: Store, prefix) -> None:
     made = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"c/1", b"a/2")]
     ranges = [("prefix", show(prefix + part)) for part in (b"a/", b"c/", b"a/1")]
@@ -85,6 +86,7 @@ def test_text_filter_ignores_case(as_viewer, store, prefix) -> None:
     assert "No matches" in page(as_viewer, prefix=show(prefix), text="none").text
 
 
+@pytest.mark.also_on_etcd
 def test_start_revision_is_used_and_a_compacted_one_reported(as_viewer, store, prefix) -> None:
     made = [store.put(prefix, b"%d" % number) for number in range(4)]
     text = page(as_viewer, prefix=show(prefix), rev=str(made[1])).text
@@ -98,6 +100,7 @@ def test_start_revision_is_used_and_a_compacted_one_reported(as_viewer, store, p
     assert place_in(later)["at"][0][2] == str(made[3] + 10)
 
 
+@pytest.mark.also_on_etcd
 def test_limit_of_one_page_is_reported(as_viewer, store, prefix, monkeypatch) -> None:
     monkeypatch.setattr(views, "ROWS_AT_FIRST", 2)
     monkeypatch.setattr(views, "LOOK_REVISIONS", 3)
@@ -111,6 +114,7 @@ def test_limit_of_one_page_is_reported(as_viewer, store, prefix, monkeypatch) ->
     assert revisions(as_viewer.get(html.unescape(later)).text) == [made[5], made[4]]
 
 
+@pytest.mark.also_on_etcd
 def test_watch_page_needs_two_calls_per_range(as_viewer, store, prefix, monkeypatch) -> None:
     calls = []
     for name in ("newest_revision", "history"):
@@ -155,6 +159,7 @@ def exported(browser, **query: object) -> list[dict]:
     return [json.loads(line) for line in answer.content.splitlines()]
 
 
+@pytest.mark.also_on_etcd
 def test_exported_numbers_and_bytes_are_exact(as_viewer, store, prefix) -> None:
     """Exported numbers and bytes are exact (traps 3 and 4)."""
     first = store.put(prefix, b"\xff\x00")
@@ -167,6 +172,7 @@ def test_exported_numbers_and_bytes_are_exact(as_viewer, store, prefix) -> None:
     assert [line["type"] for line in lines] == ["CREATE", "PUT"]
 
 
+@pytest.mark.also_on_etcd
 def test_export_marks_missing_events(as_viewer, store, prefix, monkeypatch) -> None:
     first = store.put(prefix, b"1")
     made = [store.put(prefix, b"%d" % number) for number in range(4)]
@@ -178,6 +184,7 @@ def test_export_marks_missing_events(as_viewer, store, prefix, monkeypatch) -> N
     assert lines[3] == {"gap": "not exported", "from_revision": str(made[2])}
 
 
+@pytest.mark.also_on_etcd
 def test_export_of_several_ranges_is_ordered(as_viewer, store, prefix) -> None:
     made = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"a/2", b"x/1")]
     ranges = [("prefix", show(prefix + part)) for part in (b"b/", b"a/")]
@@ -240,6 +247,7 @@ async def start_of(store: Store) -> int:
     return await sync_to_async(store.revision)() + 1
 
 
+@pytest.mark.also_on_etcd
 async def test_events_arrive_with_their_difference(server: ServerProcess, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     one = await Watching(session, prefix).open(start)
@@ -256,6 +264,7 @@ async def test_events_arrive_with_their_difference(server: ServerProcess, store,
     await one.close()
 
 
+@pytest.mark.also_on_etcd
 async def test_reconnected_browser_continues_where_it_was(server, store, prefix):
     session, start = await viewer(server), await start_of(store)
     one = await Watching(session, prefix).open(start)
@@ -269,6 +278,7 @@ async def test_reconnected_browser_continues_where_it_was(server, store, prefix)
     await again.close()
 
 
+@pytest.mark.also_on_etcd
 async def test_connection_lost_during_a_pause_loses_no_event(server, store, prefix) -> None:
     """Events held back by a pause haven't been shown: they are sent again after a reconnect."""
     session, start = await viewer(server), await start_of(store)
@@ -285,6 +295,7 @@ async def test_connection_lost_during_a_pause_loses_no_event(server, store, pref
     await again.close()
 
 
+@pytest.mark.also_on_etcd
 async def test_several_ranges_share_a_socket(server, store, prefix) -> None:
     """A range that grows neither repeats nor misses events; a new range begins where the page
     does."""
@@ -329,6 +340,7 @@ async def test_hostile_events_arrive_as_text(server, store, prefix, key, value) 
     await one.close()
 
 
+@pytest.mark.also_on_etcd
 async def test_compaction_during_a_reconnect_is_shown_as_a_gap(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     for _ in range(3):
@@ -431,6 +443,7 @@ async def test_accounts_have_separate_watch_limits(server, store, prefix) -> Non
         await (each.close() if each is one else each.disconnect())
 
 
+@pytest.mark.also_on_etcd
 async def test_closing_the_socket_ends_the_watch(server: ServerProcess, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     one = await Watching(session, prefix).open(start)

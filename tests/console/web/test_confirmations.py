@@ -30,7 +30,7 @@ from tests.console.support.pages import hidden
 from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.servers import KEYDECK, ServerProcess
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +129,7 @@ def test_every_write_to_a_cluster_has_a_danger_level_above_zero() -> None:
 @pytest.fixture(scope="module")
 def member(tmp_path_factory) -> Iterator[ServerProcess]:
     directory = tmp_path_factory.mktemp("ladder")
-    with running_cluster(kinds()[-1], directory, flags=["--bcrypt-cost=4"]) as [one]:
+    with running_cluster(KEYDECK, directory, flags=["--bcrypt-cost=4"]) as [one]:
         yield one
         clients.close()
 

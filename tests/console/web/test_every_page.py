@@ -1,5 +1,5 @@
-"""Every page makes a limited number of calls, whatever the size of the cluster. The limit is for
-one member; calls to every member are repeated for each of them."""
+"""Every page opens on Keydeck, on etcd and on the oldest supported etcd, with a limited number of
+calls whatever the amount of data. The limits are for one member."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from kvserver.client.locks import LEASES_MAX
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
-from tests.console.support.routes import OBJECTS, ROUTES, rule_of
+from tests.console.support.hostile import KEYS
+from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import kinds
@@ -47,8 +48,9 @@ NOT_HERE = {"{job}", "{key_job}", "{file}", "{upload}"}
 """Addresses of jobs and snapshot files: rows and files of the console, no calls."""
 STREAMED = {"export_keys", "watch_export", "save_snapshot", "download_snapshot"}
 """Downloads: as long as what they hold."""
-KEYS = 300
-DATA_ROOMS = {"keys", "history", "watch", "leases"}
+
+KEYS_COUNT = 300
+DATA_PACKAGES = {"keys", "history", "watch", "leases"}
 """Their pages say what would have done the same, with etcdctl, Python and curl."""
 ASKS = {
     "/c/local/keys/search",
@@ -60,10 +62,10 @@ ASKS = {
 """Forms about nothing yet: what follows them says it."""
 
 
-@pytest.fixture
-def store(tmp_path) -> Iterator[Store]:
+@pytest.fixture(params=kinds("3.4"))
+def store(request, tmp_path) -> Iterator[Store]:
     """A cluster of this test's own: what it holds would be in the way of others."""
-    with running_cluster(kinds()[-1], tmp_path) as [server]:
+    with running_cluster(request.param, tmp_path) as [server]:
         client = server.client()
         yield Store(client)
         client.close()
@@ -73,7 +75,9 @@ def store(tmp_path) -> Iterator[Store]:
 @pytest.fixture
 def objects(store: Store) -> dict[str, str]:
     """Enough of everything that a page which asks once a thing would be seen."""
-    for number in range(KEYS):
+    for key, value in KEYS.items():
+        store.put(key, value)
+    for number in range(KEYS_COUNT):
         revision = store.put(b"/app/many/%04d/key" % number, b"x")
     store.put(b"/app/config", b"1")
     lease = store.grant_lease(600)
@@ -135,7 +139,7 @@ def addresses() -> Iterator[tuple[str, str]]:
             continue  # no page of a cluster
 
 
-def test_every_page_is_a_bounded_number_of_calls(db, store, objects, calls) -> None:
+def test_every_page_opens_with_a_limited_number_of_calls(db, store, objects, calls) -> None:
     endpoint = str(store.client.config.endpoints[0])
     Cluster.objects.create(slug="local", name="local", endpoints=endpoint)
     browser = browser_of(make_account("root"))
@@ -146,11 +150,16 @@ def test_every_page_is_a_bounded_number_of_calls(db, store, objects, calls) -> N
         sampler_forgets()
         calls.clear()
         answer = browser.get(address.format(**objects))
-        assert answer.status_code < 500, address
+        assert answer.status_code < 400 or answer.status_code == REFUSED.get(name), address
         seen[address] = len(calls)
-        room = ROUTES[name].callback.__module__.split(".")[1]
+        package = ROUTES[name].callback.__module__.split(".")[1]
         is_page = not answer.streaming and "<!doctype html" in answer.text[:100]
-        if room in DATA_ROOMS and is_page and answer.status_code == 200 and address not in ASKS:
+        if (
+            package in DATA_PACKAGES
+            and is_page
+            and answer.status_code == 200
+            and address not in ASKS
+        ):
             assert '<details class="command">' in answer.text, address
         assert len(calls) <= MORE.get(name, CALLS_MAX), (address, calls)
     assert len(seen) > 40
