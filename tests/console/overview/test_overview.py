@@ -186,14 +186,14 @@ def test_stopped_member_does_not_delay_pages(
     the leader."""
     monkeypatch.setattr("console.cluster_api.reader.READ_SECONDS", 60.0)
     ends: list[grpc.StatusCode] = []
-    begin = Client._begin
+    begin = Client._start_call
 
     def noted(*args):
         call = begin(*args)
         call.add_done_callback(lambda ended: ends.append(ended.code()))
         return call
 
-    monkeypatch.setattr(Client, "_begin", noted)
+    monkeypatch.setattr(Client, "_start_call", noted)
     wait_level(three)  # the one of before has woken up
     endpoints = "\n".join(server.client_url for server in (*three[number:], *three[:number]))
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)

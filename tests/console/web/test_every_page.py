@@ -106,7 +106,7 @@ def objects(store: Store) -> dict[str, str]:
 @pytest.fixture
 def calls(monkeypatch) -> Iterator[list[str]]:
     made: list[str] = []
-    real_call, real_begin, real_stream = Client._call, Client._begin, Client.stream
+    real_call, real_begin, real_stream = Client._call, Client._start_call, Client.stream
 
     def call(self, endpoint, pick, request, *rest):
         made.append(type(request).__name__)
@@ -121,7 +121,7 @@ def calls(monkeypatch) -> Iterator[list[str]]:
         return real_stream(self, *rest, **named)
 
     monkeypatch.setattr(Client, "_call", call)
-    monkeypatch.setattr(Client, "_begin", begin)
+    monkeypatch.setattr(Client, "_start_call", begin)
     monkeypatch.setattr(Client, "stream", stream)
     yield made
 
