@@ -11,12 +11,12 @@ from channels.routing import ProtocolTypeRouter, URLRouter  # noqa: E402
 from channels.sessions import CookieMiddleware  # noqa: E402
 from django.urls import path  # noqa: E402
 
-from console.keys.consumer import KeyJobConsumer  # noqa: E402
-from console.live import NoSuchSocket  # noqa: E402
-from console.maintenance.consumer import JobConsumer  # noqa: E402
-from console.overview.consumer import OverviewConsumer  # noqa: E402
+from console.pages.maintenance.consumer import JobConsumer  # noqa: E402
+from console.pages.overview.consumer import OverviewConsumer  # noqa: E402
+from console.pages.transfer.consumer import KeyJobConsumer  # noqa: E402
+from console.pages.watch.consumer import WatchConsumer  # noqa: E402
 from console.serving.handler import Handler  # noqa: E402
-from console.watch.consumer import WatchConsumer  # noqa: E402
+from console.web.live import NoSuchSocket  # noqa: E402
 
 sockets = [
     path("ws/c/<slug:cluster>/overview", OverviewConsumer.as_asgi()),

@@ -4,13 +4,13 @@ cluster."""
 from __future__ import annotations
 
 import secrets
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from django.contrib.auth.base_user import AbstractBaseUser, BaseUserManager
 from django.db import models
 
-from console.clusters.personal_credentials import PersonalCredentials
-from console.roles import Role
+from console.domain.roles import Role
 
 
 class AccountManager(BaseUserManager["Account"]):
@@ -52,8 +52,16 @@ LOCAL = "local"
 """The slug of the connection that `serve` is about."""
 
 
+@dataclass(frozen=True, slots=True)
+class PersonalCredentials:
+    """A person's own etcd user and password. They are kept in the session, not in a table."""
+
+    user: str
+    password: str = field(repr=False)
+
+
 class Cluster(models.Model):
-    """A connection to a cluster, ours or a real etcd. Secrets are kept encrypted (secrets.py)."""
+    """A connection to a cluster, ours or a real etcd. Secrets are stored encrypted."""
 
     class Environment(models.TextChoices):
         DEVELOPMENT = "development", "Development"
@@ -128,7 +136,7 @@ class ClusterGrant(models.Model):
 
 class VisitedKey(models.Model):
     """A key that an account opened lately, or a key or prefix it marked as a favourite.
-    `key`: as byte text (keys/byte_text.py)."""
+    `key`: as byte text (domain/byte_text.py)."""
 
     account = models.ForeignKey(Account, on_delete=models.CASCADE, related_name="visited_keys")
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="visited_keys")
@@ -147,7 +155,7 @@ class VisitedKey(models.Model):
 
 class LoginFailure(models.Model):
     """A sign-in that was refused or is being checked: what throttling counts
-    (accounts/tries.py). `address` is a network address, or a known browser or account."""
+    (web/sign_in_attempts.py). `address` is a network address, or a known browser or account."""
 
     username = models.CharField(max_length=150, db_index=True)
     address = models.CharField(max_length=64, db_index=True)
@@ -155,7 +163,7 @@ class LoginFailure(models.Model):
 
 
 class Job(models.Model):
-    """Maintenance work that continues when the page is closed (maintenance/jobs.py). At most one
+    """Maintenance work that continues when the page is closed (jobs/worker.py). At most one
     job per lane of a cluster runs at a time; jobs that only read have a lane of their own. `steps`
     is a list, one a member or a stage: ids as hexadecimal text, never JSON numbers."""
 
@@ -213,7 +221,7 @@ class Job(models.Model):
 
 
 class JobBatch(models.Model):
-    """The result of one transaction of an import or a rewind (keys/batches.py BatchResult)."""
+    """The result of one transaction of an import or a rewind."""
 
     job = models.ForeignKey(Job, on_delete=models.CASCADE, related_name="batches")
     number = models.PositiveIntegerField()
@@ -235,8 +243,7 @@ class JobBatch(models.Model):
 
 
 class PrefixSize(models.Model):
-    """The result of a size scan below one prefix (maintenance/sizes.py). Bytes are the sizes of
-    records."""
+    """The result of a size scan below one prefix. Bytes are the sizes of records."""
 
     job = models.ForeignKey(Job, on_delete=models.CASCADE, related_name="sizes")
     prefix = models.BinaryField()
@@ -293,7 +300,7 @@ class Snapshot(models.Model):
 
 
 class Sample(models.Model):
-    """The status of one member at one moment (sampling/recorder.py). `second` is a Unix time and a
+    """The status of one member at one time. `second` is a Unix time and a
     multiple of `grain_seconds`. If a member didn't answer, `is_up` is False."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="samples")
@@ -342,7 +349,7 @@ class LeaderChange(models.Model):
 
 
 class NotificationTarget(models.Model):
-    """Where problems of clusters are reported to (notifications/notifier.py)."""
+    """Where problems of clusters are reported to (monitoring/notifier.py)."""
 
     class LevelMin(models.IntegerChoices):
         WARNINGS = 1, "Warnings and critical problems"

@@ -32,8 +32,8 @@ random secret that ends with it.
 import os
 from pathlib import Path
 
-from console.accounts.group_roles import parse_roles
 from console.config import database_from_url, flag, listed, networks, read_or_random
+from console.domain.accounts.group_roles import parse_roles
 
 PACKAGE = Path(__file__).resolve().parent
 CHECKOUT = PACKAGE.parent
@@ -69,19 +69,19 @@ INSTALLED_APPS = [
 ]
 
 MIDDLEWARE = [
-    "console.middleware.SecurityHeadersMiddleware",
-    "console.middleware.CompressionMiddleware",
+    "console.web.middleware.SecurityHeadersMiddleware",
+    "console.web.middleware.CompressionMiddleware",
     "django.middleware.security.SecurityMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
-    "console.middleware.StaticFilesMiddleware",
+    "console.web.middleware.StaticFilesMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.common.CommonMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
     "django_htmx.middleware.HtmxMiddleware",
-    "console.middleware.AccessMiddleware",
-    "console.errors.ErrorPagesMiddleware",
+    "console.web.middleware.AccessMiddleware",
+    "console.web.errors.ErrorPagesMiddleware",
 ]
 
 ROOT_URLCONF = "console.urls"
@@ -98,14 +98,14 @@ TEMPLATES = [
                 "django.template.context_processors.request",
                 "django.contrib.auth.context_processors.auth",
                 "django.contrib.messages.context_processors.messages",
-                "console.layout.context",
+                "console.web.layout.context",
             ],
             "libraries": {
-                "console": "console.templatetags.console",
-                "users": "console.templatetags.users",
+                "console": "console.web.template_tags",
+                "users": "console.pages.users.template_tags",
                 "django_htmx": "django_htmx.templatetags.django_htmx",
             },
-            "builtins": ["django.templatetags.static", "console.templatetags.console"],
+            "builtins": ["django.templatetags.static", "console.web.template_tags"],
         },
     }
 ]
@@ -126,7 +126,7 @@ CHANNEL_LAYERS = {
 }
 
 AUTH_USER_MODEL = "console.Account"
-PASSWORD_HASHERS = ["console.accounts.hashing.BoundedArgon2Hasher"]
+PASSWORD_HASHERS = ["console.pages.accounts.hashing.BoundedArgon2Hasher"]
 AUTH_PASSWORD_VALIDATORS = [
     {
         "NAME": "django.contrib.auth.password_validation.MinimumLengthValidator",
@@ -157,7 +157,7 @@ CSRF_COOKIE_NAME = "keydeck_csrf"
 CSRF_COOKIE_HTTPONLY = True
 CSRF_COOKIE_SAMESITE = "Lax"
 CSRF_COOKIE_SECURE = HTTPS
-CSRF_FAILURE_VIEW = "console.errors.csrf_failure"
+CSRF_FAILURE_VIEW = "console.web.errors.csrf_failure"
 MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"
 
 SECURE_SSL_REDIRECT = HTTPS
@@ -179,7 +179,7 @@ STATIC_URL = "/static/"
 STATICFILES_DIRS = [FILES_DIR / "static"]
 STORAGES = {
     "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
-    "staticfiles": {"BACKEND": "console.statics.FingerprintedStorage"},
+    "staticfiles": {"BACKEND": "console.web.static_storage.FingerprintedStorage"},
 }
 WHITENOISE_USE_FINDERS = True
 WHITENOISE_AUTOREFRESH = DEBUG

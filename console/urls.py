@@ -2,34 +2,38 @@
 
 from django.urls import include, path
 
-from console.accounts import single_sign_on
-from console.accounts import views as accounts
-from console.accounts import views_admin as accounts_admin
-from console.audit import views as audit
-from console.clusters import views as clusters
-from console.clusters import views_sign_in
-from console.history.urls import pages as history_pages
-from console.keys.urls import pages as key_pages
-from console.leases.urls import pages as lease_pages
-from console.maintenance.urls import pages as maintenance_pages
-from console.members.urls import pages as member_pages
-from console.notifications import views as notifications
-from console.overview.urls import pages as overview_pages
-from console.palette.urls import cluster_pages as palette_pages
-from console.palette.urls import pages as palette
-from console.sampling.urls import pages as sampling_pages
-from console.users.urls import pages as user_pages
-from console.watch.urls import pages as watch_pages
+from console.pages.accounts import single_sign_on
+from console.pages.accounts import views as accounts
+from console.pages.accounts import views_admin as accounts_admin
+from console.pages.audit import views as audit
+from console.pages.backups.urls import pages as backup_pages
+from console.pages.charts.urls import pages as chart_pages
+from console.pages.clusters import views as clusters
+from console.pages.clusters import views_sign_in
+from console.pages.history.urls import pages as history_pages
+from console.pages.keys.urls import pages as key_pages
+from console.pages.leases.urls import pages as lease_pages
+from console.pages.maintenance.urls import pages as maintenance_pages
+from console.pages.members.urls import pages as member_pages
+from console.pages.notifications import views as notifications
+from console.pages.overview.urls import pages as overview_pages
+from console.pages.palette.urls import cluster_pages as palette_pages
+from console.pages.palette.urls import pages as palette
+from console.pages.transfer.urls import pages as transfer_pages
+from console.pages.users.urls import pages as user_pages
+from console.pages.watch.urls import pages as watch_pages
 
 cluster_pages = [
     *overview_pages,
-    *sampling_pages,
+    *chart_pages,
     *key_pages,
+    *transfer_pages,
     *history_pages,
     *watch_pages,
     *palette_pages,
     *lease_pages,
     *maintenance_pages,
+    *backup_pages,
     *member_pages,
     *user_pages,
     path("/sign-in", views_sign_in.etcd_sign_in, name="etcd_sign_in"),
@@ -66,7 +70,7 @@ urlpatterns = [
     path("accounts/<int:pk>/password", accounts_admin.reset_password, name="reset_password"),
 ]
 
-handler400 = "console.errors.bad_request"
-handler403 = "console.errors.permission_denied"
-handler404 = "console.errors.not_found"
-handler500 = "console.errors.server_error"
+handler400 = "console.web.errors.bad_request"
+handler403 = "console.web.errors.permission_denied"
+handler404 = "console.web.errors.not_found"
+handler500 = "console.web.errors.server_error"

@@ -6,7 +6,7 @@ page can't write. A `Writer` is a `Reader` that can. Only this package uses `kvs
 protobuf messages.
 """
 
-from console.cluster_api.clients import check_endpoint, clients
+from console.cluster_api.client_pool import check_endpoint, clients
 from console.cluster_api.errors import (
     ClusterError,
     Compacted,
@@ -17,7 +17,8 @@ from console.cluster_api.errors import (
     Unreachable,
 )
 from console.cluster_api.reader import Reader
-from console.cluster_api.records import (
+from console.cluster_api.writer import Writer
+from console.domain.records import (
     Event,
     History,
     Key,
@@ -27,7 +28,6 @@ from console.cluster_api.records import (
     Part,
     Written,
 )
-from console.cluster_api.writer import Writer
 
 __all__ = [
     "ClusterError",

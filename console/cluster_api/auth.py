@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from console.cluster_api.clients import client_config
+from console.cluster_api.client_pool import client_config
 from console.cluster_api.errors import ClusterError, Denied, Unreachable, domain_error
 from console.cluster_api.reader import READ_SECONDS, Reader
 from console.cluster_api.writer import Writer
+from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, Permission
 from console.models import Cluster
-from console.users.rules import ROOT, EtcdRole, EtcdUser, Permission
 from kvserver.client import CallFailed, Client
 from kvserver.proto import auth_pb2, rpc_pb2
 

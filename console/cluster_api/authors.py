@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from console.cluster_api import clients
+from console.cluster_api.client_pool import clients
 from console.models import Cluster
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from console.cluster_api import wire
-from console.cluster_api.records import Key
+from console.cluster_api import conversion
+from console.domain.records import Key
 from kvserver.client.backup import BackupError, BackupRecord, backup_record, backup_records
 
 __all__ = ["BackupError", "Kept", "key_at", "read"]
@@ -31,9 +31,9 @@ def read(path: str) -> Iterator[list[Kept]]:
 def key_at(path: str, place: bytes) -> Key | None:
     """One version with its value."""
     record = backup_record(path, place)
-    return wire.key(record.kv, has_value=True) if record else None
+    return conversion.key(record.kv, has_value=True) if record else None
 
 
 def _kept(record: BackupRecord) -> Kept:
-    held = None if record.is_tombstone else wire.key(record.kv, has_value=True)
+    held = None if record.is_tombstone else conversion.key(record.kv, has_value=True)
     return Kept(record.revision_key, record.kv.key, record.revision, held)

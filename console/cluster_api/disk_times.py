@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from console.cluster_api.clients import client_config
+from console.cluster_api.client_pool import client_config
 from console.models import Cluster
 
 CALL_SECONDS = 2.0

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from console.cluster_api import wire
+from console.cluster_api import conversion
 from console.cluster_api.errors import domain_error
-from console.cluster_api.records import Event, History
-from console.keys.paging import KeyRange, after
+from console.domain.paging import KeyRange, after
+from console.domain.records import Event, History
 from kvserver.client import CallFailed, Client, Replay
 
 HISTORY_SECONDS = 8.0
@@ -45,7 +45,7 @@ class Scan:
     def __iter__(self) -> Iterator[Event]:
         try:
             for batch in self._replay.batches():
-                yield from map(wire.event, batch)
+                yield from map(conversion.event, batch)
         except CallFailed as error:
             raise domain_error(error) from None
 

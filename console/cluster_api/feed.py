@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from console.cluster_api import wire
+from console.cluster_api import conversion
 from console.cluster_api.errors import domain_error
 from console.cluster_api.events import wire_end
-from console.cluster_api.records import Event
-from console.keys.paging import KeyRange
+from console.domain.paging import KeyRange
+from console.domain.records import Event
 from kvserver.client import CallFailed, Client, Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.proto import kv_pb2, rpc_pb2
 
@@ -134,7 +134,7 @@ class Feed:
             gaps = tuple(self._gaps)
             self._gaps.clear()
             reached = tuple((part.keys, part.next_revision) for part in self.parts)
-        events = sorted(map(wire.event, kept), key=lambda event: event.revision)
+        events = sorted(map(conversion.event, kept), key=lambda event: event.revision)
         return EventBatch(tuple(events), left_out, gaps, total, reached)
 
     def note_events(self, part: Part, events: list[Any], next_revision: int) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from console.cluster_api import clients
+from console.cluster_api.client_pool import clients
 from console.cluster_api.errors import domain_error
 from console.models import Cluster
 from kvserver.client import CallFailed

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from console.cluster_api.conversion import STATUS_SECONDS, status_of
 from console.cluster_api.errors import ClusterError, domain_error
 from console.cluster_api.reader import Reader
-from console.cluster_api.wire import STATUS_SECONDS, status_of
 from console.cluster_api.writer import WRITE_SECONDS, Writer
-from console.maintenance.plan import MemberHash, Sizes
-from console.overview.health import Member, MemberStatus
+from console.domain.cluster.health import Member, MemberStatus
+from console.domain.maintenance.plan import MemberHash, Sizes
 from kvserver.client import CallFailed, Endpoint
 from kvserver.proto import rpc_pb2
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from console.cluster_api import wire
+from console.cluster_api import conversion
 from console.cluster_api.reader import Reader
-from console.maintenance.member_comparison import MemberAnswer, Reading
-from console.overview.health import Member
+from console.domain.cluster.health import Member
+from console.domain.maintenance.member_comparison import MemberAnswer, Reading
 from kvserver.client import Endpoint, EndpointResult
 from kvserver.proto import rpc_pb2
 
@@ -47,5 +47,5 @@ def _said(answer: EndpointResult) -> MemberAnswer:
         assert answer.failure is not None
         return MemberAnswer(failure=f"{answer.failure.code.name}: {answer.failure.message}")
     kvs = answer.response.kvs
-    key = wire.key(kvs[0], has_value=True) if kvs else None
+    key = conversion.key(kvs[0], has_value=True) if kvs else None
     return MemberAnswer(answer.response.header.revision, key)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from console.cluster_api.clients import client_config
-from console.cluster_api.wire import why_silent
+from console.cluster_api.client_pool import client_config
+from console.cluster_api.conversion import why_silent
 from console.models import Cluster
 from kvserver.client import CallFailed, Client, EndpointResult
 from kvserver.errors import Code

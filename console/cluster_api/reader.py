@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from console.cluster_api import wire
-from console.cluster_api.clients import clients
+from console.cluster_api import conversion
+from console.cluster_api.client_pool import clients
+from console.cluster_api.conversion import STATUS_SECONDS
 from console.cluster_api.errors import Denied, TooLarge, domain_error
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
-from console.cluster_api.records import History, Key, LeaseList, LeaseTime, Listing, Part
 from console.cluster_api.status_poller import UNRESPONSIVE_TIMEOUT_SECONDS, looks
-from console.cluster_api.wire import STATUS_SECONDS
-from console.keys.paging import PAGE_KEYS, KeyRange, Page
+from console.domain.cluster.health import Member
+from console.domain.paging import PAGE_KEYS, KeyRange, Page
+from console.domain.records import History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
-from console.overview.health import Member
 from kvserver.client import CallFailed, Client
 from kvserver.client.client import MethodSelector
 from kvserver.errors import Code
@@ -83,7 +83,7 @@ class Reader:
             )
         )
         return Part(
-            keys=tuple(wire.key(kv, has_value=has_values) for kv in answer.kvs),
+            keys=tuple(conversion.key(kv, has_value=has_values) for kv in answer.kvs),
             count=answer.count,
             newest=answer.header.revision,
             has_more=answer.more,
@@ -101,7 +101,7 @@ class Reader:
                 sort_order=rpc_pb2.RangeRequest.DESCEND,
             )
         )
-        return [wire.key(kv, has_value=False) for kv in answer.kvs]
+        return [conversion.key(kv, has_value=False) for kv in answer.kvs]
 
     def count(self, keys: KeyRange, revision: int = 0) -> int:
         request = rpc_pb2.RangeRequest(
@@ -112,7 +112,7 @@ class Reader:
     def key(self, key: bytes, revision: int = 0) -> tuple[Key | None, int]:
         """The key as of `revision` (0: newest) and the store's newest revision."""
         answer = self._range(rpc_pb2.RangeRequest(key=key, revision=revision))
-        found = wire.key(answer.kvs[0], has_value=True) if answer.kvs else None
+        found = conversion.key(answer.kvs[0], has_value=True) if answer.kvs else None
         return found, answer.header.revision
 
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]:
@@ -134,7 +134,7 @@ class Reader:
             half = len(keys) // 2
             return self.keys_at(keys[:half], revision) + self.keys_at(keys[half:], revision)
         found = [one.response_range.kvs for one in answer.responses]
-        return [wire.key(kvs[0], has_value=True) if kvs else None for kvs in found]
+        return [conversion.key(kvs[0], has_value=True) if kvs else None for kvs in found]
 
     def newest_revision(self, keys: KeyRange) -> int:
         """The store's newest revision, asked over a range the connection may read. (The header of
@@ -206,19 +206,19 @@ class Reader:
         advertised = [
             endpoint
             for member in listed.members
-            for endpoint in wire.endpoints_of(member.clientURLs)
+            for endpoint in conversion.endpoints_of(member.clientURLs)
             # Credentials of a TLS connection never leave over plain text.
             if endpoint.is_tls or not any(one.is_tls for one in configured)
         ]
         answers = looks.status(client, list(dict.fromkeys([*configured, *advertised])))
-        ours = [a for a in answers if wire.is_of(a, listed.header.cluster_id)]
-        members = [wire.member_of(member, ours, answers) for member in listed.members]
+        ours = [a for a in answers if conversion.is_of(a, listed.header.cluster_id)]
+        members = [conversion.member_of(member, ours, answers) for member in listed.members]
         return sorted(members, key=lambda member: (member.name, member.id)), None
 
     def _members_by_endpoint(self) -> list[Member]:
         client = self._client
         answers = looks.status(client, client.config.endpoints)
-        return [wire.nameless_member(answer) for answer in answers]
+        return [conversion.nameless_member(answer) for answer in answers]
 
     def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
         request.serializable = self.is_serializable

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from console.cluster_api.errors import ClusterError, domain_error
 from console.cluster_api.maintenance import check_is
 from console.cluster_api.reader import Reader
-from console.overview.health import Member
+from console.domain.cluster.health import Member
 from kvserver.client import CallFailed, Download, Endpoint
 from kvserver.client.backup import BackupError, BackupStatus, backup_status
 from kvserver.proto import rpc_pb2

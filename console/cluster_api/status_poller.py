@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as StillSilent
 from weakref import WeakKeyDictionary
 
-from console.cluster_api.wire import STATUS_SECONDS
+from console.cluster_api.conversion import STATUS_SECONDS
 from kvserver.client import CallFailed, Client, Endpoint, EndpointResult
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from console.cluster_api import wire
-from console.keys.txn import Answer, Delete, Get, Guard, Operation, Put, Txn, TxnResult
+from console.cluster_api import conversion
+from console.domain.keys.txn import Answer, Delete, Get, Guard, Operation, Put, Txn, TxnResult
 from kvserver.proto import rpc_pb2
 
 SIGNS = {
@@ -58,6 +58,6 @@ def _operation(one: Operation) -> rpc_pb2.RequestOp:
 def _answer(one: Operation, said: rpc_pb2.ResponseOp) -> Answer:
     if isinstance(one, Get):
         found = said.response_range
-        keys = tuple(wire.key(kv, has_value=not one.keys_only) for kv in found.kvs)
+        keys = tuple(conversion.key(kv, has_value=not one.keys_only) for kv in found.kvs)
         return Answer(one, keys, found.count)
     return Answer(one, (), said.response_delete_range.deleted)

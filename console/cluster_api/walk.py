@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from console.cluster_api import wire
+from console.cluster_api import conversion
 from console.cluster_api.errors import Compacted, TooLarge
 from console.cluster_api.reader import Reader
-from console.cluster_api.records import Key
-from console.keys.paging import FROM_NUL, after
+from console.domain.paging import FROM_NUL, after
+from console.domain.records import Key
 from kvserver.proto import rpc_pb2
 
 PAGE_KEYS_MAX = 1_000
@@ -48,7 +48,7 @@ class Walk:
                 continue
             self.revision = self.revision or answer.header.revision
             self.total = self.seen + answer.count
-            keys = [wire.key(kv, has_value=has_values) for kv in answer.kvs]
+            keys = [conversion.key(kv, has_value=has_values) for kv in answer.kvs]
             self.seen += len(keys)
             if keys:
                 yield keys

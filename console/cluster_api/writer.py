@@ -6,9 +6,9 @@ from typing import Any
 
 from console.cluster_api.errors import domain_error
 from console.cluster_api.reader import Reader
-from console.cluster_api.records import LeaseTime, Written
 from console.cluster_api.txns import txn_request, txn_result
-from console.keys.txn import Delete, Get, Put, Txn, TxnResult, unchanged
+from console.domain.keys.txn import Delete, Get, Put, Txn, TxnResult, unchanged
+from console.domain.records import LeaseTime, Written
 from kvserver.client import CallFailed
 from kvserver.client.client import MethodSelector
 from kvserver.proto import rpc_pb2

@@ -18,8 +18,8 @@ from channels.db import database_sync_to_async
 from daphne.http_protocol import HTTPFactory, WebRequest
 from django.conf import settings
 
-from console.live import account_of, admit
-from console.roles import Role
+from console.domain.roles import Role
+from console.web.live import account_of, admit
 
 MIB = 2**20
 ANONYMOUS_BYTES_MAX = 64 * 1024

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from console.cluster_api import clients
-from console.clusters.certificate_files import certificate_files, read_certificates
-from console.maintenance.jobs import mark_interrupted
-from console.maintenance.scheduler import scheduler
-from console.maintenance.snapshot_job import discard_unfinished
-from console.notifications.notifier import notifications
-from console.sampling.recorder import recorder
+from console.cluster_api.client_pool import clients
+from console.jobs.backups.snapshot_job import discard_unfinished
+from console.jobs.scheduler import scheduler
+from console.jobs.worker import mark_interrupted
+from console.monitoring.notifier import notifications
+from console.monitoring.recorder import recorder
+from console.serving.certificate_files import certificate_files, read_certificates
 from console.serving.first_start import bootstrap_admin, migrate, register_connection
 
 
@@ -47,7 +47,7 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
     from twisted.internet import reactor
 
     from console.asgi import application
-    from console.watch.consumer import MESSAGE_BYTES_MAX
+    from console.pages.watch.consumer import MESSAGE_BYTES_MAX
 
     tickers = (scheduler(), recorder(), notifications(), certificate_files())
     for ticker in tickers:

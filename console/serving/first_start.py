@@ -20,7 +20,7 @@ from pathlib import Path
 from django.conf import settings
 from django.core.management import call_command
 
-from console.clusters.secrets import create_key, write_secret
+from console.encryption import create_key, write_secret
 from console.models import LOCAL, Account, Cluster
 
 ADMIN = "admin"

@@ -13,9 +13,10 @@ from django.contrib.auth.hashers import Argon2PasswordHasher
 from django.test import Client as Browser
 from playwright.sync_api import Browser as Chromium
 
-from console.cluster_api import Reader, clients
+from console.cluster_api import Reader
+from console.cluster_api.client_pool import clients
+from console.domain.roles import Role
 from console.models import Cluster
-from console.roles import Role
 from kvserver.client import Client, ClientConfig, Endpoint
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.browser import Visit, running_chromium, sign_in, visit
@@ -32,11 +33,11 @@ BOUNDS = (
     "cluster_api.reader.READ_SECONDS",
     "cluster_api.reader.STATUS_SECONDS",
     "cluster_api.writer.WRITE_SECONDS",
-    "keys.views_tree.LEVEL_SECONDS_MAX",
-    "maintenance.views_compact.PREVIEW_SECONDS",
-    "overview.sampler.LEADER_SECONDS",
-    "overview.views.PATIENCE_SECONDS",
-    "users.own_access.COUNT_SECONDS_MAX",
+    "pages.keys.views_tree.LEVEL_SECONDS_MAX",
+    "pages.maintenance.views_compact.PREVIEW_SECONDS",
+    "monitoring.sampler.LEADER_SECONDS",
+    "pages.overview.views.PATIENCE_SECONDS",
+    "cluster_api.own_access.COUNT_SECONDS_MAX",
 )
 """For how long at most a page asks before it says that it could not."""
 

@@ -105,7 +105,7 @@ def test_console_on_old_data_directory_keeps_accounts_connections_and_audit(
     finally:
         console.stop()
     code = (
-        "from console.clusters.secrets import decrypt; from console.models import Cluster;"
+        "from console.encryption import decrypt; from console.models import Cluster;"
         "print(decrypt(Cluster.objects.get(slug='other').etcd_password_encrypted))"
     )
     shell = subprocess.run(

@@ -10,10 +10,10 @@ from django.conf import settings
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.accounts import throttle
-from console.accounts.throttle import FREE_TRIES
+from console.domain.accounts import throttle
+from console.domain.accounts.throttle import FREE_TRIES
+from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster, ClusterGrant
-from console.roles import Role
 from console.serving.first_start import bootstrap_admin
 
 PASSWORD = "correct horse battery"

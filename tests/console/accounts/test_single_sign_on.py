@@ -10,9 +10,9 @@ import requests
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.accounts.group_roles import access_of, parse_roles
+from console.domain.accounts.group_roles import access_of, parse_roles
+from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster
-from console.roles import Role
 from tests.support.oidc_provider import CLIENT, PASSWORD, running_provider
 
 pytestmark = pytest.mark.django_db

@@ -1,4 +1,4 @@
-from console.accounts.throttle import (
+from console.domain.accounts.throttle import (
     FREE_TRIES,
     WAIT_SECONDS_FIRST,
     WAIT_SECONDS_MAX,

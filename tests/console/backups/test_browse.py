@@ -9,14 +9,16 @@ from django.urls import reverse
 
 from console.cluster_api import Reader, backups
 from console.cluster_api.snapshots import BackupError, SnapshotStream
-from console.keys.paging import prefix_range
-from console.maintenance import backup_index, jobs, open_job
-from console.maintenance import job_runner as work
-from console.maintenance.archive import ArchiveError
-from console.maintenance.backup_index import Entry, build, index_path
-from console.maintenance.open_job import file_of
+from console.domain.backups import backup_index
+from console.domain.backups.archive import ArchiveError
+from console.domain.backups.backup_index import Entry, build, index_path
+from console.domain.paging import prefix_range
+from console.domain.roles import Role
+from console.jobs import runner as work
+from console.jobs import worker as jobs
+from console.jobs.backups import open_backup as open_job
+from console.jobs.backups.open_backup import file_of
 from console.models import AuditRow, Job
-from console.roles import Role
 from kvserver.client.backup import backup_record, backup_records
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account

@@ -14,14 +14,24 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Reader
+from console.cluster_api.personal_credentials import remember
 from console.cluster_api.snapshots import BackupError, BackupStatus, SnapshotStream, backup_status
-from console.clusters.personal_credentials import PersonalCredentials, remember
-from console.maintenance import job_runner as work
-from console.maintenance import jobs, scheduler, snapshot_job
-from console.maintenance.archive import Archive, ArchiveError, Kept, to_remove
-from console.models import AuditRow, Cluster, ClusterGrant, Job, Snapshot, SnapshotSchedule
-from console.overview.health import Member, MemberStatus, assess
-from console.roles import Role
+from console.domain.backups.archive import Archive, ArchiveError, Kept, to_remove
+from console.domain.cluster.health import Member, MemberStatus, assess
+from console.domain.roles import Role
+from console.jobs import runner as work
+from console.jobs import scheduler
+from console.jobs import worker as jobs
+from console.jobs.backups import snapshot_job
+from console.models import (
+    AuditRow,
+    Cluster,
+    ClusterGrant,
+    Job,
+    PersonalCredentials,
+    Snapshot,
+    SnapshotSchedule,
+)
 from kvserver.client import CallFailed
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2

@@ -9,8 +9,8 @@ import pytest
 from twisted.internet.testing import StringTransport
 from zope.interface.verify import verifyObject
 
-from console.maintenance import streaming
-from console.maintenance.streaming import WENT_AWAY, FileDownload
+from console.web import file_download as streaming
+from console.web.file_download import WENT_AWAY, FileDownload
 
 SECONDS_MAX = 60
 

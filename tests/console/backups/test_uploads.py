@@ -12,11 +12,12 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api.snapshots import SnapshotStream
-from console.maintenance import job_runner as work
-from console.maintenance import scheduler, uploads
+from console.domain.backups import uploads
+from console.domain.roles import Role
+from console.jobs import runner as work
+from console.jobs import scheduler
 from console.models import AuditRow, Job
-from console.overview.sampler import sampler
-from console.roles import Role
+from console.monitoring.sampler import sampler
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.store import Store
@@ -109,7 +110,7 @@ def test_empty_and_too_large_uploads_are_rejected(olga, directory: Path, setting
 
 @pytest.mark.usefixtures("at_once")
 def test_full_disk_is_reported_and_leaves_no_file(olga, backup, directory, monkeypatch) -> None:
-    monkeypatch.setattr("console.maintenance.archive.SPARE_BYTES", 10**18)
+    monkeypatch.setattr("console.domain.backups.archive.SPARE_BYTES", 10**18)
     answer = send(olga, backup)
     assert answer.status_code == 507 and "are free" in answer.text
     assert kept(directory) == []

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from console.clusters.certificate_files import read_certificates
-from console.clusters.secrets import decrypt
+from console.encryption import decrypt
 from console.models import Cluster
+from console.serving.certificate_files import read_certificates
 from console.serving.first_start import register_connection
 
 pytestmark = pytest.mark.django_db

@@ -6,9 +6,9 @@ import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.clusters.certificates import certificate_end
+from console.cluster_api.certificates import certificate_end
+from console.domain.roles import Role
 from console.models import Cluster, Snapshot
-from console.roles import Role
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import plain

@@ -8,8 +8,9 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.clusters import secrets, views
+from console import encryption as secrets
 from console.models import AuditRow, Cluster
+from console.pages.clusters import views
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import plain
 from tests.support.ports import free_ports
@@ -139,7 +140,7 @@ def test_stored_password_is_not_used_for_another_server(
 
 def test_only_console_admins_can_test_connections(cluster, server) -> None:
     """No request goes where a user pointed it (console.md §7)."""
-    from console.roles import Role
+    from console.domain.roles import Role
 
     olga = browser_of(make_account("olga", cluster, Role.ADMIN))
     answer = olga.post(reverse("new_cluster"), {"endpoints": server.client_url, "test": "1"})

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from console.etcdctl import Etcdctl, go_string, shell_word
+from console.commands.etcdctl import Etcdctl, go_string, shell_word
 from tests.console.support.shell import run
 from tests.support.servers import ServerProcess
 

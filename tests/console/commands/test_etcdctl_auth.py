@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from console.etcdctl import Etcdctl
-from console.users import commands
-from console.users.rules import Permission
+from console.commands import users as commands
+from console.commands.etcdctl import Etcdctl
+from console.domain.users.directory import Permission
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.shell import run
 from tests.support.auth import Hands

@@ -9,10 +9,10 @@ import sys
 
 import pytest
 
-from console.equivalent import Command, calls_of
-from console.etcdctl import Etcdctl
-from console.keys.paging import prefix_range
-from console.keys.txn import Delete, Get, Guard, Put, Txn, danger, none_newer, unchanged
+from console.commands.equivalent import Command, calls_of
+from console.commands.etcdctl import Etcdctl
+from console.domain.keys.txn import Delete, Get, Guard, Put, Txn, danger, none_newer, unchanged
+from console.domain.paging import prefix_range
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
 from tests.support.tools import system_program

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from console.keys.byte_text import is_plain, parse, show
+from console.domain.byte_text import is_plain, parse, show
 
 
 @given(st.binary(max_size=60))

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from console.keys.decoders import (
+from console.domain.values.decoders import (
     SHOWN_BYTES_MAX,
     decode_hex,
     decode_json,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from console.keys.decoders import DECODERS, fitting
+from console.domain.values.decoders import DECODERS, fitting
 
 ENVELOPE = b"k8s\0"
 CUT_OFF = ENVELOPE + b'\n\x09\n\x02v1\x12\x03Pod\x12\x10hello-from-a-pod\x1a\0"\0'

@@ -1,4 +1,4 @@
-from console.keys.diff import LINES_MAX, compare
+from console.domain.values.diff import LINES_MAX, compare
 
 
 def test_changed_line_is_shown_with_context() -> None:

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from console.keys.decoders import DECODERS, fitting
-from console.keys.protobuf_text import (
+from console.domain.values.decoders import DECODERS, fitting
+from console.domain.values.protobuf_text import (
     NoMessage,
     fields_of,
     is_message,

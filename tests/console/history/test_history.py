@@ -11,11 +11,11 @@ from django.urls import reverse
 
 from console import cluster_api as gateway
 from console.cluster_api import events
-from console.cluster_api.records import Event, History, Key
-from console.history.versions import versions, window
-from console.keys.addresses import key_url
-from console.keys.byte_text import show
+from console.domain.byte_text import show
+from console.domain.history.versions import versions, window
+from console.domain.records import Event, History, Key
 from console.models import AuditRow, Cluster
+from console.web.key_urls import key_url
 from kvserver.kubernetes.objects import encode
 from kvserver.proto import rpc_pb2
 from tests.console.support.hostile import HOSTILE
@@ -225,8 +225,8 @@ def test_changes_are_found_however_much_else_is_written(as_viewer, store, prefix
     for number in range(5):
         store.put(b"/elsewhere", b"%d" % number)
     store.put(prefix + b"new", b"v")
-    monkeypatch.setattr("console.history.recent.FIRST_WINDOW_REVISIONS", 2)
-    monkeypatch.setattr("console.history.recent.SEARCH_SECONDS", 0.0)
+    monkeypatch.setattr("console.cluster_api.recent_changes.FIRST_WINDOW_REVISIONS", 2)
+    monkeypatch.setattr("console.cluster_api.recent_changes.SEARCH_SECONDS", 0.0)
     text = range_page(as_viewer, prefix)
     new, old = groups(text)
     assert "Current version" in new
@@ -258,8 +258,8 @@ def test_keys_say_when_they_changed_if_the_history_takes_too_long(
 
 
 def test_earlier_changes_follow_page_by_page(as_viewer, store, prefix, monkeypatch) -> None:
-    monkeypatch.setattr("console.history.recent.FIRST_WINDOW_REVISIONS", 3)
-    monkeypatch.setattr("console.history.recent.CHANGES_WANTED", 3)
+    monkeypatch.setattr("console.cluster_api.recent_changes.FIRST_WINDOW_REVISIONS", 3)
+    monkeypatch.setattr("console.cluster_api.recent_changes.CHANGES_WANTED", 3)
     made = [store.put(prefix + b"%d" % number, b"v") for number in range(7)]
     seen: list[int] = []
     text = range_page(as_viewer, prefix)

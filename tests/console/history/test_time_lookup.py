@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from django.urls import reverse
 
-from console.history.time_lookup import NoMoment, revision_at_time, when
 from console.models import Cluster, Sample
+from console.monitoring.time_lookup import NoMoment, revision_at_time, when
 from tests.console.support.pages import plain
 from tests.console.support.store import Store
 

@@ -11,13 +11,15 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Denied, FateUnknown
-from console.maintenance import defragmentation, jobs, plan
-from console.maintenance import job_runner as work
-from console.maintenance.plan import MemberHash, Sizes, proposed_revision, verdict
-from console.maintenance.present import job_context
+from console.domain.cluster.health import Health, Member, MemberStatus, assess
+from console.domain.maintenance import plan
+from console.domain.maintenance.plan import MemberHash, Sizes, proposed_revision, verdict
+from console.domain.roles import Role
+from console.jobs import runner as work
+from console.jobs import worker as jobs
+from console.jobs.maintenance import defragmentation
 from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
-from console.overview.health import Health, Member, MemberStatus, assess
-from console.roles import Role
+from console.pages.maintenance.job_context import job_context
 from tests.console.support.accounts import browser_of, make_account
 
 MIB = 1024 * 1024

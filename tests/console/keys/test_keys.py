@@ -11,8 +11,8 @@ from django.test import Client as Browser
 from django.urls import reverse
 
 from console.cluster_api import Reader, Writer
-from console.keys.byte_text import show
-from console.keys.paging import PAGE_KEYS
+from console.domain.byte_text import show
+from console.domain.paging import PAGE_KEYS
 from console.models import AuditRow
 from kvserver.client import CallFailed, Client
 from kvserver.errors import Code

@@ -10,16 +10,16 @@ from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from console.cluster_api.records import Key, Part
-from console.keys import batches
-from console.keys.addresses import key_url
-from console.keys.batches import Change, batched
-from console.keys.byte_text import show
-from console.keys.merge import merge
-from console.keys.paging import FROM_NUL, KeyRange
-from console.keys.rewind import differences, walk
-from console.maintenance import job_runner as work
+from console.domain.byte_text import show
+from console.domain.paging import FROM_NUL, KeyRange
+from console.domain.records import Key, Part
+from console.domain.transfer import batches
+from console.domain.transfer.batches import Change, batched
+from console.domain.transfer.rewind import differences, walk
+from console.domain.values.merge import merge
+from console.jobs import runner as work
 from console.models import AuditRow, Cluster
+from console.web.key_urls import key_url
 from tests.console.support.pages import hidden, plain
 from tests.console.support.store import Store
 
@@ -333,7 +333,7 @@ def test_rewind_before_the_compact_revision_is_explained(as_editor, store, prefi
 
 
 def test_rewind_of_too_many_keys_is_rejected(as_editor, store, prefix, monkeypatch) -> None:
-    monkeypatch.setattr("console.keys.views_rewind.KEYS_MAX", 2)
+    monkeypatch.setattr("console.pages.transfer.views_rewind.KEYS_MAX", 2)
     for number in range(3):
         store.put(prefix + b"%d" % number, b"v")
     params = {"prefix": show(prefix), "to": store.revision()}

@@ -10,11 +10,11 @@ from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from console.cluster_api.records import Key, Part
-from console.keys import search
-from console.keys.byte_text import show
-from console.keys.paging import FROM_NUL, KeyRange
-from console.keys.search import Needle, scan
+from console.domain.byte_text import show
+from console.domain.keys import search
+from console.domain.keys.search import Needle, scan
+from console.domain.paging import FROM_NUL, KeyRange
+from console.domain.records import Key, Part
 from tests.console.support.pages import compact, plain
 from tests.console.support.store import Store
 

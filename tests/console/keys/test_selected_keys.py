@@ -9,7 +9,7 @@ import re
 import pytest
 from django.urls import reverse
 
-from console.keys.views_selected import folder_of
+from console.pages.keys.views_selected import folder_of
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.django_db

@@ -10,10 +10,10 @@ from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from console.cluster_api.records import Key, Part
-from console.keys.byte_text import show
-from console.keys.paging import KeyRange
-from console.keys.tree import NODES_MAX, Branch, base_of, folder_of, folders_of, read_branch
+from console.domain.byte_text import show
+from console.domain.keys.tree import NODES_MAX, Branch, base_of, folder_of, folders_of, read_branch
+from console.domain.paging import KeyRange
+from console.domain.records import Key, Part
 from tests.console.support.pages import compact
 from tests.console.support.store import Store
 

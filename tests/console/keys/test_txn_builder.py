@@ -8,7 +8,7 @@ import re
 import pytest
 from django.urls import reverse
 
-from console.keys.txn_form import TxnForm
+from console.domain.keys.txn_form import TxnForm
 from console.models import AuditRow, Cluster
 from tests.console.support.pages import plain
 from tests.console.support.store import Store

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from console.keys.value_check import problem_of
+from console.domain.values.value_check import problem_of
 from console.models import AuditRow
 from tests.console.support.keys import page_of, post_to
 from tests.console.support.pages import plain

@@ -9,9 +9,9 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.keys.addresses import BadAddress
-from console.leases import views
 from console.models import AuditRow
+from console.pages.leases import views
+from console.web.key_urls import BadAddress
 from kvserver.proto import rpc_pb2
 from tests.console.support.pages import rows, words
 from tests.console.support.store import CALL_SECONDS_MAX, Store

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from django.urls import reverse
 
+from console.domain.roles import Role
 from console.models import AuditRow
-from console.roles import Role
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
@@ -117,7 +117,7 @@ def test_nothing_to_compact_is_explained(as_operator, store, url) -> None:
 def test_preview_that_runs_out_of_time_shows_its_progress(
     as_operator, store, prefix, url, monkeypatch
 ):
-    from console.maintenance import views_compact
+    from console.pages.maintenance import views_compact
 
     monkeypatch.setattr(views_compact, "PREVIEW_SECONDS", 0.0)
     store.put(prefix, b"1")
@@ -161,8 +161,8 @@ def test_one_of_two_alarms_is_disarmed(as_operator, store, raised) -> None:
 
 
 def test_failed_check_prevents_disarming_until_overridden(as_operator, store, raised, monkeypatch):
-    from console.maintenance import views_alarms
-    from console.maintenance.preflight import Check
+    from console.domain.maintenance.preflight import Check
+    from console.pages.maintenance import views_alarms
 
     full = [Check("m0", "danger", "2048.0 MiB of 2048.0 MiB, 100 %: it would be raised again")]
     monkeypatch.setattr(views_alarms, "space_checks", lambda health: full)

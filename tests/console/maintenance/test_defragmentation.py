@@ -9,10 +9,10 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import clients
-from console.maintenance import job_runner as work
+from console.cluster_api.client_pool import clients
+from console.domain.roles import Role
+from console.jobs import runner as work
 from console.models import Account, AuditRow, Cluster, Job
-from console.roles import Role
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.free_pages import fill_and_free, wait_until_free

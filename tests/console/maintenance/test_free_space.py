@@ -9,10 +9,10 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import clients
-from console.maintenance import job_runner as work
+from console.cluster_api.client_pool import clients
+from console.domain.roles import Role
+from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
-from console.roles import Role
 from kvserver.client import CallFailed
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets

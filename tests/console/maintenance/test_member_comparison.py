@@ -9,15 +9,15 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import clients
+from console.cluster_api.client_pool import clients
 from console.cluster_api.member_comparison import look
-from console.cluster_api.records import Key
-from console.maintenance.member_comparison import MemberAnswer, Reading, judged, marked
-from console.maintenance.plan import MemberHash
-from console.maintenance.preflight import data_checks, space_checks
+from console.domain.cluster.health import Member, MemberStatus, assess
+from console.domain.maintenance.member_comparison import MemberAnswer, Reading, judged, marked
+from console.domain.maintenance.plan import MemberHash
+from console.domain.maintenance.preflight import data_checks, space_checks
+from console.domain.records import Key
+from console.domain.roles import Role
 from console.models import Cluster
-from console.overview.health import Member, MemberStatus, assess
-from console.roles import Role
 from kvserver.client import EndpointResult
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from console.cluster_api.records import Event
-from console.maintenance.prefixes import Groups, group_of, largest, rolled_up
-from console.maintenance.reclaim import Freed, Reclaim, suggestions
+from console.domain.maintenance.prefixes import Groups, group_of, largest, rolled_up
+from console.domain.maintenance.reclaim import Freed, Reclaim, suggestions
+from console.domain.records import Event
 from tests.console.support.events import history
 
 

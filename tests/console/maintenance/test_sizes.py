@@ -9,18 +9,19 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Compacted, Reader, TooLarge, walk
-from console.cluster_api.records import Event, History, Key
 from console.cluster_api.walk import Walk
-from console.maintenance import job_runner as work
-from console.maintenance import jobs, sizes_job
-from console.maintenance.history import revisions_before, sizes_in_use
-from console.maintenance.plan import Sizes
-from console.maintenance.reclaim import record_bytes
-from console.maintenance.sizes import FileSizes, Weight, bar, findings, forecast, total
-from console.maintenance.sizes_job import Dependencies, stages, weights_of
+from console.domain.cluster.health import Member, MemberStatus, assess
+from console.domain.maintenance.plan import Sizes
+from console.domain.maintenance.reclaim import record_bytes
+from console.domain.maintenance.sizes import FileSizes, Weight, bar, findings, forecast, total
+from console.domain.records import Event, History, Key
+from console.domain.roles import Role
+from console.jobs import runner as work
+from console.jobs import worker as jobs
+from console.jobs.maintenance import size_scan as sizes_job
+from console.jobs.maintenance.size_scan import Dependencies, stages, weights_of
 from console.models import AuditRow, Job, PrefixSize, Sample
-from console.overview.health import Member, MemberStatus, assess
-from console.roles import Role
+from console.monitoring.past_samples import revisions_before, sizes_in_use
 from kvserver.proto import kv_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.events import history

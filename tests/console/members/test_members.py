@@ -10,9 +10,10 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import FateUnknown, clients
+from console.cluster_api import FateUnknown
+from console.cluster_api.client_pool import clients
+from console.domain.roles import Role
 from console.models import AuditRow, Cluster
-from console.roles import Role
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
@@ -217,7 +218,7 @@ def test_member_is_added_started_promoted_and_removed(
 @pytest.mark.usefixtures("settled")
 def test_error_of_the_server_is_shown_as_a_refusal(as_operator, three, monkeypatch) -> None:
     """Another change was faster: the server's state differs from what the console checked."""
-    from console.members import plan
+    from console.domain.cluster import membership_plan as plan
 
     monkeypatch.setattr(plan, "IN_SYNC_PERCENT", 0)
     peer = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -225,7 +226,7 @@ def test_error_of_the_server_is_shown_as_a_refusal(as_operator, three, monkeypat
     number = ids(three)[peer]
     try:
         monkeypatch.setattr(
-            "console.members.views_change.plan_promote",
+            "console.pages.members.views_change.plan_promote",
             lambda health, row: plan.Plan(plan.Quorum(3, 3), plan.Quorum(4, 3), ()),
         )
         sampler_forgets()
@@ -249,7 +250,7 @@ def test_change_with_unknown_outcome_is_explained_on_its_plan(
     def no_answer(*_: object) -> None:
         raise FateUnknown("UNAVAILABLE", "etcdserver: request timed out", "h:1")
 
-    monkeypatch.setattr("console.members.views_change.membership.remove", no_answer)
+    monkeypatch.setattr("console.pages.members.views_change.membership.remove", no_answer)
     follower = next(n for name, n in ids(three).items() if name != leader_name(three))
     answer = as_operator.post(page("remove_member"), {"member": follower, "reason": "it is old"})
     assert answer.status_code == 504

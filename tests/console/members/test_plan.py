@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from console.members.plan import (
+from console.domain.cluster.health import Health, Member, Row
+from console.domain.cluster.membership_plan import (
     Quorum,
     bad_peer_urls,
     plan_add,
@@ -14,8 +15,7 @@ from console.members.plan import (
     plan_update,
     start_flags,
 )
-from console.members.replace import follow
-from console.overview.health import Health, Member, Row
+from console.domain.cluster.replacement import follow
 from tests.console.support.health import INDEX, health, member
 
 

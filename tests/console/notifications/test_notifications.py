@@ -12,12 +12,12 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.clusters.secrets import encrypt
+from console.domain.cluster.health import Level
+from console.domain.cluster.verdict import Verdict
+from console.encryption import encrypt
 from console.models import AuditRow, Cluster, NotificationTarget
-from console.notifications import notifier as module
-from console.notifications.notifier import LOOKS_MIN, Notifier
-from console.overview.health import Level
-from console.overview.verdict import Verdict
+from console.monitoring import notifier as module
+from console.monitoring.notifier import LOOKS_MIN, Notifier
 from tests.console.support.accounts import browser_of, make_account
 
 FULL = Verdict(Level.DANGER, "Database full", "New values are rejected.", "Free up…", "free_space")

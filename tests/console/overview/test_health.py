@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from console.overview.health import Level, Member, assess
+from console.domain.cluster.health import Level, Member, assess
 from tests.console.support.statuses import dead, member
 
 

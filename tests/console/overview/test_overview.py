@@ -14,16 +14,16 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import clients
 from console.cluster_api import member_comparison as lens
 from console.cluster_api import reader as reading
 from console.cluster_api import status_poller as looking
+from console.cluster_api.client_pool import clients
+from console.cluster_api.conversion import STATUS_SECONDS
 from console.cluster_api.member_comparison import COMPARISON_SECONDS_MAX
-from console.cluster_api.wire import STATUS_SECONDS
+from console.domain.roles import Role
 from console.models import AuditRow, Cluster
-from console.overview import sampler as sampling
-from console.overview.sampler import Sampler
-from console.roles import Role
+from console.monitoring import sampler as sampling
+from console.monitoring.sampler import Sampler
 from kvserver.client import Client, ClientConfig
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
@@ -330,7 +330,7 @@ def test_missing_leader_is_reported_at_once(as_admin, monkeypatch) -> None:
 
 
 def test_concurrent_pages_share_one_poll(cluster: Cluster, monkeypatch) -> None:
-    from console.overview import sampler as module
+    from console.monitoring import sampler as module
 
     asked = []
     monkeypatch.setattr(module.Reader, "members", lambda self: asked.append(1) or ([], None))
@@ -366,7 +366,7 @@ def test_members_that_take_long_leave_the_page_its_shape(as_viewer, cluster, mon
     answered = threading.Event()
     asked = sampling.Reader.members
     monkeypatch.setattr(sampling.Reader, "members", lambda self: answered.wait(60) and asked(self))
-    monkeypatch.setattr("console.overview.views.PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr("console.pages.overview.views.PATIENCE_SECONDS", 0.01)
     sampling.sampler.forget(cluster)
     try:
         text = as_viewer.get(reverse("overview", args=["one"])).text

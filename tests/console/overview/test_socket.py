@@ -9,9 +9,9 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.conf import settings
 
-from console import live
 from console.models import Account
-from console.overview import consumer
+from console.pages.overview import consumer
+from console.web import live
 from tests.console.support.accounts import make_account
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
 from tests.support.servers import ServerProcess
@@ -34,7 +34,7 @@ async def test_only_changed_parts_are_sent(
     server: ServerProcess, store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(consumer, "TICK_SECONDS", 0.01)
-    monkeypatch.setattr("console.overview.sampler.SHARED_SECONDS", 0.0)
+    monkeypatch.setattr("console.monitoring.sampler.SHARED_SECONDS", 0.0)
     communicator = socket(await viewer(server))
     await communicator.connect(timeout=SECONDS_MAX)
     await communicator.receive_from(timeout=SECONDS_MAX)

@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from console.overview.health import Level, Member, assess
-from console.overview.verdict import judge
+from console.domain.cluster.health import Level, Member, assess
+from console.domain.cluster.verdict import judge
 from tests.console.support.statuses import dead, member
 
 FULL = {"errors": ("memberID:1 alarm:NOSPACE ",)}

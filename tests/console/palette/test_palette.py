@@ -9,10 +9,10 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.keys.visits import RECENT_MAX, remember, visited_keys
+from console.domain.roles import Role
 from console.models import Account, Cluster
-from console.palette.places import groups
-from console.roles import Role
+from console.pages.palette.targets import groups
+from console.web.visits import RECENT_MAX, remember, visited_keys
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import compact

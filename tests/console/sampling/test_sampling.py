@@ -9,10 +9,10 @@ import pytest
 from django.urls import reverse
 
 from console.models import AuditRow, Cluster, LeaderChange, Sample
-from console.overview.leading import leads_words
-from console.sampling import recorder
-from console.sampling.recorder import record, record_all
-from console.sampling.thinning import (
+from console.monitoring import recorder
+from console.monitoring.leader_tenure import leads_words
+from console.monitoring.recorder import record, record_all
+from console.monitoring.thinning import (
     COARSE_KEPT_SECONDS,
     COARSE_SECONDS,
     FINE_KEPT_SECONDS,

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import pytest
 
-from console.sampling.charts import HEIGHT, WIDTH, draw, path_of, scale, time_ticks
-from console.sampling.series import (
+from console.domain.charts.geometry import HEIGHT, WIDTH, draw, path_of, scale, time_ticks
+from console.domain.charts.series import (
     GROWTH_LOOK_SECONDS,
     Line,
     Seen,

@@ -21,7 +21,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from console.accounts.throttle import FREE_TRIES
+from console.domain.accounts.throttle import FREE_TRIES
 from console.serving.ports import taken
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services

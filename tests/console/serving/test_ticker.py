@@ -2,7 +2,7 @@
 
 import threading
 
-from console.serving.ticker import Ticker
+from console.monitoring.ticker import Ticker
 
 SECONDS_MAX = 20
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from django.test import Client as Browser
 
+from console.domain.roles import Role
 from console.models import Account, Cluster, ClusterGrant
-from console.roles import Role
 
 
 def make_account(name: str, cluster: Cluster | None = None, role: Role | None = None) -> Account:

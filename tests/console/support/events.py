@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from console.cluster_api.records import Event, Key
+from console.domain.records import Event, Key
 
 
 def event(revision: int, key: bytes, value: bytes | None, prev: Key | None) -> Event:

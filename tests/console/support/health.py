@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from console.overview.health import Health, Member, MemberStatus, assess
+from console.domain.cluster.health import Health, Member, MemberStatus, assess
 
 
 def sampler_forgets() -> None:
     """The next poll asks again without using the cached result."""
-    from console.overview.sampler import sampler
+    from console.monitoring.sampler import sampler
 
     sampler._slots.clear()
 

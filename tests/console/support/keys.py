@@ -6,13 +6,13 @@ from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.keys.byte_text import show
+from console.domain.byte_text import show
 from console.models import Cluster
 from tests.console.support.pages import hidden
 
 
 def page_url(key: bytes, view: str, **params: object) -> str:
-    from console.keys.addresses import key_url
+    from console.web.key_urls import key_url
 
     return key_url(Cluster(slug="one"), key, view, **params)
 

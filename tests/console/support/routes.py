@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.urls import URLPattern, URLResolver, get_resolver
 
-from console.access import Rule
+from console.web.access import Rule
 
 
 def patterns(resolver: URLResolver) -> list[URLPattern]:

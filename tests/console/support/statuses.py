@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from console.overview.health import Member, MemberStatus
+from console.domain.cluster.health import Member, MemberStatus
 
 DEFAULTS: dict[str, Any] = {
     "version": "3.7.1",

@@ -6,9 +6,9 @@ import pytest
 from django.urls import reverse
 
 from console.cluster_api import Reader
-from console.keys.byte_text import show
-from console.keys.paging import prefix_range
-from console.maintenance import job_runner as work
+from console.domain.byte_text import show
+from console.domain.paging import prefix_range
+from console.jobs import runner as work
 from console.models import Cluster, Snapshot
 from tests.console.support.pages import hidden, plain
 from tests.console.support.store import Store

@@ -10,11 +10,13 @@ from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from console.cluster_api.records import Key
-from console.keys import batches, import_file, views_import
-from console.keys.byte_text import show
-from console.maintenance import job_runner as work
+from console.domain.byte_text import show
+from console.domain.records import Key
+from console.domain.transfer import batches
+from console.jobs import runner as work
+from console.jobs.transfer import import_file
 from console.models import AuditRow, Cluster
+from console.pages.transfer import views_import
 from kvserver.client import key_files
 from kvserver.client.key_files import KeyFileError, encode_entry, read_entries
 from tests.console.support.keys import apply, upload
@@ -109,7 +111,7 @@ def export(browser, prefix: bytes, kind: str, **more: object) -> bytes:
 def test_export_can_be_imported_into_another_cluster(
     as_editor, store: Store, prefix, kind, monkeypatch
 ) -> None:
-    monkeypatch.setattr("console.keys.views_export.PAGE", 7)
+    monkeypatch.setattr("console.pages.transfer.views_export.PAGE", 7)
     lease = store.grant_lease(3600)
     values = {prefix + b"%02d\xff" % n: bytes([n, 255]) for n in range(20)}
     values |= {prefix + b"text": "größe\n".encode(), prefix + b"empty": b""}
@@ -138,7 +140,7 @@ def test_export_can_be_imported_into_another_cluster(
 
 @pytest.mark.also_on_etcd
 def test_export_reads_one_revision(as_viewer, store: Store, prefix, monkeypatch) -> None:
-    monkeypatch.setattr("console.keys.views_export.PAGE", 2)
+    monkeypatch.setattr("console.pages.transfer.views_export.PAGE", 2)
     for number in range(6):
         store.put(prefix + b"%d" % number, b"old")
     url = reverse("export_keys", args=["one"])
@@ -154,7 +156,7 @@ def test_export_reads_one_revision(as_viewer, store: Store, prefix, monkeypatch)
 def test_failed_export_is_marked_as_incomplete(
     as_viewer, store: Store, prefix, monkeypatch
 ) -> None:
-    monkeypatch.setattr("console.keys.views_export.PAGE", 2)
+    monkeypatch.setattr("console.pages.transfer.views_export.PAGE", 2)
     for number in range(4):
         store.put(prefix + b"%d" % number, b"v")
     url = reverse("export_keys", args=["one"])

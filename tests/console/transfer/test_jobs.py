@@ -10,17 +10,19 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import Reader, Unreachable, Writer
-from console.cluster_api.records import Key
-from console.keys import batches, import_file, views_import, views_rewind, write_job
-from console.keys.batches import Change
-from console.keys.byte_text import show
-from console.keys.paging import prefix_range
-from console.keys.plan import Plan, Sampled
-from console.keys.rewind import Rewind
-from console.keys.views_job import DONE_SHOWN
-from console.maintenance import job_runner as work
-from console.maintenance import jobs
+from console.domain.byte_text import show
+from console.domain.paging import prefix_range
+from console.domain.records import Key
+from console.domain.transfer import batches
+from console.domain.transfer.batches import Change
+from console.domain.transfer.plan import Plan, Sampled
+from console.domain.transfer.rewind import Rewind
+from console.jobs import runner as work
+from console.jobs import worker as jobs
+from console.jobs.transfer import import_file, write_job
 from console.models import AuditRow, Cluster, ClusterGrant, Job, JobBatch
+from console.pages.transfer import views_import, views_rewind
+from console.pages.transfer.views_job import DONE_SHOWN
 from kvserver.client.key_files import encode_entry
 from tests.console.support.keys import apply, upload
 from tests.console.support.pages import hidden, plain

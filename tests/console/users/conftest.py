@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 from django.test import Client as Browser
 
-from console.cluster_api import clients
-from console.clusters import secrets
+from console import encryption as secrets
+from console.cluster_api.client_pool import clients
+from console.domain.roles import Role
 from console.models import Cluster
-from console.roles import Role
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.users import try_to_disable_auth
 from tests.support.auth import Hands

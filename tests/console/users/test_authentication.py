@@ -10,16 +10,17 @@ from django.contrib.sessions.models import Session
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import Reader, auth, clients
-from console.clusters import secrets
-from console.clusters.personal_credentials import PersonalCredentials, recall
-from console.live import CLOSE_SIGN_IN, admit
-from console.maintenance.defragmentation import steps_of
-from console.maintenance.job_runner import execute
-from console.maintenance.jobs import create_for
-from console.models import AuditRow, Cluster, Job
-from console.overview.health import assess
-from console.roles import Role
+from console import encryption as secrets
+from console.cluster_api import Reader, auth
+from console.cluster_api.client_pool import clients
+from console.cluster_api.personal_credentials import recall
+from console.domain.cluster.health import assess
+from console.domain.roles import Role
+from console.jobs.maintenance.defragmentation import steps_of
+from console.jobs.runner import execute
+from console.jobs.worker import create_for
+from console.models import AuditRow, Cluster, Job, PersonalCredentials
+from console.web.live import CLOSE_SIGN_IN, admit
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import compact

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from console.cluster_api import auth, directory
-from console.cluster_api.directory import Directories
-from console.users.rules import EtcdRole, EtcdUser
+from console.cluster_api import auth
+from console.cluster_api import directory_cache as directory
+from console.cluster_api.directory_cache import Directories
+from console.domain.users.directory import EtcdRole, EtcdUser
 
 READER: Any = SimpleNamespace(cluster=SimpleNamespace(pk=1, user_name="", changed_at=0))
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 import pytest
 
-from console.users.lint import lint, odd_range
-from console.users.preflight import Identity, before_disabling, before_enabling, losses
-from console.users.rules import Directory, EtcdRole, EtcdUser, Permission
+from console.domain.users.directory import Directory, EtcdRole, EtcdUser, Permission
+from console.domain.users.lint import lint, odd_range
+from console.domain.users.preflight import Identity, before_disabling, before_enabling, losses
 
 ROOT_USER = EtcdUser("root", ("root",))
 

@@ -12,15 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from console.users.required_permissions import (
-    NotATransaction,
-    checks_whole_watch,
-    demands_of,
-    demands_of_txn,
-    judge,
-    sufficient_roles,
-)
-from console.users.rules import (
+from console.domain.users.directory import (
     READ,
     RIGHTS,
     WRITE,
@@ -32,7 +24,15 @@ from console.users.rules import (
     principals_with_access,
     readable,
 )
-from console.users.spans import Span, bounds, shape_fields, shape_of, span_of, union, wire_of
+from console.domain.users.required_permissions import (
+    NotATransaction,
+    checks_whole_watch,
+    demands_of,
+    demands_of_txn,
+    judge,
+    sufficient_roles,
+)
+from console.domain.users.spans import Span, bounds, shape_fields, shape_of, span_of, union, wire_of
 from tests.support.auth_model import AuthModel
 
 BUSY = settings(deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])

@@ -11,17 +11,18 @@ from dataclasses import dataclass
 
 import pytest
 
-from console.cluster_api import Reader, auth, clients
-from console.clusters import secrets
-from console.models import Cluster
-from console.users.required_permissions import (
+from console import encryption as secrets
+from console.cluster_api import Reader, auth
+from console.cluster_api.client_pool import clients
+from console.domain.users.required_permissions import (
     Demand,
     checks_whole_watch,
     demands_of,
     demands_of_txn,
     judge,
 )
-from console.users.spans import Span, span_of
+from console.domain.users.spans import Span, span_of
+from console.models import Cluster
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2

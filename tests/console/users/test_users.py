@@ -9,10 +9,10 @@ import re
 import pytest
 from django.test import Client as Browser
 
+from console import encryption as secrets
 from console.cluster_api import Reader, auth
-from console.clusters import secrets
+from console.domain.users.directory import Permission
 from console.models import AuditRow, Cluster
-from console.users.rules import Permission
 from kvserver.client import CallFailed
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX
@@ -98,7 +98,7 @@ def test_many_users_are_paginated(admin: Browser, hands) -> None:
 def test_many_users_are_read_in_parts_with_progress(admin: Browser, hands, monkeypatch) -> None:
     """etcd returns one user or role per call: each page reads a limited number and the next one
     continues."""
-    monkeypatch.setattr("console.cluster_api.directory.CALLS_MAX", 5)
+    monkeypatch.setattr("console.cluster_api.directory_cache.CALLS_MAX", 5)
     hands.role("app", (0, b"/a/", b"/a0"))
     for number in range(11):
         hands.user(f"u{number:02}", "app")

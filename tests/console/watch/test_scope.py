@@ -8,8 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from console.cluster_api.feed import Connection
-from console.keys.paging import FROM_NUL, KeyRange, one_key, prefix_range
-from console.watch.cursors import (
+from console.domain.history.cursors import (
     Cursor,
     NoPlace,
     Place,
@@ -20,8 +19,9 @@ from console.watch.cursors import (
     unpack,
     was_seen,
 )
-from console.watch.present import Chip, chips_of
-from console.watch.scope import EVERYTHING, RANGES_MAX, label, pairs_of, scope_of
+from console.domain.paging import FROM_NUL, KeyRange, one_key, prefix_range
+from console.pages.watch.context import Chip, chips_of
+from console.pages.watch.scope import EVERYTHING, RANGES_MAX, label, pairs_of, scope_of
 
 KEYS = st.binary(min_size=1, max_size=2).map(lambda key: bytes(b % 4 for b in key))
 RANGES = st.one_of(

@@ -14,17 +14,17 @@ from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.urls import reverse
 
-from console import live
 from console.cluster_api import Reader
 from console.cluster_api.feed import EventCounts, Feed, Part, feed_of
-from console.keys.addresses import query_url
-from console.keys.byte_text import show
-from console.keys.paging import KeyRange, prefix_range
+from console.domain.byte_text import show
+from console.domain.history.cursors import Cursor, Place, pack
+from console.domain.paging import KeyRange, prefix_range
+from console.domain.roles import Role
 from console.models import Account, Cluster
-from console.roles import Role
-from console.watch import consumer, views, views_export
-from console.watch.cursors import Cursor, Place, pack
-from console.watch.present import url
+from console.pages.watch import consumer, views, views_export
+from console.pages.watch.context import url
+from console.web import live
+from console.web.key_urls import query_url
 from kvserver.client import Events
 from kvserver.proto import kv_pb2
 from tests.console.support.accounts import make_account

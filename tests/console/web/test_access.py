@@ -15,10 +15,10 @@ from django.db import transaction
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.access import Rule, Who
-from console.maintenance import job_runner as work
+from console.domain.roles import Role
+from console.jobs import runner as work
 from console.models import Account, Cluster
-from console.roles import Role
+from console.web.access import Rule, Who
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.routes import ROUTES, rule_of
 
@@ -269,7 +269,7 @@ def test_other_methods_are_refused(cluster: Cluster, people) -> None:
 def test_view_without_a_rule_is_refused(rf) -> None:
     from django.core.exceptions import ImproperlyConfigured
 
-    from console.middleware import AccessMiddleware
+    from console.web.middleware import AccessMiddleware
 
     middleware = AccessMiddleware(lambda request: None)
     with pytest.raises(ImproperlyConfigured, match="no access rule"):

@@ -17,11 +17,11 @@ from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import clients
-from console.clusters import secrets
-from console.maintenance import job_runner as work
+from console import encryption as secrets
+from console.cluster_api.client_pool import clients
+from console.domain.roles import Role
+from console.jobs import runner as work
 from console.models import AuditRow, Cluster
-from console.roles import Role
 from kvserver.client import Client, ClientConfig
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account

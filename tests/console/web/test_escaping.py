@@ -11,10 +11,10 @@ from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.keys.addresses import query_url
-from console.keys.byte_text import show
-from console.maintenance import job_runner as work
+from console.domain.byte_text import show
+from console.jobs import runner as work
 from console.models import Cluster
+from console.web.key_urls import query_url
 from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import hidden
 from tests.console.support.store import Store

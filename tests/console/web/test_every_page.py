@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 from django.urls import NoReverseMatch, reverse
 
-from console.cluster_api import clients
-from console.cluster_api.directory import CALLS_MAX as DIRECTORY_CALLS
-from console.leases.views import PAGE_LEASES
+from console.cluster_api.client_pool import clients
+from console.cluster_api.directory_cache import CALLS_MAX as DIRECTORY_CALLS
 from console.models import Cluster
+from console.pages.leases.views import PAGE_LEASES
 from kvserver.client import Client
 from kvserver.client.locks import LEASES_MAX
 from kvserver.proto import auth_pb2, rpc_pb2
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.processes
 
 CALLS_MAX = 8
 TREE_CALLS_MAX = 64
-"""console/keys/tree.py: a listing, a level of folders, and the levels above."""
+"""The key tree reads a listing, a level of folders, and the levels above."""
 DIRECTORY_CALLS_MAX = DIRECTORY_CALLS + 10
 """etcd returns one user or role per call. The number per page is limited, and the next page
 continues."""

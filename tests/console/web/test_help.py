@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from console.help import AREAS, PAGES, help_of
+from console.web.help import AREAS, PAGES, help_of
 from tests.console.support.routes import ROUTES, rule_of
 
 WITHOUT_PAGE = {"home", "sso_start", "sso_end"}

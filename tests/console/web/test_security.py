@@ -11,7 +11,7 @@ from django.conf import settings
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.clusters import secrets
+from console import encryption as secrets
 from console.models import Cluster
 
 ROOT = Path(settings.FILES_DIR)

@@ -10,11 +10,11 @@ from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 from django.urls import reverse
 
-from console.keys import views_import
-from console.keys.addresses import key_url
-from console.keys.byte_text import show
-from console.maintenance import job_runner
+from console.domain.byte_text import show
+from console.jobs import runner as job_runner
 from console.models import AuditRow, Cluster, Job
+from console.pages.transfer import views_import
+from console.web.key_urls import key_url
 from tests.console.support.keys import upload
 from tests.console.support.store import Store
 

@@ -1,0 +1,80 @@
+"""One client per connection and person, shared by all pages."""
+
+from __future__ import annotations
+
+import threading
+import time
+from dataclasses import dataclass
+
+from django.conf import settings
+
+from console.cluster_api.personal_credentials import password_of
+from console.encryption import decrypt
+from console.models import Cluster, PersonalCredentials
+from kvserver.client import Client, ClientConfig, Endpoint
+
+
+@dataclass(slots=True)
+class _Kept:
+    stamp: object
+    client: Client
+    used_at: float
+
+
+class Clients:
+    """One shared `Client` per connection, created again when the connection changes. If users sign
+    in with their own credentials, each has a client, which is dropped at sign-out."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._clients: dict[tuple[int, PersonalCredentials | None], _Kept] = {}
+
+    def of(self, cluster: Cluster) -> Client:
+        now = time.monotonic()
+        with self._lock:
+            kept = self._clients.get((cluster.pk, cluster.own))
+            if kept is None or kept.stamp != cluster.changed_at:
+                if kept is not None:
+                    kept.client.close()
+                self._drop_unused(now)
+                kept = _Kept(cluster.changed_at, Client(client_config(cluster)), now)
+                self._clients[cluster.pk, cluster.own] = kept
+            kept.used_at = now
+            return kept.client
+
+    def forget(self, cluster: Cluster) -> None:
+        """Drop the client that has this person's password. A call in progress can finish."""
+        with self._lock:
+            self._clients.pop((cluster.pk, cluster.own), None)
+
+    def _drop_unused(self, now: float) -> None:
+        """Clients of sessions that ended without a sign-out."""
+        for key, kept in list(self._clients.items()):
+            if key[1] is not None and now - kept.used_at > settings.SESSION_COOKIE_AGE:
+                del self._clients[key]
+
+    def close(self) -> None:
+        with self._lock:
+            for kept in self._clients.values():
+                kept.client.close()
+            self._clients.clear()
+
+
+clients = Clients()
+
+
+def client_config(cluster: Cluster) -> ClientConfig:
+    return ClientConfig(
+        endpoints=tuple(Endpoint.parse(text) for text in cluster.endpoint_list),
+        tls_ca=cluster.tls_ca.encode() or None,
+        tls_certificate=cluster.tls_certificate.encode() or None,
+        tls_key=decrypt(cluster.tls_key_encrypted).encode() or None,
+        tls_server_name=cluster.tls_server_name or None,
+        user=cluster.user_name or None,
+        password=password_of(cluster) or None,
+    )
+
+
+def check_endpoint(text: str) -> str:
+    """The endpoint in its normalised form; raises ValueError with the reason."""
+    return str(Endpoint.parse(text))

@@ -1,0 +1,67 @@
+"""The clients of a cluster, as Keydeck's members know them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from console.cluster_api.client_pool import clients
+from console.cluster_api.errors import domain_error
+from console.models import Cluster
+from kvserver.client import CallFailed, clients_service
+from kvserver.errors import Code
+from kvserver.proto.clients_pb2 import BusyKey, ConnectedClient
+
+__all__ = [
+    "BusyKey",
+    "ConnectedClient",
+    "busy_keys",
+    "cancel_watch",
+    "connected_clients",
+    "disconnect",
+]
+
+CALL_SECONDS = 5.0
+
+
+def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClient] | None:
+    """Those with most traffic first; with `address` only that one, with its watches. None if the
+    members are not Keydeck's. Raises `ClusterError`."""
+    try:
+        return clients_service.list_clients(clients.of(cluster), CALL_SECONDS, address)
+    except CallFailed as error:
+        if error.code is Code.UNIMPLEMENTED:
+            return None
+        raise domain_error(error) from None
+
+
+def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
+    """Requests by key from now on, for so many seconds; the busiest keys first. None if the members
+    are not Keydeck's. Raises `ClusterError`."""
+    try:
+        return clients_service.busy_keys(clients.of(cluster), seconds, CALL_SECONDS)
+    except CallFailed as error:
+        if error.code is Code.UNIMPLEMENTED:
+            return None
+        raise domain_error(error) from None
+
+
+def disconnect(cluster: Cluster, address: str) -> None:
+    """Raises `ClusterError`."""
+    with _errors():
+        clients_service.disconnect(clients.of(cluster), CALL_SECONDS, address)
+
+
+def cancel_watch(cluster: Cluster, address: str, stream_id: int, watch_id: int) -> None:
+    """Raises `ClusterError`."""
+    with _errors():
+        client = clients.of(cluster)
+        clients_service.cancel_watch(client, CALL_SECONDS, address, stream_id, watch_id)
+
+
+@contextmanager
+def _errors() -> Iterator[None]:
+    try:
+        yield
+    except CallFailed as error:
+        raise domain_error(error) from None

@@ -1,0 +1,111 @@
+"""All users and roles of a cluster, although etcd returns only one per call.
+
+Results are cached until the auth revision of AuthStatus changes (spec/auth.md §2), so a page needs
+few calls. Those of a large cluster are read in parts: each page makes up to CALLS_MAX calls and
+shows how many are left.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
+
+from console.cluster_api import auth
+from console.cluster_api.reader import Reader
+from console.domain.users.directory import Directory, EtcdRole, EtcdUser
+
+Kind = TypeVar("Kind")
+
+CALLS_MAX = 200
+"""Users and roles read for one page."""
+
+KEPT_SECONDS = 60.0
+"""How long results are cached if the cluster has no auth revision (before 3.5)."""
+
+DIRECTORIES_MAX = 32
+"""Number of cached connections; the one used longest ago is dropped."""
+
+
+@dataclass(slots=True)
+class _Known:
+    """The known users and roles of one connection, at one revision."""
+
+    revision: tuple[int | None, int]
+    began_at: float
+    is_whole: bool = False
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    users: dict[str, EtcdUser | None] = field(default_factory=dict)
+    roles: dict[str, EtcdRole | None] = field(default_factory=dict)
+
+
+class Directories:
+    """Thread-safe. A name that was listed and is gone when asked for is known as None."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._known: dict[tuple[object, ...], _Known] = {}
+
+    def read(self, reader: Reader, *, calls_max: int | None = None) -> Directory:
+        """All users and roles that are known after at most `calls_max` more calls (CALLS_MAX where
+        nothing is said), roles first: what a user may do hangs on them."""
+        calls_max = CALLS_MAX if calls_max is None else calls_max
+        revision = auth.revision(reader)
+        user_names, role_names = auth.user_names(reader), auth.role_names(reader)
+        known = self._of(reader, revision)
+        with known.lock:
+            left = _fill(
+                known.roles, role_names, calls_max, partial(auth.if_there, auth.role, reader)
+            )
+            left = _fill(known.users, user_names, left, partial(auth.if_there, auth.user, reader))
+            known.is_whole = left > 0
+            users = [known.users[name] for name in user_names if name in known.users]
+            roles = [known.roles[name] for name in role_names if name in known.roles]
+        return Directory(
+            users=tuple(one for one in users if one),
+            roles=tuple(one for one in roles if one),
+            users_left_out=len(user_names) - len(users),
+            roles_left_out=len(role_names) - len(roles),
+        )
+
+    def forget(self) -> None:
+        with self._lock:
+            self._known.clear()
+
+    def _of(self, reader: Reader, revision: tuple[int | None, int]) -> _Known:
+        cluster, now = reader.cluster, time.monotonic()
+        whose = (cluster.pk, cluster.user_name, cluster.changed_at)
+        with self._lock:
+            known = self._known.pop(whose, None)
+            if known is None or known.revision != revision or _is_doubtful(known, now):
+                known = _Known(revision, now)
+            self._known[whose] = known  # the one used last stands last
+            while len(self._known) > DIRECTORIES_MAX:
+                del self._known[next(iter(self._known))]
+            return known
+
+
+def _is_doubtful(known: _Known, now: float) -> bool:
+    """Without an auth revision, only an incomplete result is continued."""
+    is_told = known.revision[0] is not None
+    return not is_told and (known.is_whole or now - known.began_at > KEPT_SECONDS)
+
+
+def _fill(
+    known: dict[str, Kind], names: Iterable[str], calls_max: int, read: Callable[[str], Kind]
+) -> int:
+    """Read missing entries with at most `calls_max` calls; returns the number of remaining
+    calls."""
+    for name in names:
+        if calls_max <= 0:
+            break
+        if name not in known:
+            known[name] = read(name)
+            calls_max -= 1
+    return calls_max
+
+
+directories = Directories()

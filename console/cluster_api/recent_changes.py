@@ -1,0 +1,83 @@
+"""The newest changes of a range, found quickly however much else is written.
+
+The store is read backwards in windows that grow until the page is full. Where that would take too
+long, the keys of the range say when each of them changed last.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+
+from console.cluster_api import Event, Key, Reader
+from console.domain.paging import KeyRange
+
+CHANGES_WANTED = 100
+FIRST_WINDOW_REVISIONS = 100
+WINDOW_GROWTH = 4
+SEARCH_SECONDS = 0.7
+"""No further part of the history is read after this time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Recent:
+    """`events`: all changes from revision `start` on, newest first. `older`: keys that changed last
+    before that, newest first; empty if the events fill the page."""
+
+    events: tuple[Event, ...]
+    start: int
+    older: tuple[Key, ...]
+
+
+def recent_changes(reader: Reader, keys: KeyRange, *, compacted: int, until: int) -> Recent:
+    began = time.monotonic()
+    found: list[Event] = []
+    window, start = FIRST_WINDOW_REVISIONS, until + 1
+    while start > compacted + 1 and len(found) < CHANGES_WANTED:
+        end, start = start - 1, max(compacted + 1, start - window)
+        part = reader.history(keys, start=start, until=end)
+        if not part.is_complete:  # its newest changes are missing
+            start = end + 1
+            break
+        found += reversed(part.events)
+        if part.left_out and part.events:
+            start = part.events[0].revision
+        window *= WINDOW_GROWTH
+        if time.monotonic() - began > SEARCH_SECONDS:
+            break
+    older: tuple[Key, ...] = ()
+    if len(found) < CHANGES_WANTED and start > compacted + 1:
+        latest = reader.changed_last(keys, CHANGES_WANTED)
+        older = tuple(key for key in latest if key.mod_revision < start)
+    return Recent(tuple(found), start, older[: CHANGES_WANTED - len(found)])
+
+
+@dataclass(slots=True)
+class KeyChanges:
+    """The changes of one key on the page, newest first. `last` stands for a key of `older`."""
+
+    key: bytes
+    events: list[Event] = field(default_factory=list)
+    last: Key | None = None
+
+    @property
+    def revision(self) -> int:
+        if self.events:
+            return self.events[0].revision
+        assert self.last is not None
+        return self.last.mod_revision
+
+    @property
+    def is_deleted(self) -> bool:
+        return bool(self.events) and self.events[0].is_delete
+
+
+def grouped(found: Recent) -> list[KeyChanges]:
+    """By key, the key that changed last first."""
+    groups: dict[bytes, KeyChanges] = {}
+    for event in found.events:
+        groups.setdefault(event.key, KeyChanges(event.key)).events.append(event)
+    for key in found.older:
+        if key.key not in groups:
+            groups[key.key] = KeyChanges(key.key, last=key)
+    return list(groups.values())

@@ -1,0 +1,1 @@
+"""Shows what a page does as commands and code."""

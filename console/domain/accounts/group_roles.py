@@ -1,0 +1,74 @@
+"""Roles that follow from the groups of a single sign-on. Without Django.
+
+    KEYDECK_OIDC_ROLES="platform=admin, shop=editor@prod, *=viewer"
+
+gives members of `platform` the role admin on all clusters and of the console itself, members of
+`shop` the role editor on the cluster `prod`, and everybody else who signs in the role viewer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from console.domain.roles import Role
+
+EVERYBODY = "*"
+ROLES = {role.label: role for role in Role}
+
+
+@dataclass(frozen=True, slots=True)
+class GroupRole:
+    """`cluster` is a slug, or empty for all clusters."""
+
+    group: str
+    role: Role
+    cluster: str = ""
+
+    def applies_to(self, groups: Iterable[str]) -> bool:
+        return self.group == EVERYBODY or self.group in groups
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """The result for one person. `is_admin`: of the console and every cluster."""
+
+    is_admin: bool
+    everywhere: Role | None
+    clusters: dict[str, Role]
+
+    def role_on(self, cluster: str) -> Role | None:
+        found = [role for role in (self.everywhere, self.clusters.get(cluster)) if role]
+        return max(found, default=None)
+
+    @property
+    def is_any(self) -> bool:
+        return self.is_admin or bool(self.everywhere or self.clusters)
+
+
+def parse_roles(text: str) -> list[GroupRole]:
+    """Raises ValueError with the reason."""
+    found = []
+    for part in filter(None, (part.strip() for part in text.split(","))):
+        group, separator, granted = part.rpartition("=")
+        role, _, cluster = granted.strip().partition("@")
+        if not separator or not group.strip() or role not in ROLES:
+            known = ", ".join(ROLES)
+            raise ValueError(f"{part!r} is not GROUP=ROLE or GROUP=ROLE@CLUSTER; roles: {known}")
+        found.append(GroupRole(group.strip(), ROLES[role], cluster.strip()))
+    return found
+
+
+def access_of(rules: Sequence[GroupRole], groups: Iterable[str]) -> Access:
+    """The highest role of each kind that the groups give."""
+    groups = set(groups)
+    clusters: dict[str, Role] = {}
+    everywhere: Role | None = None
+    for rule in rules:
+        if not rule.applies_to(groups):
+            continue
+        if rule.cluster:
+            clusters[rule.cluster] = max(rule.role, clusters.get(rule.cluster, rule.role))
+        else:
+            everywhere = max(rule.role, everywhere or rule.role)
+    return Access(everywhere is Role.ADMIN, everywhere, clusters)

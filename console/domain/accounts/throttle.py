@@ -1,0 +1,31 @@
+"""The delay before the next sign-in after failures. Without a clock: times in, seconds out.
+
+Failures are counted per account and source, so a client elsewhere doesn't lock
+the owner out. Higher limits for a source alone and for an account alone protect against guesses
+that are spread over many accounts or sources.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+WINDOW_SECONDS = 900.0
+FREE_TRIES = 5
+FREE_TRIES_ADDRESS = 30
+FREE_TRIES_ACCOUNT = 60
+WAIT_SECONDS_FIRST = 10.0
+WAIT_SECONDS_MAX = 300.0
+
+
+def wait_seconds(failures: Sequence[float], now: float, free_tries: int = FREE_TRIES) -> float:
+    """Seconds until the next try is let through; 0 for at once. `failures` in any order.
+
+    The first `free_tries` in the window cost nothing; each further one doubles the wait, counted
+    from the latest failure.
+    """
+    recent = [at for at in failures if now - at < WINDOW_SECONDS]
+    over = len(recent) - free_tries
+    if over < 0:
+        return 0.0
+    wait = min(WAIT_SECONDS_FIRST * 2.0 ** min(over, 10), WAIT_SECONDS_MAX)
+    return max(0.0, max(recent) + wait - now)

@@ -1,0 +1,1 @@
+"""Snapshot files on disk: the archive, uploads, and the index of their keys."""

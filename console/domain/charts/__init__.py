@@ -1,0 +1,1 @@
+"""Series and geometry of the health charts."""

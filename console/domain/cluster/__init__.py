@@ -1,0 +1,1 @@
+"""A cluster's health, and the effects of membership changes."""

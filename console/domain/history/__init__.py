@@ -1,0 +1,1 @@
+"""Versions and changes of keys, and the position of a watch."""

@@ -1,0 +1,84 @@
+"""How keys are displayed. The options are part of every URL, so a link shows the same view.
+
+`sep` separates folders, `rev` is the revision to show, `read` says whether one member answers from
+its own state. Without Django.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from console.domain.byte_text import parse, show
+
+SEPARATOR = b"/"
+FLAT = "none"
+INT64_MAX = 2**63 - 1
+
+
+class BadAddress(ValueError):
+    """A URL or a field contains invalid bytes or an invalid revision; the text says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class ViewOptions:
+    """`separator` empty: no folders. `revision` 0: the newest."""
+
+    separator: bytes = SEPARATOR
+    revision: int = 0
+    is_serializable: bool = False
+
+    @classmethod
+    def from_query(cls, query: Mapping[str, str]) -> ViewOptions:
+        """Raises BadAddress."""
+        text = query.get("sep", "")
+        separator = b"" if text == FLAT else bytes_of(text) or SEPARATOR
+        return cls(separator, number_of(query.get("rev", "")), query.get("read") == "serializable")
+
+    @property
+    def separator_text(self) -> str:
+        return show(self.separator) or FLAT
+
+    @property
+    def is_flat(self) -> bool:
+        return not self.separator
+
+    @property
+    def consistency(self) -> str:
+        """The value of etcdctl's flag; empty for the default."""
+        return "s" if self.is_serializable else ""
+
+    def at(self, revision: int) -> ViewOptions:
+        return replace(self, revision=revision)
+
+    def params(self) -> dict[str, Any]:
+        """URL parameters, without defaults."""
+        found: dict[str, Any] = {}
+        if self.separator != SEPARATOR:
+            found["sep"] = self.separator_text
+        if self.revision:
+            found["rev"] = self.revision
+        if self.is_serializable:
+            found["read"] = "serializable"
+        return found
+
+
+PLAIN = ViewOptions()
+"""The newest keys in folders by slash, read linearizably."""
+
+
+def bytes_of(text: str) -> bytes:
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise BadAddress(str(error)) from None
+
+
+def number_of(text: str) -> int:
+    """A revision, count or id from a URL: nothing is 0."""
+    if not text:
+        return 0
+    if not (text.isascii() and text.isdecimal()) or int(text) > INT64_MAX:
+        raise BadAddress(f"{text[:30]!r} is not a revision")
+    return int(text)

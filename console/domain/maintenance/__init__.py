@@ -1,0 +1,1 @@
+"""Database sizes, and the checks before compaction, defragmentation and disarming."""

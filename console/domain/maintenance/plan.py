@@ -1,0 +1,130 @@
+"""Decisions about maintenance of members. Without Django and gRPC.
+
+Defragmenting all members starts with learners and followers and ends with the leader, one at a
+time, because a member neither reads nor writes meanwhile (spec/maintenance.md D1). In between, the
+cluster must be healthy again: `gate` returns what is missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from console.domain.cluster.health import Health, Member, MemberStatus, Row
+
+FRAGMENTED_PERCENT = 20
+"""Below this share of free pages a rolling defragmentation passes a member over by default."""
+
+KEEP_REVISIONS = 10_000
+"""Number of revisions that remain after a proposed compaction."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """A database file, and how much of it holds data."""
+
+    size_bytes: int
+    in_use_bytes: int
+
+    @classmethod
+    def of(cls, status: MemberStatus) -> Sizes:
+        return cls(status.db_size_bytes, status.db_in_use_bytes)
+
+    @property
+    def free_bytes(self) -> int:
+        return max(0, self.size_bytes - self.in_use_bytes)
+
+    @property
+    def free_percent(self) -> int:
+        return 100 * self.free_bytes // self.size_bytes if self.size_bytes > 0 else 0
+
+
+def in_order(rows: Sequence[Row]) -> list[Row]:
+    """Learners, followers, the leader."""
+    return sorted(rows, key=lambda row: (row.is_leader, not row.member.is_learner))
+
+
+def is_due(row: Row, threshold_percent: int) -> bool:
+    """Whether a member is worth defragmenting. One that has run out of space always is: until its
+    next write, etcd doesn't report what a compaction has freed."""
+    status = row.member.status
+    if status is None:
+        return False
+    return "NOSPACE" in row.state or Sizes.of(status).free_percent >= threshold_percent
+
+
+def next_of(health: Health, waiting: Collection[int]) -> Row | None:
+    """The next member, by the current roles: the leadership may have moved."""
+    return next((row for row in in_order(health.rows) if row.member.id in waiting), None)
+
+
+def successor(health: Health, leader: Member) -> Member | None:
+    """The best new leader while the current one is defragmented: a healthy voter with the smallest
+    lag."""
+    fit = [
+        row
+        for row in health.rows
+        if row.member.id != leader.id
+        and not row.member.is_learner
+        and row.member.status
+        and row.state in {"healthy", "near quota", "NOSPACE"}
+    ]
+    return min(fit, key=lambda row: row.raft_lag).member if fit else None
+
+
+def gate(health: Health) -> tuple[str, ...]:
+    """Reasons against stopping one member now; none if the cluster is healthy."""
+    reasons = [] if health.leader else ["there is no leader"]
+    for row in health.rows:
+        if row.member.status is None:
+            reasons.append(f"{row.member.label} is {row.state}")
+        elif row.state in {"behind", "no leader"}:
+            reasons.append(f"{row.member.label}: {row.state}")
+    reasons += [f"CORRUPT on {alarm.member}" for alarm in health.alarms if alarm.kind == "CORRUPT"]
+    return tuple(reasons)
+
+
+def stops_writes(health: Health, member: Member) -> bool:
+    """Whether the cluster has no quorum while this member is defragmented."""
+    if member.is_learner:
+        return False
+    others = [r for r in health.rows if not r.member.is_learner and r.member.id != member.id]
+    return sum(1 for row in others if row.member.status) < health.quorum
+
+
+def proposed_revision(newest: int, compacted: int) -> int:
+    """The proposed compact revision: the newest KEEP_REVISIONS stay, or half of a short history."""
+    if newest - compacted > KEEP_REVISIONS:
+        return newest - KEEP_REVISIONS
+    return max(1, compacted + max(1, (newest - compacted) // 2)) if newest > compacted else 0
+
+
+@dataclass(frozen=True, slots=True)
+class MemberHash:
+    """HashKV of one member at the requested revision, or the reason why there is none."""
+
+    label: str
+    hash: int | None
+    compacted: int
+    failure: str = ""
+
+    @property
+    def hex(self) -> str:
+        return "" if self.hash is None else f"{self.hash:08x}"
+
+
+def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
+    """A level and a sentence. Hashes compare only at one compact revision (spec/maintenance.md
+    §5), so members elsewhere are undecided, not different."""
+    told = [one for one in hashes if one.hash is not None]
+    if not told:
+        return "danger", "No member gave a hash."
+    if len({one.compacted for one in told}) > 1:
+        return "warn", "Members compacted at different revisions: their hashes do not compare yet."
+    if len({one.hash for one in told}) > 1:
+        return "danger", "The members hold different data."
+    if len(told) < len(hashes):
+        return "warn", f"{len(told)} of {len(hashes)} members gave a hash; those agree."
+    if len(told) == 1:
+        return "ok", "One member: there is nothing to compare it with."
+    return "ok", f"All {len(told)} members hold the same data."

@@ -1,0 +1,63 @@
+"""Starting points of the key browser for a user who may only read some keys. Without Django and
+gRPC.
+
+The browser opens prefixes and keys, but a permitted range may be neither. It is divided into
+several prefixes and keys, or only named if there would be too many.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from console.domain.paging import FROM_NUL, after, prefix_end
+from console.domain.users.spans import Span, earlier
+
+PIECES_MAX = 32
+"""Maximum number of parts; more wouldn't be useful."""
+
+ROOTS_MAX = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Root:
+    """`prefix`, when the root is one; `key`, when it is one key; neither: only a range."""
+
+    span: Span
+    prefix: bytes | None = None
+    key: bytes | None = None
+
+
+def roots_of(spans: Iterable[Span], within: Span) -> tuple[Root, ...]:
+    """The parts of `spans` within `within`, as starting points."""
+    shared = (
+        Span(max(one.start, within.start), earlier(one.end, within.end))
+        for one in spans
+        if one.meets(within)
+    )
+    found = (root for span in shared for root in _cut(span))
+    return tuple(islice(found, ROOTS_MAX))
+
+
+def _cut(span: Span) -> tuple[Root, ...]:
+    pieces = tuple(islice(pieces_of(span), PIECES_MAX + 1))
+    return pieces if len(pieces) <= PIECES_MAX else (Root(span),)
+
+
+def pieces_of(span: Span) -> Iterator[Root]:
+    """Prefixes and keys that make up the span, in order and without overlap."""
+    at: bytes | None = span.start
+    if span.start <= FROM_NUL and span.end is None:
+        yield Root(span, prefix=b"")
+        return
+    while at is not None and not Span(at, span.end).is_empty:
+        end = None if (bound := prefix_end(at)) == FROM_NUL else bound
+        whole = Span(at, end)
+        if at and not Span(at, after(at)).covers(span) and span.covers(whole):
+            yield Root(whole, prefix=at)
+            at = end
+        else:
+            # The end is inside this prefix: its first key, then the rest.
+            yield Root(Span(at, after(at)), key=at)
+            at = after(at)

@@ -1,0 +1,1 @@
+"""Decoding, checking, comparing and merging values."""

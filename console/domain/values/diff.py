@@ -1,0 +1,93 @@
+"""Line differences of two texts, as rows for a template. No Django in here."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from console.domain.values.decoders import (
+    decode_hex,
+    decode_kubernetes,
+    is_kubernetes,
+    is_text,
+    visible,
+)
+from console.domain.values.line_changes import changes
+
+CONTEXT_LINES = 3
+LINES_MAX = 5_000
+"""Beyond this many lines on a side the comparison would hold a page for seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One line: kind is `same`, `add`, `del` or `gap` (lines left out, counted in `text`)."""
+
+    kind: str
+    text: str
+
+    @property
+    def sign(self) -> str:
+        return {"add": "+", "del": "−", "same": " ", "gap": "⋯"}[self.kind]
+
+
+@dataclass(frozen=True, slots=True)
+class Diff:
+    rows: tuple[Row, ...]
+    added: int
+    removed: int
+    is_too_long: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.added and not self.removed and not self.is_too_long
+
+
+def compare(before: str, after: str) -> Diff:
+    """The differences between `before` and `after`, with three lines of context."""
+    old, new = _lines(before), _lines(after)
+    if max(len(old), len(new)) > LINES_MAX:
+        return Diff((), 0, 0, is_too_long=before != after)
+    found = changes(old, new)
+    rows: list[Row] = []
+    shown = 0
+    for number, change in enumerate(found, 1):
+        next_from = found[number].old_from if number < len(found) else len(old)
+        start = max(shown, change.old_from - CONTEXT_LINES)
+        _gap(rows, start - shown)
+        rows += [Row("same", line) for line in old[start : change.old_from]]
+        rows += [Row("del", line) for line in old[change.old_from : change.old_to]]
+        rows += [Row("add", line) for line in new[change.new_from : change.new_to]]
+        shown = min(change.old_to + CONTEXT_LINES, next_from)
+        rows += [Row("same", line) for line in old[change.old_to : shown]]
+    if rows:
+        _gap(rows, len(old) - shown)
+    added, removed = (sum(row.kind == kind for row in rows) for kind in ("add", "del"))
+    return Diff(tuple(rows), added, removed)
+
+
+def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
+    """Two values line by line: as text where both are text or Kubernetes objects, else as a hex
+    dump. None: no value. Those of a Secret stay hidden."""
+    sides = [value or b"" for value in (before, after)]
+    if all(is_text(value) or is_kubernetes(value) for value in sides):
+        return compare(*map(_readable, sides))
+    return compare(*(decode_hex(value).text + "\n" if value else "" for value in sides))
+
+
+def _readable(value: bytes) -> str:
+    return decode_kubernetes(value).text if is_kubernetes(value) else visible(value.decode())
+
+
+def _gap(rows: list[Row], lines: int) -> None:
+    if lines:
+        rows.append(Row("gap", f"{lines} unchanged line{'s' if lines > 1 else ''}"))
+
+
+def _lines(text: str) -> list[str]:
+    """Lines without line ends. A missing newline at the end of the text counts as a difference."""
+    if not text:
+        return []
+    lines = text.split("\n")
+    if lines[-1] == "":
+        return lines[:-1]
+    return [*lines[:-1], lines[-1] + "  (no newline at the end)"]

@@ -1,0 +1,37 @@
+"""Merges two edits of a text if they don't concern the same lines. No Django in here."""
+
+from __future__ import annotations
+
+from console.domain.values.line_changes import changes
+
+LINES_MAX = 5_000
+
+
+def merge(base: str, theirs: str, yours: str) -> str | None:
+    """The text with both changes of `base`. None if they concern the same or adjacent lines; then a
+    person has to decide.
+
+    If both have made the same change, it is in the result once.
+    """
+    lines = base.splitlines(keepends=True)
+    if max(len(lines), theirs.count("\n"), yours.count("\n")) > LINES_MAX:
+        return None
+    both = sorted({*_changes(lines, theirs), *_changes(lines, yours)})
+    merged: list[str] = []
+    at = 0
+    last_end = -1
+    for start, end, text in both:
+        if start <= last_end:
+            return None
+        merged += [*lines[at:start], text]
+        at = last_end = end
+    return "".join([*merged, *lines[at:]])
+
+
+def _changes(lines: list[str], edited: str) -> list[tuple[int, int, str]]:
+    """(first line, line after the last one, the new lines)."""
+    new = edited.splitlines(keepends=True)
+    return [
+        (change.old_from, change.old_to, "".join(new[change.new_from : change.new_to]))
+        for change in changes(lines, new)
+    ]

@@ -1,0 +1,1 @@
+"""Long operations: rows in the database that threads process."""

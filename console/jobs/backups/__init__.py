@@ -1,0 +1,1 @@
+"""Jobs that save and open snapshots."""

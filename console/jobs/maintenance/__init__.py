@@ -1,0 +1,1 @@
+"""Jobs that measure and reduce the size of a database."""

@@ -1,0 +1,189 @@
+"""Defragmentation as a job: of one member, or of all members one after the other, if the cluster is
+healthy in between."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from console.audit_log import Outcome, etcdctl_for, recorded
+from console.cluster_api import ClusterError, Denied, FateUnknown, Writer, maintenance, membership
+from console.domain.cluster.health import Health, Member, Row, assess
+from console.domain.maintenance.plan import Sizes, gate, is_due, next_of, successor
+from console.jobs.worker import Actor, Step, Worker
+from console.models import Cluster, Job
+
+GATE_LOOKS_MAX = 120
+GATE_LOOK_SECONDS = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Dependencies:
+    """The job's dependencies, which tests replace."""
+
+    look: Callable[[], Health]
+    defragment: Callable[[Member], Sizes]
+    move: Callable[[Member, Member], None]
+    """From the leader to another member."""
+    pause: Callable[[float], None] = time.sleep
+
+
+def dependencies_for(cluster: Cluster) -> Dependencies:
+    writer = Writer(cluster)
+    return Dependencies(
+        look=lambda: assess(*writer.members()),
+        defragment=lambda one: maintenance.defragment(writer, one),
+        move=lambda leader, target: membership.move_leader(writer, leader, target),
+    )
+
+
+def steps_of(members: list[Member]) -> list[Step]:
+    """One step per member; none has begun."""
+    return [
+        {
+            "id": member.hex_id,
+            "member": member.label,
+            "state": "waiting",
+            "before": [member.status.db_size_bytes, member.status.db_in_use_bytes]
+            if member.status
+            else None,
+            "after": None,
+            "detail": "",
+        }
+        for member in members
+    ]
+
+
+class Defragmentation(Worker):
+    def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
+        super().__init__(job)
+        self.dependencies = dependencies or dependencies_for(job.cluster)
+        self._has_moved = False
+
+    def aborted_words(self) -> str:
+        return "Aborted: the members left were not touched."
+
+    @property
+    def members(self) -> list[Step]:
+        """The steps of members; a kind of job may have others as well."""
+        return self.job.steps
+
+    @property
+    def _is_rolling(self) -> bool:
+        return self.job.kind != Job.Kind.DEFRAGMENT
+
+    def work(self) -> tuple[str, str]:
+        while waiting := [step for step in self.members if step["state"] in {"waiting", "gate"}]:
+            health, refusal = self._pass_gate()
+            if refusal:
+                return refusal
+            row = next_of(health, {int(step["id"], 16) for step in waiting})
+            if row is None:
+                return Job.State.STOPPED, "The members left are no longer in the cluster."
+            step = next(s for s in waiting if s["id"] == row.member.hex_id)
+            target = self._successor(health, row)
+            if target is not None:
+                stop = self._hand_over(step, row.member, target)
+                if stop:
+                    return Job.State.STOPPED, stop
+                continue  # the gate again: everybody has to know the new leader
+            stop = self._take(step, row)
+            if stop:
+                return Job.State.STOPPED, stop
+        if all(step["state"] == "skipped" for step in self.members):
+            return Job.State.DONE, "No member was defragmented."
+        return Job.State.DONE, ""
+
+    def _pass_gate(self) -> tuple[Health, tuple[str, str] | None]:
+        """Wait until the cluster is healthy, the job is aborted, or the time is over."""
+        for _ in range(GATE_LOOKS_MAX):
+            health = self.dependencies.look()
+            refusal = self.may_not_go_on()
+            reasons = gate(health) if self._is_rolling else ()
+            if refusal or not reasons:
+                return health, refusal
+            self._note_gate(reasons)
+            self.dependencies.pause(GATE_LOOK_SECONDS)
+        return health, (Job.State.STOPPED, f"The cluster did not become whole: {reasons[0]}.")
+
+    def _note_gate(self, reasons: tuple[str, ...]) -> None:
+        step = next(s for s in self.members if s["state"] in {"waiting", "gate"})
+        step["state"], step["detail"] = "gate", "waits: " + ", ".join(reasons)
+        self.save()
+
+    def _successor(self, health: Health, row: Row) -> Member | None:
+        """The member that takes over the leadership before the leader is defragmented; None if it
+        isn't the leader."""
+        if not self._is_rolling or not row.is_leader or self._has_moved:
+            return None
+        if not is_due(row, self.job.threshold_percent):
+            return None
+        return successor(health, row.member)
+
+    def _hand_over(self, step: Step, leader: Member, target: Member) -> str:
+        """Transfer the leadership, once per job. If the member becomes the leader again, it is
+        defragmented as the leader."""
+        self._has_moved = True
+        words = f"{leader.label} to {target.label}"
+        step["state"], step["detail"] = "gate", f"hands the leadership over to {target.label}"
+        self.save()
+        command = etcdctl_for(self.job.cluster).at(leader.reached_at)
+        line = command.line("move-leader", target.hex_id)
+        try:
+            with recorded(Actor.of(self.job), "move leader", words, command=line) as row:
+                self.with_heartbeat(self.dependencies.move, leader, target)
+                row.outcome, row.detail = Outcome.DONE, f"job {self.job.pk}"
+        except ClusterError as error:
+            step["state"] = failed_as(error)
+            step["detail"] = f"leadership not moved: {error.code}: {error.message}"
+            self.save()
+            return f"{leader.label} could not hand the leadership over to {target.label}."
+        return ""
+
+    def _take(self, step: Step, row: Row) -> str:
+        """Defragment one member. A returned text ends the job."""
+        member = row.member
+        if member.status is None:
+            step["state"], step["detail"] = "failed", member.failure or "no answer"
+            self.save()
+            return f"{member.label} does not answer."
+        before = Sizes.of(member.status)
+        step["before"], step["detail"] = [before.size_bytes, before.in_use_bytes], ""
+        if not is_due(row, self.job.threshold_percent):
+            step["state"] = "skipped"
+            step["detail"] = f"{before.free_percent} % free: below {self.job.threshold_percent} %"
+            self.save()
+            return ""
+        step["state"] = "running"
+        self.save()
+        try:
+            after = self._defragment(member, before)
+        except ClusterError as error:
+            step["state"] = failed_as(error)
+            step["detail"] = f"{error.code}: {error.message}"
+            self.save()
+            return f"{member.label}: {step['state']}. The members left were not touched."
+        step["state"], step["after"] = "done", [after.size_bytes, after.in_use_bytes]
+        self.save()
+        return ""
+
+    def _defragment(self, member: Member, before: Sizes) -> Sizes:
+        job = self.job
+        command = defragment_command(job.cluster, member)
+        with recorded(Actor.of(job), "defragment member", member.label, command=command) as row:
+            after: Sizes = self.with_heartbeat(self.dependencies.defragment, member)
+            row.outcome = Outcome.DONE
+            row.detail = f"{before.size_bytes} to {after.size_bytes} bytes, job {job.pk}"
+            return after
+
+
+def defragment_command(cluster: Cluster, member: Member) -> str:
+    where = member.reached_at or next(iter(member.endpoints), "")
+    return etcdctl_for(cluster).at(where).line("defrag")
+
+
+def failed_as(error: ClusterError) -> str:
+    if isinstance(error, FateUnknown):
+        return "unknown"
+    return "refused" if isinstance(error, Denied) else "failed"

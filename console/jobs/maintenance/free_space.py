@@ -1,0 +1,187 @@
+"""Frees the space of a full cluster: compacts, defragments every member, disarms NOSPACE and proves
+that writes are accepted again."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from console.audit_log import Outcome, etcdctl_for, recorded
+from console.cluster_api import ClusterError, Writer, maintenance
+from console.domain.cluster.health import Alarm, Health, Member
+from console.domain.maintenance.preflight import SPACE_SHARE_MAX
+from console.domain.maintenance.sizes import Forecast, forecast
+from console.jobs.maintenance.defragmentation import (
+    Defragmentation,
+    Dependencies,
+    dependencies_for,
+    steps_of,
+)
+from console.jobs.worker import Actor, Step, stage
+from console.models import Cluster, Job
+from console.monitoring.past_samples import sizes_in_use
+from console.web.template_tags import bytesize
+
+COMPACT, DISARM, TEST = "compact", "disarm", "test"
+TITLES = {
+    COMPACT: "Compact old revisions",
+    DISARM: "Clear the NOSPACE alarm",
+    TEST: "Test a write",
+}
+TEST_LEASE_SECONDS = 10
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FreeSpaceDependencies(Dependencies):
+    """The job's dependencies, which tests replace."""
+
+    compact: Callable[[int], None]
+    disarm: Callable[[Alarm], None]
+    test_write: Callable[[], None]
+
+
+def free_space_dependencies(cluster: Cluster) -> FreeSpaceDependencies:
+    writer = Writer(cluster)
+    common = dependencies_for(cluster)
+
+    def disarm(alarm: Alarm) -> None:
+        maintenance.disarm(writer, alarm.kind, alarm.member_id)
+
+    def test_write() -> None:
+        """Grants a lease, which counts against the quota like a key, but creates neither a key nor
+        a revision."""
+        writer.revoke_lease(writer.grant_lease(TEST_LEASE_SECONDS).id)
+
+    return FreeSpaceDependencies(
+        look=common.look,
+        defragment=common.defragment,
+        move=common.move,
+        compact=lambda revision: maintenance.compact(writer, revision, is_physical=True),
+        disarm=disarm,
+        test_write=test_write,
+    )
+
+
+def space_steps(members: list[Member]) -> list[Step]:
+    return [
+        stage(TITLES[COMPACT], COMPACT),
+        *steps_of(members),
+        stage(TITLES[DISARM], DISARM),
+        stage(TITLES[TEST], TEST),
+    ]
+
+
+class FreeSpace(Defragmentation):
+    """`job.result["revision"]` is the revision to compact at, 0 for none."""
+
+    dependencies: FreeSpaceDependencies
+
+    def __init__(self, job: Job, dependencies: FreeSpaceDependencies | None = None) -> None:
+        super().__init__(job, dependencies or free_space_dependencies(job.cluster))
+        self._growth = forecast(sizes_in_use(job.cluster), quota_bytes=0)
+
+    @property
+    def members(self) -> list[Step]:
+        return [step for step in self.job.steps if step["id"] not in TITLES]
+
+    def _step(self, name: str) -> Step:
+        return next(step for step in self.job.steps if step["id"] == name)
+
+    def work(self) -> tuple[str, str]:
+        refusal = self.may_not_go_on() or self._timed(COMPACT, self._compact)
+        if refusal:
+            return refusal
+        state, detail = super().work()
+        if state != Job.State.DONE:
+            return state, detail
+        return (
+            self._timed(DISARM, self._disarm)
+            or self._timed(TEST, self._test)
+            or (Job.State.DONE, self._result())
+        )
+
+    def _timed(self, name: str, act: Callable[[Step], str]) -> tuple[str, str] | None:
+        """Run one stage. A text from `act` ends the job."""
+        step = self._step(name)
+        self.begin(step)
+        began = time.monotonic()
+        try:
+            stop = act(step)
+        except ClusterError as error:
+            step["state"], stop = "failed", f"{TITLES[name]}: {error.code}: {error.message}"
+        step["seconds"] = round(time.monotonic() - began, 1)
+        if stop:
+            step["state"], step["detail"] = "failed", stop
+            self.save()
+            return Job.State.STOPPED, stop
+        step["state"] = "done"
+        self.save()
+        return None
+
+    def _compact(self, step: Step) -> str:
+        revision = self.job.result.get("revision", 0)
+        if not revision:
+            step["detail"] = "There are no old revisions."
+            return ""
+        command = etcdctl_for(self.job.cluster).line("compaction", "--physical", str(revision))
+        actor = Actor.of(self.job)
+        with recorded(actor, "compact", f"revision {revision}", command=command) as row:
+            self.with_heartbeat(self.dependencies.compact, revision)
+            row.outcome, row.revision_after = Outcome.DONE, revision
+            row.detail = f"job {self.job.pk}"
+        step["detail"] = f"Removed the history up to revision {revision}."
+        return ""
+
+    def _disarm(self, step: Step) -> str:
+        health = self.dependencies.look()
+        if full := _still_full(health):
+            return (
+                f"The database is still {full} % full. Delete keys or raise --quota-backend-bytes, "
+                "then start again."
+            )
+        alarms = [alarm for alarm in health.alarms if alarm.kind == "NOSPACE"]
+        for alarm in alarms:
+            command = etcdctl_for(self.job.cluster).line("alarm", "disarm")
+            what = f"{alarm.kind} on {alarm.member}"
+            with recorded(Actor.of(self.job), "disarm alarm", what, command=command) as row:
+                self.dependencies.disarm(alarm)
+                row.outcome, row.detail = Outcome.DONE, f"job {self.job.pk}"
+        step["detail"] = "Writes are allowed again." if alarms else "No alarm was raised."
+        return ""
+
+    def _test(self, step: Step) -> str:
+        self.dependencies.test_write()
+        step["detail"] = "A lease was granted and revoked."
+        return ""
+
+    def _result(self) -> str:
+        freed = sum(
+            max(0, step["before"][0] - step["after"][0])
+            for step in self.members
+            if step["before"] and step["after"]
+        )
+        health = self.dependencies.look()
+        self.job.result |= days_left(health, self._growth)
+        return f"{self.job.cluster.name} accepts writes. Freed {bytesize(freed)}."
+
+
+def _still_full(health: Health) -> int:
+    """The fullest member's share of its quota in percent if NOSPACE would be raised again."""
+    known = [row.member.status for row in health.rows if row.member.status]
+    shares = [one.db_size_bytes / one.db_quota_bytes for one in known if one.db_quota_bytes > 0]
+    fullest = max(shares, default=0.0)
+    return int(100 * fullest) if fullest > SPACE_SHARE_MAX else 0
+
+
+def days_left(health: Health, growth: Forecast | None) -> dict[str, Any]:
+    """Until the quota is reached at this growth: `bytes_a_day`, and `days` if it grows."""
+    known = [row.member.status for row in health.rows if row.member.status]
+    free = [one.db_quota_bytes - one.db_in_use_bytes for one in known if one.db_quota_bytes > 0]
+    if growth is None or not free:
+        return {}
+    found = {"bytes_a_day": growth.bytes_a_day}
+    if growth.bytes_a_day > 0:
+        found["days"] = max(0, min(free)) // growth.bytes_a_day
+    return found

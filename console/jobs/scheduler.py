@@ -1,0 +1,64 @@
+"""Periodic tasks of the console: scheduled snapshots and the deletion of expired uploads.
+
+They run in one thread of the serving process. The schedule is a row in the database. `next_at` is
+updated with one UPDATE that only one of several consoles can win. A missed snapshot is taken at
+once.
+"""
+
+from __future__ import annotations
+
+import logging
+from datetime import datetime, timedelta
+
+from django.utils.timezone import now
+
+from console.domain.backups import backup_index, uploads
+from console.jobs import worker
+from console.jobs.backups.snapshot_job import archive, start
+from console.models import Job, SnapshotSchedule
+from console.monitoring.ticker import Ticker
+
+TICK_SECONDS = 5.0
+BUSY_SECONDS = 60.0
+
+log = logging.getLogger(__name__)
+
+
+def scheduler() -> Ticker:
+    """Saves scheduled snapshots and deletes expired files."""
+
+    def turn() -> None:
+        take_turns()
+        remove_past_uploads()
+
+    return Ticker("scheduler", lambda: TICK_SECONDS, turn)
+
+
+def remove_past_uploads(at: datetime | None = None) -> int:
+    """Deletes expired uploads; returns their number."""
+    there, removed = archive(), 0
+    for upload in uploads.past(there.directory, at or now()):
+        backup_index.drop(upload.path)
+        upload.path.unlink(missing_ok=True)
+        log.info("removed %s of %s: its days are over", upload.path.name, upload.cluster)
+        removed += 1
+    return removed
+
+
+def take_turns(at: datetime | None = None) -> list[Job]:
+    """Start every snapshot that is due. Each runs in its own thread."""
+    moment = at or now()
+    begun = []
+    for schedule in SnapshotSchedule.objects.filter(is_on=True, next_at__lte=moment):
+        following = moment + timedelta(minutes=schedule.every_minutes)
+        won = SnapshotSchedule.objects.filter(pk=schedule.pk, next_at=schedule.next_at).update(
+            next_at=following
+        )
+        if not won:
+            continue
+        try:
+            begun.append(start(schedule.cluster, None, is_scheduled=True))
+        except worker.Busy:
+            again = moment + timedelta(seconds=BUSY_SECONDS)
+            SnapshotSchedule.objects.filter(pk=schedule.pk).update(next_at=again)
+    return begun

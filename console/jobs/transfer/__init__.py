@@ -1,0 +1,1 @@
+"""Jobs that import, copy and rewind keys."""

@@ -1,0 +1,58 @@
+"""Keys of another prefix, cluster, revision or backup, as a file that is compared and imported like
+an upload (import_file.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from console.cluster_api import Key, Reader, backups
+from console.domain.paging import KeyRange, after, prefix_range
+from console.jobs.transfer.import_file import ENTRIES_MAX, Source, keep
+from kvserver.client.key_files import KeyFileError, encode_entry
+
+PAGE = 200
+
+
+def keys_under(reader: Reader, prefix: bytes, revision: int) -> Iterator[Key]:
+    """Keys with values, all as of one revision; 0 is the newest. Raises `ClusterError`."""
+    keys = prefix_range(prefix)
+    revision = revision or reader.newest_revision(keys)
+    start = keys.start
+    while True:
+        part = reader.part(KeyRange(start, keys.end), PAGE, revision, has_values=True)
+        yield from part.keys
+        if not part.has_more or not part.keys:
+            return
+        start = after(part.keys[-1].key)
+
+
+def keys_in_backup(path: str, prefix: bytes) -> Iterator[Key]:
+    """Keys that existed when the backup was made. Raises `BackupError` and OSError."""
+    found: dict[bytes, Key] = {}
+    for page in backups.read(path):
+        for one in page:
+            if not one.key.startswith(prefix):
+                continue
+            if one.held is None:
+                found.pop(one.key, None)
+            else:
+                found[one.key] = one.held
+    yield from (found[key] for key in sorted(found))
+
+
+def source_of(keys: Iterable[Key], prefix: bytes, target: bytes, name: str) -> Source:
+    """A file of the keys, which begin with `target` instead of `prefix`. Raises `KeyFileError`."""
+
+    def lines() -> Iterator[bytes]:
+        count = 0
+        for count, key in enumerate(keys, 1):
+            if count > ENTRIES_MAX:
+                raise KeyFileError(
+                    f"there are more than {ENTRIES_MAX} keys: choose a longer prefix"
+                )
+            yield encode_entry(replace(key, key=target + key.key[len(prefix) :]), "ndjson")
+        if not count:
+            raise KeyFileError("there are no keys under this prefix")
+
+    return keep(lines(), "ndjson", name)

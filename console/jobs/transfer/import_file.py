@@ -1,0 +1,154 @@
+"""An uploaded file of keys, and the changes it would make.
+
+It is stored in the console's own directory with access for the console only, and deleted after an
+hour at the latest; a job that has begun to read it keeps it until it ends.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+
+from console.cluster_api import Key, Reader
+from console.domain.byte_text import parse
+from console.domain.paging import prefix_range
+from console.domain.transfer.batches import Change
+from console.domain.transfer.rewind import walk
+from kvserver.client.key_files import Entry, KeyFileError, read_entries
+
+ENTRIES_MAX = 100_000
+KEPT_SECONDS = 3600
+LOOKED_UP_AT_ONCE = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """An uploaded file and its options: whether only new keys are written, whether keys are
+    attached to the leases in the file, and the prefix under which other keys are deleted."""
+
+    token: str
+    kind: str
+    name: str
+    only_new: bool = False
+    takes_leases: bool = False
+    deletes_under: str | None = None
+    """As byte text."""
+
+    @classmethod
+    def from_json(cls, kept: dict[str, Any]) -> Source:
+        return cls(**kept)
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @property
+    def path(self) -> Path:
+        return _directory() / self.token
+
+    def forget(self) -> None:
+        self.path.unlink(missing_ok=True)
+
+
+def keep(chunks: Iterable[bytes], kind: str, name: str) -> Source:
+    """Store an upload in its own file, and delete expired ones."""
+    spool()
+    source = Source(secrets.token_urlsafe(24), kind, name)
+    source.path.touch(mode=0o600)
+    with source.path.open("wb") as file:
+        for chunk in chunks:
+            file.write(chunk)
+    return source
+
+
+def spool() -> Path:
+    """The directory of uploads; expired ones are deleted."""
+    directory = _directory()
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for path in directory.iterdir():
+        if path.stat().st_mtime < time.time() - KEPT_SECONDS:
+            path.unlink(missing_ok=True)
+    return directory
+
+
+def _directory() -> Path:
+    return Path(settings.CONSOLE_DIR) / "imports"
+
+
+def first_entry(source: Source) -> Entry:
+    """The file is readable by the console's account only."""
+    with source.path.open("rb") as file:
+        for entry in read_entries(file, source.kind):
+            return entry
+    raise KeyFileError("the file has no entries")
+
+
+def lines(source: Source) -> int:
+    """The number of entries, for display; 0 if it isn't known before reading."""
+    if source.kind != "ndjson":
+        return 0
+    with source.path.open("rb") as file:
+        return sum(block.count(b"\n") for block in iter(lambda: file.read(1024 * 1024), b""))
+
+
+def compared(
+    reader: Reader, source: Source, base: int
+) -> Iterator[tuple[Entry, Key | None, Change | None]]:
+    """Every entry with the cluster's value at `base` and the resulting action. Raises BadFile."""
+    alive: dict[int, bool] = {}
+    seen: set[bytes] = set()
+    with source.path.open("rb") as file:
+        for block in _blocks(read_entries(file, source.kind), seen):
+            held = reader.keys_at([entry.key for entry in block], base)
+            for entry, now in zip(block, held, strict=True):
+                lease = entry.lease if source.takes_leases else 0
+                if lease and lease not in alive:
+                    alive[lease] = not reader.lease_time(lease).is_gone
+                lease = lease if alive.get(lease) else 0
+                yield entry, now, _change(entry, now, lease, source.only_new)
+    if source.deletes_under is not None:
+        for key in walk(reader.part, prefix_range(parse(source.deletes_under)), base):
+            if _mark(key.key) not in seen:
+                yield Entry(key.key, b"", 0, 0), key, Change(key.key, key.mod_revision, None)
+
+
+def _change(entry: Entry, now: Key | None, lease: int, only_new: bool) -> Change | None:
+    if now is None:
+        return Change(entry.key, 0, entry.value, lease)
+    is_same = now.value == entry.value and (not lease or lease == now.lease)
+    if only_new or is_same:
+        return None
+    # A key keeps the lease it has unless the file's is taken (trap 1).
+    keeps = bool(now.lease) and not lease
+    return Change(entry.key, now.mod_revision, entry.value, lease, keeps_lease=keeps)
+
+
+def _mark(key: bytes) -> bytes:
+    return blake2b(key, digest_size=16).digest()
+
+
+def _blocks(entries: Iterator[Entry], seen: set[bytes]) -> Iterator[list[Entry]]:
+    """Blocks small enough to be held: by count and by bytes. A key stands in a file once; `seen` is
+    filled with the marks of all keys."""
+    block: list[Entry] = []
+    size = 0
+    for entry in entries:
+        mark = _mark(entry.key)
+        if mark in seen:
+            raise KeyFileError(f"line {entry.line}: this key stands in the file twice")
+        if len(seen) == ENTRIES_MAX:
+            raise KeyFileError(f"more than {ENTRIES_MAX} entries: split the file")
+        seen.add(mark)
+        block.append(entry)
+        size += len(entry.value)
+        if len(block) == LOOKED_UP_AT_ONCE or size > 4 * 1024 * 1024:
+            yield block
+            block, size = [], 0
+    if block:
+        yield block

@@ -1,0 +1,212 @@
+"""Imports and rewinds as jobs: they compare if that takes long, then write one batch after the
+other.
+
+`result` contains the job's parameters, as text where JSON would round numbers. Each batch has a row
+(`JobBatch`) and an audit row. A batch with a conflict is skipped; a failed call ends the job.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, ClassVar
+
+from console.cluster_api import ClusterError, Reader, Unreachable, Writer
+from console.domain.byte_text import show
+from console.domain.paging import one_key
+from console.domain.roles import Role
+from console.domain.transfer.batches import BatchResult, Change, batched
+from console.domain.transfer.plan import Plan
+from console.domain.transfer.rewind import Rewind
+from console.encryption import decrypt, encrypt
+from console.jobs.transfer import import_file
+from console.jobs.transfer.import_file import Source
+from console.jobs.transfer.write_batch import write_batch
+from console.jobs.worker import Actor, Step, Worker, stage
+from console.models import Job, JobBatch
+from kvserver.client.key_files import KeyFileError
+
+CONFLICTS_KEPT = 20
+READS_TRIED = 4
+
+Ended = tuple[str, str]
+
+
+class _RetryingReader(Writer):
+    """Repeats failed reads, because a busy member should not end a job. Writes are sent once, as
+    always."""
+
+    def _read(self, pick: Any, request: Any) -> Any:
+        for _ in range(READS_TRIED - 1):
+            try:
+                return super()._read(pick, request)
+            except Unreachable:
+                continue
+        return super()._read(pick, request)
+
+
+class _KeysJob(Worker):
+    needs: ClassVar[Role] = Role.EDITOR
+
+    def __init__(self, job: Job, dependencies: Any = None) -> None:
+        super().__init__(job)
+        self.about: dict[str, Any] = job.result
+
+    def work(self) -> Ended:
+        refusal = self.may_not_go_on()
+        if refusal:
+            return refusal
+        [step] = self.job.steps
+        self.begin(step, step["total"])
+        try:
+            return self.go_through(step) or (Job.State.DONE, "")
+        except KeyFileError as error:
+            return Job.State.STOPPED, f"The file: {error}."
+        except FileNotFoundError:
+            return Job.State.STOPPED, "The file is not here any more: send it again."
+        except ClusterError as error:
+            return Job.State.STOPPED, f"Reading failed: {error.code}: {error.message}"
+
+    def go_through(self, step: Step) -> Ended | None:
+        raise NotImplementedError
+
+
+class CompareJob(_KeysJob):
+    """Changes nothing: the plan of an import or of a rewind, kept with the job."""
+
+    def go_through(self, step: Step) -> Ended | None:
+        plan = self.job_plan(step)
+        if not isinstance(plan, Plan):
+            return plan
+        # It holds values of the cluster.
+        self.job.result["plan"] = encrypt(json.dumps(plan.to_json()))
+        self.finish(step)
+        return None
+
+    def job_plan(self, step: Step) -> Plan | Ended:
+        reader = _RetryingReader(self.job.cluster)
+        if "source" in self.about:
+            source = Source.from_json(self.about["source"])
+            base = reader.newest_revision(one_key(import_file.first_entry(source).key))
+            found = import_plan(reader, source, base)
+        else:
+            rewind = Rewind.from_json(self.about["rewind"])
+            found = rewind_plan(reader, rewind, reader.newest_revision(rewind.keys))
+        plan = Plan(0)
+        for done, so_far in found:
+            plan = so_far
+            refusal = self.count(step, done)
+            if refusal:
+                return refusal
+        step["done"] = step["total"] = sum(plan.counts.values())
+        return plan
+
+
+def kept_plan(job: Job) -> Plan:
+    """The plan that a finished comparison has made."""
+    return Plan.from_json(json.loads(decrypt(job.result["plan"])))
+
+
+def import_plan(reader: Reader, source: Source, base: int) -> Iterator[tuple[int, Plan]]:
+    """Compares the entries of a file, and reports the progress."""
+    plan = Plan(base)
+    yield 0, plan
+    for number, (entry, now, change) in enumerate(import_file.compared(reader, source, base), 1):
+        plan.with_lease += bool(entry.lease)
+        if change:
+            plan.add(entry.key, change.kind, change)
+        else:
+            plan.counts["same" if now and now.value == entry.value else "skipped"] += 1
+        yield number, plan
+
+
+def rewind_plan(reader: Reader, rewind: Rewind, base: int) -> Iterator[tuple[int, Plan]]:
+    """Compares the keys of a range, and reports the progress."""
+    plan = Plan(base)
+    yield 0, plan
+    for number, one in enumerate(rewind.differences(reader.part, base), 1):
+        if one is None:
+            plan.counts["same"] += 1
+        else:
+            plan.add(one.key, one.kind)
+        yield number, plan
+
+
+class _WriteJob(_KeysJob):
+    action: ClassVar[str]
+
+    def changes(self, reader: Reader) -> Iterator[Change]:
+        raise NotImplementedError
+
+    @property
+    def target(self) -> str:
+        raise NotImplementedError
+
+    def go_through(self, step: Step) -> Ended | None:
+        writer = _RetryingReader(self.job.cluster)
+        actor = Actor.of(self.job)
+        for number, batch in enumerate(batched(self.changes(writer)), 1):
+            result = write_batch(actor, writer, self.action, self.target, number, batch)
+            keep_result(self.job, result)
+            if result.state in {"failed", "unknown"}:
+                return Job.State.STOPPED, _said(result)
+            refusal = self.count(step, step["done"] + len(batch))
+            if refusal:
+                return refusal
+        self.finish(step)
+        return None
+
+
+def _said(result: BatchResult) -> str:
+    fate = " Whether it was written is not known." if result.state == "unknown" else ""
+    return f"Batch {result.number} failed: {result.detail}.{fate}"
+
+
+def keep_result(job: Job, result: BatchResult) -> None:
+    JobBatch.objects.create(
+        job=job,
+        number=result.number,
+        changes=result.changes,
+        first=result.first,
+        last=result.last,
+        state=result.state,
+        revision=result.revision,
+        conflicts=[show(key) for key in result.conflicts[:CONFLICTS_KEPT]],
+        conflicts_more=max(0, len(result.conflicts) - CONFLICTS_KEPT),
+        detail=result.detail,
+    )
+
+
+class ImportJob(_WriteJob):
+    action = "import keys"
+
+    def run(self) -> None:
+        super().run()
+        Source.from_json(self.about["source"]).forget()
+
+    @property
+    def target(self) -> str:
+        return str(self.about["source"]["name"])
+
+    def changes(self, reader: Reader) -> Iterator[Change]:
+        source = Source.from_json(self.about["source"])
+        for _, _, change in import_file.compared(reader, source, int(self.about["base"])):
+            if change:
+                yield change
+
+
+class RewindJob(_WriteJob):
+    action = "rewind range"
+
+    @property
+    def target(self) -> str:
+        rewind = Rewind.from_json(self.about["rewind"])
+        return f"{rewind.said} to revision {rewind.to}"
+
+    def changes(self, reader: Reader) -> Iterator[Change]:
+        rewind = Rewind.from_json(self.about["rewind"])
+        return rewind.changes(reader, int(self.about["base"]), takes_leases=self.about["leases"])
+
+
+def stages(words: str, total: int) -> list[Step]:
+    return [stage(words, "keys") | {"total": total}]

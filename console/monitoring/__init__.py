@@ -1,0 +1,1 @@
+"""Polls clusters, records their health over time, and reads those records."""

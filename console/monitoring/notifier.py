@@ -1,0 +1,97 @@
+"""Reports a cluster's problem once it has lasted, and its end.
+
+The clusters are checked as often as they are sampled. Which problem was reported last is in the
+database, so that a restart or a second console on it reports nothing twice.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from django.db import connections
+from django.urls import reverse
+
+from console.domain.cluster.health import Level
+from console.domain.cluster.verdict import Verdict
+from console.encryption import SecretLost, decrypt
+from console.models import Cluster, NotificationTarget
+from console.monitoring.sampler import sampler
+from console.monitoring.summary import verdict_of
+from console.monitoring.ticker import Ticker
+
+LOOK_SECONDS = 10.0
+LOOKS_MIN = 3
+"""A problem is reported when this number of checks in a row have found it."""
+
+log = logging.getLogger(__name__)
+
+Send = Callable[[str, str, str], bool]
+"""(address, title, text) → whether the message was accepted."""
+
+
+def send(address: str, title: str, text: str) -> bool:
+    """Send a message. `address` is a URL of the library apprise: https://appriseit.com/services/"""
+    from apprise import Apprise  # half a second, which only those pay who use it
+
+    service = Apprise()
+    return bool(service.add(address) and service.notify(title=title, body=text))
+
+
+class Notifier:
+    def __init__(self, send: Send = send) -> None:
+        self._send = send
+        self._pool = ThreadPoolExecutor(1, thread_name_prefix="notify")
+        self._seen: dict[int, tuple[str, int]] = {}
+        """The newest problem of each cluster, and the number of looks that found it."""
+
+    def __call__(self) -> None:
+        targets = list(NotificationTarget.objects.all())
+        if not targets:
+            return
+        for cluster in Cluster.objects.filter(asks_sign_in=False):
+            verdict = verdict_of(sampler.latest(cluster))
+            if verdict.is_known and self._is_news(cluster, verdict):
+                self._pool.submit(self._tell, cluster, verdict, targets)
+
+    def _is_news(self, cluster: Cluster, verdict: Verdict) -> bool:
+        """Whether this process is the one that reports a lasting change."""
+        problem = verdict.title if verdict.level is not Level.OK else ""
+        before, count = self._seen.get(cluster.pk, ("", 0))
+        count = count + 1 if problem == before else 1
+        self._seen[cluster.pk] = (problem, count)
+        if count < LOOKS_MIN or problem == cluster.reported_problem:
+            return False
+        same = Cluster.objects.filter(pk=cluster.pk, reported_problem=cluster.reported_problem)
+        return same.update(reported_problem=problem) == 1
+
+    def _tell(self, cluster: Cluster, verdict: Verdict, targets: list[NotificationTarget]) -> None:
+        try:
+            for target in targets:
+                # An end is reported to everybody: it may be that of a graver problem.
+                if verdict.level is Level.OK or verdict.level >= target.level_min:
+                    self._deliver(target, *message(cluster, verdict, target.base_url))
+        finally:
+            connections.close_all()
+
+    def _deliver(self, target: NotificationTarget, title: str, text: str) -> None:
+        try:
+            is_sent = self._send(decrypt(target.address_encrypted), title, text)
+        except SecretLost:
+            is_sent = False
+        except Exception:
+            log.exception("notification to %s", target.name)
+            is_sent = False
+        NotificationTarget.objects.filter(pk=target.pk).update(has_failed=not is_sent)
+
+
+def notifications() -> Ticker:
+    return Ticker("notifications", lambda: LOOK_SECONDS, Notifier())
+
+
+def message(cluster: Cluster, verdict: Verdict, base_url: str) -> tuple[str, str]:
+    """Title and text, with a link to the page that helps."""
+    path = reverse(verdict.page or "overview", args=[cluster.slug])
+    query = f"?member={verdict.member}" if verdict.member else ""
+    return f"{cluster.name}: {verdict.title}", f"{verdict.text}\n{base_url}{path}{query}"

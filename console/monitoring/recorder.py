@@ -1,0 +1,139 @@
+"""Records the health of all clusters, so that the charts need no Prometheus.
+
+There is one row per member every ten seconds. After a day they are reduced to one in five minutes,
+which is kept for ninety days. Connections for which users have to sign in to etcd are left out,
+because the console has no credentials for them. Runs in a thread of the process that serves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from time import monotonic, time
+
+from django.db import connections
+
+from console.cluster_api.disk_times import Histograms, histograms_of
+from console.domain.cluster.health import Health
+from console.models import Cluster, LeaderChange, Sample
+from console.monitoring.sampler import sampler
+from console.monitoring.thinning import thin
+from console.monitoring.ticker import Ticker
+
+SAMPLE_SECONDS = 10
+THIN_EVERY_SECONDS = 300.0
+CLUSTERS_AT_ONCE = 8
+
+
+class SamplingTask:
+    """Samples all clusters, and reduces old samples now and then."""
+
+    def __init__(self) -> None:
+        self._pool = ThreadPoolExecutor(CLUSTERS_AT_ONCE, thread_name_prefix="sample")
+        self._thinned_at = float("-inf")
+
+    def __call__(self) -> None:
+        record_all(self._pool)
+        if monotonic() - self._thinned_at > THIN_EVERY_SECONDS:
+            thin(int(time()))
+            self._thinned_at = monotonic()
+
+
+def recorder() -> Ticker:
+    """Samples at multiples of the interval, so that the samples after a restart fit those before
+    it."""
+    return Ticker("recorder", lambda: SAMPLE_SECONDS - time() % SAMPLE_SECONDS, SamplingTask())
+
+
+def record_all(pool: ThreadPoolExecutor) -> None:
+    """One sample of every cluster, taken in parallel, so that one that is down doesn't delay the
+    others."""
+    second = int(time()) // SAMPLE_SECONDS * SAMPLE_SECONDS
+    clusters = list(Cluster.objects.filter(asks_sign_in=False))
+    found = pool.map(_look, clusters)
+    for cluster, health in zip(clusters, found, strict=True):
+        if health is not None:
+            record(cluster, health, second)
+
+
+def _look(cluster: Cluster) -> Health | None:
+    try:
+        health = sampler.snapshot(cluster).health
+        disk_times.look(cluster, health)
+        return health
+    except Exception:
+        # A connection that cannot even be tried, for a secret that was lost: said on its pages.
+        return None
+    finally:
+        connections.close_all()
+
+
+def record(cluster: Cluster, health: Health, second: int) -> None:
+    """Rows of one sample, and the change of leader that it shows."""
+    Sample.objects.bulk_create(_rows(cluster, health, second), ignore_conflicts=True)
+    if health.leader is None:
+        return  # nobody leads or nobody says: the change is told when somebody does
+    leader = health.leader.label
+    last = LeaderChange.objects.filter(cluster=cluster).first()
+    if last is None or last.after != leader:
+        LeaderChange.objects.get_or_create(
+            cluster=cluster,
+            term=health.term,
+            after=leader,
+            defaults={"second": second, "before": last.after if last else ""},
+        )
+
+
+class DiskTimes:
+    """The latest histograms of each member; what they have grown by is the newest sample."""
+
+    def __init__(self) -> None:
+        self._before: dict[tuple[int, str], Histograms] = {}
+        self._slowest: dict[tuple[int, str], dict[str, float]] = {}
+
+    def look(self, cluster: Cluster, health: Health) -> None:
+        for row in health.rows:
+            member = row.member
+            key = cluster.pk, member.hex_id
+            self._slowest.pop(key, None)
+            if member.status is None or not member.reached_at:
+                continue
+            try:
+                now = histograms_of(cluster, member.reached_at)
+            except (OSError, ValueError):
+                continue  # a chart has a gap
+            if key in self._before:
+                self._slowest[key] = now.slowest_ms(self._before[key])
+            self._before[key] = now
+
+    def slowest_ms(self, cluster: Cluster, member: str) -> dict[str, float]:
+        return self._slowest.get((cluster.pk, member), {})
+
+
+disk_times = DiskTimes()
+
+
+def _rows(cluster: Cluster, health: Health, second: int) -> Iterable[Sample]:
+    for row in health.rows:
+        member, status = row.member, row.member.status
+        sample = Sample(
+            cluster=cluster,
+            second=second,
+            grain_seconds=SAMPLE_SECONDS,
+            member=member.hex_id,
+            name=member.label,
+            is_up=status is not None,
+            is_leader=row.is_leader,
+        )
+        if status is not None:
+            sample.db_size_bytes = status.db_size_bytes
+            sample.db_in_use_bytes = status.db_in_use_bytes
+            sample.db_quota_bytes = status.db_quota_bytes
+            sample.revision = status.revision
+            sample.applied_lag = status.applied_lag
+            sample.round_trip_ms = 1000 * (member.round_trip_seconds or 0)
+            slowest = disk_times.slowest_ms(cluster, member.hex_id)
+            sample.fsync_ms = slowest.get("fsync")
+            sample.commit_ms = slowest.get("commit")
+            sample.apply_ms = slowest.get("apply")
+        yield sample

@@ -1,0 +1,149 @@
+"""Requests the members' state once for all pages and WebSockets that show a cluster."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+
+from console.cluster_api import NoLeader, Reader
+from console.domain.cluster.health import Health, Member, assess
+from console.models import Cluster
+
+_looks = ThreadPoolExecutor(8, thread_name_prefix="look")
+"""Looks that a page waits for with a limit."""
+
+SHARED_SECONDS = 1.0
+"""An answer this young serves the next who asks: fifty open tabs cost what one does."""
+
+
+LEADER_SECONDS = 0.8
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """Health and, for each member by id, how long ago it last answered this console (None: not
+    since the console started). `taken_at` is a moment of the clock on the wall."""
+
+    health: Health
+    seen_seconds: dict[int, float | None]
+    last_status: dict[int, Member]
+    list_failure: str | None = None
+    taken_at: datetime = field(default_factory=lambda: datetime.now(UTC))
+
+
+@dataclass(slots=True)
+class _Slot:
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    taken_at: float = float("-inf")
+    snapshot: Snapshot | None = None
+    seen_at: dict[int, float] = field(default_factory=dict)
+    last: dict[int, Member] = field(default_factory=dict)
+    stamp: object = None
+
+
+class Sampler:
+    """Thread-safe. Remembers, per member, the last status it gave: a dead member's row shows
+    how long ago, and what it said then."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._slots: dict[tuple[int, str], _Slot] = {}
+
+    def snapshot(self, cluster: Cluster) -> Snapshot:
+        """The members' state now, at most a second old."""
+        with self._lock:
+            # With personal credentials, each user has separate results.
+            whose = (cluster.pk, cluster.user_name)
+            slot = self._slots.get(whose)
+            if slot is None or slot.stamp != cluster.changed_at:
+                slot = self._slots[whose] = _Slot(stamp=cluster.changed_at)
+        with slot.lock:
+            now = time.monotonic()
+            if slot.snapshot is None or now - slot.taken_at > SHARED_SECONDS:
+                slot.snapshot = self._take(cluster, slot)
+                slot.taken_at = time.monotonic()
+            return slot.snapshot
+
+    def within(self, cluster: Cluster, seconds: float) -> Snapshot | None:
+        """The members' state now, or None if that takes longer than this time. The request
+        continues, so a later call gets the result sooner."""
+        try:
+            return _looks.submit(self.snapshot, cluster).result(seconds)
+        except TimeoutError:
+            return None
+
+    def all_within(self, clusters: Sequence[Cluster], seconds: float) -> list[Snapshot | None]:
+        """The same for several clusters at once. Instead of one that takes longer, the state that
+        was seen last; None also for a connection that can't be tried."""
+        looks = [_looks.submit(self.snapshot, cluster) for cluster in clusters]
+        wait(looks, seconds)
+        return [
+            look.result() if look.done() and not look.exception() else self.latest(cluster)
+            for cluster, look in zip(clusters, looks, strict=True)
+        ]
+
+    def latest(self, cluster: Cluster) -> Snapshot | None:
+        """The state seen last, without asking the members."""
+        slot = self._slots.get((cluster.pk, cluster.user_name))
+        return slot.snapshot if slot and slot.stamp == cluster.changed_at else None
+
+    def check_leader(self, cluster: Cluster) -> None:
+        """Raises NoLeader if members answer but know none, before a call would wait for a quorum.
+        If no member answers quickly, the call itself reports the error."""
+        snapshot = self.within(cluster, LEADER_SECONDS)
+        health = snapshot.health if snapshot else None
+        if health and health.leader is None and any(row.member.status for row in health.rows):
+            raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
+
+    def check_quorum(self, cluster: Cluster) -> None:
+        """Raises NoLeader if a quorum was missing at the last sample and still is. Costs nothing
+        while the cluster is healthy."""
+        last = self.latest(cluster)
+        if last is not None and _has_lost_quorum(last.health):
+            now = self.within(cluster, LEADER_SECONDS)
+            if now is not None and _has_lost_quorum(now.health):
+                raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
+
+    def forget(self, cluster: Cluster) -> None:
+        """The next poll reads the member list again, because it was just changed."""
+        with self._lock:
+            slot = self._slots.get((cluster.pk, cluster.user_name))
+        if slot:
+            with slot.lock:
+                slot.snapshot = None
+
+    def _take(self, cluster: Cluster, slot: _Slot) -> Snapshot:
+        members, list_failure = Reader(cluster).members()
+        if list_failure and slot.last and not any(member.status for member in members):
+            # No member answers: show the last known members instead of the configured endpoints.
+            members = [_silent(member, members) for member in slot.last.values()]
+        now = time.monotonic()
+        for member in members:
+            if member.status:
+                slot.seen_at[member.id] = now
+                slot.last[member.id] = member
+        if not list_failure:
+            present = {member.id for member in members}
+            slot.last = {i: member for i, member in slot.last.items() if i in present}
+        seen = {
+            member.id: now - slot.seen_at[member.id] if member.id in slot.seen_at else None
+            for member in members
+        }
+        return Snapshot(assess(members, list_failure), seen, dict(slot.last), list_failure)
+
+
+def _has_lost_quorum(health: Health) -> bool:
+    up = sum(1 for row in health.rows if row.member.status and not row.member.is_learner)
+    return 0 < up < health.quorum
+
+
+def _silent(member: Member, answers: list[Member]) -> Member:
+    failure = next((answer.failure for answer in answers if answer.failure), None)
+    return Member(member.id, member.name, member.is_learner, member.endpoints, None, failure)
+
+
+sampler = Sampler()

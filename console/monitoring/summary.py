@@ -1,0 +1,141 @@
+"""The information about each cluster on the page of all clusters, from the console's samples and
+the members."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from time import time
+
+from django.db.models import F, Max
+
+from console.cluster_api.certificates import Expiry, certificates
+from console.domain.cluster.health import Health, Level, MemberStatus
+from console.domain.cluster.verdict import Verdict, judge
+from console.models import Cluster, Sample
+from console.models import Snapshot as Backup
+from console.monitoring.sampler import Snapshot, sampler
+from console.monitoring.thinning import FINE_SECONDS
+
+PATIENCE_SECONDS = 0.8
+HOUR_SECONDS = 3600
+SLOT_SECONDS = 120
+SPARK_WIDTH, SPARK_HEIGHT = 84, 20
+UNKNOWN = Verdict(Level.WARN, "Unknown", "The members haven't been asked yet.", is_known=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Writes:
+    """Revisions per second: the newest rate, and a line over the last hour for SVG."""
+
+    rate: float | None
+    line: str
+    area: str
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    cluster: Cluster
+    verdict: Verdict
+    health: Health | None
+    certificate: Expiry | None
+    backup_at: datetime | None
+    """The time of the newest verified backup."""
+    writes: Writes
+
+    @property
+    def largest(self) -> MemberStatus | None:
+        rows = self.health.rows if self.health else ()
+        known = [row.member.status for row in rows if row.member.status]
+        return max(known, key=lambda status: status.db_size_bytes, default=None)
+
+    @property
+    def quota_percent(self) -> int:
+        largest = self.largest
+        if largest is None or largest.db_quota_bytes <= 0:
+            return 0
+        return min(100, 100 * largest.db_size_bytes // largest.db_quota_bytes)
+
+    @property
+    def up(self) -> list[bool]:
+        return [row.member.status is not None for row in self.health.rows] if self.health else []
+
+    @property
+    def up_count(self) -> int:
+        return sum(self.up)
+
+    @property
+    def backup_seconds(self) -> float | None:
+        return (datetime.now(UTC) - self.backup_at).total_seconds() if self.backup_at else None
+
+
+def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
+    """The summary of each cluster, the one with the most serious problem first."""
+    snapshots = sampler.all_within(clusters, PATIENCE_SECONDS)
+    verified = Backup.objects.filter(state=Backup.State.VERIFIED, cluster__in=clusters)
+    backups = dict(verified.values_list("cluster").annotate(Max("taken_at")))
+    writes = _writes(clusters)
+    found = [
+        Summary(
+            cluster,
+            verdict_of(snapshot),
+            snapshot.health if snapshot else None,
+            certificates.soonest(_endpoints(snapshot)),
+            backups.get(cluster.pk),
+            writes[cluster.pk],
+        )
+        for cluster, snapshot in zip(clusters, snapshots, strict=True)
+    ]
+    return sorted(found, key=lambda one: (-one.verdict.level, one.cluster.name))
+
+
+def verdict_of(snapshot: Snapshot | None) -> Verdict:
+    if snapshot is None:
+        return UNKNOWN
+    return judge(snapshot.health, snapshot.seen_seconds, certificates.soonest(_endpoints(snapshot)))
+
+
+def _endpoints(snapshot: Snapshot | None) -> list[str]:
+    rows = snapshot.health.rows if snapshot else ()
+    return [endpoint for row in rows for endpoint in row.member.endpoints]
+
+
+def _writes(clusters: Sequence[Cluster]) -> dict[int, Writes]:
+    """From the samples of the last hour."""
+    until = int(time()) // SLOT_SECONDS
+    first = until - HOUR_SECONDS // SLOT_SECONDS
+    rows = (
+        Sample.objects.filter(
+            cluster__in=clusters, grain_seconds=FINE_SECONDS, second__gte=first * SLOT_SECONDS
+        )
+        .annotate(slot=F("second") / SLOT_SECONDS)
+        .values_list("cluster", "slot")
+        .annotate(Max("revision"))
+    )
+    revisions: defaultdict[int, dict[int, int]] = defaultdict(dict)
+    for cluster, slot, revision in rows:
+        revisions[cluster][slot] = revision
+    return {cluster.pk: _line(revisions[cluster.pk], first, until) for cluster in clusters}
+
+
+def _line(revisions: dict[int, int], first: int, until: int) -> Writes:
+    rates = {
+        slot: max(0, revisions[slot] - revisions[slot - 1]) / SLOT_SECONDS
+        for slot in range(first + 1, until + 1)
+        if revisions.get(slot) and revisions.get(slot - 1)
+    }
+    if not rates:
+        return Writes(None, "", "")
+    step = SPARK_WIDTH / (until - first - 1)
+    top = max(max(rates.values()), 0.01)
+    points = [
+        f"{(slot - first - 1) * step:.1f},{SPARK_HEIGHT * (1 - 0.9 * rate / top):.1f}"
+        for slot, rate in rates.items()
+    ]
+    line = "M" + " L".join(points)
+    start, end = (point.split(",")[0] for point in (points[0], points[-1]))
+    area = f"{line} L{end},{SPARK_HEIGHT} L{start},{SPARK_HEIGHT}Z"
+    complete = [slot for slot in rates if slot < until]  # the newest slot is still being sampled
+    return Writes(rates[max(complete or rates)], line, area)

@@ -1,0 +1,123 @@
+"""Converts times to revisions and back, using the console's samples.
+
+etcd doesn't store times. Each sample of the console contains the revision that every member had
+reached at that time (monitoring/recorder.py). Between two samples nothing is known, so every result
+is an interval.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+from django.db.models import QuerySet
+
+from console.models import Cluster, Sample
+
+LOOK_SECONDS = 3
+"""Maximum age of the members' responses in a sample (monitoring/sampler.py)."""
+
+
+class NoMoment(Exception):
+    """No revision is known for this time; the text says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class RevisionAtTime:
+    """At `asked` the store was at `revision` or later, but not beyond `latest`. `seen_at`: when
+    the console had last seen it by then."""
+
+    asked: datetime
+    revision: int
+    latest: int
+    seen_at: datetime
+
+    @property
+    def is_exact(self) -> bool:
+        return self.revision == self.latest
+
+    @property
+    def said(self) -> str:
+        text = f"{told(self.asked)} is revision {self.revision}"
+        if self.is_exact:
+            return f"{text}: nothing was written between the samples around it."
+        more = self.latest - self.revision
+        return (
+            f"{text}, sampled by {told(self.seen_at)}. Up to {more} later "
+            f"revision{'s' if more > 1 else ''} may belong before that time too, "
+            f"the last of them {self.latest}."
+        )
+
+
+def revision_at_time(
+    cluster: Cluster, asked: datetime, now: datetime, *, newest: int, compacted: int
+) -> RevisionAtTime:
+    """`newest` and `compacted`: the window the store keeps now. Raises NoMoment."""
+    if asked > now:
+        raise NoMoment(f"{told(asked)} has not come yet: it is {told(now)}.")
+    samples = _samples(cluster)
+    before = _ended_by(cluster, int(asked.timestamp()))
+    if before is None:
+        first = samples.order_by("second").first()
+        since = (
+            f"The first sample of this cluster is of {told(_ends(first))}."
+            if first
+            else "No sample was taken of this cluster yet, and none is of a connection that asks "
+            "people for their own credentials."
+        )
+        raise NoMoment(f"What the store was at {told(asked)} is not known. {since}")
+    if before.revision < compacted:
+        raise NoMoment(
+            f"At {told(asked)} the store was at revision {before.revision} or a little later, "
+            f"which is compacted: it keeps what was from revision {compacted} on"
+            f"{_kept_since(cluster, compacted)}."
+        )
+    surely_later = math.ceil(asked.timestamp()) + LOOK_SECONDS
+    later = samples.filter(second__gte=surely_later).order_by("second", "-revision").first()
+    latest = later.revision if later else newest
+    return RevisionAtTime(asked, before.revision, max(before.revision, latest), _ends(before))
+
+
+def _ended_by(cluster: Cluster, second: int) -> Sample | None:
+    """The newest sample that was complete by then. A thinned sample has the highest revision of its
+    interval, which may have been reached at the very end."""
+    found = None
+    for grain in set(_samples(cluster).values_list("grain_seconds", flat=True).distinct()):
+        over = _samples(cluster).filter(grain_seconds=grain, second__lte=second - grain)
+        last = over.order_by("-second", "-revision").first()
+        if last and (found is None or _ends(last) > _ends(found)):
+            found = last
+    return found
+
+
+def _kept_since(cluster: Cluster, compacted: int) -> str:
+    first = _samples(cluster).filter(revision__gte=compacted).order_by("second").first()
+    return f", reached by {told(_ends(first))}" if first else ""
+
+
+def when(cluster: Cluster, revision: int) -> tuple[datetime | None, datetime] | None:
+    """The two samples between which the store reached a revision; None if there are none. The first
+    is None if the console had no earlier sample."""
+    samples = _samples(cluster)
+    reached = samples.filter(revision__gte=revision).order_by("second").first()
+    if reached is None:
+        return None
+    last = samples.filter(second__lt=reached.second).order_by("-second").first()
+    if last is None:
+        return None, _ends(reached)
+    return datetime.fromtimestamp(last.second, UTC) - timedelta(seconds=LOOK_SECONDS), _ends(
+        reached
+    )
+
+
+def _samples(cluster: Cluster) -> QuerySet[Sample]:
+    return Sample.objects.filter(cluster=cluster, is_up=True, revision__gt=0)
+
+
+def _ends(sample: Sample) -> datetime:
+    return datetime.fromtimestamp(sample.second + sample.grain_seconds, UTC)
+
+
+def told(moment: datetime) -> str:
+    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"

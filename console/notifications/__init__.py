@@ -1,1 +1,0 @@
-"""Messages about problems of clusters to people outside the console."""

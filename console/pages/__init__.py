@@ -1,0 +1,1 @@
+"""Views, forms and URLs, one package for each area of the console."""

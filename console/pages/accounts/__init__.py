@@ -1,0 +1,1 @@
+"""Sign-in and the administration of the console's accounts."""

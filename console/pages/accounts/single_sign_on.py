@@ -1,0 +1,117 @@
+"""Sign-in with OpenID Connect. The library authlib speaks the protocol: discovery, PKCE, state,
+nonce and the signature of the ID token.
+
+An account belongs to one identity (issuer and subject). Its roles are set anew at each sign-in, so
+that somebody who left a group loses them. An account with a password is never taken over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from types import ModuleType
+from typing import Any
+
+from django.conf import settings
+from django.contrib.auth import login
+from django.db import transaction
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect, render
+from django.urls import reverse
+from django.utils import timezone
+
+from console.audit_log import Outcome, note
+from console.domain.accounts.group_roles import Access, access_of
+from console.models import Account, Cluster, ClusterGrant
+from console.web.access import Who, allow
+from console.web.redirects import next_path
+
+AFTER = "sso-next"
+
+
+class NotAllowed(Exception):
+    """The provider knows the person, but the console doesn't let them in; the text says why."""
+
+
+def _provider() -> ModuleType:
+    if not settings.OIDC_ISSUER:
+        raise Http404("Single sign-on is not set up.")
+    from console.pages.accounts import openid_provider
+
+    return openid_provider
+
+
+@allow(Who.ANYONE)
+def sso_start(request: HttpRequest) -> HttpResponse:
+    """To the provider's page."""
+    provider = _provider()
+    request.session[AFTER] = next_path(request) or "/"
+    try:
+        found: HttpResponse = provider.redirect_to_provider(
+            request, request.build_absolute_uri(reverse("sso_end"))
+        )
+    except provider.ProviderError as error:
+        return _refused(request, "", f"{settings.OIDC_NAME} does not answer: {error}", 502)
+    return found
+
+
+@allow(Who.ANYONE)
+def sso_end(request: HttpRequest) -> HttpResponse:
+    """Back from the provider."""
+    provider = _provider()
+    try:
+        claims = provider.claims_of(request)
+        account = account_of(claims)
+    except (provider.ProviderError, KeyError) as error:
+        return _refused(request, "", f"{settings.OIDC_NAME} refused the sign-in: {error}", 401)
+    except NotAllowed as error:
+        return _refused(request, name_of(claims), str(error), 403)
+    after = request.session.pop(AFTER, "/")
+    login(request, account)
+    request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
+    note(request, "sign in", account.username)
+    return redirect(after)
+
+
+def _refused(request: HttpRequest, username: str, text: str, status: int) -> HttpResponse:
+    note(request, "sign in", username, outcome=Outcome.REFUSED)
+    context = {"title": "Sign in", "next": "/", "error": text}
+    return render(request, "accounts/login.html", context, status=status)
+
+
+def name_of(claims: Mapping[str, Any]) -> str:
+    name = claims.get("preferred_username") or claims.get("email") or claims["sub"]
+    return str(name)[:150]
+
+
+def account_of(claims: Mapping[str, Any]) -> Account:
+    """The account of an identity, with the roles that its groups have now."""
+    groups = claims.get(settings.OIDC_GROUPS_CLAIM) or []
+    access = access_of(settings.OIDC_ROLES, [groups] if isinstance(groups, str) else groups)
+    if not access.is_any:
+        raise NotAllowed("None of your groups has a role here. Ask an admin of the console.")
+    identity = f"{claims.get('iss', settings.OIDC_ISSUER)}|{claims['sub']}"
+    name = name_of(claims)
+    with transaction.atomic():
+        account = Account.objects.filter(identity=identity).first()
+        if account is None:
+            if Account.objects.filter(username=name).exists():
+                raise NotAllowed(f"There is another account {name!r} already. Ask an admin.")
+            account = Account(identity=identity, username=name)
+            account.set_unusable_password()
+        if not account.is_active:
+            raise NotAllowed("This account is disabled.")
+        account.is_admin = access.is_admin
+        account.save()
+        _set_roles(account, access)
+    return account
+
+
+def _set_roles(account: Account, access: Access) -> None:
+    account.grants.all().delete()
+    roles = {cluster: access.role_on(cluster.slug) for cluster in Cluster.objects.all()}
+    ClusterGrant.objects.bulk_create(
+        ClusterGrant(account=account, cluster=cluster, role=int(role))
+        for cluster, role in roles.items()
+        if role is not None
+    )

@@ -1,0 +1,122 @@
+"""Sign-in, sign-out, password change, theme."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import cast
+
+from django.conf import settings
+from django.contrib import messages
+from django.contrib.auth import authenticate, login, logout, update_session_auth_hash
+from django.contrib.auth.password_validation import validate_password
+from django.core.exceptions import ValidationError
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect, render
+from django.utils import timezone
+
+from console.audit_log import Outcome, client_address, note
+from console.cluster_api.client_pool import clients
+from console.cluster_api.personal_credentials import recall
+from console.models import Account, Cluster
+from console.pages.accounts import known_browser
+from console.web import sign_in_attempts
+from console.web.access import Who, allow
+from console.web.layout import THEME_COOKIE, THEMES
+from console.web.redirects import next_path
+
+
+@allow(Who.ANYONE, "GET", "POST")
+def sign_in(request: HttpRequest) -> HttpResponse:
+    after = next_path(request) or "/"
+    if request.method != "POST":
+        if request.user.is_authenticated:
+            return redirect(after)
+        return render(request, "accounts/login.html", {"title": "Sign in", "next": after})
+    username = request.POST.get("username", "")[:150]
+    browser = known_browser.identity(request, username)
+    try:
+        this = sign_in_attempts.begin(
+            username, browser or client_address(request), is_known=bool(browser)
+        )
+    except sign_in_attempts.TooMany as error:
+        return _refused(request, username, after, str(error), 429)
+    account = authenticate(request, username=username, password=request.POST.get("password", ""))
+    if account is None:
+        note(request, "sign in", username, outcome=Outcome.REFUSED)
+        return _refused(request, username, after, "Incorrect username or password.", 401)
+    this.succeeded()
+    login(request, account)
+    # A fixed date: a maximum age would start again with every change of the session.
+    request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
+    note(request, "sign in", username)
+    response = redirect(after)
+    known_browser.remember(response, username)
+    return response
+
+
+def _refused(
+    request: HttpRequest, username: str, after: str, text: str, status: int
+) -> HttpResponse:
+    context = {"title": "Sign in", "username": username, "next": after, "error": text}
+    return render(request, "accounts/login.html", context, status=status)
+
+
+@allow(Who.SIGNED_IN, "POST", before_password_change=True)
+def sign_out(request: HttpRequest) -> HttpResponse:
+    note(request, "sign out", request.user.get_username())
+    for cluster in Cluster.objects.filter(asks_sign_in=True):
+        cluster.own = recall(request.session, cluster)
+        if cluster.own:
+            clients.forget(cluster)
+    logout(request)
+    return redirect("login")
+
+
+@allow(Who.SIGNED_IN, "GET", "POST", before_password_change=True)
+def password(request: HttpRequest) -> HttpResponse:
+    errors: dict[str, list[str]] = {}
+    if request.method == "POST":
+        errors = _change_password(request)
+        if not errors:
+            messages.success(request, "Your password is changed.")
+            return redirect("home")
+    context = {
+        "title": "Change password",
+        "crumbs": [("Account", None), ("Password", None)],
+        "errors": errors,
+    }
+    return render(request, "accounts/password.html", context, status=422 if errors else 200)
+
+
+def _change_password(request: HttpRequest) -> dict[str, list[str]]:
+    """Change the password, or return the errors by field."""
+    account = cast(Account, request.user)  # `allow` requires a signed-in user
+    fresh = request.POST.get("new", "")
+    try:
+        this = sign_in_attempts.begin(account.username, f"account:{account.pk}", is_known=True)
+    except sign_in_attempts.TooMany as error:
+        return {"current": [str(error)]}
+    if not account.check_password(request.POST.get("current", "")):
+        return {"current": ["This is not your present password."]}
+    this.succeeded()
+    if fresh != request.POST.get("again", ""):
+        return {"again": ["The two new passwords differ."]}
+    try:
+        validate_password(fresh, account)
+    except ValidationError as error:
+        return {"new": list(error.messages)}
+    account.set_password(fresh)
+    account.must_change_password = False
+    account.save()
+    update_session_auth_hash(request, account)
+    note(request, "change password", account.username)
+    return {}
+
+
+@allow(Who.ANYONE, "POST")
+def theme(request: HttpRequest) -> HttpResponse:
+    response = redirect(next_path(request) or "/")
+    chosen = request.POST.get("theme", "")
+    if chosen in THEMES:
+        response.set_cookie(THEME_COOKIE, chosen, max_age=31_536_000, samesite="Lax", httponly=True)
+    return response

@@ -1,0 +1,1 @@
+"""Snapshots: save, download, upload, browse, restore keys."""

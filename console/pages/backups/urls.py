@@ -1,0 +1,29 @@
+"""URLs of snapshots and uploaded backups."""
+
+from django.urls import path
+
+from console.pages.backups import views_backup, views_snapshots, views_uploads
+
+pages = [
+    path("/maintenance/snapshots", views_snapshots.snapshots, name="snapshots"),
+    path("/maintenance/snapshots/save", views_snapshots.save_snapshot, name="save_snapshot"),
+    path(
+        "/maintenance/snapshots/schedule",
+        views_snapshots.schedule_snapshots,
+        name="schedule_snapshots",
+    ),
+    path(
+        "/maintenance/snapshots/download",
+        views_snapshots.download_snapshot,
+        name="download_snapshot",
+    ),
+    path(
+        "/maintenance/snapshots/<int:snapshot>/download",
+        views_snapshots.download_saved,
+        name="download_saved",
+    ),
+    path("/maintenance/snapshots/upload", views_uploads.upload_snapshot, name="upload_snapshot"),
+    path("/maintenance/snapshots/remove", views_uploads.remove_upload, name="remove_upload"),
+    path("/maintenance/snapshots/browse", views_backup.browse, name="browse_snapshot"),
+    path("/maintenance/snapshots/key", views_backup.snapshot_key, name="snapshot_key"),
+]

@@ -1,0 +1,95 @@
+"""Uploads a backup from the user's machine, opens and deletes it."""
+
+from __future__ import annotations
+
+from django.conf import settings
+from django.contrib import messages
+from django.core.files import File
+from django.http import HttpResponse
+from django.shortcuts import redirect, render
+from django.urls import reverse
+from django.utils.timezone import now
+
+from console.audit_log import note
+from console.domain.backups import backup_index, uploads
+from console.domain.backups.archive import READ_BYTES, ArchiveError
+from console.domain.roles import Role
+from console.jobs import runner, worker
+from console.jobs.backups import open_backup
+from console.jobs.backups.open_backup import file_of
+from console.jobs.backups.snapshot_job import archive
+from console.models import Job
+from console.pages.maintenance.views import frame
+from console.web.access import ConsoleRequest, allow
+from console.web.errors import plain
+from console.web.key_urls import query_url
+
+NO_FILE = "No backup was sent"
+NOT_KEPT = "The backup could not be kept"
+
+
+@allow(Role.OPERATOR, "POST")
+def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
+    """Written to the cluster's directory, then read once as a job, which checks its digest: one
+    that is no sound snapshot is removed by it. Nothing on the cluster changes."""
+    sent = request.FILES.get("file")
+    size_bytes = sent.size if sent else None
+    if sent is None or not size_bytes:
+        return plain(request, NO_FILE, "Choose a file that is not empty.", 422)
+    if size_bytes > settings.UPLOAD_BYTES_MAX:
+        most = settings.UPLOAD_BYTES_MAX // 2**20
+        return plain(request, NO_FILE, f"It is larger than {most} MiB.", 413)
+    name = uploads.name_for(sent.name or "", now())
+    try:
+        _keep(request, name, sent, size_bytes)
+    except ArchiveError as error:
+        return plain(request, NOT_KEPT, f"{error}.", 507)
+    detail = f"{size_bytes} bytes, kept until {uploads.ends_at(name):%Y-%m-%d}"
+    note(request, "upload backup", name, detail=detail, cluster=request.cluster)
+    try:
+        job = worker.create(request, Job.Kind.OPEN, open_backup.stages(name))
+    except worker.Busy:
+        messages.info(request, "It is here. Another snapshot is being read: open it after that.")
+        return redirect(_browse_url(request, name))
+    runner.launch(job)
+    return redirect("job", request.cluster.slug, job.pk)
+
+
+def _keep(request: ConsoleRequest, name: str, sent: File[bytes], size_bytes: int) -> None:
+    there, file = archive(), f"{request.cluster.snapshot_directory}/{name}"
+    there.check_space(size_bytes)
+    try:
+        there.give_name(there.write(file, sent.chunks(READ_BYTES)), file)
+    except BaseException:
+        there.discard(file)
+        raise
+
+
+def _browse_url(request: ConsoleRequest, name: str) -> str:
+    return query_url(reverse("browse_snapshot", args=[request.cluster.slug]), file=name)
+
+
+@allow(Role.OPERATOR, "GET", "POST")
+def remove_upload(request: ConsoleRequest) -> HttpResponse:
+    """`file`: an upload. Only this copy is lost."""
+    name = request.POST.get("file") or request.GET.get("file", "")
+    try:
+        path = file_of(request.cluster, name)
+    except ArchiveError as error:
+        return plain(request, "There is no such backup", f"{error}.", 404)
+    if not uploads.is_upload(path.name):
+        text = "Only backups that were sent here are removed here; the others go by retention."
+        return plain(request, "This file is not removed here", text, 400)
+    if request.method == "POST":
+        backup_index.drop(path)
+        archive().remove(f"{request.cluster.snapshot_directory}/{path.name}")
+        note(request, "remove upload", path.name, cluster=request.cluster)
+        messages.success(request, f"Removed {path.name}.")
+        return redirect("snapshots", request.cluster.slug)
+    context = frame("Remove backup") | {
+        "file": path.name,
+        "size_bytes": path.stat().st_size,
+        "ends_at": uploads.ends_at(path.name),
+        "back": _browse_url(request, path.name),
+    }
+    return render(request, "backups/remove_upload.html", context)

@@ -1,0 +1,77 @@
+"""Signing in to etcd as oneself, for connections that ask for it, and out again."""
+
+from __future__ import annotations
+
+from django.contrib import messages
+from django.http import HttpResponse
+from django.shortcuts import redirect, render
+
+from console.audit_log import Outcome, note
+from console.cluster_api import ClusterError, Unreachable, auth
+from console.cluster_api.client_pool import clients
+from console.cluster_api.personal_credentials import forget, remember
+from console.domain.roles import Role
+from console.models import PersonalCredentials
+from console.web import sign_in_attempts
+from console.web.access import ConsoleRequest, allow
+from console.web.errors import cluster_error
+from console.web.redirects import next_path
+
+
+@allow(Role.VIEWER, "GET", "POST", before_etcd_sign_in=True)
+def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
+    cluster = request.cluster
+    after = next_path(request)
+    if not cluster.asks_sign_in:
+        return redirect("overview", cluster.slug)
+    name = request.POST.get("user", "")[:200]
+    if request.method != "POST":
+        return _form(request, name, after)
+    if not name:
+        return _form(request, name, after, "A name is needed.", 422)
+    # Limits attempts, so that the console can't be used to guess passwords. They are counted per
+    # console account, so that none locks the others out.
+    try:
+        this = sign_in_attempts.begin(
+            f"etcd:{cluster.pk}:{name}"[:150], f"account:{request.user.pk}", is_known=True
+        )
+    except sign_in_attempts.TooMany as error:
+        return _form(request, name, after, str(error), 429)
+    cluster.own = own = PersonalCredentials(name, request.POST.get("password", ""))
+    try:
+        auth.try_sign_in(cluster)
+    except Unreachable as error:
+        this.withdraw()
+        return cluster_error(request, error, "Signing in to etcd")
+    except ClusterError as error:
+        note(request, "sign in to etcd", name, outcome=Outcome.REFUSED, cluster=cluster)
+        said = f"{cluster.name} refused: {error.message.removeprefix('etcdserver: ')}."
+        return _form(request, name, after, said, 401)
+    this.succeeded()
+    remember(request.session, cluster, own)
+    note(request, "sign in to etcd", name, cluster=cluster)
+    return redirect(after) if after else redirect("keys", cluster.slug)
+
+
+def _form(
+    request: ConsoleRequest, name: str, after: str, error: str = "", status: int = 200
+) -> HttpResponse:
+    context = {
+        "title": f"Sign in to {request.cluster.name}",
+        "crumbs": [("Sign in", None)],
+        "name": name,
+        "next": after,
+        "error": error,
+    }
+    return render(request, "clusters/sign_in.html", context, status=status)
+
+
+@allow(Role.VIEWER, "POST", before_etcd_sign_in=True)
+def etcd_sign_out(request: ConsoleRequest) -> HttpResponse:
+    cluster = request.cluster
+    if cluster.own:
+        note(request, "sign out of etcd", cluster.own.user, cluster=cluster)
+        clients.forget(cluster)
+        forget(request.session, cluster)
+        messages.info(request, f"Signed out of {cluster.name}.")
+    return redirect("etcd_sign_in", cluster.slug)

@@ -1,0 +1,13 @@
+"""Pages of the history."""
+
+from django.urls import path
+
+from console.pages.history import views_key, views_range, views_restore, views_time
+
+pages = [
+    path("/key/history", views_key.key_history, name="key_history"),
+    path("/key/restore", views_restore.restore_key, name="restore_key"),
+    path("/at", views_time.at_moment, name="at_moment"),
+    path("/history", views_range.history, name="history"),
+    path("/revision/<int:revision>", views_range.revision, name="revision"),
+]

@@ -1,0 +1,1 @@
+"""The key browser and editor."""

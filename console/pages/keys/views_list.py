@@ -1,0 +1,150 @@
+"""The key browser: the tree on the left, the keys of a range on the right.
+
+All pages of the listing and the tree show the same revision.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from django.http import HttpResponse
+from django.shortcuts import render
+from django.urls import reverse
+
+from console.audit_log import etcdctl_for
+from console.cluster_api import ClusterError, Denied, Listing, Reader
+from console.cluster_api.own_access import roots_within, write_limits
+from console.domain.byte_text import show
+from console.domain.keys.view_options import PLAIN, ViewOptions
+from console.domain.paging import PAGE_KEYS, Page, prefix_range
+from console.domain.roles import Role
+from console.domain.users.spans import span_of
+from console.monitoring.authors import changes_of
+from console.monitoring.sampler import sampler
+from console.pages.keys.views_tree import read_tree, tree_of_roots
+from console.web.access import ConsoleRequest, allow
+from console.web.errors import cluster_error
+from console.web.key_urls import BadAddress, bytes_of, list_url, page_of, query_url
+from console.web.visits import is_favourite
+
+SEPARATORS = ("/", ":", ".", "none")
+"""Offered; an address may name any other."""
+
+
+@allow(Role.VIEWER)
+def keys(request: ConsoleRequest) -> HttpResponse:
+    frame: dict[str, Any] = {
+        "title": "Keys",
+        "rail_current": "keys",
+        "crumbs": [("Keys", None)],
+        "prefix_text": request.GET.get("prefix", ""),
+        "page_keys": PAGE_KEYS,
+        "shows": "list" if request.GET.get("show") == "list" else "tree",
+    }
+    try:
+        view_options = ViewOptions.from_query(request.GET)
+        prefix, page = page_of(request, view_options)
+        start = bytes_of(request.GET.get("start", "")) or None
+    except BadAddress as error:
+        context = frame | {
+            "bad_prefix": str(error),
+            "shows": "list",
+            "view_options": PLAIN,
+            "range": prefix_range(b""),
+        }
+        return render(request, "keys/list.html", context, status=_status(request, 400))
+    frame |= lens_context(view_options) | {
+        "prefix": prefix,
+        "range": page.range,
+        "is_first": page.is_first,
+        "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
+        "is_by_change": request.GET.get("order") == "changed" and not page.revision,
+        "search_url": query_url(
+            reverse("key_search", args=[request.cluster.slug]),
+            **({"prefix": show(prefix)} if prefix else {}),
+            **view_options.params(),
+        ),
+        "tree_here_url": list_url(request.cluster, prefix, view_options=view_options),
+        "list_here_url": list_url(request.cluster, prefix, view_options=view_options, show="list"),
+        "command": etcdctl_for(request.cluster).list(
+            prefix, PAGE_KEYS, page.revision, consistency=view_options.consistency
+        ),
+    }
+    if request.role >= Role.EDITOR and not request.cluster.is_read_only:
+        span = span_of(page.range.start, page.range.end)
+        frame |= write_limits(request.gateway, span, whole=False)
+    reader = request.gateway.reading(is_serializable=view_options.is_serializable)
+    try:
+        if not view_options.is_serializable:
+            sampler.check_quorum(request.cluster)
+        listing = reader.keys(page)
+        if frame["is_by_change"]:
+            listing = _changed_last(reader, page, listing)
+    except Denied as error:
+        roots = roots_within(request.gateway, page.range)
+        context = {**frame, "denied": error, "shows": "list", "roots": roots}
+        if roots and not prefix:
+            context["tree"] = tree_of_roots(roots)
+        # If the user may only read some ranges, they are listed as starting points.
+        status = 200 if roots and not prefix else _status(request, 403)
+        return render(request, "keys/list.html", context, status=status)
+    except ClusterError as error:
+        tried = f"Reading a page of {PAGE_KEYS} keys"
+        if page.revision:
+            tried += f" at revision {page.revision}"
+        more = {k: frame[k] for k in ("rail_current", "crumbs", "newest_url")}
+        return cluster_error(request, error, tried, **more)
+    frame |= _listing_context(request, view_options, prefix, listing, page)
+    if prefix:
+        frame["is_favourite"] = is_favourite(request.user, request.cluster, prefix, is_prefix=True)
+    if not listing.total:
+        frame["shows"] = "list"
+    if not (view_options.is_flat or request.headers.get("X-Without-Tree")):
+        frame["tree"] = read_tree(
+            reader, view_options, prefix, request.cluster, start=start, pin=listing.revision
+        )
+    return render(request, "keys/list.html", frame)
+
+
+def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
+    """The keys of the whole range that were changed last, newest first."""
+    newest = reader.changed_last(page.range, PAGE_KEYS)
+    found = reader.keys_at([key.key for key in newest], listing.revision) if newest else []
+    return replace(listing, keys=tuple(key for key in found if key), has_more=False)
+
+
+def lens_context(view_options: ViewOptions) -> dict[str, Any]:
+    """Data for the bar with the display options."""
+    offered: tuple[str, ...] = SEPARATORS
+    if view_options.separator_text not in offered:
+        offered = (view_options.separator_text, *offered)
+    return {"view_options": view_options, "separators": offered}
+
+
+def _status(request: ConsoleRequest, status: int) -> int:
+    """An incomplete input shows a hint instead of the listing, not an error page."""
+    return 200 if request.htmx else status
+
+
+def _listing_context(
+    request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, listing: Listing, page: Page
+) -> dict[str, Any]:
+    following = listing.next_page
+    cluster = request.cluster
+    return {
+        "listing": listing,
+        "changes": changes_of(cluster, (item.mod_revision for item in listing.keys)),
+        "folder": prefix[: prefix.rfind(b"/") + 1],
+        "first_number": page.seen + 1,
+        "last_number": page.seen + len(listing.keys),
+        "first_url": list_url(
+            cluster, prefix, pin=listing.revision, view_options=view_options, show="list"
+        ),
+        "next_url": list_url(cluster, prefix, following, view_options=view_options, show="list")
+        if following
+        else None,
+        "is_pinned": bool(page.revision),
+        "by_name_url": list_url(cluster, prefix, view_options=view_options, show="list"),
+        "is_everything_empty": not listing.total and not prefix,
+    }

@@ -1,0 +1,133 @@
+"""A whole range deleted. Level 3. (Bringing one back: views_rewind.py.)
+
+The plan page shows the exact `[key, range_end)`, the count and a sample at one revision, and what
+is applied is guarded by that revision (console.md §3 trap 13, §5).
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.http import HttpResponse
+from django.shortcuts import render
+from django.urls import reverse
+
+from console.audit_log import Outcome, etcdctl_for, recorded
+from console.cluster_api import ClusterError
+from console.domain.byte_text import range_words, show
+from console.domain.keys.txn import Delete, Txn, none_newer
+from console.domain.keys.view_options import PLAIN
+from console.domain.paging import KeyRange, prefix_range
+from console.domain.roles import Role
+from console.pages.keys.views_list import lens_context
+from console.web.access import ConsoleRequest, allow
+from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.errors import cluster_error, plain
+from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
+
+SAMPLE = 20
+
+
+def range_frame(title: str) -> dict[str, Any]:
+    return lens_context(PLAIN) | {
+        "title": title,
+        "rail_current": "keys",
+        "crumbs": [("Keys", "keys"), (title, None)],
+    }
+
+
+def range_of(request: ConsoleRequest) -> tuple[KeyRange, dict[str, str], bytes]:
+    """The range a form means: a prefix, or `start` and `end` as they are; with the fields that
+    say so again and the prefix. Raises BadAddress."""
+    fields = request.POST if request.method == "POST" else request.GET
+    if "start" in fields:
+        start, end = bytes_of(fields["start"]), bytes_of(fields.get("end", ""))
+        if not start or not end:
+            raise BadAddress("a range has a first key and an end")
+        return KeyRange(start, end), {"start": show(start), "end": show(end)}, b""
+    if "prefix" not in fields:
+        raise BadAddress("this address names no range")
+    prefix = bytes_of(fields["prefix"])
+    return prefix_range(prefix), {"prefix": show(prefix)}, prefix
+
+
+@allow(Role.EDITOR, "GET", "POST", writes=True)
+def delete_range(request: ConsoleRequest) -> HttpResponse:
+    frame = range_frame("Delete range")
+    try:
+        keys, fields, prefix = range_of(request)
+        base = number_of(request.POST.get("base", ""))
+    except BadAddress as error:
+        return plain(request, "This address names no range", str(error), 400)
+    frame |= {"range": keys, "fields": fields, "prefix": prefix}
+    try:
+        if request.method == "POST" and base and request.POST.get("step") == "start":
+            if is_confirmed(request):
+                is_guarded = "anyway" not in request.POST
+                return _delete(request, keys, base, fields, frame, is_guarded=is_guarded)
+            return _delete_plan(request, keys, frame, confirm_error=WRONG_NAME)
+        return _delete_plan(request, keys, frame)
+    except ClusterError as error:
+        return cluster_error(request, error, f"Deleting the range {said(keys)}", **frame)
+
+
+def said(keys: KeyRange) -> str:
+    return range_words(keys.start, keys.end if keys.has_end else None)
+
+
+def _delete_plan(
+    request: ConsoleRequest, keys: KeyRange, frame: dict[str, Any], **more: Any
+) -> HttpResponse:
+    # With values, because without them servers from 3.7 on don't return the lease (spec/kv.md R11).
+    part = request.gateway.part(keys, SAMPLE, has_values=True)
+    context = {
+        **frame,
+        "count": part.count,
+        "base": part.newest,
+        "sample": part.keys,
+        "cancel_url": list_url(request.cluster, frame["prefix"]),
+        "command": etcdctl_for(request.cluster).txn(_delete_txn(keys, part.newest)),
+        **more,
+    }
+    status = 422 if "confirm_error" in more else 409 if "was_conflict" in more else 200
+    return render(request, "keys/delete_range.html", context, status=status)
+
+
+def _delete_txn(keys: KeyRange, base: int) -> Txn:
+    return Txn((none_newer(keys, base),), (Delete(keys.start, keys.end),))
+
+
+def _delete(
+    request: ConsoleRequest,
+    keys: KeyRange,
+    base: int,
+    fields: dict[str, str],
+    frame: dict[str, Any],
+    *,
+    is_guarded: bool,
+) -> HttpResponse:
+    txn = _delete_txn(keys, base) if is_guarded else Txn((), (Delete(keys.start, keys.end),))
+    command = etcdctl_for(request.cluster).txn(txn)
+    with recorded(
+        request, "delete range", said(keys), command=command, revision_before=base
+    ) as row:
+        result = request.gateway.txn(txn)
+        row.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
+        row.revision_after = result.revision
+        if result.succeeded:
+            row.detail = f"{result.answers[0].count} keys deleted"
+    if not result.succeeded:
+        return _delete_plan(request, keys, frame, was_conflict=base)
+    context = {
+        **frame,
+        "deleted": result.answers[0].count,
+        "revision": result.revision,
+        "undo_url": query_url(_rewind_path(request), **fields, to=result.revision - 1),
+        "back_url": list_url(request.cluster, b""),
+        "command": command,
+    }
+    return render(request, "keys/delete_range_done.html", context)
+
+
+def _rewind_path(request: ConsoleRequest) -> str:
+    return reverse("rewind", args=[request.cluster.slug])

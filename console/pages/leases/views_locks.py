@@ -1,0 +1,39 @@
+"""Who holds which lock, and who waits for it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.http import HttpResponse
+from django.shortcuts import render
+
+from console.audit_log import etcdctl_for
+from console.cluster_api import ClusterError
+from console.cluster_api.locks import TooManyLeases, locks_of
+from console.domain.roles import Role
+from console.monitoring.authors import changes_of
+from console.web.access import ConsoleRequest, allow
+from console.web.errors import cluster_error, plain
+from console.web.key_urls import BadAddress, bytes_of
+
+
+@allow(Role.VIEWER)
+def locks(request: ConsoleRequest) -> HttpResponse:
+    frame: dict[str, Any] = {
+        "title": "Locks and elections",
+        "rail_current": "leases",
+        "crumbs": [("Leases", "leases"), ("Locks and elections", None)],
+        "command": etcdctl_for(request.cluster).line("lease", "list"),
+        "prefix": request.GET.get("prefix", ""),
+    }
+    try:
+        found = locks_of(request.cluster, bytes_of(frame["prefix"]))
+    except BadAddress as error:
+        return plain(request, "This address names no prefix", str(error), 400)
+    except TooManyLeases:
+        return render(request, "leases/locks.html", frame | {"needs_prefix": True})
+    except ClusterError as error:
+        return cluster_error(request, error, "Reading the locks", **frame)
+    revisions = [one.created_revision for lock in found for one in (lock.holder, *lock.waiting)]
+    context = {"locks": found, "changes": changes_of(request.cluster, revisions)}
+    return render(request, "leases/locks.html", frame | context)

@@ -1,0 +1,1 @@
+"""Compaction, defragmentation, alarms and database sizes."""

@@ -1,0 +1,159 @@
+"""Data about a job for its page, for polling and for the WebSocket."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from django.template.loader import render_to_string
+from django.urls import reverse
+
+from console.domain.maintenance.plan import Sizes
+from console.jobs.maintenance.free_space import TITLES
+from console.jobs.worker import is_silent
+from console.models import Job
+from console.web.key_urls import query_url
+
+LEVELS = {
+    "done": "ok",
+    "running": "info",
+    "gate": "warn",
+    "skipped": "",
+    "failed": "danger",
+    "refused": "danger",
+    "stopped": "danger",
+    "unknown": "warn",
+    "aborted": "warn",
+    "interrupted": "warn",
+}
+
+
+RESULTS: dict[str, tuple[str, str]] = {
+    Job.Kind.SIZES: ("Storage by prefix", "sizes"),
+    Job.Kind.SNAPSHOT: ("All snapshots", "snapshots"),
+    Job.Kind.OPEN: ("Look into it", "browse_snapshot"),
+    # These have pages of their own (transfer/views_job.py).
+    Job.Kind.COMPARE: ("", ""),
+    Job.Kind.IMPORT: ("", ""),
+    Job.Kind.REWIND: ("", ""),
+}
+"""Jobs that consist of stages, and the page that shows their result."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A step as shown."""
+
+    member: str
+    id: str
+    state: str
+    level: str
+    detail: str
+    before: Sizes | None
+    after: Sizes | None
+    done: int = 0
+    total: int = 0
+    seconds: float | None = None
+
+    @property
+    def share(self) -> float:
+        """The completed part of the job, from 0 to 1."""
+        if self.state == "running":
+            return min(1.0, self.done / self.total) if self.total else 0.0
+        return 0.0 if self.state in {"waiting", "gate"} else 1.0
+
+    @property
+    def before_bytes(self) -> int | None:
+        return self.before.size_bytes if self.before else None
+
+    @property
+    def after_bytes(self) -> int | None:
+        return self.after.size_bytes if self.after else None
+
+    @property
+    def freed_bytes(self) -> int:
+        if self.before is None or self.after is None:
+            return 0
+        return max(0, self.before.size_bytes - self.after.size_bytes)
+
+
+def steps_of(job: Job) -> list[Step]:
+    return [
+        Step(
+            member=step["member"],
+            id=step["id"],
+            state=step["state"],
+            level=LEVELS.get(step["state"], ""),
+            detail=step["detail"],
+            before=Sizes(*step["before"]) if step["before"] else None,
+            after=Sizes(*step["after"]) if step["after"] else None,
+            done=step.get("done", 0),
+            total=step.get("total", 0),
+            seconds=step.get("seconds"),
+        )
+        for step in job.steps
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class Phase:
+    """A part of "Free up space": one stage, or the defragmentation of all members."""
+
+    title: str
+    state: str
+    detail: str = ""
+    seconds: float | None = None
+    members: tuple[Step, ...] = ()
+
+
+def phases_of(job: Job, steps: list[Step]) -> list[Phase]:
+    if job.kind != Job.Kind.SPACE:
+        return []
+    members = tuple(step for step in steps if step.id not in TITLES)
+    states = {step.state for step in members}
+    state = "done" if states <= {"done", "skipped"} else "running"
+    if states & {"failed", "refused", "unknown", "aborted"}:
+        state = "failed"
+    elif states <= {"waiting", "not run"}:
+        state = "waiting"
+    title = f"Defragment {len(members)} member{'s' * (len(members) != 1)}"
+    found = [
+        Phase(step.member, step.state, step.detail, step.seconds)
+        for step in steps
+        if step.id in TITLES
+    ]
+    return [*found[:1], Phase(title, state, members=members), *found[1:]]
+
+
+def job_context(job: Job) -> dict[str, Any]:
+    steps = steps_of(job)
+    words, name = RESULTS.get(job.kind, ("", ""))
+    state = str(job.State.INTERRUPTED) if is_silent(job) else job.state
+    settled = sum(1 for step in steps if step.state not in {"waiting", "gate", "running"})
+    return {
+        "job": job,
+        "state": state,
+        "level": LEVELS.get(state, ""),
+        "steps": steps,
+        "settled": settled,
+        "percent": int(100 * sum(step.share for step in steps) / len(steps)) if steps else 0,
+        "freed_bytes": sum(step.freed_bytes for step in steps),
+        "is_running": state == Job.State.RUNNING,
+        "unit": "stage" if job.kind in RESULTS else "member",
+        "counts_bytes": job.kind == Job.Kind.SNAPSHOT,
+        "phases": phases_of(job, steps),
+        "region": f"maintenance/{'_space_job' if job.kind == Job.Kind.SPACE else '_job'}.html",
+        "result_words": words,
+        "result_url": _result_url(job, name),
+    }
+
+
+def _result_url(job: Job, name: str) -> str:
+    url = reverse(name, args=[job.cluster.slug]) if name else ""
+    return query_url(url, file=job.steps[0]["member"]) if job.kind == Job.Kind.OPEN else url
+
+
+def fragment(job: Job) -> str:
+    """The live region to be swapped in by its id."""
+    context = job_context(job) | {"oob": True, "cluster": job.cluster}
+    return render_to_string(context["region"], context)

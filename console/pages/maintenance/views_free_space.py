@@ -1,0 +1,98 @@
+"""Frees the space of a full database: a plan, then a job that does all steps."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from django.http import HttpResponse
+from django.shortcuts import redirect, render
+
+from console.audit_log import etcdctl_for
+from console.cluster_api import ClusterError
+from console.domain.cluster.health import Member
+from console.domain.maintenance.plan import gate, in_order
+from console.domain.paging import prefix_range
+from console.domain.roles import Role
+from console.jobs import runner, worker
+from console.jobs.maintenance.free_space import space_steps
+from console.models import Job
+from console.monitoring.past_samples import revisions_before
+from console.monitoring.sampler import sampler
+from console.pages.maintenance.views import frame
+from console.web.access import ConsoleRequest, allow
+from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.errors import cluster_error, plain
+
+EVERYTHING = prefix_range(b"")
+TITLE = "Free up space"
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """How much history stays. `revision` is the one to compact at."""
+
+    name: str
+    words: str
+    revision: int
+
+
+@allow(Role.OPERATOR, "GET", "POST", writes=True)
+def free_space(request: ConsoleRequest) -> HttpResponse:
+    """`keep`: the name of a Choice."""
+    try:
+        sampler.check_leader(request.cluster)
+        newest = request.gateway.newest_revision(EVERYTHING)
+        compacted = request.gateway.compacted(EVERYTHING, newest)
+    except ClusterError as error:
+        return cluster_error(request, error, "Reading the retained revisions", **frame(TITLE))
+    choices = _choices(request, newest, compacted)
+    chosen = next((c for c in choices if c.name == request.POST.get("keep")), choices[0])
+    health = sampler.snapshot(request.cluster).health
+    error_text = ""
+    if request.method == "POST":
+        if request.POST.get("step") == "start" and is_confirmed(request):
+            members = [row.member for row in in_order(health.rows)]
+            return _start(request, members, chosen.revision)
+        error_text = WRONG_NAME
+    context = frame(TITLE) | {
+        "health": health,
+        "rows": in_order(health.rows),
+        "choices": choices,
+        "chosen": chosen,
+        "gate": gate(health),
+        "alarms": [alarm for alarm in health.alarms if alarm.kind == "NOSPACE"],
+        "confirm_error": error_text,
+        "command": _commands(request, chosen.revision),
+    }
+    status = 422 if error_text else 200
+    return render(request, "maintenance/free_space.html", context, status=status)
+
+
+def _choices(request: ConsoleRequest, newest: int, compacted: int) -> list[Choice]:
+    """The last hour first, if the console knows its revision and older history exists."""
+    found = [
+        Choice("hour", "Keep the last hour", revision)
+        for words, revision in revisions_before(request.cluster)
+        if words == "keep 1 h" and compacted < revision < newest
+    ]
+    revision = newest if newest > max(compacted, 1) else 0
+    return [*found, Choice("none", "Keep only the current values", revision)]
+
+
+def _commands(request: ConsoleRequest, revision: int) -> str:
+    etcdctl = etcdctl_for(request.cluster)
+    lines = [etcdctl.line("defrag", "--cluster"), etcdctl.line("alarm", "disarm")]
+    if revision:
+        lines.insert(0, etcdctl.line("compaction", "--physical", str(revision)))
+    return "\n".join(lines)
+
+
+def _start(request: ConsoleRequest, members: list[Member], revision: int) -> HttpResponse:
+    try:
+        steps = space_steps(members)
+        job = worker.create(request, Job.Kind.SPACE, steps, result={"revision": revision})
+    except worker.Busy:
+        text = "Only one job at a time can change the members. Wait until it has finished."
+        return plain(request, "Another job is running on this cluster", text, 409)
+    runner.launch(job)
+    return redirect("job", request.cluster.slug, job.pk)

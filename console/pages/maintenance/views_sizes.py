@@ -1,0 +1,163 @@
+"""Explains the size of a database with the newest size scan, and suggests what to do."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.http import HttpResponse
+from django.shortcuts import redirect, render
+from django.urls import reverse
+
+from console.audit_log import etcdctl_for, note
+from console.domain.maintenance.plan import Sizes
+from console.domain.maintenance.prefixes import DEPTH_MAX, largest
+from console.domain.maintenance.sizes import (
+    FileSizes,
+    Forecast,
+    Weight,
+    bar,
+    findings,
+    forecast,
+    total,
+)
+from console.domain.roles import Role
+from console.jobs import runner, worker
+from console.jobs.maintenance.size_scan import stages, weights_of
+from console.models import Job
+from console.monitoring.past_samples import sizes_in_use
+from console.pages.maintenance.views import frame
+from console.web.access import ConsoleRequest, allow
+from console.web.errors import plain
+from console.web.key_urls import list_url, query_url
+
+DEPTH = 2
+GROUPS_SHOWN = 40
+SORTS = {
+    "all": ("Everything", lambda weight: weight.all_bytes),
+    "live": ("Live", lambda weight: weight.live_bytes),
+    "history": ("History", lambda weight: weight.old_bytes),
+    "writes": ("Writes", lambda weight: weight.writes),
+    "keys": ("Keys", lambda weight: weight.live_keys),
+}
+
+
+@allow(Role.OPERATOR, "GET", "POST")
+def sizes(request: ConsoleRequest) -> HttpResponse:
+    """`depth` of the prefixes, `sort`. POST begins a scan; it only reads, so a read-only
+    connection allows it."""
+    if request.method == "POST":
+        return _start(request)
+    scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES)
+    running = scans.filter(state=Job.State.RUNNING).first()
+    shown = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
+    context = frame("Why is my database big") | {
+        "running": running if running and not worker.is_silent(running) else None,
+        "scan": shown,
+        "command": etcdctl_for(request.cluster).line("endpoint", "status", "--cluster"),
+    }
+    if shown:
+        context |= _report(request, shown)
+    return render(request, "maintenance/sizes.html", context)
+
+
+def _start(request: ConsoleRequest) -> HttpResponse:
+    try:
+        job = worker.create(request, Job.Kind.SIZES, stages())
+    except worker.Busy:
+        text = "One scan a cluster at a time. Look at it on the maintenance page."
+        return plain(request, "A scan runs already", text, 409)
+    note(request, "scan sizes", f"job {job.pk}", cluster=request.cluster)
+    runner.launch(job)
+    return redirect("job", request.cluster.slug, job.pk)
+
+
+def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
+    depth = _depth(request, scan.result.get("depth", DEPTH_MAX))
+    sort = request.GET.get("sort", "all")
+    sort = sort if sort in SORTS else "all"
+    groups = weights_of(scan, depth)
+    ranked = largest(groups, SORTS[sort][1], len(groups))
+    whole = total(groups.values())
+    most = max((weight.all_bytes for weight in groups.values()), default=0)
+    files = [
+        FileSizes(one["label"], Sizes(one["size"], one["in_use"]), one["quota"])
+        for one in scan.result.get("members", ())
+    ]
+    largest_file = max((file.sizes.size_bytes for file in files), default=0)
+    read_to, newest = scan.result.get("read_to", 0), scan.result.get("newest", 0)
+    compacted = scan.result.get("compacted", 0)
+    heaviest = largest(groups, lambda weight: weight.all_bytes, len(groups))
+    return {
+        "groups": [
+            (prefix, weight, bar(_parts(weight), most)) for prefix, weight in ranked[:GROUPS_SHOWN]
+        ],
+        "left_out": max(0, len(ranked) - GROUPS_SHOWN),
+        "whole": whole,
+        "files": [(file, bar(_file_parts(file, whole), largest_file)) for file in files],
+        "findings": [
+            (one, _action(request, one.action, one.prefix))
+            for one in findings(files, heaviest, max(0, newest - compacted))
+        ],
+        "depth": depth,
+        "depths": [(d, _here(request, d, sort)) for d in range(scan.result.get("depth", 1) + 1)],
+        "sort": sort,
+        "sorts": [(name, words, _here(request, depth, name)) for name, (words, _) in SORTS.items()],
+        "is_part": scan.state != Job.State.DONE or read_to < newest,
+        "window": max(0, read_to - compacted),
+        "leases": scan.result.get("leases"),
+        "forecast": _forecast(request, files),
+    }
+
+
+def _forecast(request: ConsoleRequest, files: list[FileSizes]) -> Forecast | None:
+    """From the console's own samples, or if they are too recent, from the sizes of earlier scans.
+    The smallest quota of all members is reached first."""
+    scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES).order_by("id")
+    met = [
+        (job.started_at, max(one["in_use"] for one in job.result["members"]))
+        for job in scans
+        if job.result.get("members")
+    ]
+    quotas = [file.quota_bytes for file in files if file.quota_bytes > 0]
+    quota = min(quotas, default=0)
+    return forecast(sizes_in_use(request.cluster), quota) or forecast(met, quota)
+
+
+def _depth(request: ConsoleRequest, deepest: int) -> int:
+    text = request.GET.get("depth", "")
+    wanted = int(text) if text.isascii() and text.isdigit() and len(text) < 3 else DEPTH
+    return min(wanted, deepest)
+
+
+def _here(request: ConsoleRequest, depth: int, sort: str) -> str:
+    path = reverse("sizes", args=[request.cluster.slug])
+    return query_url(path, depth=depth, sort=sort)
+
+
+def _parts(weight: Weight) -> list[tuple[str, int]]:
+    return [("live", weight.live_bytes), ("history", weight.old_bytes)]
+
+
+def _file_parts(file: FileSizes, whole: Weight) -> list[tuple[str, int]]:
+    """Live, history, the rest in use, free: a file's pages as far as the scan explains them."""
+    used = file.sizes.in_use_bytes
+    live = min(whole.live_bytes, used)
+    history = min(whole.old_bytes, used - live)
+    return [
+        ("live", live),
+        ("history", history),
+        ("other", used - live - history),
+        ("free", file.sizes.free_bytes),
+    ]
+
+
+def _action(request: ConsoleRequest, action: str, prefix: bytes) -> tuple[str, str]:
+    """Words and an address, or nothing to be done here."""
+    slug = request.cluster.slug
+    if action == "compact":
+        return "Plan a compaction", reverse("compact", args=[slug])
+    if action == "defragment_all":
+        return "Plan a defragmentation", reverse("defragment_all", args=[slug])
+    if action == "keys":
+        return "Look at the keys", list_url(request.cluster, prefix)
+    return "", ""

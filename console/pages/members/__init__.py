@@ -1,0 +1,1 @@
+"""Members, membership changes, clients and recovery."""

@@ -1,0 +1,121 @@
+"""Who is connected to the cluster: a list by traffic, one client with its watches, and a way to
+end a connection or a watch. Level 2."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.contrib import messages
+from django.http import HttpResponse
+from django.shortcuts import redirect, render
+from django.urls import reverse
+
+from console.audit_log import Outcome, etcdctl_for, recorded
+from console.cluster_api import ClusterError
+from console.cluster_api.connected_clients import (
+    BusyKey,
+    busy_keys,
+    cancel_watch,
+    connected_clients,
+    disconnect,
+)
+from console.domain.byte_text import range_words
+from console.domain.paging import after
+from console.domain.roles import Role
+from console.web.access import ConsoleRequest, allow
+from console.web.errors import cluster_error, plain
+from console.web.key_urls import query_url
+
+COUNT_SECONDS = 3
+
+
+def _frame(title: str, command: str) -> dict[str, Any]:
+    return {
+        "title": title,
+        "rail_current": "members",
+        "crumbs": [("Members", "members"), (title, None)],
+        "command": command,
+    }
+
+
+def _kvctl(request: ConsoleRequest, *words: str) -> str:
+    """The clients are listed by Keydeck's own service, so etcdctl has no such command."""
+    return etcdctl_for(request.cluster).line(*words).replace("etcdctl", "kvctl", 1)
+
+
+@allow(Role.OPERATOR)
+def connected(request: ConsoleRequest) -> HttpResponse:
+    address = request.GET.get("address", "")
+    words = ["clients", "list", *([address] if address else [])]
+    frame = _frame(address or "Clients", _kvctl(request, *words)) | {"address": address}
+    try:
+        found = connected_clients(request.cluster, address)
+    except ClusterError as error:
+        if error.code != "NOT_FOUND":
+            return cluster_error(request, error, "Listing the clients", **frame)
+        found = []
+    watches = [
+        (f"{watch.stream_id}/{watch.watch_id}", _range_words(watch.key, watch.range_end))
+        for watch in (found[0].watches if address and found else ())
+    ]
+    context = {"connected": found, "watches": watches}
+    return render(request, "members/clients.html", frame | context)
+
+
+def _range_words(key: bytes, end: bytes) -> str:
+    """An empty end stands for the key alone, a zero byte for everything from it on."""
+    return range_words(key, None if end == b"\0" else end or after(key))
+
+
+@allow(Role.OPERATOR)
+def busiest_keys(request: ConsoleRequest) -> HttpResponse:
+    """The page appears at once and then asks for itself with `count`, which takes a while."""
+    command = _kvctl(request, "top", f"--interval={COUNT_SECONDS}")
+    frame = _frame("Busiest keys", command) | {"seconds": COUNT_SECONDS}
+    if "count" not in request.GET:
+        return render(request, "members/busiest_keys.html", frame)
+    try:
+        found = busy_keys(request.cluster, COUNT_SECONDS)
+    except ClusterError as error:
+        return cluster_error(request, error, "Counting requests by key", **frame)
+    rows = None if found is None else [_key_row(one) for one in found]
+    return render(request, "members/busiest_keys.html", frame | {"is_counted": True, "rows": rows})
+
+
+def _key_row(one: BusyKey) -> dict[str, Any]:
+    """A range has no page of its own, so only a key becomes a link."""
+    return {
+        "key": None if one.range_end else one.key,
+        "words": _range_words(one.key, one.range_end),
+        "reads": one.reads / COUNT_SECONDS,
+        "writes": one.writes / COUNT_SECONDS,
+    }
+
+
+@allow(Role.OPERATOR, "GET", "POST", writes=True)
+def end_client(request: ConsoleRequest) -> HttpResponse:
+    """End the connection of `address`, or with `watch` only that watch, such as 3/0."""
+    address, watch = request.GET.get("address", ""), request.GET.get("watch", "")
+    stream_id, _, watch_id = watch.partition("/")
+    if not address or (watch and not (stream_id.isdecimal() and watch_id.isdecimal())):
+        return plain(request, "This address names no client", "Choose one from the list.", 400)
+    words = ("cancel-watch", address, watch) if watch else ("disconnect", address)
+    command = _kvctl(request, "clients", *words)
+    frame = _frame("Cancel watch" if watch else "Disconnect client", command)
+    page = reverse("connected", args=[request.cluster.slug])
+    if request.method != "POST":
+        context = {"address": address, "watch": watch, "cancel_url": query_url(page)}
+        return render(request, "members/end_client.html", frame | context)
+    action = "cancel watch" if watch else "disconnect client"
+    try:
+        with recorded(request, action, " ".join(words[1:]), command=command) as row:
+            if watch:
+                cancel_watch(request.cluster, address, int(stream_id), int(watch_id))
+            else:
+                disconnect(request.cluster, address)
+            row.outcome = Outcome.DONE
+    except ClusterError as error:
+        return cluster_error(request, error, frame["title"], **frame)
+    done = "Cancelled the watch." if watch else f"Disconnected {address}."
+    messages.success(request, done)
+    return redirect(query_url(page, address=address) if watch else page)

@@ -1,0 +1,84 @@
+"""What to do when a quorum is lost: which members to bring back, and how to go on without them."""
+
+from __future__ import annotations
+
+from django.http import HttpResponse
+from django.shortcuts import render
+
+from console.domain.cluster.health import Health, Row
+from console.domain.cluster.verdict import listed
+from console.domain.roles import Role
+from console.models import Snapshot
+from console.pages.members import forms
+from console.pages.overview.context import health_now
+from console.web.access import ConsoleRequest, allow
+
+PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
+
+
+@allow(Role.VIEWER)
+def recovery(request: ConsoleRequest) -> HttpResponse:
+    health, rows = health_now(request.cluster)
+    silent = [row for row in rows if not row.row.member.status and not row.row.member.is_learner]
+    missing = max(0, health.quorum - (health.voters - len(silent)))
+    survivor = newest_survivor(health)
+    backup = (
+        Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
+        .order_by("-taken_at")
+        .first()
+    )
+    context = forms.frame("Recovery") | {
+        "health": health,
+        "restores": "restore" in request.GET,
+        "silent": silent,
+        "missing": missing,
+        "silent_names": listed([row.row.member.label for row in silent]),
+        "survivor": survivor,
+        "survivor_commands": _continue_from(survivor) if survivor else [],
+        "backup": backup,
+        "backup_commands": _restore(health),
+        "changes_lost": _changes_lost(survivor, backup),
+    }
+    return render(request, "members/recovery.html", context)
+
+
+def newest_survivor(health: Health) -> Row | None:
+    """The voter that answers and has the most of the log."""
+    known = [
+        (row.member.status.raft_index, -place, row)
+        for place, row in enumerate(health.rows)
+        if row.member.status and not row.member.is_learner
+    ]
+    return max(known)[2] if known else None
+
+
+def _continue_from(row: Row) -> list[tuple[str, str]]:
+    member = row.member
+    flags = [f"--name={member.name}", "--data-dir=ITS-DATA-DIRECTORY", "--force-new-cluster"]
+    return [(label, " \\\n  ".join([server, *flags])) for label, server, _ in PROGRAMS]
+
+
+def _restore(health: Health) -> list[tuple[str, str]]:
+    """For the first member of the new cluster; the others are added to it."""
+    first = health.rows[0].member if health.rows else None
+    name = first.name if first and first.name else "m1"
+    peer = first.peer_urls[0] if first and first.peer_urls else "http://HOST:2380"
+    flags = [
+        "snapshot restore BACKUP-FILE",
+        f"--name={name}",
+        f"--data-dir={name}.new",
+        f"--initial-cluster={name}={peer}",
+        f"--initial-advertise-peer-urls={peer}",
+        "--bump-revision=1000000000 --mark-compacted",
+    ]
+    return [
+        (label, " \\\n  ".join([f"{tool} {flags[0]}", *flags[1:]])) for label, _, tool in PROGRAMS
+    ]
+
+
+def _changes_lost(survivor: Row | None, backup: Snapshot | None) -> int | None:
+    """Revisions that the survivor has and the backup does not."""
+    status = survivor.member.status if survivor else None
+    if status is None or backup is None or backup.revision is None:
+        return None
+    return max(0, status.revision - backup.revision)

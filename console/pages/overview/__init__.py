@@ -1,0 +1,1 @@
+"""A cluster's health at a glance."""

@@ -1,0 +1,45 @@
+"""Overview: the health sentence, the figures, the member table."""
+
+from __future__ import annotations
+
+from django.http import HttpResponse
+from django.shortcuts import render
+
+from console.audit_log import etcdctl_for
+from console.domain.roles import Role
+from console.monitoring.sampler import sampler
+from console.pages.overview.context import live_context
+from console.web.access import ConsoleRequest, allow
+
+CARDS = ("Revision", "Leader", "Largest database", "Survives", "Alarms")
+PATIENCE_SECONDS = 0.8
+"""How long a page waits for the members. After that it is shown without them, and they are loaded
+later."""
+
+
+@allow(Role.VIEWER)
+def overview(request: ConsoleRequest) -> HttpResponse:
+    cluster = request.cluster
+    snapshot = sampler.within(cluster, PATIENCE_SECONDS)
+    context = {"is_pending": True, "skeleton_cards": CARDS}
+    if snapshot:
+        context = live_context(cluster, snapshot)
+    command = etcdctl_for(cluster).line("endpoint", "status", "--cluster", "-w", "table")
+    return render(
+        request,
+        "overview/page.html",
+        context
+        | {
+            "title": "Overview",
+            "rail_current": "overview",
+            "crumbs": [("Cluster", None), ("Overview", None)],
+            "command": command,
+        },
+    )
+
+
+@allow(Role.VIEWER)
+def live(request: ConsoleRequest) -> HttpResponse:
+    """The live region alone: what the page polls when it has no websocket."""
+    context = live_context(request.cluster, sampler.snapshot(request.cluster))
+    return render(request, "overview/_live.html", context)

@@ -1,0 +1,17 @@
+"""The WebSocket of the page of an import or a rewind. Sends the status whenever it has changed."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from console.domain.roles import Role
+from console.models import Job
+from console.pages.maintenance.consumer import JobConsumer
+from console.pages.transfer.views_job import fragment
+
+
+class KeyJobConsumer(JobConsumer):
+    needs: ClassVar[Role] = Role.EDITOR
+
+    def html_of(self, job: Job) -> str:
+        return fragment(job) if job.lane == Job.Lane.KEYS else ""

@@ -1,0 +1,58 @@
+"""Formats users, roles and ranges."""
+
+from __future__ import annotations
+
+from django import template
+from django.urls import reverse
+
+from console.domain.byte_text import range_words, show
+from console.domain.users.directory import Permission
+from console.domain.users.lint import odd_range
+from console.domain.users.spans import Span, shape_fields
+from console.models import Cluster
+from console.web.key_urls import query_url
+
+register = template.Library()
+
+
+@register.filter
+def name(text: str) -> str:
+    """A user's or role's name, visible as a whole; the template escapes it like any text."""
+    return show(text.encode())
+
+
+@register.filter
+def interval(span: Span) -> str:
+    """A range as text, for example `under /config/`. A single key is shown as it is."""
+    return range_words(span.start, span.end)
+
+
+@register.filter
+def oddity(permission: Permission) -> str:
+    """A warning about unusual bounds, if there is one."""
+    found = odd_range(permission)
+    return found[2] if found else ""
+
+
+@register.simple_tag
+def access_url(cluster: Cluster, view: str, **names: str | bytes) -> str:
+    shown = {k: show(v.encode() if isinstance(v, str) else v) for k, v in names.items()}
+    return query_url(reverse(view, args=[cluster.slug]), **shown)
+
+
+@register.simple_tag
+def span_url(cluster: Cluster, view: str, span: Span, **names: str) -> str:
+    """A page's address with its range fields filled in."""
+    return access_url(cluster, view, **names, **shape_fields(span))
+
+
+@register.simple_tag
+def revoke_url(cluster: Cluster, role: str, permission: Permission) -> str:
+    """The page that revokes a permission of a role."""
+    return access_url(
+        cluster,
+        "revoke_permission",
+        name=role,
+        key=permission.key,
+        range_end=permission.range_end,
+    )

@@ -1,8 +1,0 @@
-"""URLs of the command palette."""
-
-from django.urls import path
-
-from console.palette import views
-
-pages = [path("go", views.palette, name="palette")]
-cluster_pages = [path("/go", views.keys, name="palette_keys")]

@@ -1,0 +1,33 @@
+"""Reads the certificates for the connection of `serve` from files that another program renews, for
+example a Secret that is mounted into the console's pod."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from django.conf import settings
+
+from console.encryption import decrypt, encrypt
+from console.models import LOCAL, Cluster
+from console.monitoring.ticker import Ticker
+
+LOOK_SECONDS = 60.0
+CA, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
+
+
+def read_certificates() -> None:
+    """Store the files' content at the connection if it has changed. Raises OSError."""
+    directory = settings.CLUSTER_CERTIFICATES
+    if not directory:
+        return
+    ca, certificate, key = (Path(directory, name).read_text() for name in (CA, CERTIFICATE, KEY))
+    cluster = Cluster.objects.get(slug=LOCAL)
+    known = (cluster.tls_ca, cluster.tls_certificate, decrypt(cluster.tls_key_encrypted))
+    if known != (ca, certificate, key):
+        cluster.tls_ca, cluster.tls_certificate = ca, certificate
+        cluster.tls_key_encrypted = encrypt(key)
+        cluster.save()
+
+
+def certificate_files() -> Ticker:
+    return Ticker("certificates", lambda: LOOK_SECONDS, read_certificates)

@@ -1,0 +1,175 @@
+"""Error pages: each says what happened, what was tried and what to do next."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import render
+
+from console.cluster_api import (
+    ClusterError,
+    Compacted,
+    Denied,
+    FateUnknown,
+    NoLeader,
+    TooLarge,
+    Unreachable,
+)
+from console.encryption import SecretLost
+
+STATES: dict[type[ClusterError], tuple[str, int, str]] = {
+    Unreachable: (
+        "The cluster does not respond",
+        503,
+        "No endpoint of this connection answered in time. Nothing was changed.",
+    ),
+    NoLeader: (
+        "The cluster has no leader",
+        503,
+        "Some members respond, but not enough of them to elect a leader. Nothing was changed.",
+    ),
+    Compacted: (
+        "This revision has been compacted",
+        410,
+        "The cluster no longer keeps the state asked for. The newest state is still there.",
+    ),
+    Denied: (
+        "The cluster refuses this connection",
+        403,
+        "The etcd user of this connection may not do this, or could not sign in.",
+    ),
+    TooLarge: (
+        "The answer is too large for a page",
+        502,
+        "The cluster answered with more than the console takes in one message.",
+    ),
+    FateUnknown: (
+        "It is not known whether this was written",
+        504,
+        "The write was sent and no answer came. Look at what is there before sending it again.",
+    ),
+    ClusterError: (
+        "The cluster refused",
+        502,
+        "The call reached the cluster, which answered with an error. Nothing was changed.",
+    ),
+}
+
+
+def cluster_error(
+    request: HttpRequest, error: ClusterError, tried: str, **context: Any
+) -> HttpResponse:
+    """Data for the error message of a page whose data could not be read. `tried` is the beginning
+    of a sentence."""
+    headline, status, explanation = STATES[type(error)]
+    return render(
+        request,
+        "errors/cluster.html",
+        {
+            "title": headline,
+            "headline": headline,
+            "explanation": explanation,
+            "error": error,
+            "tried": tried,
+            # A write is not offered again by the same click: the retry is a look.
+            "retry": request.get_full_path() if request.method in {"GET", "HEAD"} else None,
+            "is_compacted": isinstance(error, Compacted),
+            "is_denied": isinstance(error, Denied),
+            "is_without_quorum": isinstance(error, NoLeader | Unreachable),
+            "stale_url": _stale_url(request) if isinstance(error, NoLeader) else "",
+            **context,
+        },
+        status=status,
+    )
+
+
+def _stale_url(request: HttpRequest) -> str:
+    """The same page of keys, read from one member's own data; empty for other pages."""
+    match = request.resolver_match
+    if request.method != "GET" or match is None or match.url_name not in {"keys", "key"}:
+        return ""
+    query = request.GET.copy()
+    query["read"] = "serializable"
+    return f"{request.path}?{query.urlencode()}"
+
+
+def form_again(
+    request: HttpRequest, template: str, error: ClusterError, context: dict[str, Any]
+) -> HttpResponse:
+    """Shows the form again, with its input and the reason for the failure."""
+    headline, status, explanation = STATES[type(error)]
+    context = context | {
+        "failure": error,
+        "headline": headline,
+        "explanation": explanation,
+        "is_denied": isinstance(error, Denied),
+    }
+    return render(request, template, context, status=status)
+
+
+class ErrorPagesMiddleware:
+    """Shows an error page for errors of this package that a view has raised."""
+
+    def __init__(self, get_response: Any) -> None:
+        self.get_response = get_response
+
+    def __call__(self, request: HttpRequest) -> HttpResponse:
+        return self.get_response(request)
+
+    def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        if isinstance(error, ClusterError):
+            return cluster_error(request, error, _tried(request))
+        if isinstance(error, SecretLost):
+            return plain(request, "A secret cannot be read", str(error), 500)
+        return None
+
+
+def _tried(request: HttpRequest) -> str:
+    """For views that leave their errors to the middleware."""
+    doing = "Opening" if request.method in {"GET", "HEAD"} else "Sending a form to"
+    return f"{doing} {request.path}"
+
+
+def bad_request(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
+    return plain(request, "This request makes no sense here", _said(exception), 400)
+
+
+def permission_denied(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
+    return plain(request, "You don't have permission to do this", _said(exception), 403)
+
+
+def not_found(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
+    text = _said(exception)
+    # An unresolved URL's exception is a dump of the URLconf.
+    return plain(request, "Page not found", "" if "tried" in text else text, 404)
+
+
+def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
+    text = "The form was opened in another session. Nothing was changed: open it again."
+    return plain(request, "This form has expired", text, 403)
+
+
+def server_error(request: HttpRequest) -> HttpResponse:
+    text = "The console failed on this page. The details are in its log."
+    return plain(request, "Something went wrong", text, 500)
+
+
+def plain(
+    request: HttpRequest, headline: str, text: str, status: int, *, back: str = ""
+) -> HttpResponse:
+    """A simple error page. `back` is the address of a page of the console to continue with."""
+    is_look = request.method in {"GET", "HEAD"}
+    context = {
+        "title": headline,
+        "headline": headline,
+        "text": text,
+        "status": status,
+        "back": back,
+        "retry": request.get_full_path() if status >= 500 and is_look else None,
+    }
+    return render(request, "errors/plain.html", context, status=status)
+
+
+def _said(exception: Exception | None) -> str:
+    return str(exception) if exception else ""

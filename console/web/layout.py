@@ -1,0 +1,148 @@
+"""Data for the frame of every page: menu, cluster switcher, theme."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from django.conf import settings
+from django.http import HttpRequest
+from django.urls import reverse
+
+from console.domain.roles import Role
+from console.models import Account, Cluster
+from console.web.help import help_of
+
+THEMES = ("system", "light", "dark")
+THEME_COOKIE = "keydeck_theme"
+
+
+CLUSTER_PAGES = (
+    (
+        "Data",
+        (
+            ("keys", "Keys", "k"),
+            ("history", "History", "h"),
+            ("watch", "Watch", "w"),
+            ("leases", "Leases", "l"),
+        ),
+    ),
+    (
+        "Access",
+        (
+            ("users", "Users", "s"),
+            ("roles", "Roles", "r"),
+            ("permissions", "Permissions", "p"),
+            ("own_access", "My access", "y"),
+        ),
+    ),
+    (
+        "Cluster",
+        (
+            ("overview", "Overview", "o"),
+            ("members", "Members", "e"),
+            ("maintenance", "Maintenance", "m"),
+        ),
+    ),
+)
+"""Groups of the rail: route, words, the letter behind `g`."""
+
+ABOUT_ALL_CLUSTERS = {"clusters", "new_cluster"}
+"""Pages without a current cluster."""
+
+NEEDS = {
+    "maintenance": Role.OPERATOR,
+    "users": Role.OPERATOR,
+    "roles": Role.OPERATOR,
+    "permissions": Role.OPERATOR,
+}
+"""Entries that only some see; the others are for every viewer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    name: str
+    label: str
+    url: str
+    key: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    label: str
+    entries: tuple[Entry, ...]
+
+
+def context(request: HttpRequest) -> dict[str, Any]:
+    """Template context processor."""
+    theme = request.COOKIES.get(THEME_COOKIE, "system")
+    match = request.resolver_match
+    frame: dict[str, Any] = {
+        "theme": theme if theme in THEMES else "system",
+        "help": help_of(match.url_name or "", match.func.__module__) if match else (),
+        "sso_name": settings.OIDC_NAME if settings.OIDC_ISSUER else "",
+    }
+    account = getattr(request, "user", None)
+    if not isinstance(account, Account):
+        return frame
+    clusters = visible_clusters(account)
+    cluster = getattr(request, "cluster", None)
+    if cluster is None and not (match and match.url_name in ABOUT_ALL_CLUSTERS):
+        cluster = remembered(request, clusters)
+    role = getattr(request, "role", None) or (account.role_on(cluster) if cluster else None)
+    return frame | {
+        "clusters": clusters,
+        "cluster": cluster,
+        "role": role,
+        **editing(cluster, role),
+        "is_admin": account.is_admin,
+        "sidebar": sidebar(account, cluster, role),
+        "cluster_crumbs": [name for _, some in CLUSTER_PAGES for name, _, _ in some],
+    }
+
+
+def editing(cluster: Cluster | None, role: Role | None) -> dict[str, Any]:
+    """Whether keys may be changed, or the reason why not. Pages about a range that the connection's
+    user may not write have their own message (cluster_api/own_access.py)."""
+    why = ""
+    if cluster is None or role is None or role < Role.EDITOR:
+        why = "This needs the role editor"
+    if cluster is not None and cluster.is_read_only:
+        why = "The connection is read-only"
+    return {"may_edit": not why, "why_not_edit": why}
+
+
+def visible_clusters(account: Account) -> list[Cluster]:
+    if account.is_admin:
+        return list(Cluster.objects.all())
+    return list(Cluster.objects.filter(grants__account=account))
+
+
+def remembered(request: HttpRequest, clusters: list[Cluster]) -> Cluster | None:
+    """On pages without a cluster: the one viewed last."""
+    slug = request.session.get("cluster")
+    return next((c for c in clusters if c.slug == slug), clusters[0] if clusters else None)
+
+
+def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> list[Group]:
+    groups = []
+    if cluster:
+        groups += [
+            Group(
+                label,
+                tuple(
+                    Entry(n, t, reverse(n, args=[cluster.slug]), k)
+                    for n, t, k in some
+                    if role is not None and role >= NEEDS.get(n, Role.VIEWER)
+                ),
+            )
+            for label, some in CLUSTER_PAGES
+        ]
+    console = [Entry("clusters", "Clusters", reverse("clusters"), "c")]
+    if account.is_admin:
+        console += [
+            Entry("notifications", "Notifications", reverse("notifications"), "n"),
+            Entry("audit", "Audit log", reverse("audit"), "a"),
+            Entry("accounts", "Accounts", reverse("accounts"), "u"),
+        ]
+    return [*groups, Group("Console", tuple(console))]

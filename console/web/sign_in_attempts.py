@@ -1,0 +1,71 @@
+"""Sign-in tries, counted before the password is checked so that parallel ones count too."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+
+from django.db.models import QuerySet
+from django.utils import timezone
+
+from console.domain.accounts import throttle
+from console.models import LoginFailure
+
+
+class TooMany(Exception):
+    """The next try is allowed in `seconds`."""
+
+    def __init__(self, seconds: float) -> None:
+        super().__init__(f"Too many tries. Wait {seconds:.0f} s.")
+        self.seconds = seconds
+
+
+@dataclass(frozen=True, slots=True)
+class Try:
+    """A try that counts as a failure until it is settled."""
+
+    row: LoginFailure
+
+    def succeeded(self) -> None:
+        """Forget the failures of this account from this source."""
+        LoginFailure.objects.filter(username=self.row.username, address=self.row.address).delete()
+
+    def withdraw(self) -> None:
+        """Don't count the try, because the password was never checked."""
+        self.row.delete()
+
+
+def begin(username: str, source: str, *, is_known: bool = False) -> Try:
+    """Count a try to sign in as `username`. Raises TooMany.
+
+    `source` is a network address, or the identity of a browser or an account. Failures from
+    elsewhere do not count against a source that is known to belong to the account's owner.
+    """
+    _check(LoginFailure.objects.all(), username, source, is_known)
+    now = timezone.now()
+    LoginFailure.objects.filter(at__lt=now - timedelta(seconds=throttle.WINDOW_SECONDS)).delete()
+    row = LoginFailure.objects.create(username=username, address=source, at=now)
+    try:
+        # Again, with those that began at the same time.
+        _check(LoginFailure.objects.filter(pk__lt=row.pk), username, source, is_known)
+    except TooMany:
+        row.delete()
+        raise
+    return Try(row)
+
+
+def _check(rows: QuerySet[LoginFailure], username: str, source: str, is_known: bool) -> None:
+    by_account, by_source = rows.filter(username=username), rows.filter(address=source)
+    limits = [
+        (by_account.filter(address=source), throttle.FREE_TRIES),
+        (by_source, throttle.FREE_TRIES_ADDRESS),
+    ]
+    if not is_known:
+        limits.append((by_account, throttle.FREE_TRIES_ACCOUNT))
+    now = timezone.now().timestamp()
+    wait = max(
+        throttle.wait_seconds([at.timestamp() for at in found.values_list("at", flat=True)], now, n)
+        for found, n in limits
+    )
+    if wait:
+        raise TooMany(wait)

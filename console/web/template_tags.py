@@ -1,0 +1,307 @@
+"""Formats bytes, numbers, sizes and times on all pages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from hashlib import blake2s
+from typing import Any
+
+from django import template
+from django.template import Context
+from django.urls import reverse
+from django.utils.html import format_html, format_html_join
+from django.utils.safestring import SafeString, mark_safe
+
+from console.cluster_api import Event
+from console.domain.byte_text import range_words
+from console.domain.byte_text import show as show_bytes
+from console.domain.cluster.verdict import Verdict
+from console.domain.keys.search import Excerpt
+from console.domain.keys.txn import Guard, Operation, Put
+from console.domain.paging import FROM_NUL, KeyRange
+from console.domain.values.value_summary import Summary, summary_of
+from console.models import Cluster
+from console.monitoring.authors import Change
+from console.monitoring.sampler import sampler
+from console.monitoring.summary import verdict_of
+from console.monitoring.time_lookup import told, when
+from console.web import key_urls
+from console.web.icons import PATHS
+
+register = template.Library()
+
+NAME_END_CHARACTERS = 8
+GROUPS_OPEN = 5
+"""Keys whose changes are unfolded when a history is opened."""
+
+
+@register.filter
+def show(data: bytes) -> str:
+    """Bytes as byte text; the template escapes it like any text."""
+    return show_bytes(data)
+
+
+@register.filter
+def highlight(found: Excerpt) -> SafeString:
+    """The text around a match, with the match marked."""
+
+    def part(data: bytes) -> str:
+        # Between two other characters a blank at an end is shown as a blank.
+        return show_bytes(b"|" + data + b"|")[1:-1]
+
+    return format_html(
+        "{}{}<mark>{}</mark>{}{}",
+        "…" if found.is_cut_before else "",
+        part(found.before),
+        part(found.hit),
+        part(found.behind),
+        "…" if found.is_cut_behind else "",
+    )
+
+
+@register.filter
+def tree_id(path: bytes) -> str:
+    """The id of a folder's rows in the tree."""
+    return f"t{blake2s(path, digest_size=8).hexdigest()}"
+
+
+@register.filter
+def preview(value: bytes) -> str:
+    """What a value is, or its beginning, on one line."""
+    return summary_of(value).text
+
+
+@register.filter
+def summary(value: bytes) -> Summary:
+    return summary_of(value)
+
+
+@register.filter
+def known_of(changes: Mapping[int, Change], revision: int) -> Change | None:
+    """The time and author of a revision (console/monitoring/authors.py)."""
+    return changes.get(revision)
+
+
+@register.filter
+def lines_of(diffs: Mapping[int, Mapping[bytes, Any]], event: Event) -> Any:
+    """The changed lines of an event (console/pages/history/views_range.py)."""
+    return diffs.get(event.revision, {}).get(event.key)
+
+
+@register.filter
+def keeps_open(number: int) -> bool:
+    return number <= GROUPS_OPEN
+
+
+@register.simple_tag
+def key_name(key: bytes, folder: bytes = b"") -> SafeString:
+    """A key relative to the open folder. Where space is short, CSS cuts the folders first, then the
+    middle of the name: keys that differ only at their end stay distinguishable."""
+    shown = key.removeprefix(folder) or key
+    head, slash, last = shown.rpartition(b"/")
+    if slash and not last:  # a name that ends in a slash
+        head, slash, last = b"", b"", shown
+    text = show_bytes(last)
+    cut = max(0, len(text) - NAME_END_CHARACTERS)
+    return format_html(
+        '<span class="name"><span class="dir">{}</span><span class="stem">{}</span>'
+        '<span class="end">{}</span></span>',
+        show_bytes(head + slash),
+        text[:cut],
+        text[cut:],
+    )
+
+
+@register.simple_tag
+def num(value: object) -> SafeString | str:
+    """A number in groups of three that are copied as one number: the gaps are CSS."""
+    if not isinstance(value, int):  # the template had none
+        return "–"
+    digits = str(abs(value))
+    head = len(digits) % 3 or 3
+    groups = [digits[:head], *(digits[i : i + 3] for i in range(head, len(digits), 3))]
+    if len(groups) == 1:
+        return str(value)
+    sign = "−" if value < 0 else ""
+    spans = format_html_join("", "<i>{}</i>", ((group,) for group in groups))
+    return format_html('<span class="num">{}{}</span>', sign, spans)
+
+
+@register.filter
+def bytesize(size: int | None) -> str:
+    """1536 → 1.5 KiB. A no-break space, so that number and unit stay together."""
+    if size is None:
+        return "–"
+    if size < 1024:
+        return f"{size}\N{NO-BREAK SPACE}B"
+    amount = float(size)
+    for unit in ("KiB", "MiB", "GiB", "TiB"):
+        amount /= 1024
+        if amount < 1024 or unit == "TiB":
+            break
+    digits = 0 if amount >= 100 else 1
+    return f"{amount:.{digits}f}\N{NO-BREAK SPACE}{unit}"
+
+
+@register.filter
+def duration(seconds: float | None) -> str:
+    """42 → 42 s, 192 → 3:12, 7500 → 2 h 05 min, 200000 → 2 d 7 h."""
+    if seconds is None:
+        return "–"
+    left = int(seconds)
+    if left < 60:
+        return f"{left}\N{NO-BREAK SPACE}s"
+    if left < 3600:
+        return f"{left // 60}:{left % 60:02d}"
+    if left < 86400:
+        return f"{left // 3600}\N{NO-BREAK SPACE}h {left % 3600 // 60:02d}\N{NO-BREAK SPACE}min"
+    return f"{left // 86400}\N{NO-BREAK SPACE}d {left % 86400 // 3600}\N{NO-BREAK SPACE}h"
+
+
+@register.filter
+def ago(seconds: float | None) -> str:
+    if seconds is None:
+        return "not seen"
+    return "now" if seconds < 3 else f"{duration(seconds)} ago"
+
+
+@register.filter
+def age(seconds: float | None) -> str:
+    """How long ago something was, in one unit: 8 min ago, 5 h ago, 3 days ago."""
+    if seconds is None:
+        return "never"
+    if seconds < 60:
+        return "just now"
+    if seconds < 3600:
+        return f"{int(seconds // 60)}\N{NO-BREAK SPACE}min ago"
+    if seconds < 2 * 86400:
+        return f"{int(seconds // 3600)}\N{NO-BREAK SPACE}h ago"
+    return f"{int(seconds // 86400)} days ago"
+
+
+@register.filter
+def per_second(rate: float) -> str:
+    """1284.2 → 1,284/s; at most one decimal, and none from 10 on."""
+    return f"{rate:,.0f}/s" if rate >= 10 or rate == 0 else f"{rate:.1f}/s"
+
+
+@register.simple_tag
+def cluster_state(cluster: Cluster) -> Verdict:
+    """What the console saw last, without asking the members."""
+    return verdict_of(sampler.latest(cluster))
+
+
+@register.filter
+def utc(second: int) -> str:
+    """A second of the epoch, as a moment."""
+    return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%d %H:%M:%S")
+
+
+@register.simple_tag
+def reached_when(cluster: Cluster, revision: int) -> str:
+    """The two samples between which the store reached a revision, if there are any."""
+    found = when(cluster, revision)
+    if found is None:
+        return ""
+    since, until = found
+    if since is None:
+        return f"reached by {told(until)}"
+    if since.date() == until.date():
+        return f"reached {since:%Y-%m-%d}, {since:%H:%M:%S} to {until:%H:%M:%S} UTC"
+    return f"reached between {told(since)} and {told(until)}"
+
+
+@register.filter
+def milliseconds(seconds: float | None) -> str:
+    if seconds is None:
+        return "–"
+    return f"{seconds * 1000:.1f}\N{NO-BREAK SPACE}ms"
+
+
+LENS_VIEWS = {"key", "key_raw", "key_history"}
+"""Pages about a key that are looked at through a lens."""
+
+
+@register.simple_tag(takes_context=True)
+def key_url(
+    context: Context, cluster: Cluster, key: bytes, view: str = "key", **more: object
+) -> str:
+    """The URL of a page about a key. Empty parameters are left out."""
+    view_options = context.get("view_options")
+    params = view_options.params() if view_options and view in LENS_VIEWS else {}
+    params |= {name.rstrip("_"): value for name, value in more.items()}
+    return key_urls.key_url(cluster, key, view, **{k: v for k, v in params.items() if v})
+
+
+@register.simple_tag(takes_context=True)
+def prefix_url(context: Context, cluster: Cluster, prefix: bytes) -> str:
+    return key_urls.list_url(cluster, prefix, view_options=context.get("view_options"))
+
+
+@register.simple_tag(takes_context=True)
+def export_url(context: Context, kind: str) -> str:
+    """The listed range as a file."""
+    path = reverse("export_keys", args=[context["cluster"].slug])
+    view_options = {n: v for n, v in context["view_options"].params().items() if n != "sep"}
+    return key_urls.query_url(
+        path, prefix=show_bytes(context["prefix"]), format=kind, **view_options
+    )
+
+
+@register.simple_tag
+def icon(name: str) -> SafeString:
+    """A decorative icon; the text next to it has the meaning."""
+    return format_html(
+        '<svg class="icon" viewBox="0 0 16 16" aria-hidden="true" focusable="false">{}</svg>',
+        mark_safe(PATHS[name]),
+    )
+
+
+@register.filter
+def op_name(operation: Operation) -> str:
+    return type(operation).__name__.lower()
+
+
+@register.filter
+def op_range(operation: Operation) -> str:
+    """The key, or the exact range (console.md §3 trap 13)."""
+    end = b"" if isinstance(operation, Put) else operation.end
+    if not end:
+        return show_bytes(operation.key)
+    return f"[{show_bytes(operation.key)}, {'∞' if end == FROM_NUL else show_bytes(end)})"
+
+
+@register.simple_tag
+def under(keys: KeyRange) -> SafeString | str:
+    """A range in a sentence: `under /config/`, with the exact interval as a tooltip."""
+    if keys.is_everything:
+        return "in the whole cluster"
+    start, end = show_bytes(keys.start), show_bytes(keys.end) if keys.has_end else "∞"
+    if keys.is_prefix:
+        return format_html('under <code title="[{}, {})">{}</code>', start, end, start)
+    return format_html("in <code>[{}, {})</code>", start, end)
+
+
+@register.simple_tag(name="range_words")
+def words_of_range(keys: KeyRange) -> str:
+    return range_words(keys.start, keys.end if keys.has_end else None)
+
+
+@register.simple_tag
+def given(guard: Guard) -> str:
+    """The operand of a compare."""
+    if isinstance(guard.given, bytes):
+        return show_bytes(guard.given)
+    return f"{guard.given:x}" if guard.target == "lease" else str(guard.given)
+
+
+@register.filter
+def words(text: str) -> list[str]:
+    return text.split()
+
+
+@register.filter
+def undo_url(tags: str) -> str:
+    """The undo URL in a message's tags."""
+    return next((t.removeprefix("undo:") for t in tags.split(" ") if t.startswith("undo:")), "")

@@ -1,0 +1,79 @@
+"""The keys that a person opened lately, and the keys and prefixes marked as favourites.
+
+They belong to the account and are offered by the search field. Names only, never values.
+"""
+
+from __future__ import annotations
+
+from django.http import HttpResponse
+from django.shortcuts import redirect
+from django.utils import timezone
+
+from console.domain.byte_text import show
+from console.domain.roles import Role
+from console.models import Account, Cluster, VisitedKey
+from console.web.access import ConsoleRequest, allow
+from console.web.errors import plain
+from console.web.key_urls import BadAddress, key_of, key_url, list_url
+
+RECENT_MAX = 20
+"""Recent keys kept per account and cluster."""
+FAVOURITES_MAX = 100
+
+
+def remember(account: Account, cluster: Cluster, key: bytes) -> None:
+    """Put a key on top of the recent ones, and forget the oldest."""
+    visited, _ = VisitedKey.objects.update_or_create(
+        defaults={"at": timezone.now()},
+        account=account,
+        cluster=cluster,
+        key=show(key),
+        is_prefix=False,
+    )
+    if not visited.is_favourite:
+        recent = VisitedKey.objects.filter(account=account, cluster=cluster, is_favourite=False)
+        older = list(recent.order_by("-at").values_list("pk", flat=True)[RECENT_MAX:])
+        if older:
+            VisitedKey.objects.filter(pk__in=older).delete()
+
+
+def visited_keys(account: Account, cluster: Cluster) -> list[VisitedKey]:
+    """Favourites by name, then recent keys, the last one first."""
+    found = VisitedKey.objects.filter(account=account, cluster=cluster)
+    return [
+        *found.filter(is_favourite=True).order_by("key"),
+        *found.filter(is_favourite=False).order_by("-at"),
+    ]
+
+
+def is_favourite(account: Account, cluster: Cluster, key: bytes, *, is_prefix: bool) -> bool:
+    return VisitedKey.objects.filter(
+        account=account, cluster=cluster, key=show(key), is_prefix=is_prefix, is_favourite=True
+    ).exists()
+
+
+@allow(Role.VIEWER, "POST")
+def favourite(request: ConsoleRequest) -> HttpResponse:
+    """Mark the key or prefix of the address as a favourite, or take the mark away."""
+    try:
+        name = key_of(request)
+    except BadAddress as error:
+        return plain(request, "This address names no key", str(error), 400)
+    is_prefix = request.GET.get("is") == "prefix"
+    marked = VisitedKey.objects.filter(
+        account=request.user, cluster=request.cluster, is_favourite=True
+    )
+    if not marked.filter(key=show(name), is_prefix=is_prefix).delete()[0]:
+        if marked.count() >= FAVOURITES_MAX:
+            message = f"There are {FAVOURITES_MAX} already. Remove one from them first."
+            return plain(request, "Too many favourites", message, 409)
+        VisitedKey.objects.update_or_create(
+            defaults={"at": timezone.now(), "is_favourite": True},
+            account=request.user,
+            cluster=request.cluster,
+            key=show(name),
+            is_prefix=is_prefix,
+        )
+    return redirect(
+        list_url(request.cluster, name) if is_prefix else key_url(request.cluster, name)
+    )
