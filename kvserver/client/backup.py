@@ -10,40 +10,25 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from kvserver.proto import kv_pb2
+from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.reader import Bucket, Image
-from kvserver.storage.bbolt.status import image_status
+from kvserver.storage.bbolt.status import Status, image_status
+from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
 
-KEY_BUCKET = b"key"
-PUT_LENGTH, TOMBSTONE_LENGTH = 17, 18
-"""Of a record's revision key: 8-byte main revision, `_`, 8-byte sub, `t` for a tombstone
-(spec/storage.md §4.1)."""
+BackupStatus = Status
 
 
 class BackupError(Exception):
     """The file isn't a valid snapshot; the message says why."""
 
 
-@dataclass(frozen=True, slots=True)
-class BackupStatus:
-    """The information that `etcdutl snapshot status` prints about a file."""
-
-    hash: int
-    revision: int
-    total_keys: int
-    total_bytes: int
-    version: str
-
-
 def backup_status(path: str) -> BackupStatus:
     """Verify the digest, then read every page. Raises BackupError, and OSError of the disk."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         file.verify_digest()
-        found = image_status(file.image)
-    return BackupStatus(
-        found.hash, found.revision, found.total_keys, found.total_bytes, found.version
-    )
+        return image_status(file.image)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,11 +40,11 @@ class BackupRecord:
 
     @property
     def is_tombstone(self) -> bool:
-        return len(self.revision_key) == TOMBSTONE_LENGTH
+        return is_tombstone(self.revision_key)
 
     @property
     def revision(self) -> int:
-        return int.from_bytes(self.revision_key[:8])
+        return main_of(self.revision_key)
 
 
 def backup_records(path: str) -> Iterator[list[BackupRecord]]:
@@ -88,7 +73,7 @@ def _as_backup_error() -> Iterator[None]:
 
 def _key_bucket(image: Image) -> Bucket:
     for bucket in image.buckets():
-        if bucket.name == KEY_BUCKET:
+        if bucket.name == KEY.encode():
             return bucket
     raise BackupError("it is no backup of an etcd: it has no bucket of keys")
 

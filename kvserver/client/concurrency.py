@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from kvserver.client.client import Client, monotonic
 from kvserver.client.errors import CallFailed
+from kvserver.client.key_ranges import prefix_end
 from kvserver.client.resumable_watch import Events, ResumableWatch
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -81,7 +82,7 @@ class Claim:
         client = self._session.client
         older = rpc_pb2.RangeRequest(
             key=self._prefix,
-            range_end=self._prefix[:-1] + b"0",  # the byte after the slash
+            range_end=prefix_end(self._prefix),
             sort_order=rpc_pb2.RangeRequest.DESCEND,
             sort_target=rpc_pb2.RangeRequest.CREATE,
             max_create_revision=self._revision - 1,
@@ -125,7 +126,7 @@ def observe_leader(client: Client, name: bytes) -> Iterator[rpc_pb2.RangeRespons
     prefix = name + b"/"
     oldest = rpc_pb2.RangeRequest(
         key=prefix,
-        range_end=name + b"0",
+        range_end=prefix_end(prefix),
         sort_order=rpc_pb2.RangeRequest.ASCEND,
         sort_target=rpc_pb2.RangeRequest.CREATE,
         limit=1,

@@ -6,10 +6,10 @@ import grpc
 
 from kvserver.errors import Code
 
-# After these a write that was handed to the network may have been applied all the same.
-OUTCOME_UNKNOWN_CODES = frozenset(
+TRANSIENT_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
 )
+"""A read may succeed when it is repeated; a write that was sent may have been applied."""
 FAILOVER_CODES = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
 """Whether an error is caused by one member, so that others may succeed."""
 LEADER_CHANGED = "etcdserver: leader changed"
@@ -17,7 +17,7 @@ LEADER_CHANGED = "etcdserver: leader changed"
 repeated."""
 DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster"})
 """Messages of errors that occur before anything is proposed, although their code is one of
-OUTCOME_UNKNOWN_CODES (spec/cluster.md §3.6)."""
+TRANSIENT_CODES (spec/cluster.md §3.6)."""
 
 
 class CallFailed(Exception):
@@ -39,7 +39,7 @@ class CallFailed(Exception):
         return (
             self.is_write
             and self.was_sent
-            and self.code in OUTCOME_UNKNOWN_CODES
+            and self.code in TRANSIENT_CODES
             and self.message not in DEFINITE_FAILURES
         )
 

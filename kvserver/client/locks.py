@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import cache
 
 from kvserver.client.client import Client
 from kvserver.client.key_ranges import prefix_end
@@ -56,12 +57,20 @@ def find_locks(client: Client, prefix: bytes, seconds: float) -> list[Lock]:
         name = lock_name(kv.key, kv.lease)
         if name:
             queues.setdefault(name, []).append(kv)
-    remaining: dict[int, int] = {}
+
+    @cache
+    def ttl_of(lease: int) -> int:
+        request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease)
+        return int(client.read(lambda stubs: stubs.lease.LeaseTimeToLive, request, seconds).TTL)
+
     found = []
     for name in sorted(queues):
         queue = sorted(queues[name], key=lambda kv: kv.create_revision)
-        participants = [_participant(client, kv, remaining, seconds) for kv in queue]
-        found.append(Lock(name, participants[0], tuple(participants[1:])))
+        holder, *waiting = (
+            Participant(kv.key, kv.lease, kv.create_revision, kv.value, ttl_of(kv.lease))
+            for kv in queue
+        )
+        found.append(Lock(name, holder, tuple(waiting)))
     return found
 
 
@@ -99,13 +108,3 @@ def _keys_under(client: Client, prefix: bytes, seconds: float) -> Iterable[kv_pb
         if not response.more:
             return
         start = response.kvs[-1].key + b"\0"
-
-
-def _participant(
-    client: Client, kv: kv_pb2.KeyValue, remaining: dict[int, int], seconds: float
-) -> Participant:
-    if kv.lease not in remaining:
-        request = rpc_pb2.LeaseTimeToLiveRequest(ID=kv.lease)
-        response = client.read(lambda stubs: stubs.lease.LeaseTimeToLive, request, seconds)
-        remaining[kv.lease] = response.TTL
-    return Participant(kv.key, kv.lease, kv.create_revision, kv.value, remaining[kv.lease])

@@ -14,14 +14,11 @@ from typing import Any
 
 from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import CallFailed
+from kvserver.client.errors import TRANSIENT_CODES, CallFailed
 from kvserver.client.watch_stream import WatchStream, cancellation_error
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
-RETRYABLE_CODES = frozenset(
-    {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
-)
 PAUSE_SECONDS = 0.2
 PAUSE_SECONDS_MAX = 3.0
 
@@ -111,7 +108,7 @@ class ResumableWatch:
                 if error.code is Code.UNAUTHENTICATED and not has_fresh_token:
                     self._client.forget_token()
                     has_fresh_token = True
-                elif error.code not in RETRYABLE_CODES:
+                elif error.code not in TRANSIENT_CODES:
                     raise
             if self._closed.is_set():
                 return

@@ -28,19 +28,6 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
 class Stubs:
     """The services of one member."""
 
-    __slots__ = (
-        "auth",
-        "changes",
-        "channel",
-        "clients",
-        "cluster",
-        "endpoint",
-        "kv",
-        "lease",
-        "maintenance",
-        "watch",
-    )
-
     def __init__(self, endpoint: Endpoint, config: ClientConfig) -> None:
         self.endpoint = endpoint
         self.channel = open_channel(endpoint, config)

@@ -15,7 +15,7 @@ from kvserver.auth import Identity
 from kvserver.auth.required_permissions import WRITE, demands
 from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
 from kvserver.proto import rpc_pb2
-from kvserver.tools.kvutl.text import message_text
+from kvserver.tools.kvutl.message_text import message_text
 from kvserver.wire.decoding import decode_request, decode_trusted
 from tests.support.wire import OVERFLOWING, delimited, groups, nested, nested_put
 

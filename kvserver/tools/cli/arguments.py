@@ -29,6 +29,7 @@ from google.protobuf.message import DecodeError
 from kvserver.errors import KeydeckError
 from kvserver.platform.durations import parse_duration
 from kvserver.tools.cli.terminal import escape_terminal_output
+from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 T = TypeVar("T", bound=Callable[..., Any] | click.Command)
 
@@ -56,7 +57,12 @@ def bad_arguments(message: str) -> NoReturn:
     raise CommandFailed(message, EXIT_BAD_ARGUMENTS)
 
 
-class Value(click.ParamType[object]):
+def os_reason(error: OSError) -> str:
+    """The reason as Go prints it: `no such file or directory`."""
+    return (error.strerror or str(error)).lower()
+
+
+class ParsedType(click.ParamType[object]):
     """A value that `convert` reads with one function, whose ValueError says what is wrong."""
 
     def __init__(self, name: str, parse: Callable[[str], object]) -> None:
@@ -95,8 +101,8 @@ def _parse_switch(text: str) -> bool:
     return text in TRUE
 
 
-INTEGER = Value("int", _parse_integer)
-DURATION = Value("duration", parse_duration)
+INTEGER = ParsedType("int", _parse_integer)
+DURATION = ParsedType("duration", parse_duration)
 
 
 class Strings(click.Option):
@@ -119,7 +125,7 @@ class Switch(click.Option):
 
     def __init__(self, names: Sequence[str], **settings: Any) -> None:
         settings.setdefault("default", False)
-        super().__init__(names, type=Value("", _parse_switch), metavar=" ", **settings)
+        super().__init__(names, type=ParsedType("", _parse_switch), metavar=" ", **settings)
 
     @classmethod
     def option(cls, *names: str, **settings: Any) -> Callable[[T], T]:
@@ -138,7 +144,7 @@ class Settings:
         self.given: set[str] = set()
         """Names of those from the command line, not from the environment or a default."""
 
-    def keep(self, name: str, value: object, *, is_given: bool) -> None:
+    def store(self, name: str, value: object, *, is_given: bool) -> None:
         """Store a value. The command line takes precedence over the environment; if an option is
         repeated, the last value counts."""
         if is_given:
@@ -147,28 +153,38 @@ class Settings:
             setattr(self, name, value)
 
 
-class Shared(click.Option):
+class GlobalOption(click.Option):
     """An option of the whole program, whose value goes to the `Settings` of the run."""
 
     def __init__(self, names: Sequence[str], **settings: Any) -> None:
-        super().__init__(names, expose_value=False, callback=_keep, **settings)
+        super().__init__(names, expose_value=False, callback=_store_global, **settings)
 
 
-class SharedSwitch(Shared, Switch):
+class GlobalSwitch(GlobalOption, Switch):
     """A switch of the whole program."""
 
 
-class SharedStrings(Shared, Strings):
+class GlobalStrings(GlobalOption, Strings):
     """A list of the whole program."""
 
 
-def _keep(ctx: click.Context, option: click.Parameter, value: object) -> None:
+def _store_global(ctx: click.Context, option: click.Parameter, value: object) -> None:
     assert option.name is not None and isinstance(ctx.obj, Settings)
     is_given = ctx.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
-    ctx.obj.keep(option.name, value, is_given=is_given)
+    ctx.obj.store(option.name, value, is_given=is_given)
 
 
-class Command(click.Command):
+class WithGlobalOptions(click.Command):
+    """Accepts the options of the whole program: its own `global_options`, or those of the root."""
+
+    global_options: Sequence[GlobalOption] = ()
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        inherited = getattr(ctx.find_root().command, "global_options", ())
+        return [*super().get_params(ctx), *(self.global_options or inherited)]
+
+
+class Command(WithGlobalOptions):
     """`arguments` is the text that the usage line shows for them; the function gets a tuple of all
     arguments and checks it itself."""
 
@@ -185,31 +201,33 @@ class Command(click.Command):
         """Whether a program may follow after `--`; the function gets it as `program`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        own, after = _spell_out(_options(self, ctx), args)
+        own, after = _normalize(_options(self, ctx), args)
         if self.has_program:
             ctx.params["program"] = tuple(after)
             after = []
         return super().parse_args(ctx, own + (["--", *after] * bool(after)))
 
 
-class Group(click.Group):
+class Group(WithGlobalOptions, click.Group):
     """Finds a command by a unique beginning of its name, and gives all options to it."""
 
-    command_class = Command
+    command_class: type[Command] = Command
     group_class = type
     additions: frozenset[str] = frozenset()
     """Commands that etcd's tool doesn't have. They don't make its abbreviations ambiguous."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         options = _options(self, ctx)
-        place = 0
-        while place < len(args) and args[place].startswith("-") and args[place] != "--":
-            word = args[place]
+        position = 0
+        while position < len(args) and args[position].startswith("-") and args[position] != "--":
+            word = args[position]
             is_bare = "=" not in word and (word.startswith("--") or len(word) == 2)
-            place += 2 if is_bare and _takes_value(options.get(word)) else 1
-        if place < len(args) and args[place] != "--":
-            return super().parse_args(ctx, [args[place], *args[:place], *args[place + 1 :]])
-        own, after = _spell_out(options, args)
+            position += 2 if is_bare and _takes_value(options.get(word)) else 1
+        if position < len(args) and args[position] != "--":
+            return super().parse_args(
+                ctx, [args[position], *args[:position], *args[position + 1 :]]
+            )
+        own, after = _normalize(options, args)
         return super().parse_args(ctx, own + after)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -236,7 +254,14 @@ class Group(click.Group):
         raise click.UsageError(message + (f"\n\nDid you mean this?{hint}\n" if hint else ""), ctx)
 
 
-def completion_command(group: click.Group, command_class: type[Command]) -> Command:
+@click.command("version", cls=Command, arguments=" ", help="Print the version.")
+@click.pass_context
+def version_command(ctx: click.Context, /, arguments: tuple[str, ...]) -> None:
+    print(f"{ctx.find_root().info_name} version: {KEYDECK_VERSION}")
+    print(f"API version: {'.'.join(SERVER_VERSION.split('.')[:2])}")
+
+
+def completion_command(group: click.Group) -> Command:
     """The command `completion` for a program."""
 
     def print_script(arguments: tuple[str, ...]) -> None:
@@ -250,7 +275,7 @@ def completion_command(group: click.Group, command_class: type[Command]) -> Comm
         variable = f"_{group.name}_COMPLETE".upper()
         print(shell(group, {}, group.name or "", variable).source())
 
-    return command_class(
+    return Command(
         "completion",
         arguments="|".join(SHELLS),
         callback=print_script,
@@ -259,22 +284,16 @@ def completion_command(group: click.Group, command_class: type[Command]) -> Comm
     )
 
 
-def help_command(command_class: type[Command]) -> Command:
-    """The command `help` for a program."""
-
-    def print_help(arguments: tuple[str, ...]) -> None:
-        shown = click.get_current_context().find_root()
-        for name in arguments:
-            if not isinstance(shown.command, Group):
-                break
-            _, command, _ = shown.command.resolve_command(shown, [name])
-            assert command is not None
-            shown = click.Context(command, parent=shown, info_name=command.name)
-        print(shown.get_help())
-
-    return command_class(
-        "help", arguments="[<command>]", callback=print_help, help="Print help for a command."
-    )
+@click.command("help", cls=Command, arguments="[<command>]", help="Print help for a command.")
+def help_command(arguments: tuple[str, ...]) -> None:
+    context = click.get_current_context().find_root()
+    for name in arguments:
+        if not isinstance(context.command, Group):
+            break
+        _, command, _ = context.command.resolve_command(context, [name])
+        assert command is not None
+        context = click.Context(command, parent=context, info_name=command.name)
+    print(context.get_help())
 
 
 def _options(command: click.Command, ctx: click.Context) -> dict[str, click.Option]:
@@ -288,7 +307,7 @@ def _takes_value(option: click.Option | None) -> bool:
     return option is None or not (isinstance(option, Switch) or option.is_flag)
 
 
-def _spell_out(
+def _normalize(
     options: Mapping[str, click.Option], args: Sequence[str]
 ) -> tuple[list[str], list[str]]:
     """The words before `--`, with every option as its name and its value; and those after it."""
@@ -335,11 +354,8 @@ def run(
     except (KeydeckError, ValueError, DecodeError) as error:
         message, status = str(error), EXIT_FAILED
     except OSError as error:
-        reason = (error.strerror or str(error)).lower()
-        message, status = (
-            f"open {error.filename}: {reason}" if error.filename else reason,
-            EXIT_FAILED,
-        )
+        reason, status = os_reason(error), EXIT_FAILED
+        message = f"open {error.filename}: {reason}" if error.filename else reason
     except click.exceptions.NoArgsIsHelpError as error:
         print(error.format_message())
         return 0

@@ -193,53 +193,49 @@ def print_sizes(
 # -- decode and encode
 
 
-def object_commands(command_class: type[Command]) -> tuple[click.Command, click.Command]:
-    """`decode` and `encode`, for a program with its own class of commands."""
+@click.command(
+    "decode",
+    cls=Command,
+    help="Print a stored value, from standard input, as YAML or JSON. The input may be the "
+    "whole output of `etcdctl get KEY`.",
+)
+@click.option("--file", "-f", "path", help="a file instead of standard input")
+@click.option(
+    "--output", "-o", "form", type=click.Choice(("yaml", "json", "proto")), default="yaml"
+)
+@Switch.option("--meta-only", help="only the type and the metadata")
+@Switch.option(
+    "--batch-process", help="read one value in hexadecimal per line, answer OK|… or ERROR:…|"
+)
+def decode_command(path: str | None, form: str, meta_only: bool, batch_process: bool) -> None:
+    if batch_process:
+        for line in sys.stdin:
+            print(_batch_response(line, meta_only), flush=True)
+        return
+    data = _input(path)
+    if form == "proto":
+        sys.stdout.buffer.write(_embedded(data))
+        return
+    content = decoded(_embedded(data), path or "standard input")
+    write_lines([text_of(_shortened(content, meta_only), form).removesuffix("\n")])
 
-    @click.command(
-        "decode",
-        cls=command_class,
-        help="Print a stored value, from standard input, as YAML or JSON. The input may be the "
-        "whole output of `etcdctl get KEY`.",
-    )
-    @click.option("--file", "-f", "path", help="a file instead of standard input")
-    @click.option(
-        "--output", "-o", "form", type=click.Choice(("yaml", "json", "proto")), default="yaml"
-    )
-    @Switch.option("--meta-only", help="only the type and the metadata")
-    @Switch.option(
-        "--batch-process", help="read one value in hexadecimal per line, answer OK|… or ERROR:…|"
-    )
-    def decode_command(path: str | None, form: str, meta_only: bool, batch_process: bool) -> None:
-        if batch_process:
-            for line in sys.stdin:
-                print(_answer(line, meta_only), flush=True)
-            return
-        data = _input(path)
-        if form == "proto":
-            sys.stdout.buffer.write(_embedded(data))
-            return
-        content = decoded(_embedded(data), path or "standard input")
-        write_lines([text_of(_shortened(content, meta_only), form).removesuffix("\n")])
 
-    @click.command(
-        "encode",
-        cls=command_class,
-        help="Write the value that an apiserver stores for an object, which is read as YAML or "
-        "JSON from standard input.",
-    )
-    @click.option("--file", "-f", "path", help="a file instead of standard input")
-    def encode_command(path: str | None) -> None:
-        try:
-            content = from_yaml(_input(path).decode())
-            if not isinstance(content, dict):
-                raise ObjectError("expected an object")
-            value = encode(content)
-        except (ObjectError, UnicodeDecodeError) as error:
-            raise CommandFailed(f"{path or 'standard input'}: {error}", EXIT_BAD_INPUT) from None
-        sys.stdout.buffer.write(value)
-
-    return decode_command, encode_command
+@click.command(
+    "encode",
+    cls=Command,
+    help="Write the value that an apiserver stores for an object, which is read as YAML or "
+    "JSON from standard input.",
+)
+@click.option("--file", "-f", "path", help="a file instead of standard input")
+def encode_command(path: str | None) -> None:
+    try:
+        content = from_yaml(_input(path).decode())
+        if not isinstance(content, dict):
+            raise ObjectError("expected an object")
+        value = encode(content)
+    except (ObjectError, UnicodeDecodeError) as error:
+        raise CommandFailed(f"{path or 'standard input'}: {error}", EXIT_BAD_INPUT) from None
+    sys.stdout.buffer.write(value)
 
 
 def _input(path: str | None) -> bytes:
@@ -262,7 +258,7 @@ def _shortened(content: dict[str, Json], is_meta_only: bool) -> dict[str, Json]:
     return {name: content[name] for name in ("apiVersion", "kind", "metadata") if name in content}
 
 
-def _answer(line: str, is_meta_only: bool) -> str:
+def _batch_response(line: str, is_meta_only: bool) -> str:
     try:
         return f"OK|{compact(_shortened(decode(embedded(bytes.fromhex(line))), is_meta_only))}"
     except ValueError as error:

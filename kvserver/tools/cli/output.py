@@ -28,7 +28,7 @@ class Output:
 
     format: str
     is_hex: bool = False
-    is_for_people: bool = False
+    is_interactive: bool = False
     """No format was chosen and the output is a terminal: tables are aligned."""
 
     def __post_init__(self) -> None:
@@ -44,17 +44,17 @@ class Output:
         protobuf: Message | None = None,
         fields: Iterable[str] | None = None,
         table: Rows | None = None,
-        people: Rows | None = None,
+        terminal_table: Rows | None = None,
     ) -> None:
         """Print one result. Raises CommandFailed if the result has no such format.
 
         `simple` and `fields` are lines without their newlines. The first row of `table` has the
-        titles; `people` is the table for a terminal, if it differs. json prints `data`, or else
-        `message`; protobuf prints `protobuf`, or else `message`.
+        titles; `terminal_table` replaces it on a terminal. json prints `data`, or else `message`;
+        protobuf prints `protobuf`, or else `message`.
         """
-        shown = people or table
-        if self.is_for_people and shown:
-            write_lines(columns([title.upper() for title in shown[0]], shown[1:]))
+        rows = terminal_table or table
+        if self.is_interactive and rows:
+            write_lines(columns([title.upper() for title in rows[0]], rows[1:]))
         elif self.format == "simple":
             write_lines(simple)
         elif self.format == "fields" and fields is not None:

@@ -28,7 +28,7 @@ def create_private(path: str) -> int:
 
 
 @contextmanager
-def replacing(path: str) -> Iterator[BinaryIO]:
+def atomic_write(path: str) -> Iterator[BinaryIO]:
     """A file that replaces `path` when the block ends, and is removed after an error."""
     _refuse_special_file(path)
     partial = f"{path}.part"

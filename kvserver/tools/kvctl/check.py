@@ -58,9 +58,7 @@ LOADS = {
 LOAD_NAMES = {"small": "s", "medium": "m", "large": "l", "xLarge": "xl"}
 
 
-@click.group("check", cls=CtlGroup, help="Measure what a cluster can do, by writing to it.")
-def check() -> None:
-    pass
+check = CtlGroup("check", help="Measure what a cluster can do, by writing to it.")
 
 
 @dataclass(slots=True)
@@ -89,7 +87,7 @@ def write_keys(
     def send(put: Any, request: rpc_pb2.PutRequest) -> None:
         sent_at = monotonic()
 
-        def answered(call: Any) -> None:
+        def on_done(call: Any) -> None:
             error = call.exception()
             if error is None:
                 results.seconds.append(monotonic() - sent_at)
@@ -99,7 +97,7 @@ def write_keys(
             free.release()
 
         metadata = client.metadata()
-        put.future(request, timeout=PUT_SECONDS_MAX, metadata=metadata).add_done_callback(answered)
+        put.future(request, timeout=PUT_SECONDS_MAX, metadata=metadata).add_done_callback(on_done)
 
     for number, request in enumerate(requests):
         free.acquire()
@@ -198,7 +196,6 @@ LOAD_HELP = "how much to write: s, m, l or xl (default s)"
 )
 @Switch.option("--auto-compact", help="compact the history at the end")
 @Switch.option("--auto-defrag", help="defragment the members at the end")
-@click.pass_obj
 def perf(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -207,23 +204,23 @@ def perf(
     auto_compact: bool,
     auto_defrag: bool,
 ) -> None:
-    wanted, place = _load(load), os.fsencode(prefix)
+    workload, key_prefix = _load(load), os.fsencode(prefix)
     connection = Connection(settings)
-    _expect_no_keys(connection, place, prefix)
-    puts = random_puts(place, PERF_KEY_BYTES, PERF_VALUE_BYTES)
+    _expect_no_keys(connection, key_prefix, prefix)
+    puts = random_puts(key_prefix, PERF_KEY_BYTES, PERF_VALUE_BYTES)
     try:
         results = write_keys(
-            connection, paced(puts, wanted.puts_per_second, PERF_SECONDS), wanted.clients
+            connection, paced(puts, workload.puts_per_second, PERF_SECONDS), workload.clients
         )
     finally:
-        _clean_up(settings, connection, place, compacts=auto_compact, defrags=auto_defrag)
+        _clean_up(settings, connection, key_prefix, compacts=auto_compact, defrags=auto_defrag)
     _print_errors(results)
     throughput = math.floor(results.per_second) + 1
     slowest = max(results.seconds, default=0.0)
     deviation = statistics.pstdev(results.seconds) if results.seconds else 0.0
     checks = (
         (
-            results.per_second / wanted.puts_per_second > THROUGHPUT_SHARE_MIN,
+            results.per_second / workload.puts_per_second > THROUGHPUT_SHARE_MIN,
             f"Throughput is {throughput} writes/s",
             f"FAIL: Throughput too low: {throughput} writes/s",
         ),
@@ -260,7 +257,6 @@ def perf(
 )
 @Switch.option("--auto-compact", help="compact the history at the end")
 @Switch.option("--auto-defrag", help="defragment the members at the end")
-@click.pass_obj
 def datascale(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -269,27 +265,27 @@ def datascale(
     auto_compact: bool,
     auto_defrag: bool,
 ) -> None:
-    wanted, place = _load(load), os.fsencode(prefix)
+    workload, key_prefix = _load(load), os.fsencode(prefix)
     connection = Connection(settings)
-    _expect_no_keys(connection, place, prefix)
+    _expect_no_keys(connection, key_prefix, prefix)
     before = _memory_bytes(connection, settings, "before")
     print(
-        f"Start data scale check for work load [{wanted.keys} key-value pairs, 1024 bytes per "
-        f"key-value, {wanted.clients} concurrent clients].",
+        f"Start data scale check for work load [{workload.keys} key-value pairs, 1024 bytes per "
+        f"key-value, {workload.clients} concurrent clients].",
         flush=True,
     )
-    puts = random_puts(place, SCALE_KEY_BYTES, SCALE_VALUE_BYTES)
+    puts = random_puts(key_prefix, SCALE_KEY_BYTES, SCALE_VALUE_BYTES)
     with progress_bar() as update:
 
         def counted() -> Iterator[rpc_pb2.PutRequest]:
-            for number in range(wanted.keys):
-                if number % wanted.clients == 0:
-                    update(number, wanted.keys)
+            for number in range(workload.keys):
+                if number % workload.clients == 0:
+                    update(number, workload.keys)
                 yield next(puts)
 
-        results = write_keys(connection, counted(), wanted.clients)
+        results = write_keys(connection, counted(), workload.clients)
     after = _memory_bytes(connection, settings, "after")
-    _clean_up(settings, connection, place, compacts=auto_compact, defrags=auto_defrag)
+    _clean_up(settings, connection, key_prefix, compacts=auto_compact, defrags=auto_defrag)
     _print_errors(results)
     if results.errors:
         click.get_current_context().exit(EXIT_FAILED)

@@ -6,8 +6,6 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import click
-
 from kvserver.client import CallFailed, clients_service
 from kvserver.client.key_ranges import prefix_end
 from kvserver.errors import Code
@@ -16,16 +14,14 @@ from kvserver.proto import clients_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.cli.output import columns, json_fields
 from kvserver.tools.cli.printing import human_size
-from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings, command_failure
-from kvserver.tools.kvctl.times import every_member
+from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings
+from kvserver.tools.kvctl.revision_at import connect_to_all_members
 
 NOT_LISTED = "this cluster doesn't say who is connected: only Keydeck does"
 COLUMNS = ("ADDRESS", "USER", "CLIENT", "CONNECTED", "REQUESTS", "RECEIVED", "SENT", "WATCHES")
 
 
-@click.group("clients", cls=CtlGroup, help="List and disconnect clients, and cancel their watches.")
-def clients() -> None:
-    pass
+clients = CtlGroup("clients", help="List and disconnect clients, and cancel their watches.")
 
 
 @clients.command(
@@ -34,12 +30,11 @@ def clients() -> None:
     help="Print the clients of all members, those with most traffic first; or one with its "
     "watches.",
 )
-@click.pass_obj
 def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
         bad_arguments("clients list takes at most one address")
-    connection = every_member(settings)
-    with saying_why():
+    connection = connect_to_all_members(settings)
+    with requiring_clients_service():
         found = clients_service.list_clients(connection.client, connection.seconds, *arguments)
     lines = columns(COLUMNS, [client_cells(client) for client in found])
     for client in found:
@@ -55,12 +50,11 @@ def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     arguments="<address>",
     help="Close the connection of a client. Most clients connect again by themselves.",
 )
-@click.pass_obj
 def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) != 1:
         bad_arguments("clients disconnect needs the address of a client")
-    connection = every_member(settings)
-    with saying_why():
+    connection = connect_to_all_members(settings)
+    with requiring_clients_service():
         clients_service.disconnect(connection.client, connection.seconds, arguments[0])
     connection.output.show([f"Disconnected {arguments[0]}"], data={"disconnected": arguments[0]})
 
@@ -70,7 +64,6 @@ def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     arguments="<address> <watch>",
     help="Cancel a watch, such as 3/0 in the list. Most clients don't start it again.",
 )
-@click.pass_obj
 def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) != 2:
         bad_arguments("clients cancel-watch needs the address of a client and a watch")
@@ -78,22 +71,22 @@ def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     stream_id, _, watch_id = watch.partition("/")
     if not (stream_id.isdecimal() and watch_id.isdecimal()):
         bad_arguments(f"{watch!r} is not a watch, such as 3/0")
-    connection = every_member(settings)
+    connection = connect_to_all_members(settings)
     numbers = int(stream_id), int(watch_id)
-    with saying_why():
+    with requiring_clients_service():
         clients_service.cancel_watch(connection.client, connection.seconds, address, *numbers)
     connection.output.show([f"Cancelled the watch {watch}"], data={"cancelled": watch})
 
 
 @contextmanager
-def saying_why() -> Iterator[None]:
-    """Converts a failed call to the error of the command."""
+def requiring_clients_service() -> Iterator[None]:
+    """Explain the error of a cluster that doesn't have the Clients service."""
     try:
         yield
     except CallFailed as failure:
         if failure.code is Code.UNIMPLEMENTED:
             raise CommandFailed(NOT_LISTED) from None
-        raise command_failure(failure) from None
+        raise
 
 
 def client_cells(client: clients_pb2.ConnectedClient) -> tuple[str, ...]:

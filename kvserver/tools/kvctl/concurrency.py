@@ -10,22 +10,21 @@ from collections.abc import Callable, Iterator
 
 import click
 
-from kvserver.client import CallFailed
 from kvserver.client.concurrency import Claim, Session, SessionExpired, observe_leader
 from kvserver.client.locks import LEASES_MAX, Lock, Participant, TooManyLeases, find_locks
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.fields import range_fields
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings, command_failure
+from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
 from kvserver.tools.kvctl.keys import kv_lines
 from kvserver.tools.kvctl.watch import run_program
 
 SESSION_SECONDS = 60
 
 
-class Outcomes:
-    """What ends the waiting of the main thread: a signal, or the end of a function in another one.
+class EventQueue:
+    """Wakes the main thread with a signal, or with the result of a function in another thread.
 
     The operating system may interrupt any thread with a signal, and Python handles it in the main
     thread only, which a signal for another thread doesn't wake. So a thread reads signals from a
@@ -76,7 +75,6 @@ class Outcomes:
 @click.option(
     "--ttl", type=INTEGER, default=10, help="seconds after which a lost lock ends (default 10)"
 )
-@click.pass_obj
 def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
     if not arguments:
         bad_arguments("lock takes a lock name argument and an optional command to execute")
@@ -106,27 +104,25 @@ def hold(
 ) -> None:
     """Wait for the lock or the leadership, then do `work` with its key, or print the key and wait
     for a signal. Raises CommandFailed with `expired` when the session is lost."""
-    outcomes = Outcomes()
+    events = EventQueue()
     try:
         session = Session(connection.client, ttl)
         claim = Claim(session, os.fsencode(name), value)
         try:
-            outcomes.run(claim.wait)
-            owned = outcomes.next()
+            events.run(claim.wait)
+            owned = events.next()
             if not isinstance(owned, rpc_pb2.RangeResponse):
                 raise CommandFailed("context canceled")
             if work is not None:
                 work(owned)
                 return
             _show(connection, owned)
-            outcomes.run(session.ended.wait)
-            if outcomes.next() is not Outcomes.SIGNAL:
+            events.run(session.ended.wait)
+            if events.next() is not EventQueue.SIGNAL:
                 raise CommandFailed(expired)
         finally:
             claim.withdraw()
             session.close()
-    except CallFailed as failure:
-        raise command_failure(failure) from None
     except SessionExpired:
         raise CommandFailed(expired) from None
 
@@ -137,7 +133,6 @@ def hold(
     arguments="[<prefix>]",
     help="Print the locks and elections: who holds them and for how long, and who waits.",
 )
-@click.pass_obj
 def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
         bad_arguments("locks takes one prefix at most")
@@ -145,8 +140,6 @@ def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     prefix = os.fsencode(arguments[0]) if arguments else b""
     try:
         found = find_locks(connection.client, prefix, connection.seconds)
-    except CallFailed as failure:
-        raise command_failure(failure) from None
     except TooManyLeases:
         raise CommandFailed(f"there are more than {LEASES_MAX} leases: name a prefix") from None
     data = [
@@ -194,7 +187,6 @@ def _show(connection: Connection, response: rpc_pb2.RangeResponse) -> None:
     help="Become the leader of an election and stay it until a signal, or print its leaders.",
 )
 @Switch.option("--listen", "-l", help="print each leader")
-@click.pass_obj
 def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("elect takes one election name argument and an optional proposal argument")
@@ -213,9 +205,6 @@ def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> No
         for leader in observe_leader(connection.client, os.fsencode(arguments[0])):
             _show(connection, leader)
 
-    outcomes = Outcomes()
-    outcomes.run(show_leaders)
-    try:
-        outcomes.next()
-    except CallFailed as failure:
-        raise command_failure(failure) from None
+    events = EventQueue()
+    events.run(show_leaders)
+    events.next()

@@ -26,12 +26,13 @@ from kvserver.tools.cli.arguments import (
     INTEGER,
     Command,
     CommandFailed,
+    GlobalOption,
+    GlobalStrings,
+    GlobalSwitch,
     Group,
     Settings,
-    Shared,
-    SharedStrings,
-    SharedSwitch,
     bad_arguments,
+    os_reason,
 )
 from kvserver.tools.cli.output import FORMATS, Output
 
@@ -43,96 +44,103 @@ SEND_BYTES_MAX = 2 * 1024 * 1024
 RECEIVE_BYTES_MAX = 2**31 - 1
 
 
-def _option(kind: type[Shared], *names: str, **settings: Any) -> Shared:
+def _option(kind: type[GlobalOption], *names: str, **settings: Any) -> GlobalOption:
     variable = "ETCDCTL_" + names[0].removeprefix("--").upper().replace("-", "_")
     return kind(names, envvar=variable, hidden=True, **settings)
 
 
-OPTIONS: tuple[Shared, ...] = (
+OPTIONS: tuple[GlobalOption, ...] = (
     _option(
-        SharedStrings,
+        GlobalStrings,
         "--endpoints",
         default=["127.0.0.1:2379"],
         help="where members answer clients (default 127.0.0.1:2379)",
     ),
     _option(
-        Shared,
+        GlobalOption,
         "--write-out",
         "-w",
         default="simple",
         help=f"the output format: {', '.join(FORMATS)}",
     ),
-    _option(SharedSwitch, "--hex", help="print keys, values and IDs in hexadecimal"),
+    _option(GlobalSwitch, "--hex", help="print keys, values and IDs in hexadecimal"),
     _option(
-        Shared,
+        GlobalOption,
         "--command-timeout",
         type=DURATION,
         default=5.0,
         help="of short commands (default 5s)",
     ),
-    _option(Shared, "--dial-timeout", type=DURATION, default=2.0, help="to connect (default 2s)"),
     _option(
-        Shared,
+        GlobalOption, "--dial-timeout", type=DURATION, default=2.0, help="to connect (default 2s)"
+    ),
+    _option(
+        GlobalOption,
         "--keepalive-time",
         type=DURATION,
         default=2.0,
         help="between pings of an idle connection (default 2s; never below 10s)",
     ),
     _option(
-        Shared,
+        GlobalOption,
         "--keepalive-timeout",
         type=DURATION,
         default=6.0,
         help="for a ping's answer (default 6s)",
     ),
     _option(
-        Shared,
+        GlobalOption,
         "--max-request-bytes",
         type=INTEGER,
         default=0,
         help="the largest request (default 2 MiB)",
     ),
     _option(
-        Shared,
+        GlobalOption,
         "--max-recv-bytes",
         type=INTEGER,
         default=0,
         help="the largest answer (default 2 GiB)",
     ),
     _option(
-        Shared, "--user", default="", help="NAME[:PASSWORD]; without a password it is asked for"
+        GlobalOption,
+        "--user",
+        default="",
+        help="NAME[:PASSWORD]; without a password it is asked for",
     ),
-    _option(Shared, "--password", default="", help="the password of --user"),
-    _option(Shared, "--auth-jwt-token", default="", help="a token instead of --user"),
-    _option(Shared, "--cacert", default="", help="PEM file with the certificates to trust"),
-    _option(Shared, "--cert", default="", help="PEM file with the client's certificate"),
-    _option(Shared, "--key", default="", help="PEM file with the key of --cert"),
+    _option(GlobalOption, "--password", default="", help="the password of --user"),
+    _option(GlobalOption, "--auth-jwt-token", default="", help="a token instead of --user"),
+    _option(GlobalOption, "--cacert", default="", help="PEM file with the certificates to trust"),
+    _option(GlobalOption, "--cert", default="", help="PEM file with the client's certificate"),
+    _option(GlobalOption, "--key", default="", help="PEM file with the key of --cert"),
     _option(
-        SharedSwitch,
+        GlobalSwitch,
         "--insecure-transport",
         default=True,
         help="no TLS for endpoints without https:// (default true)",
     ),
     _option(
-        SharedSwitch,
+        GlobalSwitch,
         "--insecure-skip-tls-verify",
         help="accept every certificate; for tests, because anyone can answer then",
     ),
     _option(
-        Shared,
+        GlobalOption,
         "--discovery-srv",
         "-d",
         default="",
         help="domain whose SRV records have the endpoints",
     ),
-    _option(Shared, "--discovery-srv-name", default="", help="suffix of the SRV service's name"),
     _option(
-        SharedSwitch,
+        GlobalOption, "--discovery-srv-name", default="", help="suffix of the SRV service's name"
+    ),
+    _option(
+        GlobalSwitch,
         "--insecure-discovery",
         default=True,
         help="accept SRV records of endpoints without TLS (default true)",
     ),
-    _option(SharedSwitch, "--debug", help="print the settings in use to standard error"),
+    _option(GlobalSwitch, "--debug", help="print the settings in use to standard error"),
 )
 
 
@@ -165,19 +173,22 @@ class CtlSettings(Settings):
 
 
 class CtlCommand(Command):
-    """A command of `kvctl`; accepts its common options."""
+    """A command that calls a cluster. Its function gets the `CtlSettings` as the first argument; a
+    failed call ends it with etcdctl's message."""
 
-    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        return [*super().get_params(ctx), *OPTIONS]
+    global_options = OPTIONS
+
+    def invoke(self, ctx: click.Context) -> Any:
+        assert self.callback is not None
+        try:
+            return ctx.invoke(self.callback, ctx.obj, **ctx.params)
+        except CallFailed as failure:
+            raise command_failure(failure) from None
 
 
 class CtlGroup(Group):
-    """A group of `kvctl`'s commands; accepts its common options."""
-
     command_class = CtlCommand
-
-    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        return [*super().get_params(ctx), *OPTIONS]
+    global_options = OPTIONS
 
 
 class Connection:
@@ -187,8 +198,8 @@ class Connection:
     """
 
     def __init__(self, settings: CtlSettings, endpoints: Sequence[str] = ()) -> None:
-        is_for_people = "write_out" not in settings.given and os.isatty(1)
-        self.output = Output(settings.write_out, settings.hex, is_for_people)
+        is_interactive = "write_out" not in settings.given and os.isatty(1)
+        self.output = Output(settings.write_out, settings.hex, is_interactive)
         self.seconds = settings.command_timeout
         self.endpoints = list(endpoints) or endpoint_texts(settings)
         if settings.debug:
@@ -243,10 +254,15 @@ class Connection:
             try:
                 return call(max(deadline - monotonic(), 0.001))
             except CallFailed as failure:
-                was_done = failure.is_write and failure.was_sent
-                if was_done or not _is_unreachable(failure) or monotonic() >= deadline:
+                was_sent_write = failure.is_write and failure.was_sent
+                if was_sent_write or not _is_unreachable(failure) or monotonic() >= deadline:
                     raise command_failure(failure, code) from None
             threading.Event().wait(min(RETRY_SECONDS, max(deadline - monotonic(), 0.0)))
+
+    def revision(self, key: bytes, range_end: bytes = b"") -> int:
+        """The current revision, from a read of keys that the user has permission for."""
+        request = rpc_pb2.RangeRequest(key=key, range_end=range_end, count_only=True)
+        return int(self.read(lambda stubs: stubs.kv.Range, request).header.revision)
 
     def ask_each(
         self, select_method: MethodSelector, request: Any, seconds: float | None = None
@@ -352,7 +368,7 @@ def _read_file(path: str) -> bytes | None:
     try:
         return Path(path).read_bytes()
     except OSError as error:
-        bad_arguments(f"open {path}: {(error.strerror or str(error)).lower()}")
+        bad_arguments(f"open {path}: {os_reason(error)}")
 
 
 def _system_certificates() -> bytes | None:

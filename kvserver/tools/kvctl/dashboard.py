@@ -25,8 +25,9 @@ from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.clients import client_cells, range_text
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, failure_text
+from kvserver.tools.kvctl.members import role_of
 from kvserver.tools.kvctl.metrics import Metrics, read_metrics
-from kvserver.tools.kvctl.times import every_member
+from kvserver.tools.kvctl.revision_at import connect_to_all_members
 
 REQUESTS = "grpc_server_handled_total"
 STREAMED = "grpc_server_msg_received_total"
@@ -37,7 +38,7 @@ INTERVAL_SECONDS_MAX = 60
 def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
     """Update until a signal; without a terminal print it once. `interval` is in seconds, `depth`
     the number of levels in a prefix."""
-    connection = every_member(settings)
+    connection = connect_to_all_members(settings)
     writes = WriteCounter(connection, max(depth, 1))
     threading.Thread(target=writes.run, daemon=True).start()
     interval = min(max(interval, 1), INTERVAL_SECONDS_MAX)
@@ -80,11 +81,9 @@ class WriteCounter:
         self._since = monotonic()
 
     def run(self) -> None:
-        request = rpc_pb2.RangeRequest(key=b"\0", count_only=True)
         try:
-            found = self._connection.read(lambda stubs: stubs.kv.Range, request)
             everything = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0")
-            start = found.header.revision + 1
+            start = self._connection.revision(b"\0") + 1
             for item in ResumableWatch(self._connection.client, everything, start=start):
                 if isinstance(item, Events):
                     self._count(item)
@@ -140,18 +139,18 @@ def sample(connection: Connection, settings: CtlSettings) -> Sample:
         for each in listed.members
         if each.clientURLs
     }
-    answers = connection.client.fan_out(
+    results = connection.client.fan_out(
         map(Endpoint.parse, urls.values()),
         lambda stubs: stubs.maintenance.Status,
         rpc_pb2.StatusRequest(),
         settings.command_timeout,
     )
     found = Sample(monotonic(), {})
-    for (name, url), answer in zip(urls.items(), answers, strict=True):
-        if answer.failure is not None:
-            found.statuses[name] = failure_text(answer.failure)
+    for (name, url), result in zip(urls.items(), results, strict=True):
+        if result.failure is not None:
+            found.statuses[name] = failure_text(result.failure)
             continue
-        found.statuses[name] = answer.response
+        found.statuses[name] = result.response
         with suppress(OSError, ValueError):
             found.metrics[name] = read_metrics(url, settings)
     with suppress(CallFailed):  # not Keydeck, or not permitted
@@ -200,8 +199,6 @@ def _member_table(before: Sample, after: Sample) -> Table:
         if isinstance(status, str):
             table.add_row(name, Text(one_line(status), "red"), "", "", "", "")
             continue
-        is_leader = status.leader == status.header.member_id
-        role = "leader" if is_leader else "learner" if status.isLearner else "follower"
         now, then = after.metrics.get(name), before.metrics.get(name)
         cpu = memory = ""
         if now is not None and then is not None:
@@ -215,7 +212,7 @@ def _member_table(before: Sample, after: Sample) -> Table:
             else 0
         )
         size = human_size(status.dbSize)
-        table.add_row(name, role, cpu, memory, size, f"{applied / seconds:.1f}")
+        table.add_row(name, role_of(status), cpu, memory, size, f"{applied / seconds:.1f}")
     return table
 
 

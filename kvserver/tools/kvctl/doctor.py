@@ -83,7 +83,6 @@ class Cluster:
     "certificates and prefixes with very many keys. Each problem comes with the command that fixes "
     "it. The exit code is 1 if there is one.",
 )
-@click.pass_obj
 def doctor(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings)
     cluster = examine(connection, settings)

@@ -17,7 +17,7 @@ import click
 import yaml
 
 from kvserver.proto import rpc_pb2
-from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
+from kvserver.tools.cli.arguments import CommandFailed, bad_arguments, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped
 from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
@@ -33,7 +33,6 @@ KINDS = {".json": "json", ".yaml": "yaml", ".yml": "yaml"}
     help="Change a value in $EDITOR. It is stored only if nobody else has changed it meanwhile, "
     "and if JSON or YAML is still valid.",
 )
-@click.pass_obj
 def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) != 1:
         bad_arguments("edit needs one key")
@@ -91,7 +90,7 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
         try:
             code = subprocess.run([*editor, path], check=False).returncode
         except OSError as error:
-            raise CommandFailed(f"{editor[0]}: {(error.strerror or '').lower()}") from None
+            raise CommandFailed(f"{editor[0]}: {os_reason(error)}") from None
         if code:
             raise CommandFailed(f"{editor[0]} ended with exit status {code}; nothing was stored")
         with open(path, "rb") as file:

@@ -19,15 +19,16 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
+    os_reason,
 )
 from kvserver.tools.cli.output import write_lines
-from kvserver.tools.cli.private_files import replacing
+from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
 from kvserver.tools.kvctl.ranges import all_keys, in_parts, unchanged
-from kvserver.tools.kvctl.times import AT, revision_at
+from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
 
-READ_TOGETHER = 100
+KEYS_PER_READ = 100
 """Keys of a file that are compared with the cluster in one request."""
 
 
@@ -42,7 +43,6 @@ READ_TOGETHER = 100
 )
 @click.option("--depth", type=INTEGER, default=2, help="levels to print; 0 for all (default 2)")
 @click.option("--separator", default="/", help="what separates the levels of a key (default /)")
-@click.pass_obj
 def tree(settings: CtlSettings, arguments: tuple[str, ...], depth: int, separator: str) -> None:
     if len(arguments) > 1:
         bad_arguments("tree needs at most one prefix")
@@ -97,9 +97,8 @@ class Folder:
     "--format", "kind", type=click.Choice(FORMATS), default="ndjson", help="default ndjson"
 )
 @click.option("--rev", type=INTEGER, default=0, help="as they were at this revision")
-@click.option("--at", default="", help=AT)
+@click.option("--at", default="", help=AT_HELP)
 @click.option("--output", "-o", default="-", help="a file instead of standard output")
-@click.pass_obj
 def export(
     settings: CtlSettings, arguments: tuple[str, ...], kind: str, rev: int, at: str, output: str
 ) -> None:
@@ -112,10 +111,10 @@ def export(
         _write(kvs, kind, sys.stdout.buffer)
         return
     try:
-        with replacing(output) as file:
+        with atomic_write(output) as file:
             count = _write(kvs, kind, file)
     except OSError as error:
-        raise CommandFailed(f"{output}: {(error.strerror or str(error)).lower()}") from None
+        raise CommandFailed(f"{output}: {os_reason(error)}") from None
     print(f"{count} {'key' if count == 1 else 'keys'} written to {output}")
 
 
@@ -140,7 +139,6 @@ def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
 @click.option("--format", "kind", type=click.Choice(FORMATS), help="default: by the file's name")
 @Switch.option("--dry-run", help="only the preview")
 @Switch.option("--yes", "-y", help="don't ask")
-@click.pass_obj
 def import_keys(
     settings: CtlSettings, arguments: tuple[str, ...], kind: str | None, dry_run: bool, yes: bool
 ) -> None:
@@ -157,7 +155,7 @@ def import_keys(
     except KeyFileError as error:
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
     except OSError as error:
-        raise CommandFailed(f"{name}: {(error.strerror or str(error)).lower()}") from None
+        raise CommandFailed(f"{name}: {os_reason(error)}") from None
     new = sum(revision == 0 for _, revision in changes)
     if name != "-" or dry_run:
         write_lines(
@@ -175,7 +173,7 @@ def _changes(connection: Connection, entries: Iterable[Entry]) -> Iterator[tuple
     """Entries of the file that differ from the cluster, each with the mod revision of the key in
     the cluster; 0 for a new key."""
     entries = iter(entries)
-    while group := list(islice(entries, READ_TOGETHER)):
+    while group := list(islice(entries, KEYS_PER_READ)):
         reads = [
             rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=entry.key)) for entry in group
         ]

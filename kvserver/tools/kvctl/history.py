@@ -8,16 +8,16 @@ from collections.abc import Iterator
 
 import click
 
-from kvserver.client import CallFailed, Replay
+from kvserver.client import Replay
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings, command_failure
+from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.ranges import all_keys, current_revision, in_parts, unchanged
-from kvserver.tools.kvctl.times import revision_at
+from kvserver.tools.kvctl.ranges import all_keys, in_parts, prefix_range, unchanged
+from kvserver.tools.kvctl.revision_at import revision_at
 
 REPLAY_SECONDS = 60.0
 SHOWN_CHARACTERS = 60
@@ -29,21 +29,16 @@ def read_changes(
 ) -> tuple[list[kv_pb2.Event], int]:
     """(all changes that aren't compacted, oldest first; the revision of the last compaction)."""
     key, range_end = key_range(arguments, is_prefix=is_prefix)
-    count = rpc_pb2.RangeRequest(key=key, range_end=range_end, count_only=True)
-    newest = connection.read(lambda stubs: stubs.kv.Range, count).header.revision
     replay = Replay(
         connection.client,
         key,
         range_end,
         start=start,
-        until=newest,
+        until=connection.revision(key, range_end),
         seconds=REPLAY_SECONDS,
         has_prev=True,
     )
-    try:
-        events = [event for batch in replay.batches() for event in batch]
-    except CallFailed as failure:
-        raise command_failure(failure) from None
+    events = [event for batch in replay.batches() for event in batch]
     if not replay.is_complete:
         raise CommandFailed(
             f"the history is too long to read within {REPLAY_SECONDS:.0f} s; choose fewer keys"
@@ -59,7 +54,6 @@ def read_changes(
 )
 @Switch.option("--prefix", help="of all keys with this prefix")
 @click.option("--limit", type=INTEGER, default=0, help="the maximum number of changes")
-@click.pass_obj
 def history(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("history needs one key, and maybe the end of a range")
@@ -110,7 +104,6 @@ def _summary(value: bytes) -> str:
 @click.option("--from-rev", type=INTEGER, default=0, help="the earlier revision")
 @click.option("--to-rev", type=INTEGER, default=0, help="the later revision (default: now)")
 @click.option("--at", default="", help="the earlier time, such as `yesterday 17:00`")
-@click.pass_obj
 def diff(
     settings: CtlSettings, arguments: tuple[str, ...], from_rev: int, to_rev: int, at: str
 ) -> None:
@@ -122,14 +115,14 @@ def diff(
     if from_rev <= 0:
         bad_arguments("diff needs --from-rev or --at")
     connection = Connection(settings)
-    later = to_rev or current_revision(connection, prefix)
+    later = to_rev or connection.revision(*prefix_range(prefix))
     old = all_keys(connection, prefix, from_rev)
     new = all_keys(connection, prefix, later)
-    for before, after in paired(old, new):
+    for before, after in changed_pairs(old, new):
         write_lines(difference(before, after, from_rev, later))
 
 
-def paired(
+def changed_pairs(
     old: Iterator[kv_pb2.KeyValue], new: Iterator[kv_pb2.KeyValue]
 ) -> Iterator[tuple[kv_pb2.KeyValue | None, kv_pb2.KeyValue | None]]:
     """Both sides of every key that isn't the same on both; each side is in order."""
@@ -183,7 +176,6 @@ def difference(
     "--since-rev", type=INTEGER, default=0, help="only keys deleted at this revision or later"
 )
 @Switch.option("--yes", "-y", help="don't ask")
-@click.pass_obj
 def undelete(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, since_rev: int, yes: bool
 ) -> None:

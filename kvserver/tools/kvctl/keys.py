@@ -11,7 +11,7 @@ from typing import IO, Any
 
 import click
 
-from kvserver.client import CallFailed, Download
+from kvserver.client import Download
 from kvserver.client.key_ranges import prefix_end
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -28,10 +28,9 @@ from kvserver.tools.kvctl.connection import (
     Connection,
     CtlCommand,
     CtlSettings,
-    command_failure,
     parse_id,
 )
-from kvserver.tools.kvctl.times import AT, revision_at
+from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
 
 ALL = b"\0"
 INTERRUPTIBLE_SECONDS = 2.0
@@ -81,7 +80,6 @@ def key_range(
 @Switch.option("--prev-kv", help="print the previous key and value")
 @Switch.option("--ignore-value", help="keep the current value")
 @Switch.option("--ignore-lease", help="keep the current lease")
-@click.pass_obj
 def put(settings: CtlSettings, /, **options: Any) -> None:
     request = put_request(**options)
     connection = Connection(settings)
@@ -138,7 +136,7 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @Switch.option("--prefix", help="all keys with this prefix")
 @Switch.option("--from-key", help="all keys from this one on")
 @click.option("--rev", type=INTEGER, default=0, help="at this revision instead of now")
-@click.option("--at", default="", help=AT)
+@click.option("--at", default="", help=AT_HELP)
 @Switch.option("--keys-only", help="without values")
 @Switch.option("--count-only", help="only the number of keys, with `--write-out=fields`")
 @Switch.option("--print-value-only", help="without keys, with `--write-out=simple`")
@@ -149,7 +147,6 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @click.option("--min-mod-rev", type=INTEGER, default=0, help="changed at this revision or later")
 @click.option("--max-mod-rev", type=INTEGER, default=0, help="changed at this revision or before")
 @Switch.option("--stream", help="receive the answer in parts; for servers from 3.7 on")
-@click.pass_obj
 def get(
     settings: CtlSettings, /, stream: bool, print_value_only: bool, at: str, **options: Any
 ) -> None:
@@ -243,16 +240,13 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
     """One response from the parts that `RangeStream` sends."""
     whole = rpc_pb2.RangeResponse()
     client = connection.client
-    try:
-        for endpoint in client.reachable_endpoints():
-            parts = Download(
-                client, endpoint, lambda stubs: stubs.kv.RangeStream, request, connection.seconds
-            )
-            for part in parts:
-                whole.MergeFrom(part.range_response)
-            return whole
-    except CallFailed as failure:
-        raise command_failure(failure) from None
+    for endpoint in client.reachable_endpoints():
+        parts = Download(
+            client, endpoint, lambda stubs: stubs.kv.RangeStream, request, connection.seconds
+        )
+        for part in parts:
+            whole.MergeFrom(part.range_response)
+        return whole
     raise CommandFailed("context deadline exceeded")
 
 
@@ -269,7 +263,6 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
 @Switch.option("--from-key", help="all keys from this one on")
 @Switch.option("--range", help="delete a range of keys without waiting for an interruption")
 @Switch.option("--prev-kv", help="print the deleted keys and values")
-@click.pass_obj
 def delete(settings: CtlSettings, /, **options: Any) -> None:
     request = delete_request(**options)
     connection = Connection(settings)
@@ -332,7 +325,6 @@ def delete_lines(response: rpc_pb2.DeleteRangeResponse, is_hex: bool) -> Iterato
     """,
 )
 @Switch.option("--interactive", "-i", help="print what to enter next")
-@click.pass_obj
 def txn(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
     if arguments:
         bad_arguments("txn command does not accept argument")
@@ -469,7 +461,6 @@ def txn_data(response: rpc_pb2.TxnResponse) -> dict[str, object]:
     help="Remove the history of all keys before a revision.",
 )
 @Switch.option("--physical", help="wait until the old revisions are removed from the database")
-@click.pass_obj
 def compaction(settings: CtlSettings, arguments: tuple[str, ...], physical: bool) -> None:
     if len(arguments) != 1:
         bad_arguments("compaction command needs 1 argument")

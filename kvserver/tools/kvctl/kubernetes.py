@@ -5,19 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-import click
-
 from kvserver.kubernetes.resources import ETCD_PREFIX
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import bad_arguments
-from kvserver.tools.cli.kubernetes import get_objects, get_options, object_commands, print_sizes
-from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlGroup, CtlSettings
+from kvserver.tools.cli.kubernetes import (
+    decode_command,
+    encode_command,
+    get_objects,
+    get_options,
+    print_sizes,
+)
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
 from kvserver.tools.kvctl.ranges import all_keys
 
-
-@click.group("kubernetes", cls=CtlGroup, help="Read the objects that Kubernetes stores.")
-def kubernetes() -> None:
-    pass
+kubernetes = CtlGroup("kubernetes", help="Read the objects that Kubernetes stores.")
 
 
 @kubernetes.command(
@@ -26,7 +27,6 @@ def kubernetes() -> None:
     help="Print objects as `kubectl get` does, also while no apiserver is running.",
 )
 @get_options
-@click.pass_obj
 def get(settings: CtlSettings, /, arguments: tuple[str, ...], **options: Any) -> None:
     connection = Connection(settings)
 
@@ -46,7 +46,6 @@ def get(settings: CtlSettings, /, arguments: tuple[str, ...], **options: Any) ->
     arguments="[<prefix>]",
     help="Print how many objects there are of each kind, and their sizes.",
 )
-@click.pass_obj
 def analyze(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
         bad_arguments("analyze needs at most one prefix")
@@ -54,5 +53,5 @@ def analyze(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     print_sizes(all_keys(Connection(settings), prefix.encode()))
 
 
-for _command in object_commands(CtlCommand):
-    kubernetes.add_command(_command)
+kubernetes.add_command(decode_command)
+kubernetes.add_command(encode_command)

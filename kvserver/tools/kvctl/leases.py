@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Iterator
-
-import click
+from contextlib import contextmanager
 
 from kvserver.client.client import monotonic
 from kvserver.proto import rpc_pb2
@@ -17,6 +16,7 @@ from kvserver.tools.cli.arguments import (
     bad_arguments,
 )
 from kvserver.tools.cli.fields import header_fields, lease_fields, lease_list_fields
+from kvserver.tools.cli.output import json_fields
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, parse_id
 
@@ -34,20 +34,10 @@ def _lease_argument(arguments: tuple[str, ...], error: str) -> int:
     return parse_id(arguments[0], "bad lease ID arg ({}), expecting ID in Hex", is_signed=True)
 
 
-def _inline(header: rpc_pb2.ResponseHeader) -> dict[str, object]:
-    """The header's fields, which json prints next to those of a lease."""
-    data = {"cluster_id": header.cluster_id, "member_id": header.member_id}
-    data |= {"revision": header.revision, "raft_term": header.raft_term}
-    return {name: value for name, value in data.items() if value}
-
-
-@click.group("lease", cls=CtlGroup, help="Grant, renew, list and revoke leases.")
-def lease() -> None:
-    pass
+lease = CtlGroup("lease", help="Grant, renew, list and revoke leases.")
 
 
 @lease.command("grant", arguments="<ttl>", help="Create a lease that ends after TTL seconds.")
-@click.pass_obj
 def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) != 1:
         bad_arguments("lease grant command needs TTL argument")
@@ -56,37 +46,31 @@ def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         bad_arguments(f'bad TTL (strconv.ParseInt: parsing "{text}": invalid syntax)')
     connection = Connection(settings)
     request = rpc_pb2.LeaseGrantRequest(TTL=int(text))
-    with _explained("failed to grant lease"):
+    with _error_context("failed to grant lease"):
         response = connection.write(lambda stubs: stubs.lease.LeaseGrant, request)
     connection.output.show(
         [f"lease {lease_text(response.ID)} granted with TTL({response.TTL}s)"],
-        data=_inline(response.header) | {"ID": response.ID, "TTL": response.TTL, "Error": ""},
+        data=json_fields(response.header) | {"ID": response.ID, "TTL": response.TTL, "Error": ""},
         protobuf=response.header,
         fields=lease_fields(response.header, response.ID, response.TTL, settings.hex),
     )
 
 
-class _explained:
-    """Puts what failed before the reason."""
-
-    def __init__(self, what: str) -> None:
-        self._what = what
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, _trace: object) -> None:
-        if isinstance(error, CommandFailed):
-            raise CommandFailed(f"{self._what} ({error})", error.code) from None
+@contextmanager
+def _error_context(context: str) -> Iterator[None]:
+    """Prefix the message of a failure with `context`."""
+    try:
+        yield
+    except CommandFailed as error:
+        raise CommandFailed(f"{context} ({error})", error.code) from None
 
 
 @lease.command("revoke", arguments="<leaseID>", help="End a lease and delete its keys.")
-@click.pass_obj
 def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     number = _lease_argument(arguments, "lease revoke command needs 1 argument")
     connection = Connection(settings)
     request = rpc_pb2.LeaseRevokeRequest(ID=number)
-    with _explained("failed to revoke lease"):
+    with _error_context("failed to revoke lease"):
         response = connection.write(lambda stubs: stubs.lease.LeaseRevoke, request)
     connection.output.show(
         [f"lease {lease_text(number)} revoked"],
@@ -97,7 +81,6 @@ def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @lease.command("timetolive", arguments="<leaseID>", help="Print how long a lease still lasts.")
 @Switch.option("--keys", help="also print its keys")
-@click.pass_obj
 def time_to_live(settings: CtlSettings, arguments: tuple[str, ...], keys: bool) -> None:
     number = _lease_argument(arguments, "lease timetolive command needs lease ID as argument")
     connection = Connection(settings)
@@ -111,7 +94,7 @@ def time_to_live(settings: CtlSettings, arguments: tuple[str, ...], keys: bool) 
         yield f'"GrantedTTL" : {response.grantedTTL}'
         yield from (f'"Key" : {quoted(key)}' for key in response.keys)
 
-    data = _inline(response.header) | {
+    data = json_fields(response.header) | {
         "id": response.ID,
         "ttl": response.TTL,
         "granted-ttl": response.grantedTTL,
@@ -131,7 +114,6 @@ def _remaining(response: rpc_pb2.LeaseTimeToLiveResponse, *, has_keys: bool) -> 
 
 
 @lease.command("list", arguments=" ", help="Print the IDs of all leases.")
-@click.pass_obj
 def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings)
     response = connection.read(
@@ -142,7 +124,7 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     ids = [each.ID for each in response.leases]
     connection.output.show(
         [f"found {len(ids)} leases", *map(lease_text, ids)],
-        data=_inline(response.header) | {"leases": [{"id": each} for each in ids] or None},
+        data=json_fields(response.header) | {"leases": [{"id": each} for each in ids] or None},
         protobuf=response.header,
         fields=lease_list_fields(response, settings.hex),
     )
@@ -150,7 +132,6 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @lease.command("keep-alive", arguments="<leaseID>", help="Renew a lease again and again.")
 @Switch.option("--once", help="renew it once")
-@click.pass_obj
 def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
     number = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
     connection = Connection(settings)
@@ -162,7 +143,7 @@ def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) ->
             break
         connection.output.show(
             [f"lease {lease_text(number)} keepalived with TTL({response.TTL})"],
-            data=_inline(response.header) | {"ID": number, "TTL": response.TTL},
+            data=json_fields(response.header) | {"ID": number, "TTL": response.TTL},
             protobuf=response.header,
             fields=lease_fields(response.header, number, response.TTL, settings.hex),
         )

@@ -9,10 +9,17 @@ from typing import NoReturn
 
 import click
 
-from kvserver.tools.cli.arguments import completion_command, help_command, prepare_process, run
+from kvserver.tools.cli.arguments import (
+    Command,
+    completion_command,
+    help_command,
+    prepare_process,
+    run,
+    version_command,
+)
 from kvserver.tools.kvctl import (
-    access,
-    changes,
+    auth,
+    blame,
     check,
     clients,
     concurrency,
@@ -29,8 +36,7 @@ from kvserver.tools.kvctl import (
     top,
     watch,
 )
-from kvserver.tools.kvctl.connection import OPTIONS, CtlCommand, CtlGroup, CtlSettings
-from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
+from kvserver.tools.kvctl.connection import OPTIONS, CtlGroup, CtlSettings
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Keys": (
@@ -44,8 +50,8 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     ),
     "More for keys": (
         edit.edit,
-        changes.blame,
-        changes.log,
+        blame.blame,
+        blame.log,
         history.history,
         history.diff,
         history.undelete,
@@ -64,7 +70,7 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     ),
     "Find problems": (doctor.doctor, top.top, clients.clients, check.check),
     "Locks and elections": (concurrency.lock, concurrency.elect, concurrency.locks),
-    "Users and roles": (access.auth, access.user, access.role),
+    "Users and roles": (auth.auth, auth.user, auth.role),
     "Kubernetes": (kubernetes.kubernetes,),
 }
 HINTS = {
@@ -99,21 +105,13 @@ class RootGroup(CtlGroup):
         formatter.write_text("`kvctl options` lists the options that every command has.")
 
 
-@click.group(
-    cls=RootGroup,
+kvctl = RootGroup(
+    "kvctl",
     help="A client for Keydeck and etcd, with the commands, options and output of etcdctl.",
 )
-def kvctl() -> None:
-    pass
 
 
-@click.command("version", cls=CtlCommand, arguments=" ", help="Print the version.")
-def version(arguments: tuple[str, ...]) -> None:
-    print(f"kvctl version: {KEYDECK_VERSION}")
-    print(f"API version: {'.'.join(SERVER_VERSION.split('.')[:2])}")
-
-
-@click.command("options", cls=CtlCommand, arguments=" ", help="Print the options of every command.")
+@click.command("options", cls=Command, arguments=" ", help="Print the options of every command.")
 def options(arguments: tuple[str, ...]) -> None:
     formatter = click.HelpFormatter(max_width=100)
     formatter.write_text(
@@ -127,10 +125,10 @@ def options(arguments: tuple[str, ...]) -> None:
 
 SECTIONS["Other"] = (
     mirror.make_mirror,
-    version,
+    version_command,
     options,
-    completion_command(kvctl, CtlCommand),
-    help_command(CtlCommand),
+    completion_command(kvctl),
+    help_command,
 )
 for _commands in SECTIONS.values():
     for _command in _commands:

@@ -17,12 +17,12 @@ from kvserver.tools.cli.arguments import (
     EXIT_FAILED,
     INTEGER,
     CommandFailed,
-    SharedSwitch,
+    GlobalSwitch,
     Switch,
     bad_arguments,
 )
 from kvserver.tools.cli.fields import alarm_fields, hash_fields, member_fields, status_fields
-from kvserver.tools.cli.output import Rows
+from kvserver.tools.cli.output import Rows, json_fields
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.kvctl.connection import (
     Connection,
@@ -36,22 +36,19 @@ from kvserver.tools.kvctl.connection import (
 from kvserver.tools.kvctl.keys import parse_consistency
 
 BAD_MEMBER_ID = "bad member ID arg ({}), expecting ID in Hex"
-CLUSTER = SharedSwitch(["--cluster"], help="use the endpoints of all members")
+CLUSTER = GlobalSwitch(["--cluster"], help="use the endpoints of all members")
 
 
 # -- member
 
 
-@click.group("member", cls=CtlGroup, help="List, add, change and remove members.")
-def member() -> None:
-    pass
+member = CtlGroup("member", help="List, add, change and remove members.")
 
 
 @member.command("list", arguments=" ", help="Print all members.")
 @click.option(
     "--consistency", default="l", help="l (linearizable, the default) or s (serializable)"
 )
-@click.pass_obj
 def list_members(settings: CtlSettings, arguments: tuple[str, ...], consistency: str) -> None:
     is_serializable = parse_consistency(consistency)
     connection = Connection(settings)
@@ -89,38 +86,17 @@ def member_table(members: Iterable[rpc_pb2.Member]) -> Rows:
 
 def hex_members(response: Any) -> dict[str, object]:
     """For json with `--hex`: IDs as text."""
-    header = response.header
-    data: dict[str, object] = {
-        "header": {
-            "cluster_id": f"{header.cluster_id:x}",
-            "member_id": f"{header.member_id:x}",
-            **{
-                name: getattr(header, name)
-                for name in ("revision", "raft_term")
-                if getattr(header, name)
-            },
-        }
-    }
-    if isinstance(response, rpc_pb2.MemberAddResponse):
-        data["member"] = _hex_member(response.member)
-    data["members"] = [_hex_member(each) for each in response.members]
+    data: dict[str, Any] = {"header": {}} | json_fields(response)
+    ids = {name: f"{getattr(response.header, name):x}" for name in ("cluster_id", "member_id")}
+    data["header"] = ids | data["header"] | ids
+    for each in (data.get("member", {}), *data.setdefault("members", [])):
+        each["ID"] = f"{each.get('ID', 0):x}"
     return data
-
-
-def _hex_member(one: rpc_pb2.Member) -> dict[str, object]:
-    data = {
-        "name": one.name,
-        "peerURLs": list(one.peerURLs),
-        "clientURLs": list(one.clientURLs),
-        "isLearner": one.isLearner,
-    }
-    return {"ID": f"{one.ID:x}"} | {name: value for name, value in data.items() if value}
 
 
 @member.command("add", arguments="<memberName>", help="Add a member, before it is started.")
 @click.option("--peer-urls", default="", help="its peer URLs, separated by commas")
 @Switch.option("--learner", help="as a learner, which doesn't vote until it is promoted")
-@click.pass_obj
 def add_member(
     settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str, learner: bool
 ) -> None:
@@ -137,7 +113,7 @@ def add_member(
     request = rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner)
     response = connection.write(lambda stubs: stubs.cluster.MemberAdd, request)
     connection.output.show(
-        _added(response, name, peer_urls),
+        _member_added_lines(response, name, peer_urls),
         response,
         data=hex_members(response) if settings.hex else None,
     )
@@ -153,7 +129,9 @@ def _urls(text: str) -> list[str]:
     return text.split(",")
 
 
-def _added(response: rpc_pb2.MemberAddResponse, name: str, peer_urls: str) -> Iterator[str]:
+def _member_added_lines(
+    response: rpc_pb2.MemberAddResponse, name: str, peer_urls: str
+) -> Iterator[str]:
     """The output of `member add`: also the settings with which the new member starts."""
     added = response.member
     kind = " as learner " if added.isLearner else " "
@@ -171,10 +149,10 @@ def _added(response: rpc_pb2.MemberAddResponse, name: str, peer_urls: str) -> It
 
 
 def _change_member(
-    settings: CtlSettings, pick: MethodSelector, request: Any, number: int, done: str
+    settings: CtlSettings, select_method: MethodSelector, request: Any, number: int, done: str
 ) -> None:
     connection = Connection(settings)
-    response = connection.write(pick, request)
+    response = connection.write(select_method, request)
     connection.output.show(
         [f"Member {number:16x} {done} cluster {response.header.cluster_id:16x}"],
         response,
@@ -189,7 +167,6 @@ def _member_argument(arguments: Sequence[str]) -> int:
 
 
 @member.command("remove", arguments="<memberID>", help="Remove a member from the cluster.")
-@click.pass_obj
 def remove_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     number = _member_argument(arguments)
     request = rpc_pb2.MemberRemoveRequest(ID=number)
@@ -198,7 +175,6 @@ def remove_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @member.command("update", arguments="<memberID>", help="Change the peer URLs of a member.")
 @click.option("--peer-urls", default="", help="the new URLs, separated by commas")
-@click.pass_obj
 def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str) -> None:
     number = _member_argument(arguments)
     if not peer_urls:
@@ -208,7 +184,6 @@ def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: 
 
 
 @member.command("promote", arguments="<memberID>", help="Let a learner vote.")
-@click.pass_obj
 def promote_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     number = _member_argument(arguments)
     request = rpc_pb2.MemberPromoteRequest(ID=number)
@@ -218,30 +193,28 @@ def promote_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 # -- endpoint
 
 
-@click.group("endpoint", cls=CtlGroup, params=[CLUSTER], help="Ask each endpoint for itself.")
-def endpoint() -> None:
-    pass
+endpoint = CtlGroup("endpoint", params=[CLUSTER], help="Ask each endpoint for itself.")
 
 
-def ask_endpoints(
-    settings: CtlSettings, pick: MethodSelector, request: Any
+def call_endpoints(
+    settings: CtlSettings, select_method: MethodSelector, request: Any
 ) -> tuple[Connection, list[tuple[str, EndpointResult]]]:
     """The answers of all endpoints, each with the endpoint as it was written."""
     texts = member_endpoints(settings)
     connection = Connection(settings, texts)
-    return connection, list(zip(texts, connection.ask_each(pick, request), strict=True))
+    return connection, list(zip(texts, connection.ask_each(select_method, request), strict=True))
 
 
-def _answered(
-    asked: Iterable[tuple[str, EndpointResult]], what: str
+def _report_failures(
+    results_by_endpoint: Iterable[tuple[str, EndpointResult]], what: str
 ) -> tuple[list[tuple[str, Any]], str]:
     """The responses, and the last failure; each failure is printed."""
     responses, last = [], ""
-    for text, answer in asked:
-        if answer.failure is None:
-            responses.append((text, answer.response))
+    for text, result in results_by_endpoint:
+        if result.failure is None:
+            responses.append((text, result.response))
         else:
-            last = failure_text(answer.failure)
+            last = failure_text(result.failure)
             print(f"Failed to get the {what} of endpoint {text} ({last})", file=sys.stderr)
     return responses, last
 
@@ -252,16 +225,15 @@ def _answered(
     params=[CLUSTER],
     help="Check that each endpoint can read with the agreement of the cluster and has no alarm.",
 )
-@click.pass_obj
 def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     texts = member_endpoints(settings)
     connection = Connection(settings, texts)
     request = rpc_pb2.RangeRequest(key=b"health")
-    answers = connection.ask_each(lambda stubs: stubs.kv.Range, request)
+    results = connection.ask_each(lambda stubs: stubs.kv.Range, request)
     alarms = connection.ask_each(lambda stubs: stubs.maintenance.Alarm, rpc_pb2.AlarmRequest())
     found = [
-        (text, format_duration(round(answer.round_trip_seconds, 9)), _problem(answer, alarm))
-        for text, answer, alarm in zip(texts, answers, alarms, strict=True)
+        (text, format_duration(round(result.round_trip_seconds, 9)), _health_error(result, alarm))
+        for text, result, alarm in zip(texts, results, alarms, strict=True)
     ]
     for text, _, problem in found:
         if problem and connection.output.format == "simple":
@@ -296,11 +268,11 @@ def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         raise CommandFailed("unhealthy cluster")
 
 
-def _problem(answer: EndpointResult, alarm: EndpointResult) -> str:
+def _health_error(result: EndpointResult, alarm: EndpointResult) -> str:
     """Why an endpoint isn't healthy. A read that is rejected for lack of permission still shows
     that the cluster works."""
-    if answer.failure is not None:
-        text = failure_text(answer.failure)
+    if result.failure is not None:
+        text = failure_text(result.failure)
         if text != "etcdserver: permission denied":
             return text
     if alarm.response is None:
@@ -315,12 +287,11 @@ def _problem(answer: EndpointResult, alarm: EndpointResult) -> str:
     params=[CLUSTER],
     help="Print the version, size and Raft state of each endpoint.",
 )
-@click.pass_obj
 def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    connection, asked = ask_endpoints(
+    connection, results_by_endpoint = call_endpoints(
         settings, lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest()
     )
-    responses, failure = _answered(asked, "status")
+    responses, failure = _report_failures(results_by_endpoint, "status")
     table = status_table(responses)
     connection.output.show(
         map(", ".join, table[1:]),
@@ -331,10 +302,16 @@ def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             for line in status_fields(text, response, settings.hex)
         ),
         table=table,
-        people=short_status_table(responses),
+        terminal_table=short_status_table(responses),
     )
     if failure:
         click.get_current_context().exit(EXIT_FAILED)
+
+
+def role_of(status: rpc_pb2.StatusResponse) -> str:
+    if status.leader == status.header.member_id:
+        return "leader"
+    return "learner" if status.isLearner else "follower"
 
 
 def short_status_table(responses: Iterable[tuple[str, rpc_pb2.StatusResponse]]) -> Rows:
@@ -345,11 +322,7 @@ def short_status_table(responses: Iterable[tuple[str, rpc_pb2.StatusResponse]]) 
         *(
             (
                 text,
-                "leader"
-                if each.leader == each.header.member_id
-                else "learner"
-                if each.isLearner
-                else "follower",
+                role_of(each),
                 each.version,
                 human_size(each.dbSize),
                 human_size(each.dbSizeInUse),
@@ -414,12 +387,11 @@ def status_table(responses: Iterable[tuple[str, rpc_pb2.StatusResponse]]) -> Row
     help="Print the hash of each endpoint's history, which is equal for equal data.",
 )
 @click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")
-@click.pass_obj
 def hashkv(settings: CtlSettings, arguments: tuple[str, ...], rev: int) -> None:
-    connection, asked = ask_endpoints(
+    connection, results_by_endpoint = call_endpoints(
         settings, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=rev)
     )
-    responses, failure = _answered(asked, "hash")
+    responses, failure = _report_failures(results_by_endpoint, "hash")
     rows = [(text, str(each.hash), str(each.hash_revision)) for text, each in responses]
     connection.output.show(
         map(", ".join, rows),
@@ -440,24 +412,23 @@ def hashkv(settings: CtlSettings, arguments: tuple[str, ...], rev: int) -> None:
     arguments="<memberID>",
     help="Make another member the leader. The endpoints must include the current one.",
 )
-@click.pass_obj
 def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) != 1:
         bad_arguments("move-leader command needs 1 argument")
     target = parse_id(arguments[0], "{}")
     connection = Connection(settings)
-    answers = connection.ask_each(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
-    for answer in answers:
-        found = answer.response
+    results = connection.ask_each(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
+    for result in results:
+        found = result.response
         if found is not None and found.header.member_id == found.leader:
-            leader = Connection(settings, [str(answer.endpoint)])
+            leader = Connection(settings, [str(result.endpoint)])
             request = rpc_pb2.MoveLeaderRequest(targetID=target)
             response = leader.write(lambda stubs: stubs.maintenance.MoveLeader, request)
             connection.output.show(
                 [f"Leadership transferred from {found.leader:x} to {target:x}"], response
             )
             return
-    failure = next((answer.failure for answer in answers if answer.failure), None)
+    failure = next((result.failure for result in results if result.failure), None)
     if failure is not None:
         raise CommandFailed(failure_text(failure))
     bad_arguments(f"no leader endpoint given at [{' '.join(connection.endpoints)}]")
@@ -466,9 +437,7 @@ def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 # -- alarm
 
 
-@click.group("alarm", cls=CtlGroup, help="List and disarm alarms.")
-def alarm() -> None:
-    pass
+alarm = CtlGroup("alarm", help="List and disarm alarms.")
 
 
 def _alarms(
@@ -489,14 +458,12 @@ def _alarms(
 
 
 @alarm.command("list", arguments=" ", help="Print the active alarms.")
-@click.pass_obj
 def list_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
     _alarms(settings, arguments, "list", lambda c: c.read(lambda s: s.maintenance.Alarm, request))
 
 
 @alarm.command("disarm", arguments=" ", help="Disarm all alarms.")
-@click.pass_obj
 def disarm_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _alarms(settings, arguments, "disarm", disarm_all)
 
@@ -525,7 +492,6 @@ def disarm_all(connection: Connection) -> rpc_pb2.AlarmResponse:
     params=[CLUSTER],
     help="Give the free space of each endpoint's database back to the file system.",
 )
-@click.pass_obj
 def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     has_failed = False
     for text in member_endpoints(settings):
@@ -554,9 +520,7 @@ def _since(start: float) -> str:
 # -- downgrade
 
 
-@click.group("downgrade", cls=CtlGroup, help="Prepare a cluster for the previous release.")
-def downgrade() -> None:
-    pass
+downgrade = CtlGroup("downgrade", help="Prepare a cluster for the previous release.")
 
 
 def _downgrade(settings: CtlSettings, action: str, version: str) -> None:
@@ -578,18 +542,15 @@ def _target(arguments: Sequence[str]) -> str:
 
 
 @downgrade.command("validate", arguments="<version>", help="Check that a downgrade is possible.")
-@click.pass_obj
 def validate_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _downgrade(settings, "validate", _target(arguments))
 
 
 @downgrade.command("enable", arguments="<version>", help="Begin a downgrade.")
-@click.pass_obj
 def enable_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _downgrade(settings, "enable", _target(arguments))
 
 
 @downgrade.command("cancel", arguments=" ", help="End a downgrade that was begun.")
-@click.pass_obj
 def cancel_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _downgrade(settings, "cancel", "")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import click
 
-from kvserver.client import CallFailed, Events, Gap, ResumableWatch
+from kvserver.client import Events, Gap, ResumableWatch
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
@@ -16,10 +16,9 @@ from kvserver.tools.kvctl.connection import (
     Connection,
     CtlCommand,
     CtlSettings,
-    command_failure,
     credentials,
 )
-from kvserver.tools.kvctl.ranges import all_keys, current_revision, in_parts, prefix_range
+from kvserver.tools.kvctl.ranges import all_keys, in_parts, prefix_range
 
 COUNT_SECONDS = 30.0
 
@@ -47,7 +46,6 @@ COUNT_SECONDS = 30.0
 @Switch.option(
     "--dest-insecure-transport", default=True, help="no TLS without https:// (default true)"
 )
-@click.pass_obj
 def make_mirror(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -91,11 +89,8 @@ def make_mirror(
         b"" if no_dest_prefix else os.fsencode(dest_prefix or prefix),
         max_txn_ops,
     )
-    threading.Thread(target=mirror.tell_count, daemon=True).start()
-    try:
-        mirror.follow(rev or mirror.copy_keys() + 1)
-    except CallFailed as failure:
-        raise command_failure(failure) from None
+    threading.Thread(target=mirror.print_count, daemon=True).start()
+    mirror.copy_changes(rev or mirror.copy_keys() + 1)
 
 
 class Mirror:
@@ -116,7 +111,7 @@ class Mirror:
         self._changes_max = max(changes_max, 1)
         self._count = 0
 
-    def tell_count(self) -> None:
+    def print_count(self) -> None:
         """Print the number of copied changes now and then."""
         while True:
             threading.Event().wait(COUNT_SECONDS)
@@ -124,13 +119,13 @@ class Mirror:
 
     def copy_keys(self) -> int:
         """Copy all keys as they are at one revision, and return it."""
-        revision = current_revision(self._source, self._prefix)
+        revision = self._source.revision(*prefix_range(self._prefix))
         kvs = all_keys(self._source, self._prefix, revision)
         for part in in_parts(map(self._put, kvs), self._changes_max):
             self._commit(part)
         return revision
 
-    def follow(self, revision: int) -> None:
+    def copy_changes(self, revision: int) -> None:
         """Copy every change from `revision` on. Raises CallFailed, and CommandFailed when changes
         were compacted before they could be copied."""
         key, range_end = prefix_range(self._prefix)

@@ -41,14 +41,6 @@ def all_keys(
         request.key = page.kvs[-1].key + b"\0"
 
 
-def current_revision(connection: Connection, prefix: bytes) -> int:
-    """The newest revision. It is determined by reading the range, because the user may not have
-    permission for other keys."""
-    key, range_end = prefix_range(prefix)
-    request = rpc_pb2.RangeRequest(key=key, range_end=range_end, count_only=True)
-    return int(connection.read(lambda stubs: stubs.kv.Range, request).header.revision)
-
-
 def in_parts(
     changes: Iterable[rpc_pb2.RequestOp], changes_max: int = TXN_CHANGES_MAX
 ) -> Iterator[Sequence[rpc_pb2.RequestOp]]:

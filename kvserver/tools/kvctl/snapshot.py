@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import BinaryIO
 
-import click
-
 from kvserver.client import CallFailed, Download
 from kvserver.proto import rpc_pb2
-from kvserver.tools.cli.arguments import EXIT_INTERRUPTED, CommandFailed, bad_arguments
-from kvserver.tools.cli.private_files import replacing
+from kvserver.tools.cli.arguments import EXIT_INTERRUPTED, CommandFailed, bad_arguments, os_reason
+from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text
 
@@ -18,13 +16,10 @@ ALIGNMENT = 512
 ENDLESS_SECONDS = 86400.0
 
 
-@click.group("snapshot", cls=CtlGroup, help="Back up a member. `kvutl snapshot` restores backups.")
-def snapshot() -> None:
-    pass
+snapshot = CtlGroup("snapshot", help="Back up a member. `kvutl snapshot` restores backups.")
 
 
 @snapshot.command("save", arguments="<filename>", help="Write a backup of one endpoint to a file.")
-@click.pass_obj
 def save(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) != 1:
         bad_arguments("snapshot save expects one argument <filename>")
@@ -38,13 +33,14 @@ def save(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         )
     seconds = settings.command_timeout if "command_timeout" in settings.given else ENDLESS_SECONDS
     try:
-        with replacing(path) as file:
+        with atomic_write(path) as file:
             version = _download(connection, file, seconds)
     except CallFailed as failure:
         raise CommandFailed(failure_text(failure), EXIT_INTERRUPTED) from None
     except OSError as error:
-        reason = (error.strerror or str(error)).lower()
-        raise CommandFailed(f"could not write {path} ({reason})", EXIT_INTERRUPTED) from None
+        raise CommandFailed(
+            f"could not write {path} ({os_reason(error)})", EXIT_INTERRUPTED
+        ) from None
     print(f"Snapshot saved at {path}")
     if version:
         print(f"Server version {version}")

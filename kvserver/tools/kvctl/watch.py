@@ -20,6 +20,7 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
     bad_arguments,
+    os_reason,
 )
 from kvserver.tools.cli.fields import watch_fields
 from kvserver.tools.cli.output import Output
@@ -53,7 +54,6 @@ END_VARIABLE = "ETCDCTL_WATCH_RANGE_END"
 @Switch.option(
     "--interactive", "-i", help="read `watch …` and `progress` lines from standard input"
 )
-@click.pass_obj
 def watch(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -70,7 +70,7 @@ def watch(
     if arguments and from_environment:
         bad_arguments(f"{BAD_COUNT} (found conflicting environment key)")
     request = watch_request([*from_environment, *arguments], is_prefix=prefix, has_prev_kv=prev_kv)
-    printer = EventPrinter(Connection(settings), program, tells_progress=progress_notify)
+    printer = EventPrinter(Connection(settings), program, prints_progress=progress_notify)
     printer.print_events(request, rev)
     raise CommandFailed("watch is canceled by the server", EXIT_INTERRUPTED)
 
@@ -124,7 +124,7 @@ def _start_watch(
         is_prefix=options["prefix"],
         has_prev_kv=options["prev_kv"],
     )
-    printer = EventPrinter(connection, options["program"], tells_progress=True)
+    printer = EventPrinter(connection, options["program"], prints_progress=True)
     threading.Thread(
         target=printer.print_events, args=(request, options["rev"]), daemon=True
     ).start()
@@ -135,58 +135,37 @@ class EventPrinter:
     """Prints the events of one watch and runs the program for each of them."""
 
     def __init__(
-        self, connection: Connection, program: Sequence[str], *, tells_progress: bool
+        self, connection: Connection, program: Sequence[str], *, prints_progress: bool
     ) -> None:
         self._connection = connection
         self._program = list(program)
-        self._tells_progress = tells_progress
-        self._follow: ResumableWatch | None = None
+        self._prints_progress = prints_progress
+        self._watch: ResumableWatch | None = None
 
     def request_progress(self) -> None:
-        if self._follow is not None:
-            self._follow.request_progress()
+        if self._watch is not None:
+            self._watch.request_progress()
 
     def print_events(self, request: rpc_pb2.WatchCreateRequest, revision: int) -> None:
         """Ends when the server cancels the watch, after a message about the reason."""
         output = self._connection.output
-        start = revision or self._next_revision(request)
-        follow = self._follow = ResumableWatch(self._connection.client, request, start=start)
+        start = revision or self._connection.revision(request.key, request.range_end) + 1
+        resumable = self._watch = ResumableWatch(self._connection.client, request, start=start)
         try:
-            for item in follow:
+            for item in resumable:
                 if isinstance(item, Events):
                     _show(output, item.header, item.events)
                     self._run_program(item)
                 elif isinstance(item, Gap):
-                    _say_why(COMPACTED_MESSAGE)
-                    self._show_cancelled(item, output)
+                    _print_cancel_reason(COMPACTED_MESSAGE)
+                    _show(output, item.header, [], compact_revision=item.last)
                     return
-                elif isinstance(item, Progress) and item.is_progress and self._tells_progress:
+                elif isinstance(item, Progress) and item.is_progress and self._prints_progress:
                     print(f"progress notify: {item.revision - 1}", flush=True)
         except CallFailed as failure:
-            _say_why(failure_text(failure))
+            _print_cancel_reason(failure_text(failure))
         finally:
-            follow.close()
-
-    def _next_revision(self, request: rpc_pb2.WatchCreateRequest) -> int:
-        """The start revision of a watch for future events. It is determined by reading the watched
-        range, because the user may not have permission for other keys."""
-        count = rpc_pb2.RangeRequest(key=request.key, range_end=request.range_end, count_only=True)
-        response = self._connection.read(lambda stubs: stubs.kv.Range, count)
-        return int(response.header.revision) + 1
-
-    def _show_cancelled(self, gap: Gap, output: Output) -> None:
-        header = rpc_pb2.ResponseHeader()
-        header.CopyFrom(gap.header)
-        response = rpc_pb2.WatchResponse(header=header, canceled=True, compact_revision=gap.last)
-        data = {
-            "Header": header,
-            "Events": None,
-            "CompactRevision": gap.last,
-            "Canceled": True,
-            "Created": False,
-            "CancelReason": "",
-        }
-        output.show((), response, data=data, fields=watch_fields(header, (), output.is_hex))
+            resumable.close()
 
     def _run_program(self, item: Events) -> None:
         if not self._program:
@@ -210,29 +189,37 @@ def run_program(program: Sequence[str], environment: dict[str, str]) -> str:
     try:
         code = subprocess.run(program, env=os.environ | environment, check=False).returncode
     except OSError as error:
-        return f'exec: "{program[0]}": {(error.strerror or str(error)).lower()}'
+        return f'exec: "{program[0]}": {os_reason(error)}'
     return f"exit status {code}" if code else ""
 
 
-def _say_why(reason: str) -> None:
+def _print_cancel_reason(reason: str) -> None:
     print(f"watch was canceled ({reason})", file=sys.stderr, flush=True)
 
 
-def _show(output: Output, header: rpc_pb2.ResponseHeader, events: list[kv_pb2.Event]) -> None:
-    response = rpc_pb2.WatchResponse(header=header, events=events)
-    output.show(
-        event_lines(events, output.is_hex),
-        response,
-        data={
-            "Header": header,
-            "Events": events,
-            "CompactRevision": 0,
-            "Canceled": False,
-            "Created": False,
-            "CancelReason": "",
-        },
-        fields=watch_fields(header, events, output.is_hex),
+def _show(
+    output: Output,
+    header: rpc_pb2.ResponseHeader,
+    events: list[kv_pb2.Event],
+    compact_revision: int = 0,
+) -> None:
+    """Print a response. One with a `compact_revision` has cancelled the watch."""
+    response = rpc_pb2.WatchResponse(
+        header=header,
+        events=events,
+        canceled=compact_revision > 0,
+        compact_revision=compact_revision,
     )
+    data = {
+        "Header": header,
+        "Events": events or None,
+        "CompactRevision": compact_revision,
+        "Canceled": response.canceled,
+        "Created": False,
+        "CancelReason": "",
+    }
+    fields = watch_fields(header, events, output.is_hex)
+    output.show(event_lines(events, output.is_hex), response, data=data, fields=fields)
 
 
 def event_lines(events: list[kv_pb2.Event], is_hex: bool) -> Iterator[str | bytes]:

@@ -22,11 +22,11 @@ from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
-from kvserver.tools.cli.arguments import EXIT_FAILED
+from kvserver.tools.cli.arguments import EXIT_FAILED, Command
 from kvserver.tools.cli.printing import quoted
-from kvserver.tools.kvutl.commands import UtlCommand, UtlSettings, one_file
 from kvserver.tools.kvutl.database import BboltDatabase, Database, open_database
-from kvserver.tools.kvutl.log import LogFiles, read_log
+from kvserver.tools.kvutl.options import one_file
+from kvserver.tools.kvutl.read_log import LogFiles, read_log
 
 PROBLEMS_MAX = 20
 REPLACE = (
@@ -37,14 +37,13 @@ REPLACE = (
 
 @click.command(
     "check",
-    cls=UtlCommand,
+    cls=Command,
     arguments="<data-dir|file>",
     help="Check a data directory, or a database file alone, without changing it. Works next to a "
     "running member of Keydeck.",
 )
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
-@click.pass_obj
-def check(settings: UtlSettings, arguments: tuple[str, ...], wal_dir: str) -> None:
+def check(arguments: tuple[str, ...], wal_dir: str) -> None:
     path = one_file(arguments, "check")
     problems: list[str] = []
     for problem in _problems(path, wal_dir):
@@ -73,27 +72,28 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
     try:
         with open_database(path) as database:
             if isinstance(database, BboltDatabase):
-                database.check()
-            yield from check_records(database, tells_sizes=True)
+                database.image.check()
+            yield from check_records(database, prints_summary=True)
             if log is not None:
                 yield from check_log(database, log)
     except (KeydeckError, ImageError) as error:
         yield f"The database can't be read: {error}"
 
 
-def check_records(database: Database, *, tells_sizes: bool = False) -> Iterator[str]:
+def check_records(database: Database, *, prints_summary: bool = False) -> Iterator[str]:
     """Revisions are in order, records are readable, and versions of a key follow one another."""
     names = database.buckets()
     compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
     newest: dict[bytes, kv_pb2.KeyValue] = {}
     revision = records = 0
     for pairs in database.items(KEY) if KEY in names else ():
-        for place, record in pairs:
+        for revision_key, record in pairs:
             records += 1
-            if len(place) not in (PUT_LENGTH, TOMBSTONE_LENGTH):
-                yield f"The table of keys has a record at {place.hex()}, which is no revision"
+            if len(revision_key) not in (PUT_LENGTH, TOMBSTONE_LENGTH):
+                position = revision_key.hex()
+                yield f"The table of keys has a record at {position}, which is no revision"
                 continue
-            main = main_of(place)
+            main = main_of(revision_key)
             revision = max(revision, main)
             if not record and main <= compacted:  # of a bumped restore (spec/bbolt.md R5)
                 continue
@@ -103,22 +103,22 @@ def check_records(database: Database, *, tells_sizes: bool = False) -> Iterator[
                 yield f"Revision {main} is not readable"
                 continue
             kv.value = b""  # only the rest is compared
-            yield from _check_version(kv, place, newest.get(kv.key), compacted)
+            yield from _check_version(kv, revision_key, newest.get(kv.key), compacted)
             newest[kv.key] = kv
     leases = _leases(database)
     for kv in newest.values():
         if kv.lease and kv.lease not in leases:
             yield f"The key {quoted(kv.key)} has the lease {kv.lease:x}, which doesn't exist"
-    if tells_sizes:
+    if prints_summary:
         print(f"database ({database.format}): {records} records, up to revision {revision}")
 
 
 def _check_version(
-    kv: kv_pb2.KeyValue, place: bytes, before: kv_pb2.KeyValue | None, compacted: int
+    kv: kv_pb2.KeyValue, revision_key: bytes, before: kv_pb2.KeyValue | None, compacted: int
 ) -> Iterator[str]:
     """Compare a record with the one before it of the same key. Tombstones have version 0."""
-    main = main_of(place)
-    if is_tombstone(place):
+    main = main_of(revision_key)
+    if is_tombstone(revision_key):
         return
     if kv.mod_revision != main:
         yield f"The record of revision {main} says that it is of revision {kv.mod_revision}"

@@ -63,11 +63,8 @@ def open_database(path: str) -> Iterator[Database]:
     """Open a database file, a snapshot or the database of a data directory. Raises CommandFailed
     for a file of another kind."""
     path = database_path(path)
-    try:
-        with open(path, "rb") as file:
-            head = file.read(BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
-    except OSError as error:
-        raise CommandFailed(f"open {path}: {(error.strerror or str(error)).lower()}") from None
+    with open(path, "rb") as file:
+        head = file.read(BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
     if head[BBOLT_MAGIC_OFFSET:] == BBOLT_MAGIC:
         try:
             with open_snapshot_file(path) as snapshot:
@@ -119,10 +116,6 @@ class BboltDatabase:
             sum(span - 1 for _, span, _ in pages),
             sum(sizes),
         )
-
-    def check(self) -> None:
-        """Raises ImageError for a damaged page."""
-        self.image.check()
 
 
 class LmdbDatabase:

@@ -30,20 +30,25 @@ from kvserver.storage.backend.tables import (
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import is_tombstone, main_of, sub_of
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.arguments import (
+    INTEGER,
+    Command,
+    CommandFailed,
+    Group,
+    Switch,
+    bad_arguments,
+    os_reason,
+)
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import quoted
-from kvserver.tools.kvutl.commands import UtlCommand, UtlGroup
 from kvserver.tools.kvutl.database import Database, open_database
-from kvserver.tools.kvutl.log import LogFiles, read_log
-from kvserver.tools.kvutl.text import message_text
+from kvserver.tools.kvutl.message_text import message_text
+from kvserver.tools.kvutl.read_log import LogFiles, read_log
 
 # -- dump-db
 
 
-@click.group("dump-db", cls=UtlGroup, help="Print the content of a database, bucket by bucket.")
-def dump_db() -> None:
-    pass
+dump_db = Group("dump-db", help="Print the content of a database, bucket by bucket.")
 
 
 def _arguments(arguments: tuple[str, ...], count: int, usage: str) -> tuple[str, ...]:
@@ -187,7 +192,7 @@ ENTRY_TYPES = ("ConfigChange", "Normal", "Request", "InternalRaftRequest", *REQU
 
 @click.command(
     "dump-logs",
-    cls=UtlCommand,
+    cls=Command,
     arguments="<data-dir>",
     help="Print the entries of a write-ahead log, Keydeck's or etcd's, without passwords.",
 )
@@ -337,7 +342,7 @@ def decoder(command: str) -> Iterator[Callable[[Entry], str]]:
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
     except OSError as error:
-        raise CommandFailed(f"{command}: {(error.strerror or '').lower()}") from None
+        raise CommandFailed(f"{command}: {os_reason(error)}") from None
 
     def columns(entry: Entry) -> str:
         assert process.stdin is not None and process.stdout is not None

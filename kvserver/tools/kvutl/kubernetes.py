@@ -12,21 +12,28 @@ from kvserver.kubernetes.resources import ETCD_PREFIX
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.arguments import (
+    INTEGER,
+    CommandFailed,
+    Group,
+    Switch,
+    bad_arguments,
+)
 from kvserver.tools.cli.kubernetes import (
+    decode_command,
     decoded,
+    encode_command,
     get_objects,
     get_options,
-    object_commands,
     print_sizes,
     text_of,
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import aligned, human_size
 from kvserver.tools.cli.terminal import one_line
-from kvserver.tools.kvutl.commands import UtlCommand, UtlGroup, one_file
 from kvserver.tools.kvutl.database import Database, open_database
 from kvserver.tools.kvutl.maintenance import hash_history
+from kvserver.tools.kvutl.options import one_file
 
 FILE = "<data-dir|file>"
 REVISION = click.option(
@@ -34,19 +41,15 @@ REVISION = click.option(
 )
 
 
-@click.group(
-    "kubernetes", cls=UtlGroup, help="Read the objects that Kubernetes has stored in a file."
-)
-def kubernetes() -> None:
-    pass
+kubernetes = Group("kubernetes", help="Read the objects that Kubernetes has stored in a file.")
 
 
 def versions(database: Database, revision: int = 0) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
     """Every stored version of every key up to a revision, newest first, with its place in the
     table; revision 0 stands for the newest."""
-    for place, record in database.newest_first(KEY):
-        if not revision or main_of(place) <= revision:
-            yield place, kv_pb2.KeyValue.FromString(record)
+    for revision_key, record in database.newest_first(KEY):
+        if not revision or main_of(revision_key) <= revision:
+            yield revision_key, kv_pb2.KeyValue.FromString(record)
 
 
 class FileKeys:
@@ -55,19 +58,21 @@ class FileKeys:
     def __init__(self, database: Database, revision: int = 0) -> None:
         """Reads the file once, and keeps the names of the keys, not their values."""
         self._database = database
-        self._places: dict[bytes, bytes] = {}
+        self._revision_keys: dict[bytes, bytes] = {}
         self.history_bytes: defaultdict[bytes, int] = defaultdict(int)
         """The size of all versions of each key."""
-        for place, kv in versions(database, revision):
-            self._places.setdefault(kv.key, place)
+        for revision_key, kv in versions(database, revision):
+            self._revision_keys.setdefault(kv.key, revision_key)
             self.history_bytes[kv.key] += len(kv.key) + len(kv.value)
 
     def read(self, key: bytes, *, is_prefix: bool) -> Iterable[kv_pb2.KeyValue]:
-        names = [key] if is_prefix is False else [n for n in self._places if n.startswith(key)]
+        names = (
+            [key] if is_prefix is False else [n for n in self._revision_keys if n.startswith(key)]
+        )
         for name in sorted(names):
-            place = self._places.get(name)
-            if place is not None and not is_tombstone(place):
-                record = self._database.get(KEY, place)
+            revision_key = self._revision_keys.get(name)
+            if revision_key is not None and not is_tombstone(revision_key):
+                record = self._database.get(KEY, revision_key)
                 assert record is not None
                 yield kv_pb2.KeyValue.FromString(record)
 
@@ -120,7 +125,7 @@ def extract(
             found = FileKeys(database, revision).read(keys_by_prefix.encode(), is_prefix=True)
             write_lines(one_line(kv.key) for kv in found)
             return
-        kept = [kv for place, kv in versions(database, revision) if kv.key == name]
+        kept = [kv for revision_key, kv in versions(database, revision) if kv.key == name]
     if list_versions:
         rows = [
             (str(kv.version or "deleted"), str(kv.mod_revision), human_size(len(kv.value)))
@@ -168,5 +173,5 @@ def checksum(arguments: tuple[str, ...], revision: int) -> None:
     print(f"revision: {found.revision}")
 
 
-for _command in object_commands(UtlCommand):
-    kubernetes.add_command(_command)
+kubernetes.add_command(decode_command)
+kubernetes.add_command(encode_command)

@@ -6,33 +6,27 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-import click
-
-from kvserver.tools.cli.arguments import completion_command, help_command, prepare_process
+from kvserver.tools.cli.arguments import (
+    Group,
+    completion_command,
+    help_command,
+    prepare_process,
+    version_command,
+)
 from kvserver.tools.cli.arguments import run as run_command
-from kvserver.tools.kvutl import check, dump, inspect, kubernetes, maintenance, snapshot
-from kvserver.tools.kvutl.commands import UtlCommand, UtlGroup, UtlSettings
-from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
+from kvserver.tools.kvutl import buckets, check, dump, kubernetes, maintenance, snapshot
+from kvserver.tools.kvutl.options import OPTIONS, UtlSettings
 
 
-class RootGroup(UtlGroup):
+class RootGroup(Group):
     additions = frozenset({"check", "compact", "dump-db", "dump-logs", "stats"})
+    global_options = OPTIONS
 
 
-@click.group(
-    cls=RootGroup,
+kvutl = RootGroup(
+    "kvutl",
     help="Works on the files of Keydeck and etcd: data directories, databases, logs and backups.",
 )
-def kvutl() -> None:
-    pass
-
-
-@click.command("version", cls=UtlCommand, arguments=" ", help="Print the version.")
-def version(arguments: tuple[str, ...]) -> None:
-    print(f"kvutl version: {KEYDECK_VERSION}")
-    print(f"API version: {'.'.join(SERVER_VERSION.split('.')[:2])}")
-
-
 for _command in (
     snapshot.snapshot,
     maintenance.defrag,
@@ -41,15 +35,15 @@ for _command in (
     check.check,
     dump.dump_db,
     dump.dump_logs,
-    inspect.buckets,
-    inspect.keys,
-    inspect.get,
-    inspect.stats,
-    inspect.compact,
+    buckets.buckets,
+    buckets.keys,
+    buckets.get,
+    buckets.stats,
+    buckets.compact,
     kubernetes.kubernetes,
-    version,
-    completion_command(kvutl, UtlCommand),
-    help_command(UtlCommand),
+    version_command,
+    completion_command(kvutl),
+    help_command,
 ):
     kvutl.add_command(_command)
 

@@ -25,10 +25,11 @@ from kvserver.storage.datadir import (
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.hash import STEP_RECORDS, HashScan, KVHash
 from kvserver.storage.mvcc.revision import bound_after, is_tombstone, main_of
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed
-from kvserver.tools.kvutl.commands import UtlCommand, UtlSettings, one_file, output
+from kvserver.tools.cli.arguments import INTEGER, Command, CommandFailed
+from kvserver.tools.cli.output import Output
+from kvserver.tools.kvutl.buckets import write_compact_copy
 from kvserver.tools.kvutl.database import Database, open_database
-from kvserver.tools.kvutl.inspect import write_compact_copy
+from kvserver.tools.kvutl.options import UtlSettings, one_file
 from kvserver.wire.key_value import decode_kv
 
 RETRY_SECONDS = 0.1
@@ -60,7 +61,7 @@ def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
 
 @click.command(
     "defrag",
-    cls=UtlCommand,
+    cls=Command,
     arguments=" ",
     help="Give the free space of a stopped member's database back to the file system. `kvctl "
     "defrag` does it with a running one.",
@@ -82,7 +83,7 @@ def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> 
 
 @click.command(
     "hashkv",
-    cls=UtlCommand,
+    cls=Command,
     arguments="<data-dir|file>",
     help="Print the hash of the keys' history. It is equal to the one of `kvctl endpoint hashkv`.",
 )
@@ -93,7 +94,7 @@ def hashkv(settings: UtlSettings, arguments: tuple[str, ...], rev: int) -> None:
     with open_database(path) as database:
         found = hash_history(database, rev)
     row = (str(found.hash), str(found.revision), str(found.compact_revision))
-    output(settings).show(
+    Output(settings.write_out).show(
         [", ".join(row)],
         data={
             "hash": found.hash,
@@ -109,7 +110,7 @@ def hashkv(settings: UtlSettings, arguments: tuple[str, ...], rev: int) -> None:
     )
 
 
-class Records:
+class KeyTableScanner:
     """The key table, read once from the beginning, as `HashScan` asks for it."""
 
     def __init__(self, database: Database) -> None:
@@ -132,7 +133,7 @@ def hash_history(database: Database, revision: int) -> KVHash:
     """Raises CommandFailed for a revision that doesn't exist any more, or not yet."""
     compacted = database.get(META, SCHEDULED_COMPACT_REVISION)
     compact_revision = main_of(compacted) if compacted else -1
-    newest = next((main_of(place) for place, _ in database.newest_first(KEY)), 1)
+    newest = next((main_of(revision_key) for revision_key, _ in database.newest_first(KEY)), 1)
     newest = max(newest, compact_revision, 1)
     if revision > newest:
         raise CommandFailed(errors.FutureRev.message.removeprefix("etcdserver: "))
@@ -140,29 +141,29 @@ def hash_history(database: Database, revision: int) -> KVHash:
         raise CommandFailed(errors.Compacted.message.removeprefix("etcdserver: "))
     revision = revision or newest
     scan = HashScan(
-        Records(database),  # type: ignore[arg-type]
+        KeyTableScanner(database),  # type: ignore[arg-type]
         revision,
         compact_revision,
-        Live(database, revision),
+        LiveRecordFilter(database, revision),
         STEP_RECORDS,
-        Live(database, compact_revision),
+        LiveRecordFilter(database, compact_revision),
     )
     while not scan.step():
         pass
     return scan.result()
 
 
-class Live:
+class LiveRecordFilter:
     """Selects the records that were the value of their key at a revision."""
 
     def __init__(self, database: Database, revision: int) -> None:
         bound = bound_after(revision)
         self._newest: dict[bytes, bytes] = {}
         for pairs in database.items(KEY):
-            for place, record in pairs:
-                if place >= bound:
+            for revision_key, record in pairs:
+                if revision_key >= bound:
                     return
-                self._newest[decode_kv(record).key] = place
+                self._newest[decode_kv(record).key] = revision_key
 
     def __call__(self, pairs: list[Pair]) -> list[Pair]:
         newest = self._newest
@@ -178,7 +179,7 @@ class Live:
 
 @click.command(
     "migrate",
-    cls=UtlCommand,
+    cls=Command,
     arguments=" ",
     help="Convert a stopped member's data directory for etcd, or back. Its identity and data stay.",
 )

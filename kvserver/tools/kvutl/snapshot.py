@@ -17,19 +17,18 @@ from kvserver.storage.bbolt.restore import restore as restore_files
 from kvserver.storage.bbolt.status import image_status
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch
+from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Group, Switch
+from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.kvctl.snapshot import save
 from kvserver.tools.kvutl.check import check_records
-from kvserver.tools.kvutl.commands import UtlGroup, UtlSettings, one_file, output
 from kvserver.tools.kvutl.database import open_database
+from kvserver.tools.kvutl.options import UtlSettings, one_file
 
 BUMP_MAX = 2**62
 
 
-@click.group("snapshot", cls=UtlGroup, help="Save, check and restore backups.")
-def snapshot() -> None:
-    pass
+snapshot = Group("snapshot", help="Save, check and restore backups.")
 
 
 snapshot.add_command(save)
@@ -41,7 +40,7 @@ snapshot.add_command(save)
 @click.pass_obj
 def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     path = one_file(arguments, "snapshot status")
-    out = output(settings)
+    out = Output(settings.write_out)
     if not os.path.exists(path):
         raise CommandFailed(f"stat {path}: no such file or directory")
     with open_backup(path, needs_digest=False) as contents:
@@ -78,8 +77,7 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     arguments="<file>",
     help="Read a whole backup and check the digest, every page and every record.",
 )
-@click.pass_obj
-def verify(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
+def verify(arguments: tuple[str, ...]) -> None:
     path = one_file(arguments, "snapshot verify")
     with open_snapshot_file(path) as file:
         file.verify_digest()
@@ -102,9 +100,7 @@ def verify(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
 @click.option("--bump-revision", type=INTEGER, default=0, help="go on so many revisions later")
 @Switch.option("--mark-compacted", help="all revisions before; with --bump-revision")
 @click.option("--initial-memory-map-size", type=INTEGER, default=0, hidden=True)
-@click.pass_obj
 def restore(
-    settings: UtlSettings,
     arguments: tuple[str, ...],
     data_dir: str,
     wal_dir: str,

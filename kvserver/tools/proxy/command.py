@@ -27,6 +27,7 @@ from kvserver.tools.cli.arguments import (
     Settings,
     Strings,
     Switch,
+    os_reason,
     run,
 )
 from kvserver.tools.proxy.gateway import Gateway, Remote
@@ -36,14 +37,9 @@ ENDPOINT = "127.0.0.1:2379"
 HANDSHAKE_SECONDS_MAX = 5.0
 
 
-@click.group(cls=Group, help="Proxies in front of a cluster.")
-def proxies() -> None:
-    pass
-
-
-@proxies.group("gateway", cls=Group, help="A TCP proxy for clients.")
-def gateway() -> None:
-    pass
+gateway = Group("gateway", help="A TCP proxy for clients.")
+grpc_proxy = Group("grpc-proxy", help="A gRPC proxy for clients.")
+proxies = Group("proxies", commands=[gateway, grpc_proxy], help="Proxies in front of a cluster.")
 
 
 @gateway.command("start", help="Start the gateway.")
@@ -114,7 +110,7 @@ def _is_trusted(url: str, record: SrvRecord, authority: str) -> bool:
     try:
         context = client_context(authority)
     except OSError as error:
-        raise CommandFailed(f"open {authority}: {(error.strerror or '').lower()}") from None
+        raise CommandFailed(f"open {authority}: {os_reason(error)}") from None
     address = (record.target, record.port)
     try:
         with (
@@ -146,11 +142,6 @@ def addresses(host: str, error: str) -> set[str]:
 
 
 # -- grpc-proxy
-
-
-@proxies.group("grpc-proxy", cls=Group, help="A gRPC proxy for clients.")
-def grpc_proxy() -> None:
-    pass
 
 
 @grpc_proxy.command(
@@ -221,7 +212,7 @@ def start_grpc_proxy(**options: Any) -> None:
 
 
 def serve(work: Coroutine[Any, Any, None], log: Logger) -> None:
-    """Run until SIGTERM or SIGINT. Raises CommandFailed for an address that can't be used."""
+    """Run until SIGTERM or SIGINT. Raises OSError for an address that can't be used."""
 
     async def until_signal() -> None:
         loop = asyncio.get_running_loop()
@@ -234,11 +225,8 @@ def serve(work: Coroutine[Any, Any, None], log: Logger) -> None:
         except asyncio.CancelledError:
             log.info("received signal; shutting down")
 
-    try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(until_signal())
-    except OSError as error:
-        raise CommandFailed((error.strerror or str(error)).lower()) from None
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(until_signal())
 
 
 def main(arguments: Sequence[str]) -> NoReturn:

@@ -13,7 +13,6 @@ import platform
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import grpc.aio
@@ -45,11 +44,12 @@ from kvserver.transport import Call, HttpRequest, HttpResponse, Method, RpcError
 from kvserver.wire.decoding import decode_request, decode_trusted
 
 monotonic = SystemClock().monotonic
-SERVICES = [
-    service
+METHODS = {
+    f"/{service.full_name}/{method.name}": method
     for file in (rpc_pb2, lock_pb2, election_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
-]
+    for method in service.methods
+}
 REPEATABLE = READS | {"Authenticate"}
 """They change no data, so another member may be asked as well."""
 OBSERVE = "/v3electionpb.Election/Observe"
@@ -97,31 +97,26 @@ class GrpcProxy:
             KEEP_ALIVE: ("stream", self._keep_alives.serve),
             OBSERVE: ("stream", self._observe),
         }
-        for service in SERVICES:
-            for method in service.methods:
-                path = f"/{service.full_name}/{method.name}"
-                is_stream = method.client_streaming or method.server_streaming
-                default = (
-                    ("stream", partial(self._stream, method=method))
-                    if is_stream
-                    else ("unary", partial(self._unary, method=method))
-                )
-                kind, handler = special.get(path, default)
-                yield Method(path, kind, _coroutine(handler), self._request_bytes_max)
+        for path, method in METHODS.items():
+            is_stream = method.client_streaming or method.server_streaming
+            default = ("stream", self._stream) if is_stream else ("unary", self._unary)
+            kind, handler = special.get(path, default)
+            yield Method(path, kind, handler, self._request_bytes_max)
         yield from Health().methods()
 
-    async def _unary(self, call: Call, body: bytes, *, method: MethodDescriptor) -> bytes:
-        """Any method without a part of its own."""
-        body = self._enter(method, body)
-        self._forget_changed(method.name, body)
+    async def _unary(self, call: Call, body: bytes) -> bytes:
+        """Forward a unary call that has no special handler."""
+        method = METHODS[call.method.path]
+        body = self._add_namespace(method, body)
+        self._invalidate(method.name, body)
         try:
-            answer = await self._ask(call, body, is_read=method.name in REPEATABLE)
+            reply = await self._forward(call, body, is_read=method.name in REPEATABLE)
         finally:
             # Once more: an answer from before the change may have been kept meanwhile.
-            self._forget_changed(method.name, body)
-        return self._leave(method, answer)
+            self._invalidate(method.name, body)
+        return self._strip_namespace(method, reply)
 
-    async def _ask(self, call: Call, body: bytes, *, is_read: bool) -> bytes:
+    async def _forward(self, call: Call, body: bytes, *, is_read: bool) -> bytes:
         metadata = metadata_of(call.metadata)
         return await self._upstream.unary(call.method.path, body, metadata, is_repeatable=is_read)
 
@@ -129,23 +124,23 @@ class GrpcProxy:
         """Serializable reads may be answered from the cache."""
         request = rpc_pb2.RangeRequest.FromString(body)
         if self._namespace.prefix:
-            self._namespace.enter_range(request)
+            self._namespace.prefix_range(request)
             body = request.SerializeToString()
         is_cacheable = request.serializable and not has_credentials(metadata_of(call.metadata))
         if is_cacheable:
             known = self._cache.get(body, monotonic())
             if known is not None:
                 return known
-        answer = await self._ask(call, body, is_read=True)
+        reply = await self._forward(call, body, is_read=True)
         if self._namespace.prefix:
-            response = rpc_pb2.RangeResponse.FromString(answer)
-            self._namespace.leave_keys(response.kvs)
-            answer = response.SerializeToString()
+            response = rpc_pb2.RangeResponse.FromString(reply)
+            self._namespace.strip_keys(response.kvs)
+            reply = response.SerializeToString()
         if is_cacheable:
-            self._cache.add(body, request, answer, monotonic())
-        return answer
+            self._cache.add(body, request, reply, monotonic())
+        return reply
 
-    def _forget_changed(self, name: str, body: bytes) -> None:
+    def _invalidate(self, name: str, body: bytes) -> None:
         if name == "LeaseRevoke":
             self._keep_alives.forget(rpc_pb2.LeaseRevokeRequest.FromString(body).ID)
         if not len(self._cache):
@@ -163,28 +158,29 @@ class GrpcProxy:
     async def _member_list(self, call: Call, body: bytes) -> bytes:
         """The proxies in place of the members, so that clients that follow the list stay here."""
         if not self._advertised.url:
-            return await self._ask(call, body, is_read=True)
+            return await self._forward(call, body, is_read=True)
         registration = self._advertised.registration
         members = await registration.members() if registration else []
         own = rpc_pb2.Member(name=platform.node(), clientURLs=[self._advertised.url])
         return rpc_pb2.MemberListResponse(members=members or [own]).SerializeToString()
 
-    async def _stream(self, stream: Stream, *, method: MethodDescriptor) -> None:
+    async def _stream(self, stream: Stream) -> None:
         """A stream of responses to one request. It fails over until the first response, because
         the parts of two members don't fit together."""
-        body = self._enter(method, await anext(stream, b""))
+        method = METHODS[stream.method.path]
+        body = self._add_namespace(method, await anext(stream, b""))
         path, metadata = stream.method.path, metadata_of(stream.metadata)
 
         async def begin(member: Member) -> tuple[Any, Any]:
             call = member.channel.unary_stream(path)(body, metadata=metadata)
             return call, await call.read()
 
-        call, answer = await self._upstream.call(begin, is_repeatable=True)
+        call, reply = await self._upstream.call(begin, is_repeatable=True)
         try:
-            while answer is not grpc.aio.EOF:
-                stream.send(self._leave(method, answer))
+            while reply is not grpc.aio.EOF:
+                stream.send(self._strip_namespace(method, reply))
                 await stream.drain()
-                answer = await call.read()
+                reply = await call.read()
         except grpc.aio.AioRpcError as error:
             raise status_of(error) from None
         finally:
@@ -193,7 +189,7 @@ class GrpcProxy:
     async def _observe(self, stream: Stream) -> None:
         """The method `Observe`. After a failover it continues with the current leader."""
         request = election_pb2.LeaderRequest.FromString(await anext(stream, b""))
-        self._namespace.enter_name(request)
+        self._namespace.prefix_name(request)
         body, metadata = request.SerializeToString(), metadata_of(stream.metadata)
         latest = None
 
@@ -201,9 +197,9 @@ class GrpcProxy:
             nonlocal latest
             call = member.channel.unary_stream(OBSERVE)(body, metadata=metadata)
             try:
-                async for answer in call:
-                    response = election_pb2.LeaderResponse.FromString(answer)
-                    self._namespace.leave_leader(response)
+                async for reply in call:
+                    response = election_pb2.LeaderResponse.FromString(reply)
+                    self._namespace.strip_leader(response)
                     if response.kv != latest:
                         latest = response.kv
                         stream.send(response.SerializeToString())
@@ -219,10 +215,10 @@ class GrpcProxy:
                     raise
             await asyncio.sleep(PAUSE_SECONDS)
 
-    def _enter(self, method: MethodDescriptor, body: bytes) -> bytes:
+    def _add_namespace(self, method: MethodDescriptor, body: bytes) -> bytes:
         return self._renamed(method.input_type, body, REQUESTS)
 
-    def _leave(self, method: MethodDescriptor, body: bytes) -> bytes:
+    def _strip_namespace(self, method: MethodDescriptor, body: bytes) -> bytes:
         return self._renamed(method.output_type, body, RESPONSES)
 
     def _renamed(self, kind: Any, body: bytes, rules: Any) -> bytes:
@@ -303,15 +299,6 @@ class GrpcProxy:
                 read,
             )
         return registry
-
-
-def _coroutine(handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    """What `Method` recognizes as a coroutine function."""
-
-    async def handle(*arguments: Any) -> Any:
-        return await handler(*arguments)
-
-    return handle
 
 
 def fetch_metrics(url: str, context: Any) -> bytes:

@@ -75,7 +75,7 @@ async def run_server(options: Options, log: Logger) -> None:
     upstream = Upstream(config, log)
     tasks = [asyncio.create_task(upstream.monitor())]
     if (interval := options["endpoints_auto_sync_interval"]) > 0:
-        tasks.append(asyncio.create_task(upstream.follow_member_list(interval)))
+        tasks.append(asyncio.create_task(upstream.sync_endpoints(interval)))
     registration = None
     if options["resolver_prefix"]:
         registration = Registration(
@@ -85,7 +85,7 @@ async def run_server(options: Options, log: Logger) -> None:
             options["resolver_ttl"],
             log,
         )
-        tasks.append(asyncio.create_task(registration.keep()))
+        tasks.append(asyncio.create_task(registration.run()))
     context = _metrics_context(options) if any(each.is_tls for each in config.endpoints) else None
     proxy = GrpcProxy(
         upstream,
@@ -106,15 +106,15 @@ async def run_server(options: Options, log: Logger) -> None:
         keepalive_timeout_seconds=options["grpc_keepalive_timeout"],
     )
 
-    def tell(level: str, message: str, fields: dict[str, Any]) -> None:
+    def log_transport(level: str, message: str, fields: dict[str, Any]) -> None:
         getattr(log, level, log.info)(message, **fields)
 
     methods = list(proxy.methods())
     mark_writes(methods)
     turns = Turns(asyncio.get_running_loop(), SystemClock().monotonic)
-    server = Transport(methods, proxy, limits, tell, error_status, turns=turns)
+    server = Transport(methods, proxy, limits, log_transport, error_status, turns=turns)
     monitoring = Transport(
-        (), proxy, replace(limits, connections_max=shares.metrics), tell, turns=turns
+        (), proxy, replace(limits, connections_max=shares.metrics), log_transport, turns=turns
     )
     tls = _server_tls(options, log)
     host, port = _address(options["listen_addr"])
@@ -195,12 +195,7 @@ def _reject_common_name(certificate: bytes) -> None:
 
 
 def _read(path: str) -> bytes | None:
-    if not path:
-        return None
-    try:
-        return Path(path).read_bytes()
-    except OSError as error:
-        raise CommandFailed(f"open {path}: {(error.strerror or str(error)).lower()}") from None
+    return Path(path).read_bytes() if path else None
 
 
 def _metrics_context(options: Options) -> ssl.SSLContext:
@@ -214,14 +209,14 @@ def _metrics_context(options: Options) -> ssl.SSLContext:
 
 def _server_tls(options: Options, log: Logger) -> ServerTls | None:
     """For clients; None without a certificate. Raises CommandFailed."""
-    cert, key, is_made = options["cert_file"], options["key_file"], False
+    cert, key, is_self_signed = options["cert_file"], options["key_file"], False
     try:
         if options["auto_tls"] and not cert:
             host, _ = _address(options["listen_addr"])
             directory = os.path.join(options["data_dir"], "fixtures", "proxy")
             years, now = options["self_signed_cert_validity"], SystemClock().wall()
             cert, key = self_signed_pair(directory, [host], years, now)
-            is_made = True
+            is_self_signed = True
         settings = TlsSettings(
             cert_file=cert,
             key_file=key,
@@ -230,7 +225,7 @@ def _server_tls(options: Options, log: Logger) -> ServerTls | None:
             cipher_suites=tuple(options["listen_cipher_suites"]),
             version_min=options["tls_min_version"],
             version_max=options["tls_max_version"],
-            is_self_signed=is_made,
+            is_self_signed=is_self_signed,
         )
         return None if settings.is_empty else ServerTls(settings, log.warn)
     except FatalError as error:

@@ -12,7 +12,7 @@ PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 REUSE_SHARE = 0.1
 """An answer is reused for this share of the TTL."""
 REUSE_SECONDS_MAX = 1.0
-PATIENCE_SECONDS = 2.0
+ATTEMPT_SECONDS = 2.0
 """A renewal that takes longer is sent to the next member."""
 
 
@@ -21,7 +21,7 @@ class KeepAlives:
 
     def __init__(self, upstream: Upstream) -> None:
         self._upstream = upstream
-        self._answers: dict[tuple[int, Metadata], asyncio.Future[bytes]] = {}
+        self._replies: dict[tuple[int, Metadata], asyncio.Future[bytes]] = {}
 
     async def serve(self, stream: Stream) -> None:
         """The method `LeaseKeepAlive`."""
@@ -32,29 +32,33 @@ class KeepAlives:
 
     async def renew(self, lease: int, metadata: Metadata) -> bytes:
         """The answer of a member, perhaps to another client. Raises RpcError."""
-        place = (lease, metadata)
-        known = self._answers.get(place)
+        cache_key = (lease, metadata)
+        known = self._replies.get(cache_key)
         if known is not None:
             return await asyncio.shield(known)
-        asked = self._answers[place] = asyncio.ensure_future(self._ask(lease, metadata))
-        asked.add_done_callback(lambda answer: self._keep(place, answer))
-        return await asyncio.shield(asked)
+        pending = self._replies[cache_key] = asyncio.ensure_future(self._forward(lease, metadata))
+        pending.add_done_callback(lambda reply: self._expire_later(cache_key, reply))
+        return await asyncio.shield(pending)
 
     def forget(self, lease: int) -> None:
         """It has been revoked: don't reuse answers."""
-        for place in [place for place in self._answers if place[0] == lease]:
-            del self._answers[place]
+        for cache_key in [cache_key for cache_key in self._replies if cache_key[0] == lease]:
+            del self._replies[cache_key]
 
-    def _keep(self, place: tuple[int, Metadata], answer: asyncio.Future[bytes]) -> None:
+    def _expire_later(self, cache_key: tuple[int, Metadata], reply: asyncio.Future[bytes]) -> None:
         seconds = 0.0
-        if not answer.cancelled() and answer.exception() is None and not has_credentials(place[1]):
-            ttl = rpc_pb2.LeaseKeepAliveResponse.FromString(answer.result()).TTL
+        if (
+            not reply.cancelled()
+            and reply.exception() is None
+            and not has_credentials(cache_key[1])
+        ):
+            ttl = rpc_pb2.LeaseKeepAliveResponse.FromString(reply.result()).TTL
             seconds = min(max(ttl, 0) * REUSE_SHARE, REUSE_SECONDS_MAX)
-        asyncio.get_running_loop().call_later(seconds, self._answers.pop, place, None)
+        asyncio.get_running_loop().call_later(seconds, self._replies.pop, cache_key, None)
 
-    async def _ask(self, lease: int, metadata: Metadata) -> bytes:
+    async def _forward(self, lease: int, metadata: Metadata) -> bytes:
         """A stream of one request and one response is the same as a unary call."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
         return await self._upstream.unary(
-            PATH, request, metadata, is_repeatable=True, patience_seconds=PATIENCE_SECONDS
+            PATH, request, metadata, is_repeatable=True, attempt_seconds=ATTEMPT_SECONDS
         )

@@ -8,6 +8,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvserver import errors
+from kvserver.client.key_ranges import prefix_end
 from kvserver.proto import election_pb2, kv_pb2, lock_pb2, rpc_pb2
 
 OPEN_END = b"\0"
@@ -18,10 +19,9 @@ class Namespace:
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
-        kept = prefix.rstrip(b"\xff")
-        self._end = kept[:-1] + bytes([kept[-1] + 1]) if kept else OPEN_END
+        self._end = prefix_end(prefix)
 
-    def enter_range(self, message: Any) -> None:
+    def prefix_range(self, message: Any) -> None:
         """For messages with `key` and `range_end`."""
         message.key = self.prefix + message.key
         if message.range_end == OPEN_END:
@@ -29,90 +29,90 @@ class Namespace:
         elif message.range_end:
             message.range_end = self.prefix + message.range_end
 
-    def enter_key(self, request: Any) -> None:
+    def prefix_key(self, request: Any) -> None:
         """Raises EmptyKey, which the member would not see any more."""
         if not request.key:
             raise errors.EmptyKey
         request.key = self.prefix + request.key
 
-    def enter_txn(self, request: rpc_pb2.TxnRequest) -> None:
+    def prefix_txn(self, request: rpc_pb2.TxnRequest) -> None:
         for compare in request.compare:
-            self.enter_range(compare)
+            self.prefix_range(compare)
         for operation in (*request.success, *request.failure):
             kind = operation.WhichOneof("request")
             if kind is not None:
                 REQUESTS[type(getattr(operation, kind))](self, getattr(operation, kind))
 
-    def enter_name(self, request: Any) -> None:
+    def prefix_name(self, request: Any) -> None:
         """For locks and elections."""
         request.name = self.prefix + request.name
 
-    def enter_leader(self, request: Any) -> None:
+    def prefix_leader(self, request: Any) -> None:
         request.leader.name = self.prefix + request.leader.name
         request.leader.key = self.prefix + request.leader.key
 
-    def leave_keys(self, kvs: Iterable[kv_pb2.KeyValue]) -> None:
+    def strip_keys(self, kvs: Iterable[kv_pb2.KeyValue]) -> None:
         for kv in kvs:
             kv.key = kv.key.removeprefix(self.prefix)
 
-    def leave_events(self, events: Iterable[kv_pb2.Event]) -> None:
+    def strip_events(self, events: Iterable[kv_pb2.Event]) -> None:
         for event in events:
-            self.leave_keys([event.kv])
+            self.strip_keys([event.kv])
             if event.HasField("prev_kv"):
-                self.leave_keys([event.prev_kv])
+                self.strip_keys([event.prev_kv])
 
-    def leave_txn(self, response: rpc_pb2.TxnResponse) -> None:
+    def strip_txn(self, response: rpc_pb2.TxnResponse) -> None:
         for each in response.responses:
             kind = each.WhichOneof("response")
             if kind is not None:
                 RESPONSES[type(getattr(each, kind))](self, getattr(each, kind))
 
-    def leave_previous(self, response: rpc_pb2.PutResponse) -> None:
+    def strip_previous(self, response: rpc_pb2.PutResponse) -> None:
         if response.HasField("prev_kv"):
-            self.leave_keys([response.prev_kv])
+            self.strip_keys([response.prev_kv])
 
-    def leave_lease(self, response: rpc_pb2.LeaseTimeToLiveResponse) -> None:
+    def strip_lease(self, response: rpc_pb2.LeaseTimeToLiveResponse) -> None:
         own = [key for key in response.keys if key.startswith(self.prefix)]
         del response.keys[:]
         response.keys.extend(key.removeprefix(self.prefix) for key in own)
 
-    def leave_lock(self, response: lock_pb2.LockResponse) -> None:
+    def strip_lock(self, response: lock_pb2.LockResponse) -> None:
         response.key = response.key.removeprefix(self.prefix)
 
-    def leave_campaign(self, response: election_pb2.CampaignResponse) -> None:
+    def strip_campaign(self, response: election_pb2.CampaignResponse) -> None:
         leader = response.leader
         leader.name = leader.name.removeprefix(self.prefix)
         leader.key = leader.key.removeprefix(self.prefix)
 
-    def leave_leader(self, response: election_pb2.LeaderResponse) -> None:
-        self.leave_keys([response.kv])
+    def strip_leader(self, response: election_pb2.LeaderResponse) -> None:
+        self.strip_keys([response.kv])
 
 
 REQUESTS: dict[type[Message], Callable[[Namespace, Any], None]] = {
-    rpc_pb2.RangeRequest: Namespace.enter_range,
-    rpc_pb2.PutRequest: Namespace.enter_key,
-    rpc_pb2.DeleteRangeRequest: Namespace.enter_range,
-    rpc_pb2.TxnRequest: Namespace.enter_txn,
-    lock_pb2.LockRequest: Namespace.enter_name,
-    lock_pb2.UnlockRequest: Namespace.enter_key,
-    election_pb2.CampaignRequest: Namespace.enter_name,
-    election_pb2.LeaderRequest: Namespace.enter_name,
-    election_pb2.ProclaimRequest: Namespace.enter_leader,
-    election_pb2.ResignRequest: Namespace.enter_leader,
+    rpc_pb2.RangeRequest: Namespace.prefix_range,
+    rpc_pb2.PutRequest: Namespace.prefix_key,
+    rpc_pb2.DeleteRangeRequest: Namespace.prefix_range,
+    rpc_pb2.TxnRequest: Namespace.prefix_txn,
+    lock_pb2.LockRequest: Namespace.prefix_name,
+    lock_pb2.UnlockRequest: Namespace.prefix_key,
+    election_pb2.CampaignRequest: Namespace.prefix_name,
+    election_pb2.LeaderRequest: Namespace.prefix_name,
+    election_pb2.ProclaimRequest: Namespace.prefix_leader,
+    election_pb2.ResignRequest: Namespace.prefix_leader,
 }
 RESPONSES: dict[type[Message], Callable[[Namespace, Any], None]] = {
-    rpc_pb2.RangeResponse: lambda namespace, response: namespace.leave_keys(response.kvs),
-    rpc_pb2.RangeStreamResponse: lambda namespace, response: namespace.leave_keys(
+    rpc_pb2.RangeResponse: lambda namespace, response: namespace.strip_keys(response.kvs),
+    rpc_pb2.RangeStreamResponse: lambda namespace, response: namespace.strip_keys(
         response.range_response.kvs
     ),
-    rpc_pb2.PutResponse: Namespace.leave_previous,
-    rpc_pb2.DeleteRangeResponse: lambda namespace, response: namespace.leave_keys(
+    rpc_pb2.PutResponse: Namespace.strip_previous,
+    rpc_pb2.DeleteRangeResponse: lambda namespace, response: namespace.strip_keys(
         response.prev_kvs
     ),
-    rpc_pb2.TxnResponse: Namespace.leave_txn,
-    rpc_pb2.LeaseTimeToLiveResponse: Namespace.leave_lease,
-    lock_pb2.LockResponse: Namespace.leave_lock,
-    election_pb2.CampaignResponse: Namespace.leave_campaign,
-    election_pb2.LeaderResponse: Namespace.leave_leader,
+    rpc_pb2.TxnResponse: Namespace.strip_txn,
+    rpc_pb2.LeaseTimeToLiveResponse: Namespace.strip_lease,
+    lock_pb2.LockResponse: Namespace.strip_lock,
+    election_pb2.CampaignResponse: Namespace.strip_campaign,
+    election_pb2.LeaderResponse: Namespace.strip_leader,
 }
 """What to do with the keys of a message, by its type. Other messages have none."""

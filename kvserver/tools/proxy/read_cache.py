@@ -16,7 +16,7 @@ OPEN_END = b"\0"
 
 @dataclass(slots=True)
 class Entry:
-    answer: bytes
+    reply: bytes
     expires_at: float
     key: bytes
     range_end: bytes
@@ -40,24 +40,24 @@ class ReadCache:
             return None
         self.hits += 1
         self._entries.move_to_end(request)
-        return entry.answer
+        return entry.reply
 
-    def add(self, request: bytes, parsed: rpc_pb2.RangeRequest, answer: bytes, now: float) -> None:
-        if len(answer) > ENTRY_BYTES_MAX:
+    def add(self, request: bytes, parsed: rpc_pb2.RangeRequest, reply: bytes, now: float) -> None:
+        if len(reply) > ENTRY_BYTES_MAX:
             return
-        self._entries[request] = Entry(answer, now + AGE_SECONDS_MAX, parsed.key, parsed.range_end)
+        self._entries[request] = Entry(reply, now + AGE_SECONDS_MAX, parsed.key, parsed.range_end)
         if len(self._entries) > ENTRIES_MAX:
             self._entries.popitem(last=False)
 
     def forget(self, key: bytes, range_end: bytes = b"") -> None:
         """Remove all answers that a change of these keys makes wrong."""
         changed = [
-            place
-            for place, entry in self._entries.items()
+            cache_key
+            for cache_key, entry in self._entries.items()
             if overlap(key, range_end, entry.key, entry.range_end)
         ]
-        for place in changed:
-            del self._entries[place]
+        for cache_key in changed:
+            del self._entries[cache_key]
 
     def forget_writes(self, request: rpc_pb2.TxnRequest) -> None:
         for operation in (*request.success, *request.failure):

@@ -6,10 +6,11 @@ import asyncio
 import json
 import platform
 
+from kvserver.client.key_ranges import prefix_end
 from kvserver.errors import Code
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
-from kvserver.tools.proxy.upstream import NO_ANSWER, RANGE, Upstream
+from kvserver.tools.proxy.upstream import NO_RESPONSE, RANGE, Upstream
 from kvserver.transport import RpcError
 
 RETRY_SECONDS = 1.0
@@ -30,7 +31,7 @@ class Registration:
         self._ttl_seconds = ttl_seconds
         self._log = log
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Register again and again with a new lease, until cancelled."""
         while True:
             try:
@@ -43,7 +44,7 @@ class Registration:
 
     async def _register(self) -> None:
         grant = rpc_pb2.LeaseGrantRequest(TTL=self._ttl_seconds)
-        answer = await self._call(GRANT, grant.SerializeToString())
+        reply = await self._call(GRANT, grant.SerializeToString())
         value = {
             "Op": 0,
             "Addr": self._address,
@@ -52,16 +53,16 @@ class Registration:
         put = rpc_pb2.PutRequest(
             key=self._prefix + self._address.encode(),
             value=json.dumps(value, separators=(",", ":")).encode(),
-            lease=rpc_pb2.LeaseGrantResponse.FromString(answer).ID,
+            lease=rpc_pb2.LeaseGrantResponse.FromString(reply).ID,
         )
         await self._call(PUT, put.SerializeToString())
 
     async def members(self) -> list[rpc_pb2.Member]:
         """All registered proxies, as if they were members."""
-        request = rpc_pb2.RangeRequest(key=self._prefix, range_end=self._prefix[:-1] + b"0")
-        answer = await self._call(RANGE, request.SerializeToString())
+        request = rpc_pb2.RangeRequest(key=self._prefix, range_end=prefix_end(self._prefix))
+        reply = await self._call(RANGE, request.SerializeToString())
         found = []
-        for kv in rpc_pb2.RangeResponse.FromString(answer).kvs:
+        for kv in rpc_pb2.RangeResponse.FromString(reply).kvs:
             try:
                 value = json.loads(kv.value)
                 name = json.loads(value["Metadata"])["name"]
@@ -76,4 +77,4 @@ class Registration:
             async with asyncio.timeout(CALL_SECONDS_MAX):
                 return await self._upstream.unary(path, body, is_repeatable=True)
         except TimeoutError:
-            raise RpcError(Code.UNAVAILABLE, NO_ANSWER) from None
+            raise RpcError(Code.UNAVAILABLE, NO_RESPONSE) from None

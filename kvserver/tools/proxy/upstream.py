@@ -39,7 +39,7 @@ CREDENTIALS = frozenset({"token", "authorization"})
 FOR_LEARNER = errors.NotSupportedForLearner.message
 WITHOUT_EFFECT = ("failed to connect", "connections to all backends failing", FOR_LEARNER)
 """Beginnings of the messages for a request that has not left the proxy, or was not looked at."""
-NO_ANSWER = errors.TimeoutDueToConnectionLost.message
+NO_RESPONSE = errors.TimeoutDueToConnectionLost.message
 PROBE = rpc_pb2.RangeRequest(key=b"health", count_only=True).SerializeToString()
 PROBE_INTERVAL_SECONDS = 1.0
 PROBE_SECONDS_MAX = 1.0
@@ -76,7 +76,7 @@ class Member:
         self.endpoint = endpoint
         self.channel = _open_channel(endpoint, config)
         self.health = Health.SERVING
-        self.movable: set[asyncio.Timeout] = set()
+        self.failover_timeouts: set[asyncio.Timeout] = set()
         """The time limits of the calls that may continue at another member."""
 
     async def probe(self) -> Health:
@@ -97,7 +97,7 @@ class Member:
             await self.channel.wait_for_state_change(state)
 
     def interrupt(self) -> None:
-        for limit in self.movable:
+        for limit in self.failover_timeouts:
             if not limit.expired():
                 limit.reschedule(0)
 
@@ -111,7 +111,7 @@ class Upstream:
         self._known: dict[Endpoint, Member] = {}
         """Former members too, because their calls may still be running."""
         self._members: list[Member] = []
-        self._use(config.endpoints)
+        self._set_endpoints(config.endpoints)
 
     async def close(self) -> None:
         for member in self._known.values():
@@ -124,58 +124,58 @@ class Upstream:
         metadata: Metadata = (),
         *,
         is_repeatable: bool = False,
-        patience_seconds: float | None = None,
+        attempt_seconds: float | None = None,
     ) -> bytes:
         """The answer of a member. See `call`."""
 
-        async def ask(member: Member) -> bytes:
+        async def send(member: Member) -> bytes:
             try:
-                answer: bytes = await member.channel.unary_unary(path)(body, metadata=metadata)
+                reply: bytes = await member.channel.unary_unary(path)(body, metadata=metadata)
             except asyncio.CancelledError:  # usually, the client's deadline has passed
-                self._avoid(member)
+                self._deprioritize(member)
                 raise
-            return answer
+            return reply
 
-        return await self.call(ask, is_repeatable=is_repeatable, patience_seconds=patience_seconds)
+        return await self.call(send, is_repeatable=is_repeatable, attempt_seconds=attempt_seconds)
 
     async def call(
         self,
         attempt: Callable[[Member], Awaitable[T]],
         *,
         is_repeatable: bool,
-        patience_seconds: float | None = None,
+        attempt_seconds: float | None = None,
     ) -> T:
-        """Run `attempt` with one member after the other, until one serves it. `patience_seconds`
+        """Run `attempt` with one member after the other, until one serves it. `attempt_seconds`
         limits every attempt but the last. Raises RpcError with the status for the client."""
         failures: dict[Member, RpcError] = {}
         while untried := [member for member in self._members if member not in failures]:
             member, may_have_effect = untried[0], False
             try:
-                async with asyncio.timeout(patience_seconds if untried[1:] else None) as limit:
-                    member.movable.add(limit)
+                async with asyncio.timeout(attempt_seconds if untried[1:] else None) as limit:
+                    member.failover_timeouts.add(limit)
                     try:
                         await member.connect()
                         if not is_repeatable:
-                            member.movable.discard(limit)
+                            member.failover_timeouts.discard(limit)
                             may_have_effect = True
                         return await attempt(member)
                     finally:
-                        member.movable.discard(limit)
+                        member.failover_timeouts.discard(limit)
             except grpc.aio.AioRpcError as error:
                 failure = status_of(error)
             except RpcError as error:
                 failure = error
             except TimeoutError:
-                failure = RpcError(Code.UNAVAILABLE, NO_ANSWER)
+                failure = RpcError(Code.UNAVAILABLE, NO_RESPONSE)
             if not _is_failure_of_member(failure):
                 raise failure
-            self._avoid(member)
+            self._deprioritize(member)
             if may_have_effect and not failure.message.startswith(WITHOUT_EFFECT):
                 raise failure
             failures[member] = failure
         raise max(failures.values(), key=_is_response)
 
-    def _avoid(self, member: Member) -> None:
+    def _deprioritize(self, member: Member) -> None:
         self._members.sort(key=lambda each: (each.health, each is member))
 
     async def monitor(self) -> None:
@@ -194,25 +194,25 @@ class Upstream:
                 self._members.sort(key=lambda member: member.health)
             await asyncio.sleep(PROBE_INTERVAL_SECONDS)
 
-    async def follow_member_list(self, interval_seconds: float) -> None:
+    async def sync_endpoints(self, interval_seconds: float) -> None:
         """Use the client URLs of the started voters as the endpoints, until cancelled."""
         request = rpc_pb2.MemberListRequest(linearizable=True).SerializeToString()
         while True:
             await asyncio.sleep(interval_seconds)
             try:
                 async with asyncio.timeout(SYNC_SECONDS_MAX):
-                    answer = await self.unary(MEMBER_LIST, request, is_repeatable=True)
-                members = rpc_pb2.MemberListResponse.FromString(answer).members
+                    reply = await self.unary(MEMBER_LIST, request, is_repeatable=True)
+                members = rpc_pb2.MemberListResponse.FromString(reply).members
                 urls = [url for each in members if not each.isLearner for url in each.clientURLs]
                 endpoints = {Endpoint.of_flag(url, prefers_tls=False) for url in urls}
             except (RpcError, TimeoutError, ValueError) as error:
-                self._log.warn("failed to update the endpoints", error=str(error) or NO_ANSWER)
+                self._log.warn("failed to update the endpoints", error=str(error) or NO_RESPONSE)
                 continue
             if endpoints and endpoints != {member.endpoint for member in self._members}:
-                self._use(endpoints)
+                self._set_endpoints(endpoints)
                 self._log.info("updated the endpoints from the member list", endpoints=urls)
 
-    def _use(self, endpoints: Iterable[Endpoint]) -> None:
+    def _set_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
         former, self._members = self._members, []
         for endpoint in dict.fromkeys(endpoints):
             if endpoint not in self._known:
@@ -226,7 +226,7 @@ class Upstream:
 def status_of(error: grpc.aio.AioRpcError) -> RpcError:
     """The status for the client."""
     if error.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
-        return RpcError(Code.UNAVAILABLE, NO_ANSWER)
+        return RpcError(Code.UNAVAILABLE, NO_RESPONSE)
     return RpcError(error.code().value[0], error.details() or "")
 
 
@@ -236,7 +236,7 @@ def _is_failure_of_member(failure: RpcError) -> bool:
 
 
 def _is_response(failure: RpcError) -> bool:
-    return failure.message.startswith("etcdserver: ") and failure.message != NO_ANSWER
+    return failure.message.startswith("etcdserver: ") and failure.message != NO_RESPONSE
 
 
 def _open_channel(endpoint: Endpoint, config: ClientConfig) -> grpc.aio.Channel:

@@ -28,10 +28,10 @@ PROGRESS_SECONDS_MAX = 5.0
 PERMANENT = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
 """Permanent errors: after these, a broken watch isn't resumed."""
 NOT_RESUMED = "keydeck: the proxy can't resume a watch"
-Kind = tuple[bytes, Metadata]
+WatchKey = tuple[bytes, Metadata]
 
 
-class Refused(Exception):
+class WatchRejected(Exception):
     """The members don't serve this watch. The response says why."""
 
     def __init__(self, response: rpc_pb2.WatchResponse) -> None:
@@ -67,7 +67,7 @@ class Watches:
     def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
         self.upstream = upstream
         self.namespace = namespace
-        self.live: dict[Kind, SharedWatch] = {}
+        self.live: dict[WatchKey, SharedWatch] = {}
         self.combined = 0
         """Client watches that share one of a member with others, now."""
         self.combined_events = 0
@@ -89,7 +89,7 @@ class Watches:
                         header = subscriber.watch.header
                         subscriber.send(rpc_pb2.WatchResponse(header=header, canceled=True))
                 elif request.HasField("progress_request"):
-                    await self._tell_progress(stream, own)
+                    await self._send_progress(stream, own)
             await asyncio.Event().wait()  # half-closed: until the client leaves
         finally:
             for subscriber in own.values():
@@ -106,20 +106,20 @@ class Watches:
         watch_id = request.watch_id or next(free_ids)
         if watch_id in own:
             reason = "mvcc: duplicate watch ID provided on the WatchStream"
-            _refuse(stream, rpc_pb2.WatchResponse(cancel_reason=reason))
+            _reject(stream, rpc_pb2.WatchResponse(cancel_reason=reason))
             return
-        watch = SharedWatch(self, self._kind(request, metadata), request.start_revision)
+        watch = SharedWatch(self, self._key(request, metadata), request.start_revision)
         try:
             start = await watch.begin()
-        except Refused as refusal:
-            _refuse(stream, refusal.response)
+        except WatchRejected as rejection:
+            _reject(stream, rejection.response)
             return
         subscriber = Subscriber(stream, watch_id, start, request.progress_notify, watch)
         own[watch_id] = subscriber
         subscriber.send(rpc_pb2.WatchResponse(header=watch.header, created=True))
         watch.join(subscriber)
 
-    def _kind(self, request: rpc_pb2.WatchCreateRequest, metadata: Metadata) -> Kind:
+    def _key(self, request: rpc_pb2.WatchCreateRequest, metadata: Metadata) -> WatchKey:
         shared = rpc_pb2.WatchCreateRequest(
             key=request.key,
             range_end=request.range_end,
@@ -127,10 +127,10 @@ class Watches:
             prev_kv=request.prev_kv,
             progress_notify=True,
         )
-        self.namespace.enter_range(shared)
+        self.namespace.prefix_range(shared)
         return shared.SerializeToString(), metadata
 
-    async def _tell_progress(self, stream: Stream, own: dict[int, Subscriber]) -> None:
+    async def _send_progress(self, stream: Stream, own: dict[int, Subscriber]) -> None:
         """Respond when all watches of the stream have reported their progress."""
         watches = {subscriber.watch for subscriber in own.values()}
         try:
@@ -147,12 +147,12 @@ class Watches:
             stream.send(response.SerializeToString())
 
 
-def _refuse(stream: Stream, response: rpc_pb2.WatchResponse) -> None:
+def _reject(stream: Stream, response: rpc_pb2.WatchResponse) -> None:
     response.watch_id, response.created, response.canceled = NO_WATCH, True, True
     stream.send(response.SerializeToString())
 
 
-def _refusal_of(error: RpcError) -> rpc_pb2.WatchResponse:
+def _rejection_of(error: RpcError) -> rpc_pb2.WatchResponse:
     name = Code(error.code).name.title().replace("_", "")
     reason = f"rpc error: code = {name} desc = {error.message}"
     return rpc_pb2.WatchResponse(created=True, cancel_reason=reason)
@@ -161,9 +161,9 @@ def _refusal_of(error: RpcError) -> rpc_pb2.WatchResponse:
 class SharedWatch:
     """A watch of a member for some subscribers. It is resumed when its stream breaks."""
 
-    def __init__(self, watches: Watches, kind: Kind, start: int) -> None:
+    def __init__(self, watches: Watches, key: WatchKey, start: int) -> None:
         self._watches = watches
-        self._kind = kind
+        self._key = key
         self.header = rpc_pb2.ResponseHeader()
         self.next_revision = start
         """All events before it have been sent."""
@@ -206,16 +206,16 @@ class SharedWatch:
             self._task.cancel()
 
     def _stop_sharing(self) -> None:
-        if self._watches.live.get(self._kind) is self:
-            del self._watches.live[self._kind]
+        if self._watches.live.get(self._key) is self:
+            del self._watches.live[self._key]
 
     async def progress(self) -> None:
         """Return when the member has said how far it is."""
-        answered = asyncio.get_running_loop().create_future()
-        self._progress.append(answered)
+        waiter = asyncio.get_running_loop().create_future()
+        self._progress.append(waiter)
         request = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
         self._requests.put_nowait(request.SerializeToString())
-        await answered
+        await waiter
 
     # -- the member's side
 
@@ -225,12 +225,12 @@ class SharedWatch:
                 await self._watches.upstream.call(self._read, is_repeatable=True)
             except RpcError as failure:
                 if failure.code in PERMANENT:
-                    self._cancel(_refusal_of(failure))
+                    self._cancel(_rejection_of(failure))
                 elif not self._created.done():
                     self._created.set_exception(failure)
                     return
-            except Refused as refusal:
-                self._cancel(refusal.response)
+            except WatchRejected as rejection:
+                self._cancel(rejection.response)
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read(self, member: Member) -> None:
@@ -238,7 +238,7 @@ class SharedWatch:
         # Revisions that no subscriber needs may have been compacted.
         needed = min((each.next_revision for each in self._subscribers), default=self.next_revision)
         self.next_revision = max(self.next_revision, needed)
-        request, metadata = self._kind
+        request, metadata = self._key
         create = rpc_pb2.WatchCreateRequest.FromString(request)
         create.start_revision = self.next_revision
         self._requests = asyncio.Queue()
@@ -247,7 +247,7 @@ class SharedWatch:
         call = member.channel.stream_stream(WATCH)(self._outgoing(), metadata=metadata)
         try:
             async for body in call:
-                await self._take(rpc_pb2.WatchResponse.FromString(body))
+                await self._on_response(rpc_pb2.WatchResponse.FromString(body))
         finally:
             call.cancel()
 
@@ -256,40 +256,40 @@ class SharedWatch:
         while True:
             yield await requests.get()
 
-    async def _take(self, response: rpc_pb2.WatchResponse) -> None:
+    async def _on_response(self, response: rpc_pb2.WatchResponse) -> None:
         if response.canceled:
-            raise Refused(response)
+            raise WatchRejected(response)
         self.header = response.header
         if response.created:
             self.next_revision = self.next_revision or response.header.revision + 1
             if not self._created.done():
                 self._created.set_result(None)
         elif response.events:
-            self._watches.namespace.leave_events(response.events)
+            self._watches.namespace.strip_events(response.events)
             self.next_revision = response.events[-1].kv.mod_revision + 1
-            self._tell(response)
+            self._broadcast(response)
         else:
             self.next_revision = max(self.next_revision, response.header.revision + 1)
-            for answered in self._progress:
-                if not answered.done():
-                    answered.set_result(None)
+            for waiter in self._progress:
+                if not waiter.done():
+                    waiter.set_result(None)
             self._progress.clear()
             for subscriber in self._subscribers:
                 if subscriber.wants_progress and response.watch_id != NO_WATCH:
                     subscriber.send(response)
         self._join_live()
-        await self._let_slow_ones_go()
+        await self._detach_slow_subscribers()
 
-    def _tell(self, response: rpc_pb2.WatchResponse) -> None:
+    def _broadcast(self, response: rpc_pb2.WatchResponse) -> None:
         self._watches.combined_events += (len(self._subscribers) - 1) * len(response.events)
         first = response.events[0].kv.mod_revision
         for subscriber in self._subscribers:
             if subscriber.next_revision <= first:
                 subscriber.send(response)
             else:
-                self._tell_later_events(subscriber, response)
+                self._send_later_events(subscriber, response)
 
-    def _tell_later_events(self, subscriber: Subscriber, response: rpc_pb2.WatchResponse) -> None:
+    def _send_later_events(self, subscriber: Subscriber, response: rpc_pb2.WatchResponse) -> None:
         """Send the remaining events to a subscriber that needs only a part of them."""
         new: list[kv_pb2.Event] = [
             event for event in response.events if event.kv.mod_revision >= subscriber.next_revision
@@ -300,8 +300,8 @@ class SharedWatch:
     def _join_live(self) -> None:
         """Become the live watch, or hand all subscribers to it, if that one is not behind."""
         if self.next_revision == self.header.revision + 1:
-            self._watches.live.setdefault(self._kind, self)
-        live = self._watches.live.get(self._kind, self)
+            self._watches.live.setdefault(self._key, self)
+        live = self._watches.live.get(self._key, self)
         if live is self or live.next_revision > self.next_revision:
             return
         if all(subscriber.stream.writable for subscriber in self._subscribers):
@@ -310,7 +310,7 @@ class SharedWatch:
                 self.leave(subscriber)
                 live.join(subscriber)
 
-    async def _let_slow_ones_go(self) -> None:
+    async def _detach_slow_subscribers(self) -> None:
         """A slow client that is alone on this watch is waited for, and no other client joins
         meanwhile. If there are others, each slow client gets a watch of its own."""
         if len(self._subscribers) == 1 and not self._subscribers[0].stream.writable:
@@ -320,7 +320,7 @@ class SharedWatch:
         for subscriber in [each for each in self._subscribers if not each.stream.writable]:
             self.leave(subscriber)
             subscriber.next_revision = max(subscriber.next_revision, self.next_revision)
-            alone = SharedWatch(self._watches, self._kind, subscriber.next_revision)
+            alone = SharedWatch(self._watches, self._key, subscriber.next_revision)
             alone._created.set_result(None)
             alone.header = self.header
             subscriber.watch = alone
@@ -339,7 +339,7 @@ class SharedWatch:
         then break as they would without a proxy, so that clients return with a new token.
         """
         if not self._created.done():
-            self._created.set_exception(Refused(response))
+            self._created.set_exception(WatchRejected(response))
         for subscriber in list(self._subscribers):
             if self.next_revision < response.compact_revision <= subscriber.next_revision:
                 continue

@@ -39,11 +39,14 @@ def etcd_tool(name: str, *arguments: str, **environment: str) -> subprocess.Comp
     )
 
 
-def lacking(words: list[str], command: click.Command) -> Iterator[str]:
+def lacking(
+    words: list[str], command: click.Command, parent: click.Context | None = None
+) -> Iterator[str]:
     """The flags and commands in the help of etcd's command that ours doesn't have."""
     shown = etcd_tool(*words, *["--help"] * (words[-1] != "options"))
     text = shown.stdout + shown.stderr
-    options = {name for each in command.get_params(click.Context(command)) for name in each.opts}
+    context = click.Context(command, parent)
+    options = {name for each in command.get_params(context) for name in each.opts}
     for names in re.findall(r"^ +(?:(-\w), )?(--\w[\w-]*)", text, re.MULTILINE):
         yield from (" ".join([*words, name]) for name in set(names) - options - {"", "-h"})
     if isinstance(command, click.Group):
@@ -51,7 +54,7 @@ def lacking(words: list[str], command: click.Command) -> Iterator[str]:
         assert names, text
         for name in names:
             if name in command.commands:
-                yield from lacking([*words, name], command.commands[name])
+                yield from lacking([*words, name], command.commands[name], context)
             else:
                 yield " ".join([*words, name])
 

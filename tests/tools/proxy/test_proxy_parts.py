@@ -67,5 +67,5 @@ def test_cached_answers_are_kept_for_a_short_time_or_until_a_write() -> None:
 
 def test_open_ranges_end_with_the_namespace() -> None:
     request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
-    Namespace(b"a/").enter_range(request)
+    Namespace(b"a/").prefix_range(request)
     assert (request.key, request.range_end) == (b"a/\0", b"a0")

@@ -16,15 +16,12 @@ from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
+from kvserver.tools.kvctl.keys import key_range
 
 ROOT = "root"
 OPEN_END = b"\0"
 ROOT_ROLE_MISSING = "etcdserver: root user does not have root role"
-PERMISSIONS = {
-    "READ": auth_pb2.Permission.READ,
-    "WRITE": auth_pb2.Permission.WRITE,
-    "READWRITE": auth_pb2.Permission.READWRITE,
-}
+PERMISSION_TYPES = auth_pb2.Permission.Type.keys()
 READS = (auth_pb2.Permission.READ, auth_pb2.Permission.READWRITE)
 WRITES = (auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE)
 
@@ -34,23 +31,20 @@ def _expect(arguments: Sequence[str], count: int, error: str) -> None:
         bad_arguments(error)
 
 
-def _change(settings: CtlSettings, pick: MethodSelector, request: Any, done: str) -> None:
+def _change(settings: CtlSettings, select_method: MethodSelector, request: Any, done: str) -> None:
     """A request whose response has a header only."""
     connection = Connection(settings)
-    response = connection.write(pick, request)
+    response = connection.write(select_method, request)
     connection.output.show([done], response, fields=header_fields(response.header, settings.hex))
 
 
 # -- auth
 
 
-@click.group("auth", cls=CtlGroup, help="Turn authentication on and off.")
-def auth() -> None:
-    pass
+auth = CtlGroup("auth", help="Turn authentication on and off.")
 
 
 @auth.command("enable", arguments=" ", help="From now on clients have to sign in.")
-@click.pass_obj
 def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     """The user root gets the role root if it is missing."""
     _expect(arguments, 0, "auth enable command does not accept any arguments")
@@ -73,7 +67,6 @@ def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 @auth.command("disable", arguments=" ", help="Everybody may do everything.")
-@click.pass_obj
 def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 0, "auth disable command does not accept any arguments")
     connection = Connection(settings)
@@ -82,7 +75,6 @@ def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 @auth.command("status", arguments=" ", help="Print whether clients have to sign in.")
-@click.pass_obj
 def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 0, "auth status command does not accept any arguments")
     connection = Connection(settings)
@@ -99,9 +91,7 @@ def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 # -- user
 
 
-@click.group("user", cls=CtlGroup, help="Manage users and their roles.")
-def user() -> None:
-    pass
+user = CtlGroup("user", help="Manage users and their roles.")
 
 
 @user.command("add", arguments="<name>[:<password>]", help="Create a user.")
@@ -110,7 +100,6 @@ def user() -> None:
 )
 @click.option("--new-user-password", default="", help="the password")
 @Switch.option("--no-password", help="the user can only sign in with a certificate")
-@click.pass_obj
 def add_user(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -152,7 +141,6 @@ def _new_password(name: str, *, is_interactive: bool) -> str:
 
 
 @user.command("delete", arguments="<name>", help="Delete a user.")
-@click.pass_obj
 def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 1, "user delete command requires user name as its argument")
     request = rpc_pb2.AuthUserDeleteRequest(name=arguments[0])
@@ -162,7 +150,6 @@ def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @user.command("get", arguments="<name>", help="Print the roles of a user.")
 @Switch.option("--detail", help="with the permissions of each role")
-@click.pass_obj
 def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) -> None:
     _expect(arguments, 1, "user get command requires user name as its argument")
     [name] = arguments
@@ -180,7 +167,6 @@ def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) ->
 
 
 @user.command("list", arguments=" ", help="Print the names of all users.")
-@click.pass_obj
 def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 0, "user list command requires no arguments")
     connection = Connection(settings)
@@ -192,7 +178,6 @@ def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 @Switch.option(
     "--interactive", default=True, help="ask for the password; false: read it from standard input"
 )
-@click.pass_obj
 def change_password(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
     _expect(arguments, 1, "user passwd command requires user name as its argument")
     password = _new_password(arguments[0], is_interactive=interactive)
@@ -201,7 +186,6 @@ def change_password(settings: CtlSettings, arguments: tuple[str, ...], interacti
 
 
 @user.command("grant-role", arguments="<user> <role>", help="Give a role to a user.")
-@click.pass_obj
 def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 2, "user grant command requires user name and role name as its argument")
     name, role = arguments
@@ -211,7 +195,6 @@ def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 @user.command("revoke-role", arguments="<user> <role>", help="Take a role from a user.")
-@click.pass_obj
 def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 2, "user revoke-role requires user name and role name as its argument")
     name, role = arguments
@@ -223,13 +206,10 @@ def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 # -- role
 
 
-@click.group("role", cls=CtlGroup, help="Manage roles and their permissions.")
-def role() -> None:
-    pass
+role = CtlGroup("role", help="Manage roles and their permissions.")
 
 
 @role.command("add", arguments="<name>", help="Create a role.")
-@click.pass_obj
 def add_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 1, "role add command requires role name as its argument")
     request = rpc_pb2.AuthRoleAddRequest(name=arguments[0])
@@ -237,7 +217,6 @@ def add_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 @role.command("delete", arguments="<name>", help="Delete a role.")
-@click.pass_obj
 def delete_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 1, "role delete command requires role name as its argument")
     request = rpc_pb2.AuthRoleDeleteRequest(role=arguments[0])
@@ -245,7 +224,6 @@ def delete_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 @role.command("get", arguments="<name>", help="Print the permissions of a role.")
-@click.pass_obj
 def get_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 1, "role get command requires role name as its argument")
     _show_role(Connection(settings), arguments[0])
@@ -279,7 +257,6 @@ def _range(permission: auth_pb2.Permission) -> bytes:
 
 
 @role.command("list", arguments=" ", help="Print the names of all roles.")
-@click.pass_obj
 def list_roles(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _expect(arguments, 0, "role list command requires no arguments")
     connection = Connection(settings)
@@ -296,7 +273,6 @@ def list_roles(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 )
 @Switch.option("--prefix", help="all keys with this prefix")
 @Switch.option("--from-key", help="all keys from this one on")
-@click.pass_obj
 def grant_permission(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, from_key: bool
 ) -> None:
@@ -306,10 +282,10 @@ def grant_permission(
             "argument"
         )
     name, kind, *keys = arguments
-    if kind.upper() not in PERMISSIONS:
+    if kind.upper() not in PERMISSION_TYPES:
         bad_arguments(f"invalid permission type: {kind}")
     key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
-    permission = auth_pb2.Permission(permType=PERMISSIONS[kind.upper()], key=key, range_end=end)
+    permission = auth_pb2.Permission(permType=kind.upper(), key=key, range_end=end)
     request = rpc_pb2.AuthRoleGrantPermissionRequest(name=name, perm=permission)
     _change(settings, lambda s: s.auth.RoleGrantPermission, request, f"Role {name} updated")
 
@@ -321,7 +297,6 @@ def grant_permission(
 )
 @Switch.option("--prefix", help="all keys with this prefix")
 @Switch.option("--from-key", help="all keys from this one on")
-@click.pass_obj
 def revoke_permission(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, from_key: bool
 ) -> None:
@@ -357,6 +332,4 @@ def permission_range(
             flag = "--prefix" if is_prefix else "--from-key"
             bad_arguments(f"unexpected endkey argument with {flag} flag")
         return key, os.fsencode(keys[1])
-    if is_prefix:
-        return key, prefix_end(key)
-    return key, OPEN_END if is_from_key else b""
+    return key_range(keys, is_prefix=is_prefix, is_from_key=is_from_key)

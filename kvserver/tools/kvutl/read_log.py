@@ -60,7 +60,7 @@ def _snapshots(fs: FileSystem, layout: DataDir, problems: list[str]) -> list[Sna
     return found
 
 
-class AnyStart(LogReader):
+class UnanchoredLogReader(LogReader):
     """Reads from any index, without a snapshot record there."""
 
     def __init__(self, at: tuple[int, int]) -> None:
@@ -79,7 +79,7 @@ def _read_from(
     if not segments:
         raise CommandFailed(f"{layout.wal} has no log")
     chosen = select_from(segments, at[0], layout.wal)
-    reader = LogReader(at) if snapshot is not None or at == (0, 0) else AnyStart(at)
+    reader = LogReader(at) if snapshot is not None or at == (0, 0) else UnanchoredLogReader(at)
     for segment in chosen:
         path = os.path.join(layout.wal, str(segment))
         try:

@@ -8,17 +8,23 @@ import os
 import click
 
 from kvserver.storage.bbolt.writer import ImageWriter
-from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.arguments import (
+    Command,
+    CommandFailed,
+    Switch,
+    bad_arguments,
+    os_reason,
+)
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import quoted, unquoted
 from kvserver.tools.cli.private_files import create_private
-from kvserver.tools.kvutl.commands import UtlCommand, one_file
 from kvserver.tools.kvutl.database import BboltDatabase, LmdbDatabase, database_path, open_database
+from kvserver.tools.kvutl.options import one_file
 
 FORMATS = ("ascii-encoded", "hex", "bytes", "redacted")
 
 
-def shown(data: bytes, form: str) -> bytes:
+def format_bytes(data: bytes, form: str) -> bytes:
     if form == "bytes":
         return data
     if form == "redacted":
@@ -26,14 +32,14 @@ def shown(data: bytes, form: str) -> bytes:
     return data.hex().encode() if form == "hex" else quoted(data)[1:-1].encode()
 
 
-@click.command("buckets", cls=UtlCommand, arguments="<data-dir|file>", help="Print the buckets.")
+@click.command("buckets", cls=Command, arguments="<data-dir|file>", help="Print the buckets.")
 def buckets(arguments: tuple[str, ...]) -> None:
     with open_database(one_file(arguments, "buckets")) as database:
         write_lines(database.buckets())
 
 
 @click.command(
-    "keys", cls=UtlCommand, arguments="<data-dir|file> <bucket>", help="Print the keys of a bucket."
+    "keys", cls=Command, arguments="<data-dir|file> <bucket>", help="Print the keys of a bucket."
 )
 @click.option("--format", "form", type=click.Choice(FORMATS), default="ascii-encoded")
 def keys(arguments: tuple[str, ...], form: str) -> None:
@@ -42,12 +48,12 @@ def keys(arguments: tuple[str, ...], form: str) -> None:
     path, bucket = arguments
     with open_database(path) as database:
         for pairs in database.items(bucket):
-            write_lines(shown(key, form) for key, _ in pairs)
+            write_lines(format_bytes(key, form) for key, _ in pairs)
 
 
 @click.command(
     "get",
-    cls=UtlCommand,
+    cls=Command,
     arguments="<data-dir|file> <bucket> <key>",
     help="Print a value of a bucket. Keys are given as `keys` prints them.",
 )
@@ -65,12 +71,12 @@ def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
         value = database.get(bucket, key)
     if value is None:
         raise CommandFailed(f"key not found for key: {quoted(key)}")
-    write_lines([shown(value, form)])
+    write_lines([format_bytes(value, form)])
 
 
 @click.command(
     "stats",
-    cls=UtlCommand,
+    cls=Command,
     arguments="<data-dir|file>",
     help="Print the sizes of all buckets.",
 )
@@ -92,7 +98,7 @@ def stats(arguments: tuple[str, ...]) -> None:
 
 @click.command(
     "compact",
-    cls=UtlCommand,
+    cls=Command,
     arguments="<data-dir|file>",
     help="Write a copy of a database without its free space.",
 )
@@ -113,7 +119,7 @@ def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
         try:
             descriptor = create_private(output)
         except OSError as error:
-            raise CommandFailed(f"{output}: {(error.strerror or '').lower()}") from None
+            raise CommandFailed(f"{output}: {os_reason(error)}") from None
         try:
             if isinstance(database, LmdbDatabase):
                 database.reader.copy(descriptor)

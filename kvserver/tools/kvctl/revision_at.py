@@ -8,11 +8,11 @@ from kvserver.proto import changes_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, endpoint_texts
 
-AT = "as they were at this time, such as `yesterday 17:00` or `2 hours ago`"
+AT_HELP = "as they were at this time, such as `yesterday 17:00` or `2 hours ago`"
 NOT_RECORDED = "this cluster doesn't record when and by whom keys are changed: only Keydeck does"
 
 
-def every_member(settings: CtlSettings) -> Connection:
+def connect_to_all_members(settings: CtlSettings) -> Connection:
     """A connection to all members, because each has records of its own."""
     request = rpc_pb2.MemberListRequest()
     listed = Connection(settings).read(lambda stubs: stubs.cluster.MemberList, request)
@@ -26,18 +26,17 @@ def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
     now = datetime.now(UTC)
     moment = parse_time(text)
     # Read first: a later write then can't look like a gap at the end of the records.
-    request = rpc_pb2.RangeRequest(key=key or b"\0", count_only=True)
-    current = int(Connection(settings).read(lambda stubs: stubs.kv.Range, request).header.revision)
+    current = Connection(settings).revision(key or b"\0")
     if moment >= now:
         return current
     lowest, highest = revision_bounds(settings, moment)
     if not lowest:
-        raise CommandFailed(f"the records of the cluster don't go back to {shown(moment)}")
+        raise CommandFailed(f"the records of the cluster don't go back to {format_time(moment)}")
     highest = min(highest or current, current)
     if lowest < highest:
         raise CommandFailed(
-            f"the revision at {shown(moment)} is not known: it is between {lowest} and {highest}, "
-            "and no member that responds has recorded when these were written"
+            f"the revision at {format_time(moment)} is not known: it is between {lowest} and "
+            f"{highest}, and no member that responds has recorded when these were written"
         )
     return lowest
 
@@ -46,8 +45,10 @@ def revision_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
     """The lowest and the highest revision that may have been the newest then, from the records of
     all members that respond; 0 for a bound that isn't known."""
     request = changes_pb2.RevisionAtRequest(time=int(moment.timestamp()))
-    answers = every_member(settings).ask_each(lambda stubs: stubs.changes.RevisionAt, request)
-    known = [answer.response for answer in answers if answer.response is not None]
+    results = connect_to_all_members(settings).ask_each(
+        lambda stubs: stubs.changes.RevisionAt, request
+    )
+    known = [result.response for result in results if result.response is not None]
     if not known:
         raise CommandFailed(NOT_RECORDED)
     highest = min((each.revision_max for each in known if each.revision_max), default=0)
@@ -64,5 +65,5 @@ def parse_time(text: str) -> datetime:
     return found
 
 
-def shown(moment: datetime) -> str:
+def format_time(moment: datetime) -> str:
     return moment.strftime("%Y-%m-%d %H:%M:%S")

@@ -6,7 +6,7 @@ client's address, so all members are asked.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 
 import click
@@ -14,23 +14,23 @@ import click
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2, kv_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.printing import aligned
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlCommand,
     CtlSettings,
-    command_failure,
 )
 from kvserver.tools.kvctl.history import read_changes
-from kvserver.tools.kvctl.times import (
+from kvserver.tools.kvctl.revision_at import (
     NOT_RECORDED,
-    every_member,
+    connect_to_all_members,
+    format_time,
     parse_time,
     revision_bounds,
-    shown,
 )
 
-REVISIONS_A_CALL = 5000
+REVISIONS_PER_CALL = 5000
 UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
@@ -39,19 +39,19 @@ def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, 
     wanted = sorted(set(revisions))
     if not wanted:
         return {}
-    connection = every_member(settings)
+    connection = connect_to_all_members(settings)
     found: dict[int, changes_pb2.Author] = {}
     is_supported = False
-    for start in range(0, len(wanted), REVISIONS_A_CALL):
-        request = changes_pb2.AuthorsRequest(revisions=wanted[start : start + REVISIONS_A_CALL])
-        for answer in connection.ask_each(lambda stubs: stubs.changes.Authors, request):
-            if answer.response is None:
-                assert answer.failure is not None
-                if answer.failure.code is Code.PERMISSION_DENIED:
-                    raise command_failure(answer.failure)
+    for start in range(0, len(wanted), REVISIONS_PER_CALL):
+        request = changes_pb2.AuthorsRequest(revisions=wanted[start : start + REVISIONS_PER_CALL])
+        for result in connection.ask_each(lambda stubs: stubs.changes.Authors, request):
+            if result.response is None:
+                assert result.failure is not None
+                if result.failure.code is Code.PERMISSION_DENIED:
+                    raise result.failure
                 continue
             is_supported = True
-            for author in answer.response.authors:
+            for author in result.response.authors:
                 if author.address or author.revision not in found:
                     found[author.revision] = author
     if not is_supported:
@@ -67,7 +67,6 @@ def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, 
 )
 @Switch.option("--prefix", help="of all keys with this prefix")
 @click.option("--limit", type=INTEGER, default=0, help="the maximum number of changes")
-@click.pass_obj
 def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("blame needs one key, and maybe the end of a range")
@@ -80,7 +79,6 @@ def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit
 @click.option("--prefix", default="", help="only keys with this prefix")
 @click.option("--since", default="", help="for example 1h, 30m, 2d, or a time")
 @click.option("--limit", type=INTEGER, default=50, help="the maximum number of changes")
-@click.pass_obj
 def log(settings: CtlSettings, prefix: str, since: str, limit: int) -> None:
     start = 1
     if since:
@@ -105,7 +103,7 @@ def _show(
 def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:
     return {
         "revision": event.kv.mod_revision,
-        "time": shown(datetime.fromtimestamp(author.time)) if author else "",
+        "time": format_time(datetime.fromtimestamp(author.time)) if author else "",
         "user": author.user if author else "",
         "address": author.address if author else "",
         "request": author.request if author else "",
@@ -114,7 +112,7 @@ def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str,
     }
 
 
-def _lines(rows: list[dict[str, object]]) -> Iterator[str]:
+def _lines(rows: list[dict[str, object]]) -> list[str]:
     shown_rows = [
         (
             str(row["revision"]),
@@ -126,8 +124,4 @@ def _lines(rows: list[dict[str, object]]) -> Iterator[str]:
         )
         for row in rows
     ]
-    widths = [max(map(len, column)) for column in zip(*shown_rows, strict=True)]
-    for cells in shown_rows:
-        yield "  ".join(
-            cell.ljust(width) for cell, width in zip(cells, widths, strict=True)
-        ).rstrip()
+    return aligned(shown_rows[0], shown_rows[1:]) if rows else []

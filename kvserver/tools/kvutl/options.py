@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import click
-
-from kvserver.tools.cli.arguments import DURATION, Command, Group, Shared, bad_arguments
-from kvserver.tools.cli.output import FORMATS, Output
+from kvserver.tools.cli.arguments import DURATION, GlobalOption, bad_arguments
+from kvserver.tools.cli.output import FORMATS
 from kvserver.tools.kvctl.connection import CtlSettings
 
 OPTIONS = (
-    Shared(
+    GlobalOption(
         ["--write-out", "-w"], default="simple", help=f"the output format: {', '.join(FORMATS)}"
     ),
-    Shared(
+    GlobalOption(
         ["--timeout"],
         type=DURATION,
         default=10.0,
@@ -26,22 +24,6 @@ class UtlSettings(CtlSettings):
 
     timeout: float
     """How long to wait for a member that is running; 0 without end."""
-
-
-class UtlCommand(Command):
-    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        return [*super().get_params(ctx), *OPTIONS]
-
-
-class UtlGroup(Group):
-    command_class = UtlCommand
-
-    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        return [*super().get_params(ctx), *OPTIONS]
-
-
-def output(settings: UtlSettings) -> Output:
-    return Output(settings.write_out)
 
 
 def one_file(arguments: tuple[str, ...], command: str) -> str:
