@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 from console.cluster_api import conversion
 from console.cluster_api.errors import domain_error
-from console.domain.paging import KeyRange, after
 from console.domain.records import Event, History
 from kvserver.client import CallFailed, Client, Replay
+from kvserver.client.key_ranges import KeyRange, after
 
 HISTORY_SECONDS = 8.0
 EVENTS_MAX = 1000

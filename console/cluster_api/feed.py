@@ -15,9 +15,9 @@ from typing import Any
 from console.cluster_api import conversion
 from console.cluster_api.errors import domain_error
 from console.cluster_api.events import wire_end
-from console.domain.paging import KeyRange
 from console.domain.records import Event
 from kvserver.client import CallFailed, Client, Events, Gap, Progress, ResumableWatch, Resuming
+from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import kv_pb2, rpc_pb2
 
 KEPT_BYTES_MAX = 8 * 1024 * 1024

@@ -9,10 +9,10 @@ from typing import Any
 from console.cluster_api import ClusterError, Denied, Reader, auth
 from console.cluster_api.identity import own_name
 from console.domain.byte_text import show
-from console.domain.paging import KeyRange
 from console.domain.users.directory import WRITE, EtcdRole, EtcdUser, decide, readable
 from console.domain.users.roots import Root, roots_of
 from console.domain.users.spans import Span, span_of, wire_of
+from kvserver.client.key_ranges import KeyRange
 
 
 @dataclass(frozen=True, slots=True)

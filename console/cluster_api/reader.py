@@ -13,11 +13,12 @@ from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
 from console.cluster_api.status_poller import UNRESPONSIVE_TIMEOUT_SECONDS, looks
 from console.domain.cluster.health import Member
-from console.domain.paging import PAGE_KEYS, KeyRange, Page
+from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
 from kvserver.client import CallFailed, Client
 from kvserver.client.client import MethodSelector
+from kvserver.client.key_ranges import KeyRange
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 

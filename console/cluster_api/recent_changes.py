@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass, field
 
 from console.cluster_api import Event, Key, Reader
-from console.domain.paging import KeyRange
+from kvserver.client.key_ranges import KeyRange
 
 CHANGES_WANTED = 100
 FIRST_WINDOW_REVISIONS = 100

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import yaml
 
 from console.cluster_api import ClusterError, Reader
-from console.domain.paging import prefix_range
+from kvserver.client.key_ranges import prefix_range
 
 RULES = b"keydeck/rules/"
 RULES_MAX = 200

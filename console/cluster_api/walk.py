@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from console.cluster_api import conversion
 from console.cluster_api.errors import Compacted, TooLarge
 from console.cluster_api.reader import Reader
-from console.domain.paging import FROM_NUL, after
 from console.domain.records import Key
+from kvserver.client.key_ranges import FROM_NUL, after
 from kvserver.proto import rpc_pb2
 
 PAGE_KEYS_MAX = 1_000

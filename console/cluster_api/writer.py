@@ -6,11 +6,12 @@ from typing import Any
 
 from console.cluster_api.errors import domain_error
 from console.cluster_api.reader import Reader
-from console.cluster_api.txns import txn_request, txn_result
-from console.domain.keys.txn import Delete, Get, Put, Txn, TxnResult, unchanged
+from console.cluster_api.txns import txn_result
+from console.domain.keys.txn import TxnResult
 from console.domain.records import LeaseTime, Written
 from kvserver.client import CallFailed
 from kvserver.client.client import MethodSelector
+from kvserver.client.txn import Delete, Get, Put, Txn, txn_request, unchanged
 from kvserver.proto import rpc_pb2
 
 WRITE_SECONDS = 8.0

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from console.domain.byte_text import parse
-from console.domain.keys.txn import Delete, Get, Guard, Operation, Put, Txn
-from console.domain.paging import FROM_NUL, KeyRange, after, prefix_range
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, prefix_range
+from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn
 
 VALUE_BYTES_MAX = 4096
 """Longer values are replaced by their size."""

@@ -21,8 +21,8 @@ from console.commands.equivalent import (
     watch_call,
 )
 from console.domain.byte_text import is_plain, show
-from console.domain.keys.txn import Delete, Get, Guard, Operation, Put, Txn, unchanged
-from console.domain.paging import FROM_NUL, KeyRange, after, prefix_range
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, prefix_range
+from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn, unchanged
 
 BARE = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
 # A doubled backslash is matched first, so that what follows it is not taken for an escape.

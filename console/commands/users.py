@@ -6,9 +6,9 @@ A password never stands in one: etcdctl asks for it.
 from __future__ import annotations
 
 from console.commands.etcdctl import Etcdctl, shell_word
-from console.domain.paging import FROM_NUL
 from console.domain.users.directory import Permission
 from console.domain.users.spans import shape_of
+from kvserver.client.key_ranges import FROM_NUL
 
 NO_SHELL_WORD = "# a NUL byte cannot stand in a command line: etcdctl cannot say this"
 

@@ -8,7 +8,7 @@ as `\xNN`. So `parse(show(data)) == data` for all data.
 import re
 import unicodedata
 
-from console.domain.paging import prefix_end
+from kvserver.client.key_ranges import prefix_end
 
 # Letters and digits of every script, marks, punctuation, symbols: things with a shape of their
 # own. Controls, bidirectional overrides, zero-width, private and unassigned ones have none.

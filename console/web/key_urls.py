@@ -16,8 +16,9 @@ from console.domain.keys.view_options import (
     bytes_of,
     number_of,
 )
-from console.domain.paging import Page, prefix_range
+from console.domain.paging import Page
 from console.models import Cluster
+from kvserver.client.key_ranges import prefix_range
 
 __all__ = ["INT64_MAX", "BadAddress", "bytes_of", "key_of", "key_url", "number_of"]
 

@@ -18,8 +18,6 @@ from console.domain.byte_text import range_words
 from console.domain.byte_text import show as show_bytes
 from console.domain.cluster.verdict import Verdict
 from console.domain.keys.search import Excerpt
-from console.domain.keys.txn import Guard, Operation, Put
-from console.domain.paging import FROM_NUL, KeyRange
 from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
 from console.monitoring.authors import Change
@@ -28,6 +26,8 @@ from console.monitoring.summary import verdict_of
 from console.monitoring.time_lookup import told, when
 from console.web import key_urls
 from console.web.icons import PATHS
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
+from kvserver.client.txn import Guard, Operation, Put
 
 register = template.Library()
 

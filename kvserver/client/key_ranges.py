@@ -1,9 +1,79 @@
-"""Ranges of keys as requests name them."""
+"""Ranges of keys, and reading them page by page."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from kvserver.proto import kv_pb2, rpc_pb2
+
+FROM_NUL = b"\x00"
+"""As a key: the first key there can be. As a range_end: no end (spec/kv.md §3)."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRange:
+    """`[start, end)` as the server understands it; end NUL is the end of the keyspace."""
+
+    start: bytes
+    end: bytes
+
+    @property
+    def is_everything(self) -> bool:
+        return self.start == FROM_NUL and self.end == FROM_NUL
+
+    @property
+    def has_end(self) -> bool:
+        return self.end != FROM_NUL
+
+    @property
+    def is_prefix(self) -> bool:
+        """Whether it holds exactly the keys that begin with `start`."""
+        return not self.is_everything and prefix_end(self.start) == self.end
+
+    def __contains__(self, key: bytes) -> bool:
+        return self.start <= key and (not self.has_end or key < self.end)
+
+
+def prefix_range(prefix: bytes) -> KeyRange:
+    """All keys that begin with `prefix`; no prefix is the whole keyspace, from NUL."""
+    if not prefix:
+        return KeyRange(FROM_NUL, FROM_NUL)
+    return KeyRange(prefix, prefix_end(prefix))
+
+
+def one_key(key: bytes) -> KeyRange:
+    """The range that holds this key only."""
+    return KeyRange(key, after(key))
+
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The end of the range of all keys with a prefix; all keys for an empty one."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else b"\0"
+    """The least key beyond every key with this prefix; NUL when there is none (all 0xff)."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else FROM_NUL
+
+
+def after(key: bytes) -> bytes:
+    """The least key greater than `key`."""
+    return key + b"\x00"
+
+
+def read_pages(
+    read: Callable[[rpc_pb2.RangeRequest], rpc_pb2.RangeResponse],
+    keys: KeyRange,
+    page_keys: int,
+    revision: int = 0,
+    *,
+    keys_only: bool = False,
+) -> Iterator[kv_pb2.KeyValue]:
+    """Yield all keys of a range at one revision; 0 stands for the revision of the first page."""
+    request = rpc_pb2.RangeRequest(
+        key=keys.start, range_end=keys.end, limit=page_keys, revision=revision, keys_only=keys_only
+    )
+    while True:
+        page = read(request)
+        yield from page.kvs
+        if not page.more:
+            return
+        request.key = after(page.kvs[-1].key)
+        request.revision = request.revision or page.header.revision

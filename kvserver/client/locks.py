@@ -11,15 +11,16 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache
+from typing import Any
 
 from kvserver.client.client import Client
-from kvserver.client.key_ranges import prefix_end
+from kvserver.client.key_ranges import prefix_range, read_pages
 from kvserver.proto import kv_pb2, rpc_pb2
 
 LEASES_MAX = 2000
 """With more leases a prefix is needed: each is asked for its keys."""
 CALLS_AT_ONCE = 16
-PAGE = 500
+PAGE_KEYS = 500
 
 
 class TooManyLeases(Exception):
@@ -100,11 +101,7 @@ def _leased_keys(client: Client, seconds: float) -> Iterator[kv_pb2.KeyValue]:
 
 
 def _keys_under(client: Client, prefix: bytes, seconds: float) -> Iterable[kv_pb2.KeyValue]:
-    start, end = prefix, prefix_end(prefix)
-    while True:
-        request = rpc_pb2.RangeRequest(key=start, range_end=end, limit=PAGE)
-        response = client.read(lambda stubs: stubs.kv.Range, request, seconds)
-        yield from response.kvs
-        if not response.more:
-            return
-        start = response.kvs[-1].key + b"\0"
+    def read(request: rpc_pb2.RangeRequest) -> Any:
+        return client.read(lambda stubs: stubs.kv.Range, request, seconds)
+
+    return read_pages(read, prefix_range(prefix), PAGE_KEYS)

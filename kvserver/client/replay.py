@@ -21,11 +21,11 @@ from typing import Any
 
 from kvserver.client.client import Client
 from kvserver.client.errors import CallFailed
+from kvserver.client.key_ranges import FROM_NUL
 from kvserver.client.watch_stream import WatchStream, cancellation_error, is_progress
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
-FROM_NUL = b"\x00"
 SENTINEL_PASSES = 2
 PROGRESS_RESPONSES_WITHOUT_SENTINEL = 3
 FULL_PASS_REVISIONS = 1000

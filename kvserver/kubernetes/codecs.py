@@ -17,15 +17,8 @@ from kvserver.kubernetes import timestamps
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json, compact, parse
 from kvserver.kubernetes.quantity import canonical
-from kvserver.kubernetes.wire import (
-    BYTES,
-    FIXED64,
-    VARINT,
-    Value,
-    read_fields,
-    signed,
-    write_field,
-)
+from kvserver.kubernetes.read_fields import read_fields
+from kvserver.wire.fields import BYTES, FIXED64, VARINT, Value, signed, write_field
 
 
 class Codec(Protocol):

@@ -13,7 +13,8 @@ from typing import Final
 from kvserver.kubernetes.codecs import Codec, read_text, shown, write_text
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
-from kvserver.kubernetes.wire import BYTES, VARINT, Value, read_typed, read_varints, write_field
+from kvserver.kubernetes.read_fields import read_typed, read_varints
+from kvserver.wire.fields import BYTES, VARINT, Value, write_field
 
 ABSENT: Final = object()
 """In place of a value that JSON leaves out."""

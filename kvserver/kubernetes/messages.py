@@ -10,8 +10,9 @@ from kvserver.kubernetes.codecs import shown
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.fields import ABSENT, Field
 from kvserver.kubernetes.json_text import Json
+from kvserver.kubernetes.read_fields import read_fields
 from kvserver.kubernetes.unknown import NAME, read_unknown, write_unknown
-from kvserver.kubernetes.wire import BYTES, Value, read_fields
+from kvserver.wire.fields import BYTES, Value
 
 TYPE_META: Final = ("kind", "apiVersion")
 

@@ -12,9 +12,10 @@ from typing import Final
 from kvserver.kubernetes.codecs import read_text, write_text
 from kvserver.kubernetes.errors import ObjectError, limited_nesting
 from kvserver.kubernetes.json_text import Json, compact, parse
+from kvserver.kubernetes.read_fields import read_fields, read_varint
 from kvserver.kubernetes.table import table
 from kvserver.kubernetes.unknown import read_unknown
-from kvserver.kubernetes.wire import BYTES, read_fields, read_varint, write_field
+from kvserver.wire.fields import BYTES, write_field
 
 MAGIC: Final = b"k8s\0"
 ENVELOPE_FIELDS: Final = 4

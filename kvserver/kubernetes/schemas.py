@@ -11,7 +11,8 @@ from kvserver.kubernetes.codecs import read_text, shown, write_text
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
 from kvserver.kubernetes.messages import Message
-from kvserver.kubernetes.wire import BYTES, VARINT, Value, read_typed, write_field
+from kvserver.kubernetes.read_fields import read_typed
+from kvserver.wire.fields import BYTES, VARINT, Value, write_field
 
 
 @dataclass(frozen=True, slots=True)

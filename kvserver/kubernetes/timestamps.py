@@ -7,7 +7,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.wire import VARINT, read_fields, signed, write_field
+from kvserver.kubernetes.read_fields import read_fields
+from kvserver.wire.fields import VARINT, signed, write_field
 
 FORM: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)")
 EPOCH: Final = datetime(1970, 1, 1)

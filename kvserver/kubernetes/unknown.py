@@ -20,16 +20,8 @@ from typing import Final
 
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
-from kvserver.kubernetes.wire import (
-    BYTES,
-    FIXED32,
-    FIXED64,
-    VARINT,
-    WireField,
-    read_fields,
-    signed,
-    write_field,
-)
+from kvserver.kubernetes.read_fields import read_fields
+from kvserver.wire.fields import BYTES, FIXED32, FIXED64, VARINT, WireField, signed, write_field
 
 NAME: Final = re.compile(r"field([1-9][0-9]{0,8})(?:\.(.+))?")
 CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")

@@ -96,12 +96,12 @@ def _merge(message: Any, data: bytes, *, is_request: bool) -> dict[str, str]:
         if position == end and not groups:
             message, end = parents.pop()
             continue
-        tag, start = _read_varint(data, position, end, is_request)
+        tag, start = read_checked_varint(data, position, end, is_request)
         number, wire_type = tag >> 3, tag & 7
         if wire_type == VARINT:
-            value, position = _read_varint(data, start, end, is_request)
+            value, position = read_checked_varint(data, start, end, is_request)
         elif wire_type == LENGTH_DELIMITED:
-            value, start = _read_varint(data, start, end, is_request)
+            value, start = read_checked_varint(data, start, end, is_request)
             position = start + value
         elif wire_type in (FIXED_64, FIXED_32):
             position = start + (8 if wire_type == FIXED_64 else 4)
@@ -148,7 +148,7 @@ def _check_limits(field_number: int, messages: int, groups: int, count: int) -> 
         raise errors.RequestTooLarge
 
 
-def _read_varint(data: bytes, position: int, end: int, is_request: bool) -> tuple[int, int]:
+def read_checked_varint(data: bytes, position: int, end: int, is_request: bool) -> tuple[int, int]:
     """The number and the position after it. Releases before 3.7 ignore bits beyond the 64th."""
     number = shift = 0
     while position < end and shift < 64:

@@ -6,8 +6,8 @@ import pytest
 
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.objects import MAGIC, decode, embedded, encode
-from kvserver.kubernetes.wire import BYTES, write_field
 from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
+from kvserver.wire.fields import BYTES, write_field
 
 ALIASES = "a0: &a0 [1]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(40))
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from glob import escape
 from pathlib import Path
 
-from console.domain.paging import KeyRange
+from kvserver.client.key_ranges import KeyRange
 
 DIRECTORY = ".index"
 SCHEMA = """

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from console.domain.paging import KeyRange
+from kvserver.client.key_ranges import KeyRange
 
 NUMBER_MAX = 2**63 - 1
 CURSORS_MAX = 64

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from console.domain.paging import KeyRange, after
 from console.domain.records import Key, Part
+from kvserver.client.key_ranges import KeyRange, after
 
 KEYS_A_CALL, CALLS_A_STEP = 1000, 20
 VALUES_A_CALL, VALUE_CALLS_A_STEP = 100, 40

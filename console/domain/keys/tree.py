@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from console.domain.paging import KeyRange, after, prefix_end, prefix_range
 from console.domain.records import Key, Part
+from kvserver.client.key_ranges import KeyRange, after, prefix_end, prefix_range
 
 NODES_MAX = 100
 """Rows of a level that one page shows."""

@@ -1,75 +1,18 @@
-"""Transactions as values: compares, success and failure operations. Without Django and gRPC.
-
-The same value is sent to the cluster and shown as an etcdctl command and as a call of the JSON
-gateway.
-"""
+"""Results of transactions, and how dangerous a transaction is."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from console.domain.paging import KeyRange, after
+from kvserver.client.key_ranges import KeyRange, after
+from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn
 
 if TYPE_CHECKING:  # the gateway sends these values, and is not there yet when it asks for them
     from console.domain.records import Key
 
-OPS_MAX = 128
-"""Maximum number of operations in each part of a transaction (spec/kv.md T2; --max-txn-ops)."""
-
-BYTES_MAX = 1_000_000
-"""Keys and values of a batch: well below --max-request-bytes (spec/kv.md L1)."""
-
 TARGETS = ("mod", "create", "version", "lease", "value")
 SIGNS = ("=", "!=", ">", "<")
-
-
-@dataclass(frozen=True, slots=True)
-class Guard:
-    """`target(key) sign given`: holds for every key of `[key, end)` when there is an end
-    (spec/kv.md C4). A value is bytes, the other targets are numbers."""
-
-    key: bytes
-    target: str
-    sign: str
-    given: int | bytes
-    end: bytes = b""
-
-
-@dataclass(frozen=True, slots=True)
-class Put:
-    key: bytes
-    value: bytes
-    lease: int = 0
-    keeps_lease: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Delete:
-    key: bytes
-    end: bytes = b""
-
-
-@dataclass(frozen=True, slots=True)
-class Get:
-    key: bytes
-    end: bytes = b""
-    limit: int = 0
-    keys_only: bool = False
-
-
-Operation = Put | Delete | Get
-
-
-@dataclass(frozen=True, slots=True)
-class Txn:
-    guards: tuple[Guard, ...] = ()
-    then: tuple[Operation, ...] = ()
-    otherwise: tuple[Operation, ...] = ()
-
-    @property
-    def operations(self) -> tuple[Operation, ...]:
-        return self.then + self.otherwise
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,11 +29,6 @@ class TxnResult:
     succeeded: bool
     revision: int
     answers: tuple[Answer, ...]
-
-
-def unchanged(key: bytes, mod_revision: int) -> Guard:
-    """The key is as it was at `mod_revision`; 0: it does not exist (spec/kv.md C3)."""
-    return Guard(key, "mod", "=", mod_revision)
 
 
 def none_newer(keys: KeyRange, revision: int) -> Guard:

@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from console.domain.transfer.batches import Change
+from kvserver.client.batches import Change
 
 SAMPLE = 20
 VALUE_BYTES_MAX = 64 * 1024

@@ -12,9 +12,9 @@ from itertools import islice
 from typing import Any, Protocol
 
 from console.domain.byte_text import parse, range_words, show
-from console.domain.paging import KeyRange, after
 from console.domain.records import Key, LeaseTime, Part
-from console.domain.transfer.batches import Change
+from kvserver.client.batches import Change
+from kvserver.client.key_ranges import KeyRange, after
 
 KEYS_A_CALL = 1000
 VALUES_AT_ONCE = 32

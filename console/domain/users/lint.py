@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from console.domain.byte_text import show
-from console.domain.paging import FROM_NUL, prefix_end
 from console.domain.users.directory import (
     ROOT,
     WRITE,
@@ -20,6 +19,7 @@ from console.domain.users.directory import (
     readable,
 )
 from console.domain.users.spans import Span, shape_of
+from kvserver.client.key_ranges import FROM_NUL, prefix_end
 
 SEPARATORS = b"/:.-_|#"
 GUESTS = {"guest", "anonymous", "nobody", "public", "everyone", "default"}

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from console.domain.paging import FROM_NUL, after, prefix_end
 from console.domain.users.spans import Span, earlier
+from kvserver.client.key_ranges import FROM_NUL, after, prefix_end
 
 PIECES_MAX = 32
 """Maximum number of parts; more wouldn't be useful."""

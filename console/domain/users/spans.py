@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from console.domain.paging import FROM_NUL, after, prefix_end
+from kvserver.client.key_ranges import FROM_NUL, after, prefix_end
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,9 @@ from console.domain.values.decoders import (
     is_text,
     visible,
 )
-from console.domain.values.line_changes import changes
+from kvserver.client.line_diff import hunks
 
-CONTEXT_LINES = 3
+KINDS = {" ": "same", "+": "add", "-": "del"}
 LINES_MAX = 5_000
 """Beyond this many lines on a side the comparison would hold a page for seconds."""
 
@@ -47,18 +47,12 @@ def compare(before: str, after: str) -> Diff:
     old, new = _lines(before), _lines(after)
     if max(len(old), len(new)) > LINES_MAX:
         return Diff((), 0, 0, is_too_long=before != after)
-    found = changes(old, new)
     rows: list[Row] = []
     shown = 0
-    for number, change in enumerate(found, 1):
-        next_from = found[number].old_from if number < len(found) else len(old)
-        start = max(shown, change.old_from - CONTEXT_LINES)
-        _gap(rows, start - shown)
-        rows += [Row("same", line) for line in old[start : change.old_from]]
-        rows += [Row("del", line) for line in old[change.old_from : change.old_to]]
-        rows += [Row("add", line) for line in new[change.new_from : change.new_to]]
-        shown = min(change.old_to + CONTEXT_LINES, next_from)
-        rows += [Row("same", line) for line in old[change.old_to : shown]]
+    for hunk in hunks(old, new):
+        _gap(rows, hunk.old.start - shown)
+        rows += [Row(KINDS[sign], line) for sign, line in hunk.lines]
+        shown = hunk.old.stop
     if rows:
         _gap(rows, len(old) - shown)
     added, removed = (sum(row.kind == kind for row in rows) for kind in ("add", "del"))

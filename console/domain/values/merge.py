@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from console.domain.values.line_changes import changes
+from kvserver.client.line_diff import changes
 
 LINES_MAX = 5_000
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
-from itertools import islice
+
+from google.protobuf.message import DecodeError
+
+from kvserver.wire.fields import VARINT, WIDTHS, parse_fields, signed
 
 DEPTH_MAX = 12
 FIELDS_MAX = 20_000
@@ -20,70 +22,6 @@ TEXT_BYTES_MAX = 2000
 
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
-VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
-
-
-class NoMessage(ValueError):
-    """These bytes are no protobuf message."""
-
-
-@dataclass(frozen=True, slots=True)
-class Field:
-    """`value` is a number, or bytes for a length-delimited field."""
-
-    number: int
-    wire_type: int
-    value: int | bytes
-
-
-def fields_of(data: bytes) -> list[Field]:
-    """Every field of a message. Raises NoMessage if the bytes are not completely a valid
-    message."""
-    found = list(islice(_fields(data), FIELDS_MAX + 1))
-    if len(found) > FIELDS_MAX:
-        raise NoMessage("too many fields")
-    return found
-
-
-def _fields(data: bytes) -> Iterator[Field]:
-    at = 0
-    while at < len(data):
-        tag, at = _varint(data, at)
-        number, wire_type = tag >> 3, tag & 7
-        if not 0 < number < 2**29:
-            raise NoMessage(f"field number {number}")
-        if wire_type == VARINT:
-            value, at = _varint(data, at)
-            yield Field(number, wire_type, value)
-        elif wire_type == BYTES:
-            size, at = _varint(data, at)
-            if at + size > len(data):
-                raise NoMessage("a field ends behind the message")
-            yield Field(number, wire_type, data[at : at + size])
-            at += size
-        elif wire_type in (FIXED32, FIXED64):
-            width = 4 if wire_type == FIXED32 else 8
-            if at + width > len(data):
-                raise NoMessage("a field ends behind the message")
-            yield Field(number, wire_type, int.from_bytes(data[at : at + width], "little"))
-            at += width
-        else:
-            raise NoMessage(f"wire type {wire_type}")
-
-
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    value = shift = 0
-    while True:
-        if at == len(data) or shift > 63:
-            raise NoMessage("a number does not end")
-        byte = data[at]
-        value |= (byte & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-        if byte < 0x80:
-            if value >= 2**64:
-                raise NoMessage("a number of more than 64 bits")
-            return value, at
-
 
 def is_message(data: bytes) -> bool:
     """A message of at least one field whose text, where it has some, is text. Short ASCII often
@@ -91,8 +29,8 @@ def is_message(data: bytes) -> bool:
     if not data or _is_text(data):
         return False
     try:
-        return bool(fields_of(data))
-    except NoMessage:
+        return bool(parse_fields(data, FIELDS_MAX))
+    except DecodeError:
         return False
 
 
@@ -103,32 +41,28 @@ def message_text(data: bytes) -> str:
 def _lines(data: bytes, depth: int, left: list[int]) -> Iterator[str]:
     """`left`: how many lines more, shared by all levels."""
     pad = "  " * depth
-    for field in fields_of(data):
+    for number, wire_type, value in parse_fields(data, FIELDS_MAX):
         if left[0] <= 0:
             yield f"{pad}…"
             return
         left[0] -= 1
-        value = field.value
         if isinstance(value, int):
-            yield f"{pad}{field.number}: {_number(field)}"
+            yield f"{pad}{number}: {_number(wire_type, value)}"
         elif value and depth < DEPTH_MAX and is_message(value):
-            yield f"{pad}{field.number} {{"
+            yield f"{pad}{number} {{"
             yield from _lines(value, depth + 1, left)
             yield f"{pad}}}"
         else:
-            yield f"{pad}{field.number}: {_bytes(value)}"
+            yield f"{pad}{number}: {_bytes(value)}"
 
 
-def _number(field: Field) -> str:
+def _number(wire_type: int, value: int) -> str:
     """The number, and its other possible meanings."""
-    assert isinstance(field.value, int)
-    if field.wire_type == VARINT:
-        signed = field.value - 2**64 if field.value >= 2**63 else field.value
-        return str(signed)
-    is_64 = field.wire_type == FIXED64
-    width, code = (8, "<d") if is_64 else (4, "<f")
-    [real] = struct.unpack(code, field.value.to_bytes(width, "little"))
-    return f"{field.value}  # 0x{field.value:0{width * 2}x}, as a float {real!r}"
+    if wire_type == VARINT:
+        return str(signed(value))
+    width = WIDTHS[wire_type]
+    [real] = struct.unpack("<d" if width == 8 else "<f", value.to_bytes(width, "little"))
+    return f"{value}  # 0x{value:0{width * 2}x}, as a float {real!r}"
 
 
 def _bytes(value: bytes) -> str:

@@ -12,10 +12,10 @@ from console.cluster_api.walk import Walk
 from console.domain.cluster.health import Health, assess
 from console.domain.maintenance.prefixes import Groups, rolled_up
 from console.domain.maintenance.sizes import Weight
-from console.domain.paging import prefix_range
 from console.domain.records import Event, History, Key
 from console.jobs.worker import Step, Worker, stage
 from console.models import Cluster, Job, PrefixSize
+from kvserver.client.key_ranges import prefix_range
 
 EVERYTHING = prefix_range(b"")
 KEYS_MAX = 5_000_000

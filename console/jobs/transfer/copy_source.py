@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from console.cluster_api import Key, Reader, backups
-from console.domain.paging import KeyRange, after, prefix_range
 from console.jobs.transfer.import_file import ENTRIES_MAX, Source, keep
 from kvserver.client.key_files import KeyFileError, encode_entry
+from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
 PAGE = 200
 

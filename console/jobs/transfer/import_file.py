@@ -18,10 +18,10 @@ from django.conf import settings
 
 from console.cluster_api import Key, Reader
 from console.domain.byte_text import parse
-from console.domain.paging import prefix_range
-from console.domain.transfer.batches import Change
 from console.domain.transfer.rewind import walk
+from kvserver.client.batches import Change
 from kvserver.client.key_files import Entry, KeyFileError, read_entries
+from kvserver.client.key_ranges import prefix_range
 
 ENTRIES_MAX = 100_000
 KEPT_SECONDS = 3600

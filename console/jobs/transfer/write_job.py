@@ -13,9 +13,8 @@ from typing import Any, ClassVar
 
 from console.cluster_api import ClusterError, Reader, Unreachable, Writer
 from console.domain.byte_text import show
-from console.domain.paging import one_key
 from console.domain.roles import Role
-from console.domain.transfer.batches import BatchResult, Change, batched
+from console.domain.transfer.batches import BatchResult
 from console.domain.transfer.plan import Plan
 from console.domain.transfer.rewind import Rewind
 from console.encryption import decrypt, encrypt
@@ -24,7 +23,9 @@ from console.jobs.transfer.import_file import Source
 from console.jobs.transfer.write_batch import write_batch
 from console.jobs.worker import Actor, Step, Worker, stage
 from console.models import Job, JobBatch
+from kvserver.client.batches import Change, batched
 from kvserver.client.key_files import KeyFileError
+from kvserver.client.key_ranges import one_key
 
 CONFLICTS_KEPT = 20
 READS_TRIED = 4

@@ -17,7 +17,7 @@ from console.domain.backups import backup_index, uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import index_path
 from console.domain.byte_text import show
-from console.domain.paging import PAGE_KEYS, prefix_range
+from console.domain.paging import PAGE_KEYS
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.jobs import runner, worker
@@ -29,6 +29,7 @@ from console.pages.maintenance.views import frame
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, key_of, key_url, number_of, query_url
+from kvserver.client.key_ranges import prefix_range
 
 GONE = "This snapshot cannot be opened"
 

@@ -11,7 +11,6 @@ from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Key
 from console.domain.byte_text import show
 from console.domain.history.versions import Version, versions, window
-from console.domain.paging import one_key
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.monitoring.authors import changes_of
@@ -19,6 +18,7 @@ from console.pages.keys.views_key import key_frame
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, key_of, key_url, number_of
+from kvserver.client.key_ranges import one_key
 
 
 @allow(Role.VIEWER)

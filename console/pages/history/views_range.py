@@ -17,7 +17,6 @@ from console.cluster_api.recent_changes import grouped, recent_changes
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
 from console.domain.history.versions import window
-from console.domain.paging import FROM_NUL, KeyRange, prefix_range
 from console.domain.roles import Role
 from console.domain.values.diff import Diff, Row
 from console.monitoring.authors import changes_of
@@ -25,6 +24,7 @@ from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, number_of, query_url
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
 
 DELETED_KEYS_MAX = 500
 DIFFS_MAX = 50

@@ -11,12 +11,12 @@ from django.shortcuts import redirect
 from django.utils.timezone import now
 
 from console.cluster_api import Denied
-from console.domain.paging import prefix_range
 from console.domain.roles import Role
 from console.monitoring.time_lookup import NoMoment, revision_at_time
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.key_urls import query_url
+from kvserver.client.key_ranges import prefix_range
 
 PLACES = {"keys": "rev", "key": "rev", "keys/search": "rev", "history": "at"}
 """Pages of a cluster that can be shown as of a revision, and the name of their field for it."""

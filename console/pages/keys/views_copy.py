@@ -12,13 +12,13 @@ from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Key
 from console.domain.byte_text import show
 from console.domain.keys.draft import lease_error
-from console.domain.keys.txn import Delete, Get, Put, Txn, unchanged
 from console.domain.roles import Role
 from console.pages.keys.views_key import key_frame, lease_of
 from console.pages.keys.views_write import toast
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, form_again, plain
 from console.web.key_urls import BadAddress, bytes_of, key_of, key_url, number_of
+from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)

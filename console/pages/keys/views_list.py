@@ -17,7 +17,7 @@ from console.cluster_api import ClusterError, Denied, Listing, Reader
 from console.cluster_api.own_access import roots_within, write_limits
 from console.domain.byte_text import show
 from console.domain.keys.view_options import PLAIN, ViewOptions
-from console.domain.paging import PAGE_KEYS, Page, prefix_range
+from console.domain.paging import PAGE_KEYS, Page
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.monitoring.authors import changes_of
@@ -27,6 +27,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
 from console.web.key_urls import BadAddress, bytes_of, list_url, page_of, query_url
 from console.web.visits import is_favourite
+from kvserver.client.key_ranges import prefix_range
 
 SEPARATORS = ("/", ":", ".", "none")
 """Offered; an address may name any other."""

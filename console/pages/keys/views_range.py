@@ -15,15 +15,16 @@ from django.urls import reverse
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError
 from console.domain.byte_text import range_words, show
-from console.domain.keys.txn import Delete, Txn, none_newer
+from console.domain.keys.txn import none_newer
 from console.domain.keys.view_options import PLAIN
-from console.domain.paging import KeyRange, prefix_range
 from console.domain.roles import Role
 from console.pages.keys.views_list import lens_context
 from console.web.access import ConsoleRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
+from kvserver.client.key_ranges import KeyRange, prefix_range
+from kvserver.client.txn import Delete, Txn
 
 SAMPLE = 20
 

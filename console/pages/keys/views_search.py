@@ -15,13 +15,13 @@ from console.domain.byte_text import show
 from console.domain.keys.search import Needle, Step, scan
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import PLAIN, ViewOptions
-from console.domain.paging import KeyRange, prefix_range
 from console.domain.roles import Role
 from console.pages.keys.views_list import lens_context
 from console.pages.keys.views_tree import tree_url
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
+from kvserver.client.key_ranges import KeyRange, prefix_range
 
 STEP_SECONDS_MAX = 3.0
 

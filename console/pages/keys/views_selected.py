@@ -11,15 +11,15 @@ from django.urls import reverse
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError
 from console.domain.byte_text import show
-from console.domain.keys.txn import OPS_MAX
-from console.domain.paging import after
 from console.domain.roles import Role
-from console.domain.transfer.batches import Change, result_of, txn_of
+from console.domain.transfer.batches import result_of
 from console.pages.keys.views_range import range_frame
 from console.web.access import ConsoleRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
+from kvserver.client.batches import OPS_MAX, Change, txn_of
+from kvserver.client.key_ranges import after
 
 
 def selected_keys(request: ConsoleRequest) -> list[bytes]:

@@ -14,11 +14,11 @@ from console.cluster_api import ClusterError, Denied
 from console.domain.byte_text import show
 from console.domain.keys.tree import DEPTH_MAX, Branch, Node, base_of, folders_of, read_branch
 from console.domain.keys.view_options import ViewOptions
-from console.domain.paging import prefix_range
 from console.domain.roles import Role
 from console.domain.users.roots import Root
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
+from kvserver.client.key_ranges import prefix_range
 
 LEVEL_SECONDS_MAX = 2.0
 """Maximum time for one level. etcd counts a range by walking through it, so each folder next to a

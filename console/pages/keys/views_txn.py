@@ -10,7 +10,7 @@ from django.shortcuts import render
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError
 from console.domain.byte_text import show
-from console.domain.keys.txn import OPS_MAX, SIGNS, TARGETS, Txn, TxnResult, danger
+from console.domain.keys.txn import SIGNS, TARGETS, TxnResult, danger
 from console.domain.keys.txn_form import OPS, SPANS, TxnForm
 from console.domain.keys.view_options import PLAIN
 from console.domain.roles import Role
@@ -19,6 +19,8 @@ from console.web.access import ConsoleRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import form_again
 from console.web.key_urls import list_url
+from kvserver.client.batches import OPS_MAX
+from kvserver.client.txn import Txn
 
 LEVELS = (
     "It only reads.",

@@ -16,7 +16,6 @@ from console.domain.history.versions import window
 from console.domain.maintenance.plan import proposed_revision
 from console.domain.maintenance.prefixes import largest
 from console.domain.maintenance.reclaim import Freed, Reclaim, suggestions
-from console.domain.paging import prefix_range
 from console.domain.roles import Role
 from console.monitoring.past_samples import revisions_before
 from console.monitoring.sampler import sampler
@@ -25,6 +24,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error
 from console.web.key_urls import query_url
+from kvserver.client.key_ranges import prefix_range
 
 EVERYTHING = prefix_range(b"")
 PREVIEW_SECONDS = 3.0

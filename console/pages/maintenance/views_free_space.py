@@ -11,7 +11,6 @@ from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError
 from console.domain.cluster.health import Member
 from console.domain.maintenance.plan import gate, in_order
-from console.domain.paging import prefix_range
 from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.maintenance.free_space import space_steps
@@ -22,6 +21,7 @@ from console.pages.maintenance.views import frame
 from console.web.access import ConsoleRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
+from kvserver.client.key_ranges import prefix_range
 
 EVERYTHING = prefix_range(b"")
 TITLE = "Free up space"

@@ -20,11 +20,11 @@ from console.cluster_api.connected_clients import (
     disconnect,
 )
 from console.domain.byte_text import range_words
-from console.domain.paging import after
 from console.domain.roles import Role
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import query_url
+from kvserver.client.key_ranges import after
 
 COUNT_SECONDS = 3
 

@@ -12,13 +12,13 @@ from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.personal_credentials import recall
 from console.domain.byte_text import show
 from console.domain.keys.search import Needle, scan
-from console.domain.paging import prefix_range
 from console.domain.roles import Role
 from console.models import Account, Cluster
 from console.pages.palette.targets import Group, Place, groups, visited_places
 from console.web.access import ConsoleRequest, Who, allow
 from console.web.key_urls import BadAddress, bytes_of, key_url, list_url, query_url
 from console.web.layout import remembered, visible_clusters
+from kvserver.client.key_ranges import prefix_range
 
 QUERY_CHARS_MAX = 2000
 KEYS_SHOWN = 8

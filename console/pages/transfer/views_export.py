@@ -11,7 +11,6 @@ from django.http import HttpResponse, StreamingHttpResponse
 
 from console.cluster_api import ClusterError, Key
 from console.domain.keys.view_options import ViewOptions
-from console.domain.paging import KeyRange, after, prefix_range
 from console.domain.roles import Role
 from console.pages.keys.views_key import file_name
 from console.pages.keys.views_selected import selected_keys
@@ -19,6 +18,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, number_of
 from kvserver.client.key_files import FORMATS, encode_entry, encode_error
+from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
 PAGE = 200
 Download = TypeVar("Download", HttpResponse, StreamingHttpResponse)

@@ -14,9 +14,7 @@ from django.shortcuts import redirect, render
 
 from console.cluster_api import ClusterError
 from console.domain.byte_text import show
-from console.domain.keys.txn import OPS_MAX
 from console.domain.keys.view_options import PLAIN
-from console.domain.paging import one_key
 from console.domain.roles import Role
 from console.domain.transfer.plan import Plan
 from console.domain.values.diff import Diff, compare_bytes
@@ -31,7 +29,9 @@ from console.web.access import ConsoleRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error
 from console.web.key_urls import BadAddress, list_url, number_of
+from kvserver.client.batches import OPS_MAX
 from kvserver.client.key_files import KeyFileError
+from kvserver.client.key_ranges import one_key
 
 FILE_BYTES_MAX = 256 * 1024 * 1024
 AT_ONCE_BYTES_MAX = 512 * 1024

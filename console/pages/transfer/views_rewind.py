@@ -13,9 +13,7 @@ from django.shortcuts import redirect, render
 
 from console.cluster_api import ClusterError, Key, Reader
 from console.commands.equivalent import Command
-from console.domain.keys.txn import OPS_MAX
 from console.domain.roles import Role
-from console.domain.transfer.batches import Change
 from console.domain.transfer.plan import Plan
 from console.domain.transfer.rewind import Rewind
 from console.domain.values.diff import compare_bytes
@@ -29,6 +27,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, list_url, number_of
+from kvserver.client.batches import OPS_MAX, Change
 
 DETAILS_SHOWN = 5
 """Number of keys in the sample whose changes are shown in detail."""

@@ -15,7 +15,6 @@ from console.cluster_api.directory_cache import directories
 from console.cluster_api.identity import own_name
 from console.commands.etcdctl import Etcdctl
 from console.domain.byte_text import range_words, show
-from console.domain.paging import KeyRange
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, Directory, Permission
 from console.domain.users.spans import Span, bounds, wire_of
@@ -23,6 +22,7 @@ from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, query_url
+from kvserver.client.key_ranges import KeyRange
 
 NAME_BYTES_MAX = 200
 PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)

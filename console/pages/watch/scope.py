@@ -17,8 +17,8 @@ from django.http import QueryDict
 
 from console.domain.byte_text import show
 from console.domain.history.cursors import union
-from console.domain.paging import FROM_NUL, KeyRange, one_key, prefix_range
 from console.web.key_urls import BadAddress, bytes_of, number_of
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range
 
 KINDS = {"all": "puts and deletes", "puts": "puts only", "deletes": "deletes only"}
 RANGES_MAX = 8

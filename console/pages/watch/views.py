@@ -13,13 +13,13 @@ from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Event, History, Reader
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Place, pack
-from console.domain.paging import KeyRange
 from console.domain.roles import Role
 from console.monitoring.authors import changes_of
 from console.pages.watch.context import asked_of, export_url, rows_of, url
 from console.pages.watch.scope import KINDS, Scope, label, pairs_of, scope_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
+from kvserver.client.key_ranges import KeyRange
 
 LOOK_REVISIONS = 500
 """A page reads this many revisions, the newest or those from the one asked for on."""

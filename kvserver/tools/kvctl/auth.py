@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from kvserver.client.client import MethodSelector
-from kvserver.client.key_ranges import prefix_end
+from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
@@ -19,7 +19,6 @@ from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
 from kvserver.tools.kvctl.keys import key_range
 
 ROOT = "root"
-OPEN_END = b"\0"
 ROOT_ROLE_MISSING = "etcdserver: root user does not have root role"
 PERMISSION_TYPES = auth_pb2.Permission.Type.keys()
 READS = (auth_pb2.Permission.READ, auth_pb2.Permission.READWRITE)
@@ -252,7 +251,7 @@ def _range(permission: auth_pb2.Permission) -> bytes:
     key, end = permission.key, permission.range_end
     if not end:
         return key
-    text = b"[%b, <open ended>" % key if end == OPEN_END else b"[%b, %b)" % (key, end)
+    text = b"[%b, <open ended>" % key if end == FROM_NUL else b"[%b, %b)" % (key, end)
     return text + b" (prefix %b)" % key if key and prefix_end(key) == end else text
 
 
@@ -309,7 +308,7 @@ def revoke_permission(
     shown, shown_end = keys[0], os.fsdecode(end)
     if not end:
         what = f"key {shown}"
-    elif end == OPEN_END:
+    elif end == FROM_NUL:
         what = f"range [{shown}, <open ended>"
     else:
         what = f"range [{shown}, {shown_end})"
@@ -326,7 +325,7 @@ def permission_range(
         bad_arguments("--from-key and --prefix flags are mutually exclusive")
     key = os.fsencode(keys[0])
     if not key:
-        return b"\0", OPEN_END if is_prefix or is_from_key else b""
+        return b"\0", FROM_NUL if is_prefix or is_from_key else b""
     if len(keys) > 1:
         if is_prefix or is_from_key:
             flag = "--prefix" if is_prefix else "--from-key"

@@ -17,6 +17,7 @@ import click
 
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, EndpointResult
 from kvserver.client.client import MethodSelector, monotonic
+from kvserver.client.txn import Txn, txn_request
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -258,6 +259,9 @@ class Connection:
                 if was_sent_write or not _is_unreachable(failure) or monotonic() >= deadline:
                     raise command_failure(failure, code) from None
             threading.Event().wait(min(RETRY_SECONDS, max(deadline - monotonic(), 0.0)))
+
+    def txn(self, txn: Txn) -> Any:
+        return self.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
 
     def revision(self, key: bytes, range_end: bytes = b"") -> int:
         """The current revision, from a read of keys that the user has permission for."""

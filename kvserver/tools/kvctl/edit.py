@@ -16,12 +16,12 @@ from pathlib import Path
 import click
 import yaml
 
+from kvserver.client.batches import Change, txn_of
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped
 from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
-from kvserver.tools.kvctl.ranges import unchanged
 
 KINDS = {".json": "json", ".yaml": "yaml", ".yml": "yaml"}
 
@@ -46,11 +46,7 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         if after == before and found:
             print("not changed")
             return
-        put = rpc_pb2.PutRequest(key=key, value=after, ignore_lease=bool(found))
-        request = rpc_pb2.TxnRequest(
-            compare=[unchanged(key, revision)], success=[rpc_pb2.RequestOp(request_put=put)]
-        )
-        response = connection.write(lambda stubs: stubs.kv.Txn, request)
+        response = connection.txn(txn_of([Change(key, revision, after, keeps_lease=bool(found))]))
         if not response.succeeded:
             raise CommandFailed(
                 f"{arguments[0]} was changed by somebody else meanwhile; compare your text with "

@@ -11,6 +11,7 @@ from typing import IO
 
 import click
 
+from kvserver.client.batches import Change
 from kvserver.client.key_files import FORMATS, Entry, KeyFileError, encode_entry, read_entries
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -25,7 +26,7 @@ from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
-from kvserver.tools.kvctl.ranges import all_keys, in_parts, unchanged
+from kvserver.tools.kvctl.ranges import all_keys, write_guarded
 from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
 
 KEYS_PER_READ = 100
@@ -156,22 +157,25 @@ def import_keys(
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
     except OSError as error:
         raise CommandFailed(f"{name}: {os_reason(error)}") from None
-    new = sum(revision == 0 for _, revision in changes)
+    new = sum(not change.base for change in changes)
     if name != "-" or dry_run:
-        write_lines(
-            ("+ " if revision == 0 else "~ ") + one_line(entry.key) for entry, revision in changes
-        )
+        write_lines(("~ " if change.base else "+ ") + one_line(change.key) for change in changes)
     print(f"{new} new, {len(changes) - new} changed")
     if dry_run or not changes:
         return
     if not yes and not click.confirm("Store them?", default=True):
         return
-    _store(connection, changes)
+    stored = write_guarded(connection, changes)
+    if stored < len(changes):
+        raise CommandFailed(
+            f"{stored} of {len(changes)} keys stored; then one was changed by somebody else. "
+            "Import again to see what is left"
+        )
+    print(f"{stored} {'key' if stored == 1 else 'keys'} stored")
 
 
-def _changes(connection: Connection, entries: Iterable[Entry]) -> Iterator[tuple[Entry, int]]:
-    """Entries of the file that differ from the cluster, each with the mod revision of the key in
-    the cluster; 0 for a new key."""
+def _changes(connection: Connection, entries: Iterable[Entry]) -> Iterator[Change]:
+    """The entries of the file that differ from the cluster."""
     entries = iter(entries)
     while group := list(islice(entries, KEYS_PER_READ)):
         reads = [
@@ -181,30 +185,5 @@ def _changes(connection: Connection, entries: Iterable[Entry]) -> Iterator[tuple
         for entry, found in zip(group, response.responses, strict=True):
             kvs = found.response_range.kvs
             if not kvs or kvs[0].value != entry.value:
-                yield entry, kvs[0].mod_revision if kvs else 0
-
-
-def _store(connection: Connection, changes: list[tuple[Entry, int]]) -> None:
-    """Write them in parts; a part is refused if one of its keys was changed after the preview."""
-    revisions = {entry.key: revision for entry, revision in changes}
-    puts = (
-        rpc_pb2.RequestOp(
-            request_put=rpc_pb2.PutRequest(
-                key=entry.key, value=entry.value, ignore_lease=revisions[entry.key] > 0
-            )
-        )
-        for entry, _ in changes
-    )
-    stored = 0
-    for part in in_parts(puts):
-        keys = [put.request_put.key for put in part]
-        request = rpc_pb2.TxnRequest(
-            compare=[unchanged(key, revisions[key]) for key in keys], success=part
-        )
-        if not connection.write(lambda stubs: stubs.kv.Txn, request).succeeded:
-            raise CommandFailed(
-                f"{stored} of {len(changes)} keys stored; then one was changed by somebody else. "
-                "Import again to see what is left"
-            )
-        stored += len(part)
-    print(f"{stored} {'key' if stored == 1 else 'keys'} stored")
+                base = kvs[0].mod_revision if kvs else 0
+                yield Change(entry.key, base, entry.value, keeps_lease=base > 0)

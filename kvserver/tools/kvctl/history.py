@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import difflib
 import os
 from collections.abc import Iterator
 
 import click
 
 from kvserver.client import Replay
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.client.batches import Change
+from kvserver.client.line_diff import hunks
+from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.connection import Connection, CtlCommand, CtlSettings
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.ranges import all_keys, in_parts, prefix_range, unchanged
+from kvserver.tools.kvctl.ranges import all_keys, write_guarded
 from kvserver.tools.kvctl.revision_at import revision_at
 
 REPLAY_SECONDS = 60.0
@@ -115,7 +116,7 @@ def diff(
     if from_rev <= 0:
         bad_arguments("diff needs --from-rev or --at")
     connection = Connection(settings)
-    later = to_rev or connection.revision(*prefix_range(prefix))
+    later = to_rev or connection.revision(*key_range(arguments, is_prefix=True))
     old = all_keys(connection, prefix, from_rev)
     new = all_keys(connection, prefix, later)
     for before, after in changed_pairs(old, new):
@@ -155,11 +156,11 @@ def difference(
         sizes = [human_size(len(kv.value)) if kv else "missing" for kv in (before, after)]
         yield f"Binary value {name} differs: {sizes[0]} at {from_rev}, {sizes[1]} at {to_rev}"
         return
-    old_title = f"{name}\trevision {from_rev}" if before is not None else "/dev/null"
-    new_title = f"{name}\trevision {to_rev}" if after is not None else "/dev/null"
-    lines = list(difflib.unified_diff(old, new, old_title, new_title, lineterm=""))
-    # A difference that lines don't show: the end of the last line, or an empty value.
-    yield from lines or [f"--- {old_title}", f"+++ {new_title}"]
+    yield f"--- {name}\trevision {from_rev}" if before is not None else "--- /dev/null"
+    yield f"+++ {name}\trevision {to_rev}" if after is not None else "+++ /dev/null"
+    for hunk in hunks(old, new):
+        yield hunk.header
+        yield from (sign + line for sign, line in hunk.lines)
 
 
 # -- undelete
@@ -196,20 +197,10 @@ def undelete(
         print(f"{one_line(event.kv.key)}  {_summary(event.prev_kv.value)}")
     if prefix and not yes and not click.confirm(f"Restore {len(lost)} keys?", default=True):
         return
-    restored = 0
-    puts = [
-        rpc_pb2.RequestOp(
-            request_put=rpc_pb2.PutRequest(key=event.kv.key, value=event.prev_kv.value)
+    changes = [Change(event.kv.key, 0, event.prev_kv.value) for event in lost]
+    restored = write_guarded(connection, changes)
+    if restored < len(lost):
+        raise CommandFailed(
+            f"restored {restored} keys; the others exist again, so nothing was overwritten"
         )
-        for event in lost
-    ]
-    for part in in_parts(puts):
-        request = rpc_pb2.TxnRequest(
-            compare=[unchanged(put.request_put.key, 0) for put in part], success=part
-        )
-        if not connection.write(lambda stubs: stubs.kv.Txn, request).succeeded:
-            raise CommandFailed(
-                f"restored {restored} keys; the others exist again, so nothing was overwritten"
-            )
-        restored += len(part)
     print(f"restored {restored} {'key' if restored == 1 else 'keys'}")

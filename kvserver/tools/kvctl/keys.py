@@ -12,7 +12,7 @@ from typing import IO, Any
 import click
 
 from kvserver.client import Download
-from kvserver.client.key_ranges import prefix_end
+from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_FORMAT,
@@ -32,7 +32,6 @@ from kvserver.tools.kvctl.connection import (
 )
 from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
 
-ALL = b"\0"
 INTERRUPTIBLE_SECONDS = 2.0
 BOTH_PREFIX_AND_FROM_KEY = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
 TOO_MANY = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
@@ -62,7 +61,7 @@ def key_range(
     if is_prefix and key:
         return key, prefix_end(key)
     if is_prefix or is_from_key:
-        return key or ALL, ALL
+        return key or FROM_NUL, FROM_NUL
     return key, range_end
 
 

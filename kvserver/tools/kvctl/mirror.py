@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import groupby
 
 import click
 
 from kvserver.client import Events, Gap, ResumableWatch
+from kvserver.client.batches import Change, batched
+from kvserver.client.key_ranges import prefix_range
+from kvserver.client.txn import Txn
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
@@ -18,7 +22,7 @@ from kvserver.tools.kvctl.connection import (
     CtlSettings,
     credentials,
 )
-from kvserver.tools.kvctl.ranges import all_keys, in_parts, prefix_range
+from kvserver.tools.kvctl.ranges import all_keys
 
 COUNT_SECONDS = 30.0
 
@@ -107,6 +111,7 @@ class Mirror:
         self._source = source
         self._target = target
         self._prefix = prefix
+        self._keys = prefix_range(prefix)
         self._target_prefix = target_prefix
         self._changes_max = max(changes_max, 1)
         self._count = 0
@@ -119,17 +124,15 @@ class Mirror:
 
     def copy_keys(self) -> int:
         """Copy all keys as they are at one revision, and return it."""
-        revision = self._source.revision(*prefix_range(self._prefix))
+        revision = self._source.revision(self._keys.start, self._keys.end)
         kvs = all_keys(self._source, self._prefix, revision)
-        for part in in_parts(map(self._put, kvs), self._changes_max):
-            self._commit(part)
+        self._write((kv.key, kv.value) for kv in kvs)
         return revision
 
     def copy_changes(self, revision: int) -> None:
         """Copy every change from `revision` on. Raises CallFailed, and CommandFailed when changes
         were compacted before they could be copied."""
-        key, range_end = prefix_range(self._prefix)
-        request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end)
+        request = rpc_pb2.WatchCreateRequest(key=self._keys.start, range_end=self._keys.end)
         for item in ResumableWatch(self._source.client, request, start=revision):
             if isinstance(item, Gap):
                 raise CommandFailed(f"etcdserver: mvcc: {COMPACTED}")
@@ -138,28 +141,18 @@ class Mirror:
 
     def _copy_events(self, events: Sequence[kv_pb2.Event]) -> None:
         """One transaction for the changes of each revision, unless they are too many."""
-        by_revision: dict[int, list[rpc_pb2.RequestOp]] = {}
-        for event in events:
-            change = (
-                self._put(event.kv)
-                if event.type == kv_pb2.Event.PUT
-                else rpc_pb2.RequestOp(
-                    request_delete_range=rpc_pb2.DeleteRangeRequest(key=self._renamed(event.kv.key))
-                )
+        for _, group in groupby(events, lambda event: event.kv.mod_revision):
+            self._write(
+                (event.kv.key, event.kv.value if event.type == kv_pb2.Event.PUT else None)
+                for event in group
             )
-            by_revision.setdefault(event.kv.mod_revision, []).append(change)
-        for changes in by_revision.values():
-            for chunk in in_parts(changes, self._changes_max):
-                self._commit(chunk)
 
-    def _put(self, kv: kv_pb2.KeyValue) -> rpc_pb2.RequestOp:
-        request = rpc_pb2.PutRequest(key=self._renamed(kv.key), value=kv.value)
-        return rpc_pb2.RequestOp(request_put=request)
-
-    def _renamed(self, key: bytes) -> bytes:
-        return self._target_prefix + key.removeprefix(self._prefix)
-
-    def _commit(self, changes: Sequence[rpc_pb2.RequestOp]) -> None:
-        request = rpc_pb2.TxnRequest(success=changes)
-        self._target.write(lambda stubs: stubs.kv.Txn, request)
-        self._count += len(changes)
+    def _write(self, values: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Write without guards. A value of None deletes the key."""
+        changes = (
+            Change(self._target_prefix + key.removeprefix(self._prefix), 0, value)
+            for key, value in values
+        )
+        for batch in batched(changes, self._changes_max):
+            self._target.txn(Txn(then=tuple(change.operation for change in batch)))
+            self._count += len(batch)

@@ -2,61 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from functools import partial
 
-from kvserver.client.key_ranges import prefix_end
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.client.batches import Change, batched, txn_of
+from kvserver.client.key_ranges import prefix_range, read_pages
+from kvserver.proto import kv_pb2
 from kvserver.tools.kvctl.connection import Connection
 
 PAGE_KEYS = 1000
-KEYS_ONLY_PAGE = 10_000
-TXN_CHANGES_MAX = 128
-TXN_BYTES_MAX = 1 << 20
-"""Below the limits that servers have by default."""
-
-
-def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
-    """(key, range_end) of all keys with a prefix; of all keys for an empty one."""
-    return prefix or b"\0", prefix_end(prefix)
+KEYS_ONLY_PAGE_KEYS = 10_000
 
 
 def all_keys(
     connection: Connection, prefix: bytes, revision: int = 0, *, keys_only: bool = False
 ) -> Iterator[kv_pb2.KeyValue]:
-    """The keys with a prefix as they were at one revision, in order, read page by page."""
-    key, range_end = prefix_range(prefix)
-    request = rpc_pb2.RangeRequest(
-        key=key,
-        range_end=range_end,
-        revision=revision,
-        keys_only=keys_only,
-        limit=KEYS_ONLY_PAGE if keys_only else PAGE_KEYS,
-    )
-    while True:
-        page = connection.read(lambda stubs: stubs.kv.Range, request)
-        request.revision = request.revision or page.header.revision
-        yield from page.kvs
-        if not page.more:
-            return
-        request.key = page.kvs[-1].key + b"\0"
+    """The keys with a prefix as they were at one revision, in order."""
+    read = partial(connection.read, lambda stubs: stubs.kv.Range)
+    page_keys = KEYS_ONLY_PAGE_KEYS if keys_only else PAGE_KEYS
+    return read_pages(read, prefix_range(prefix), page_keys, revision, keys_only=keys_only)
 
 
-def in_parts(
-    changes: Iterable[rpc_pb2.RequestOp], changes_max: int = TXN_CHANGES_MAX
-) -> Iterator[Sequence[rpc_pb2.RequestOp]]:
-    """Groups of changes, one for each transaction."""
-    part: list[rpc_pb2.RequestOp] = []
-    size = 0
-    for change in changes:
-        size += change.ByteSize()
-        if part and (len(part) >= changes_max or size > TXN_BYTES_MAX):
-            yield part
-            part, size = [], change.ByteSize()
-        part.append(change)
-    if part:
-        yield part
-
-
-def unchanged(key: bytes, mod_revision: int) -> rpc_pb2.Compare:
-    """The condition that a key is as it was read; revision 0 stands for a missing key."""
-    return rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.MOD, mod_revision=mod_revision)
+def write_guarded(connection: Connection, changes: Iterable[Change]) -> int:
+    """Write batches up to the first conflict; return the number of written changes."""
+    count = 0
+    for batch in batched(changes):
+        if not connection.txn(txn_of(batch)).succeeded:
+            break
+        count += len(batch)
+    return count

@@ -8,10 +8,8 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvserver import errors
-from kvserver.client.key_ranges import prefix_end
+from kvserver.client.key_ranges import FROM_NUL, prefix_end
 from kvserver.proto import election_pb2, kv_pb2, lock_pb2, rpc_pb2
-
-OPEN_END = b"\0"
 
 
 class Namespace:
@@ -24,7 +22,7 @@ class Namespace:
     def prefix_range(self, message: Any) -> None:
         """For messages with `key` and `range_end`."""
         message.key = self.prefix + message.key
-        if message.range_end == OPEN_END:
+        if message.range_end == FROM_NUL:
             message.range_end = self._end
         elif message.range_end:
             message.range_end = self.prefix + message.range_end

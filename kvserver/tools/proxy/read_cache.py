@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 
+from kvserver.client.key_ranges import FROM_NUL
 from kvserver.proto import rpc_pb2
 
 ENTRIES_MAX = 2048
 ENTRY_BYTES_MAX = 1 << 20
 AGE_SECONDS_MAX = 5.0
 """For writes that don't pass through this proxy."""
-OPEN_END = b"\0"
 
 
 @dataclass(slots=True)
@@ -80,4 +80,4 @@ def overlap(key: bytes, end: bytes, other: bytes, other_end: bytes) -> bool:
 
 def _is_before(key: bytes, start: bytes, end: bytes) -> bool:
     """Whether `key` comes before the end of a range."""
-    return end == OPEN_END or key < (end or start + b"\0")
+    return end == FROM_NUL or key < (end or start + b"\0")

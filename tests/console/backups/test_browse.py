@@ -12,7 +12,6 @@ from console.cluster_api.snapshots import BackupError, SnapshotStream
 from console.domain.backups import backup_index
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import Entry, build, index_path
-from console.domain.paging import prefix_range
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import worker as jobs
@@ -20,6 +19,7 @@ from console.jobs.backups import open_backup as open_job
 from console.jobs.backups.open_backup import file_of
 from console.models import AuditRow, Job
 from kvserver.client.backup import backup_record, backup_records
+from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets

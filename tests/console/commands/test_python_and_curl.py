@@ -11,8 +11,9 @@ import pytest
 
 from console.commands.equivalent import Command, calls_of
 from console.commands.etcdctl import Etcdctl
-from console.domain.keys.txn import Delete, Get, Guard, Put, Txn, danger, none_newer, unchanged
-from console.domain.paging import prefix_range
+from console.domain.keys.txn import danger, none_newer
+from kvserver.client.key_ranges import prefix_range
+from kvserver.client.txn import Delete, Get, Guard, Put, Txn, unchanged
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
 from tests.support.tools import system_program

@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from console.domain.paging import FROM_NUL, KeyRange, Page, after, prefix_range
+from console.domain.paging import Page
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, prefix_range
 
 
 @given(st.binary(max_size=8), st.binary(min_size=1, max_size=10))

@@ -8,8 +8,6 @@ from hypothesis import strategies as st
 
 from console.domain.values.decoders import DECODERS, fitting
 from console.domain.values.protobuf_text import (
-    NoMessage,
-    fields_of,
     is_message,
     message_text,
 )
@@ -70,8 +68,7 @@ def test_text_and_truncated_data_are_not_decoded_as_messages() -> None:
     assert not is_message(b"")
     assert not is_message(b"\n\x05hello"[:4])
     assert is_message(b"\x0a\x05hello" + b"\x10\x96\x01")
-    with pytest.raises(NoMessage):
-        fields_of(b"\x08" + b"\xff" * 11)
+    assert not is_message(b"\x08" + b"\xff" * 11)
 
 
 @settings(deadline=None, derandomize=True)

@@ -10,9 +10,9 @@ from django.urls import reverse
 from console import encryption as secrets
 from console.cluster_api import Reader
 from console.cluster_api.client_pool import clients
-from console.domain.paging import prefix_range
 from console.domain.roles import Role
 from console.models import Cluster
+from kvserver.client.key_ranges import prefix_range
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.store import Store
 from tests.support.auth import enable_auth

@@ -11,15 +11,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from console.domain.byte_text import show
-from console.domain.paging import FROM_NUL, KeyRange
 from console.domain.records import Key, Part
-from console.domain.transfer import batches
-from console.domain.transfer.batches import Change, batched
 from console.domain.transfer.rewind import differences, walk
 from console.domain.values.merge import merge
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster
 from console.web.key_urls import key_url
+from kvserver.client import batches
+from kvserver.client.batches import Change, batched
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from tests.console.support.pages import hidden, plain
 from tests.console.support.store import Store
 

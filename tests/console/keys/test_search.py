@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from console.domain.byte_text import show
 from console.domain.keys import search
 from console.domain.keys.search import Needle, scan
-from console.domain.paging import FROM_NUL, KeyRange
 from console.domain.records import Key, Part
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from tests.console.support.pages import compact, plain
 from tests.console.support.store import Store
 

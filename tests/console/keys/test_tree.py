@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from console.domain.byte_text import show
 from console.domain.keys.tree import NODES_MAX, Branch, base_of, folder_of, folders_of, read_branch
-from console.domain.paging import KeyRange
 from console.domain.records import Key, Part
+from kvserver.client.key_ranges import KeyRange
 from tests.console.support.pages import compact
 from tests.console.support.store import Store
 

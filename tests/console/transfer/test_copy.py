@@ -7,9 +7,9 @@ from django.urls import reverse
 
 from console.cluster_api import Reader
 from console.domain.byte_text import show
-from console.domain.paging import prefix_range
 from console.jobs import runner as work
 from console.models import Cluster, Snapshot
+from kvserver.client.key_ranges import prefix_range
 from tests.console.support.pages import hidden, plain
 from tests.console.support.store import Store
 

@@ -12,12 +12,11 @@ from hypothesis import strategies as st
 
 from console.domain.byte_text import show
 from console.domain.records import Key
-from console.domain.transfer import batches
 from console.jobs import runner as work
 from console.jobs.transfer import import_file
 from console.models import AuditRow, Cluster
 from console.pages.transfer import views_import
-from kvserver.client import key_files
+from kvserver.client import batches, key_files
 from kvserver.client.key_files import KeyFileError, encode_entry, read_entries
 from tests.console.support.keys import apply, upload
 from tests.console.support.pages import plain

@@ -11,10 +11,7 @@ from django.utils.timezone import now
 
 from console.cluster_api import Reader, Unreachable, Writer
 from console.domain.byte_text import show
-from console.domain.paging import prefix_range
 from console.domain.records import Key
-from console.domain.transfer import batches
-from console.domain.transfer.batches import Change
 from console.domain.transfer.plan import Plan, Sampled
 from console.domain.transfer.rewind import Rewind
 from console.jobs import runner as work
@@ -23,7 +20,10 @@ from console.jobs.transfer import import_file, write_job
 from console.models import AuditRow, Cluster, ClusterGrant, Job, JobBatch
 from console.pages.transfer import views_import, views_rewind
 from console.pages.transfer.views_job import DONE_SHOWN
+from kvserver.client import batches
+from kvserver.client.batches import Change
 from kvserver.client.key_files import encode_entry
+from kvserver.client.key_ranges import prefix_range
 from tests.console.support.keys import apply, upload
 from tests.console.support.pages import hidden, plain
 from tests.console.support.store import Store

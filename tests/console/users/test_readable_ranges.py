@@ -7,9 +7,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from console.domain.paging import prefix_range
 from console.domain.users.roots import PIECES_MAX, Root, pieces_of, roots_of
 from console.domain.users.spans import Span, span_of
+from kvserver.client.key_ranges import prefix_range
 
 BUSY = settings(deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 """The duration of an example only depends on the machine."""

@@ -18,7 +18,6 @@ from console.cluster_api import Reader
 from console.cluster_api.feed import EventCounts, Feed, Part, feed_of
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Place, pack
-from console.domain.paging import KeyRange, prefix_range
 from console.domain.roles import Role
 from console.models import Account, Cluster
 from console.pages.watch import consumer, views, views_export
@@ -26,6 +25,7 @@ from console.pages.watch.context import url
 from console.web import live
 from console.web.key_urls import query_url
 from kvserver.client import Events
+from kvserver.client.key_ranges import KeyRange, prefix_range
 from kvserver.proto import kv_pb2
 from tests.console.support.accounts import make_account
 from tests.console.support.hostile import HOSTILE

@@ -13,8 +13,8 @@ from kvserver.kubernetes.fields import Map
 from kvserver.kubernetes.json_text import pretty
 from kvserver.kubernetes.messages import Message
 from kvserver.kubernetes.table import table
-from kvserver.kubernetes.wire import BYTES, write_field
 from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
+from kvserver.wire.fields import BYTES, write_field
 from tests.fuzz.choices import YAML_TEXTS, Choices, field
 
 KINDS = [

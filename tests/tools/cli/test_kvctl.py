@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.client import Client
+from kvserver.proto import rpc_pb2
 from tests.support.etcd_binaries import etcd_release
 from tests.tools.cli.calling import Result
 
@@ -230,3 +232,29 @@ def test_snapshot_is_complete_or_missing(kvctl: Run, done: Done, tmp_path: Path)
     assert path.stat().st_mode & 0o777 == 0o600
     result = kvctl("snapshot", "save", str(tmp_path / "no" / "backup.db"))
     assert (result.code, list(tmp_path.iterdir())) == (5, [path])
+
+
+def test_snapshot_with_a_wrong_digest_is_not_saved(
+    kvctl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    messages = [rpc_pb2.SnapshotResponse(blob=bytes(size)) for size in (512, 32)]
+    monkeypatch.setattr(Client, "stream", lambda *_: messages)
+    result = kvctl("snapshot", "save", str(tmp_path / "backup.db"))
+    assert (result.code, list(tmp_path.iterdir())) == (5, [])
+    assert "digest" in result.err
+
+
+def test_diff_of_repeating_lines_shows_only_the_changed_ones(done: Done) -> None:
+    """difflib ignores lines that are frequent, and reports all of them as changed."""
+    done("put", "repeating", "first\n" + "x\n" * 8000 + "last\n")
+    before = revision(done)
+    done("put", "repeating", "FIRST\n" + "x\n" * 8000 + "LAST\n")
+    lines = done("diff", f"--from-rev={before}", "repeating").splitlines()[2:]
+    assert [line for line in lines if line[0] in "+-"] == ["-first", "+FIRST", "-last", "+LAST"]
+
+
+def test_import_of_long_keys_stays_below_the_request_limit(done: Done) -> None:
+    """Each key is also in the guard of its transaction."""
+    entries = (f'{{"key": "long/{number:08000}", "value": ""}}\n' for number in range(120))
+    assert done("import", "--yes", stdin="".join(entries).encode()).endswith("120 keys stored\n")
+    assert done("del", "--prefix", "long/") == "120\n"

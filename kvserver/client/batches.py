@@ -1,0 +1,69 @@
+"""Divides many changes into few guarded transactions that servers accept.
+
+A batch is written completely, or not at all if one of its keys has changed since it was read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
+
+OPS_MAX = 128
+"""Operations in each part of a transaction: the default of --max-txn-ops (spec/kv.md T2)."""
+BYTES_MAX = 1_000_000
+"""Keys and values of a batch: well below the default of --max-request-bytes (spec/kv.md L1)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One key to be put, or deleted when `value` is None. `base` is the mod_revision that was
+    read, 0 for a new key."""
+
+    key: bytes
+    base: int
+    value: bytes | None
+    lease: int = 0
+    keeps_lease: bool = False
+
+    @property
+    def kind(self) -> str:
+        if self.value is None:
+            return "delete"
+        return "change" if self.base else "create"
+
+    @property
+    def size_bytes(self) -> int:
+        # The key is in the guard, the operation and the read of a conflict.
+        return 3 * len(self.key) + len(self.value or b"")
+
+    @property
+    def operation(self) -> Put | Delete:
+        if self.value is None:
+            return Delete(self.key)
+        return Put(self.key, self.value, self.lease, self.keeps_lease)
+
+
+def batched(changes: Iterable[Change], ops_max: int = 0) -> Iterator[list[Change]]:
+    """Group changes into batches of at most `ops_max` (default OPS_MAX) changes and BYTES_MAX
+    bytes. A larger change is a separate batch."""
+    batch: list[Change] = []
+    size = 0
+    for change in changes:
+        if batch and (len(batch) == (ops_max or OPS_MAX) or size + change.size_bytes > BYTES_MAX):
+            yield batch
+            batch, size = [], 0
+        batch.append(change)
+        size += change.size_bytes
+    if batch:
+        yield batch
+
+
+def txn_of(batch: Sequence[Change]) -> Txn:
+    """The guarded transaction of a batch. After a conflict it reads the current revisions."""
+    return Txn(
+        tuple(unchanged(change.key, change.base) for change in batch),
+        tuple(change.operation for change in batch),
+        tuple(Get(change.key, keys_only=True) for change in batch),
+    )

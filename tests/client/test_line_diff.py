@@ -1,0 +1,42 @@
+"""Hunks have the form of `diff -u`, and the work for them is limited."""
+
+from __future__ import annotations
+
+import difflib
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvserver.client import line_diff
+from kvserver.client.line_diff import Edit, changes, hunks
+
+LINES = st.lists(st.sampled_from("abc"), max_size=30)
+
+
+@given(LINES, LINES)
+def test_applying_the_hunks_gives_the_new_text(old: list[str], new: list[str]) -> None:
+    patched = list(old)
+    for hunk in reversed(list(hunks(old, new))):
+        kept = [line for sign, line in hunk.lines if sign != "-"]
+        assert kept == new[hunk.new.start : hunk.new.stop]
+        patched[hunk.old.start : hunk.old.stop] = kept
+    assert patched == new
+
+
+@given(st.sets(st.integers(0, 39)), st.sets(st.integers(0, 39)))
+def test_hunks_of_unique_lines_equal_those_of_difflib(removed: set[int], added: set[int]) -> None:
+    old = [str(number) for number in range(40) if number not in added]
+    new = [str(number) for number in range(40) if number not in removed]
+    lines = []
+    for hunk in hunks(old, new):
+        lines += [hunk.header, *(sign + line for sign, line in hunk.lines)]
+    assert lines == list(difflib.unified_diff(old, new, lineterm=""))[2:]
+
+
+@pytest.mark.parametrize("limit", ["EDITS_MAX", "COMPARISONS_MAX"])
+def test_changes_beyond_a_limit_are_combined(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = list("=a=====b="), list("=A=====B=")
+    assert changes(old, new) == [Edit(1, 2, 1, 2), Edit(7, 8, 7, 8)]
+    monkeypatch.setattr(line_diff, limit, 3)
+    assert changes(old, new) == [Edit(1, 8, 1, 8)]
