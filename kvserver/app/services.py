@@ -19,8 +19,8 @@ from kvserver.config import Config
 from kvserver.http.endpoints import HealthCounters, HttpApp, MonitoringApp
 from kvserver.http.gateway import ClientApp, Gateway, HttpAccessControl
 from kvserver.http.metrics import register_metrics
-from kvserver.http.peer import PeerHttpApp
 from kvserver.http.peer_api import PeerApi
+from kvserver.http.peer_app import PeerHttpApp
 from kvserver.http.pprof import ROOT as PPROF_ROOT
 from kvserver.http.pprof import Pprof
 from kvserver.limits import GRPC_OVERHEAD_BYTES
@@ -33,35 +33,35 @@ from kvserver.platform.processors import available_cores
 from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rpc.access import Access
-from kvserver.rpc.auth import AuthService
-from kvserver.rpc.busy_keys import BusyKeys
-from kvserver.rpc.changes import ChangesService
-from kvserver.rpc.clients import ClientsService
-from kvserver.rpc.cluster import ClusterService
-from kvserver.rpc.corruption import CorruptionChecks
-from kvserver.rpc.downgrade import DowngradeService
-from kvserver.rpc.election import ElectionService
-from kvserver.rpc.health import Health
-from kvserver.rpc.interceptors import Interceptor, error_status
-from kvserver.rpc.kv import KVService
+from kvserver.rpc.concurrency.election import ElectionService
+from kvserver.rpc.concurrency.local_client import LocalClient
+from kvserver.rpc.concurrency.lock import LockService
+from kvserver.rpc.concurrency.lock_queue import LockQueue
+from kvserver.rpc.diagnostics.busy_keys import BusyKeys
+from kvserver.rpc.diagnostics.read_times import ReadTimes
+from kvserver.rpc.diagnostics.request_stats import RequestStats
+from kvserver.rpc.diagnostics.request_traces import TRACE_SECONDS, RequestTraces
+from kvserver.rpc.diagnostics.tracing import Tracing
+from kvserver.rpc.interceptor import Interceptor, error_status
 from kvserver.rpc.leader_guard import LeaderGuard
-from kvserver.rpc.lease import LeaseService
-from kvserver.rpc.lease_forwarding import LeaseForwarder
-from kvserver.rpc.local_client import LocalClient
-from kvserver.rpc.lock import LockService
-from kvserver.rpc.lock_queue import LockQueue
-from kvserver.rpc.maintenance import MaintenanceService
-from kvserver.rpc.member_changes import MemberChanges
-from kvserver.rpc.peer_hashes import PeerHashes
+from kvserver.rpc.peers.corruption_checks import CorruptionChecks
+from kvserver.rpc.peers.lease_forwarder import LeaseForwarder
+from kvserver.rpc.peers.member_changes import MemberChanges
+from kvserver.rpc.peers.peer_hashes import PeerHashes
 from kvserver.rpc.prefix_rules import PrefixRules
-from kvserver.rpc.read_times import ReadTimes
-from kvserver.rpc.reflection import Reflection
-from kvserver.rpc.request_stats import RequestStats
-from kvserver.rpc.request_traces import TRACE_SECONDS, RequestTraces
 from kvserver.rpc.retries import mark_writes
-from kvserver.rpc.snapshot import SnapshotService
-from kvserver.rpc.tracing import Tracing
-from kvserver.rpc.watch import WatchService, progress_interval
+from kvserver.rpc.services.auth import AuthService
+from kvserver.rpc.services.changes import ChangesService
+from kvserver.rpc.services.clients import ClientsService
+from kvserver.rpc.services.cluster import ClusterService
+from kvserver.rpc.services.downgrade import DowngradeService
+from kvserver.rpc.services.health import Health
+from kvserver.rpc.services.kv import KVService
+from kvserver.rpc.services.lease import LeaseService
+from kvserver.rpc.services.maintenance import MaintenanceService
+from kvserver.rpc.services.reflection import Reflection
+from kvserver.rpc.services.snapshot import SnapshotService
+from kvserver.rpc.services.watch import WatchService, progress_interval
 from kvserver.storage.datadir import DataDir
 from kvserver.transport import Method, TransportLimits
 from kvserver.transport import Server as Transport

@@ -20,6 +20,7 @@ from urllib.parse import parse_qs
 from kvserver import errors
 from kvserver.apply.alarms import CORRUPT, NOSPACE, alarm_name
 from kvserver.config.sources import redacted_arguments
+from kvserver.http.canonical_path import redirect_to_canonical_path
 from kvserver.http.pprof import ROOT as PPROF_ROOT
 from kvserver.http.pprof import Pprof
 from kvserver.member.loop import MemberLoop
@@ -27,7 +28,6 @@ from kvserver.observability.logs import Logger
 from kvserver.observability.metrics import CONTENT_TYPE, Registry
 from kvserver.platform.compiled import is_compiled
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.canonical_path import redirect_to_canonical_path
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 

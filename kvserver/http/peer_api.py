@@ -21,9 +21,9 @@ from kvserver.platform import failpoints
 from kvserver.platform.json_object import JsonObject
 from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.rafthttp.identity import Identity, RefusedPeer
-from kvserver.rpc.lease import LeaseService
-from kvserver.rpc.member_changes import MemberChanges
-from kvserver.rpc.peer_hashes import hash_here
+from kvserver.rpc.peers.member_changes import MemberChanges
+from kvserver.rpc.peers.peer_hashes import hash_here
+from kvserver.rpc.services.lease import LeaseService
 from kvserver.transport import HttpRequest, HttpResponse
 
 JSON = {"Content-Type": "application/json"}

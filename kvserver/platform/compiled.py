@@ -43,7 +43,10 @@ MODULES = {
         state status step storage tracker types
     """,
     "rafthttp": "fast_decode frames",
-    "rpc": "access interceptors kv lease lease_forwarding operations prefix_rules read_times watch",
+    "rpc": "access interceptor operations prefix_rules",
+    "rpc/diagnostics": "read_times",
+    "rpc/peers": "lease_forwarder",
+    "rpc/services": "kv lease watch",
     "storage": "author_log",
     "storage/backend": "flush lmdb write_buffer",
     "storage/mvcc": """
@@ -52,10 +55,14 @@ MODULES = {
     """,
     "storage/wal": "encoder payload wal writer",
     "transport": """
-        call connection control control_frame_limiter counters deadlines endpoint frames
-        grpc grpc_stream handler_turns head header_blocks hpack_cache http2_exchange
-        http2_stream huffman keepalive limits method open_block outbox output paced_input
-        stream stream_layer timed_call traffic turns
+        control_frame_limiter counters endpoint handler_turns limits outbox traffic turns
+    """,
+    "transport/grpc": "deadlines framing method",
+    "transport/http1": "paced_input",
+    "transport/http2": """
+        connection connection_control continued_block frame_writer frames grpc_call hpack_decoder
+        hpack_encoder huffman keepalive request_head stream stream_manager streaming_call
+        timed_call unary_call
     """,
     "watch": """
         encoded held_output history_batch hub interval_tree long_revision stream synced_watchers

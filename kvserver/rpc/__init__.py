@@ -1,1 +1,1 @@
-"""gRPC services, one file each: validation, permissions and etcd's status codes."""
+"""The gRPC API: the services, and the authentication and rules that all their calls pass."""

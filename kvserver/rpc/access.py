@@ -27,7 +27,7 @@ from kvserver.auth import (
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.in_process import AnyCall, AnyStream
+from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.transport import Method
 
 BEARER: Final = "Bearer "

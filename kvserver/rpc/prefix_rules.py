@@ -28,7 +28,7 @@ from kvserver.limits import SLICE_SECONDS_MAX
 from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import Proposal
 from kvserver.observability.logs import Logger
-from kvserver.rpc.in_process import AnyCall, CleanUpCall
+from kvserver.rpc.local_call import AnyCall, CleanUpCall
 from kvserver.rpc.rule_limits import (
     PUT,
     READ,

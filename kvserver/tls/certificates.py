@@ -14,7 +14,7 @@ from typing import Any
 
 from kvserver.tls.settings import TlsError, read_file
 from kvserver.transport import TlsRefused
-from kvserver.transport.peer import common_name_of
+from kvserver.transport.remote import common_name_of
 
 Leaf = Mapping[str, Any]
 _PEM = b"-----BEGIN"

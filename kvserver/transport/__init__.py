@@ -5,16 +5,16 @@ input, `output.py` for output, `call.py` and `stream.py` for the interface of ha
 `accept.py` for the choice of the protocol.
 """
 
-from kvserver.transport.call import Call
 from kvserver.transport.counters import Counters, MethodCounters
 from kvserver.transport.errors import RpcError
+from kvserver.transport.grpc.method import Method
+from kvserver.transport.http2.streaming_call import Stream
+from kvserver.transport.http2.unary_call import Call
 from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.method import Method
-from kvserver.transport.peer import Peer, host_and_port
+from kvserver.transport.remote import Peer, host_and_port
 from kvserver.transport.server import ALPN_PROTOCOLS, Server
 from kvserver.transport.sockets import address_to_listen_at
-from kvserver.transport.stream import Stream
 from kvserver.transport.tls import TlsRefused, TlsSource
 
 __all__ = [

@@ -8,9 +8,9 @@ from typing import Any, Protocol
 
 from kvserver.transport.admission import Evictable
 from kvserver.transport.counters import Counters
-from kvserver.transport.deadlines import DeadlineWheel
 from kvserver.transport.errors import INTERNAL, RpcError
-from kvserver.transport.head import HeadFactory
+from kvserver.transport.grpc.deadlines import DeadlineWheel
+from kvserver.transport.http2.request_head import HeadFactory
 from kvserver.transport.http_message import HttpRequest, HttpResponse
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvserver.transport.peer import Peer
+from kvserver.transport.remote import Peer
 
 
 class HttpError(Exception):

@@ -9,10 +9,9 @@ import stat
 from collections.abc import Iterable
 from typing import Any
 
-from kvserver.transport.accept import Acceptor
+from kvserver.transport.acceptor import Acceptor
 from kvserver.transport.admission import Evictable
 from kvserver.transport.counters import Counters
-from kvserver.transport.deadlines import DeadlineWheel
 from kvserver.transport.endpoint import (
     Endpoint,
     ErrorStatus,
@@ -21,9 +20,10 @@ from kvserver.transport.endpoint import (
     WantsBodyStream,
     WebSocketRefusal,
 )
-from kvserver.transport.head import HeadFactory
+from kvserver.transport.grpc.deadlines import DeadlineWheel
+from kvserver.transport.grpc.method import Method
+from kvserver.transport.http2.request_head import HeadFactory
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.method import Method
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.sockets import bound_socket

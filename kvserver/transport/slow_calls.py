@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
-from kvserver.transport.call import Call
 from kvserver.transport.endpoint import Endpoint
-from kvserver.transport.http2_stream import Http2Stream
-from kvserver.transport.method import Handler, Method
-from kvserver.transport.stream_layer import StreamManager
+from kvserver.transport.grpc.method import Handler, Method
+from kvserver.transport.http2.stream import Http2Stream
+from kvserver.transport.http2.stream_manager import StreamManager
+from kvserver.transport.http2.unary_call import Call
 
 LOOKS_PER_THRESHOLD = 2
 """With a threshold of 100 ms and a thousand open calls the looks take half a hundredth of the

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kvserver.proto import rpc_pb2
-from kvserver.transport.grpc import MessageReader
+from kvserver.transport.grpc.framing import MessageReader
 from tests.support.in_process import running
 from tests.transport.running import H2Client, message
 

@@ -12,7 +12,7 @@ from kvserver import errors
 from kvserver.proto import rpc_pb2
 from kvserver.proto.lock_pb2 import LockRequest
 from kvserver.proto.lock_pb2_grpc import LockStub
-from kvserver.rpc.local_client import LocalClient
+from kvserver.rpc.concurrency.local_client import LocalClient
 from tests.support.in_process import running
 
 

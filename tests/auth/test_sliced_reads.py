@@ -13,8 +13,8 @@ from kvserver.member.runtime import Counters
 from kvserver.observability.request_times import RequestTimes
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.kv import KVService
-from kvserver.rpc.read_times import ReadTimes
+from kvserver.rpc.diagnostics.read_times import ReadTimes
+from kvserver.rpc.services.kv import KVService
 from kvserver.transport.turns import Turns
 from tests.auth.rig import Rig, call_of, make_access
 

@@ -14,7 +14,7 @@ import pytest
 from kvserver.platform.file_limits import RESERVED, raise_limit
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from kvserver.transport.frames import PREFACE
+from kvserver.transport.http2.frames import PREFACE
 from tests.support.certificates import Authority
 from tests.support.clusters import cluster_of
 from tests.support.ports import free_port

@@ -25,8 +25,8 @@ from kvserver.errors import Code, KeydeckError
 from kvserver.observability.logs import Level, Logger
 from kvserver.rules.checker import RuleChecker
 from kvserver.storage.backend.api import NO_GRANT
-from kvserver.transport import frames
-from kvserver.transport.accept import Acceptor
+from kvserver.transport.acceptor import Acceptor
+from kvserver.transport.http2 import frames
 from tests.fuzz.loop import Wire, until, virtual_loop
 
 OWN_URL = "http://m0:2380"

@@ -12,9 +12,9 @@ import pytest
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from kvserver.rpc.interceptors import Interceptor
+from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
-from kvserver.rpc.lease import Authorize, LeaderLeases, LeaseService
+from kvserver.rpc.services.lease import Authorize, LeaderLeases, LeaseService
 from tests.support.fake_member import WAIT_SECONDS, FakeMember, serving, until
 
 NO_LEADER = (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")

@@ -10,7 +10,7 @@ import grpc.aio
 import pytest
 
 from kvserver.proto import clients_pb2, clients_pb2_grpc, rpc_pb2, rpc_pb2_grpc
-from kvserver.rpc.busy_keys import KEY_BYTES_MAX, KEYS_MAX, BusyKeys, KeyUse
+from kvserver.rpc.diagnostics.busy_keys import KEY_BYTES_MAX, KEYS_MAX, BusyKeys, KeyUse
 from kvserver.transport import Method
 from tests.rpc.member import slow_disk
 from tests.support.in_process import running

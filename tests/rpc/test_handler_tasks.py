@@ -13,9 +13,9 @@ from kvserver.proto.election_pb2 import CampaignRequest
 from kvserver.proto.election_pb2_grpc import ElectionStub
 from kvserver.proto.rpc_pb2_grpc import AuthStub
 from kvserver.rpc.access import UNKNOWN_CALLER_BYTES_MAX
-from kvserver.rpc.auth import AuthService
-from kvserver.rpc.downgrade import DowngradeService
-from kvserver.rpc.member_changes import MemberChanges
+from kvserver.rpc.peers.member_changes import MemberChanges
+from kvserver.rpc.services.auth import AuthService
+from kvserver.rpc.services.downgrade import DowngradeService
 from tests.support.in_process import running
 
 SECONDS_MAX = 20

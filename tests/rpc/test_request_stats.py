@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 
 from kvserver.observability.logs import Logger, seconds_of
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.request_stats import LINES_PER_SECOND_MAX, RequestStats
-from kvserver.rpc.request_traces import TRACE_SECONDS, RequestTraces
+from kvserver.rpc.diagnostics.request_stats import LINES_PER_SECOND_MAX, RequestStats
+from kvserver.rpc.diagnostics.request_traces import TRACE_SECONDS, RequestTraces
 from kvserver.transport.slow_calls import CompletedCall
 from tests.rpc.member import slow_disk
 from tests.support.in_process import Lines, Member, running
@@ -180,8 +180,8 @@ def test_number_of_log_lines_is_limited() -> None:
 async def test_responses_in_parts_are_logged_with_counts_and_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvserver.rpc.request_traces.TRACE_SECONDS", 0)
-    monkeypatch.setattr("kvserver.rpc.request_stats.LINES_PER_SECOND_MAX", 1000)
+    monkeypatch.setattr("kvserver.rpc.diagnostics.request_traces.TRACE_SECONDS", 0)
+    monkeypatch.setattr("kvserver.rpc.diagnostics.request_stats.LINES_PER_SECOND_MAX", 1000)
     flags = {"log_level": "debug", "warning_apply_duration": 1e-9, "max_txn_ops": 2000}
     puts = [{"request_put": {"key": b"k%04d" % number}} for number in range(2000)]
     async with running(tmp_path, **flags) as member:

@@ -14,7 +14,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.election_pb2 import CampaignRequest
 from kvserver.proto.lock_pb2 import LockRequest, UnlockRequest
 from kvserver.rpc.access import Access
-from kvserver.rpc.in_process import LocalCall
+from kvserver.rpc.local_call import LocalCall
 from kvserver.rpc.retries import REPEATED_TEXTS
 from kvserver.transport import Peer
 from tests.rpc.member import SECONDS_MAX, Asker, refusal

@@ -15,7 +15,7 @@ import pytest
 
 from kvserver.proto.election_pb2 import ResignResponse
 from kvserver.proto.lock_pb2 import LockResponse, UnlockResponse
-from kvserver.rpc.lock_queue import LockQueue
+from kvserver.rpc.concurrency.lock_queue import LockQueue
 from kvserver.watch import WatchHub
 from kvserver.watch.held_output import HeldOutput
 from tests.support.sim.cluster import Cluster

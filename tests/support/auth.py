@@ -14,7 +14,7 @@ CALL_SECONDS_MAX = 60.0
 
 def auth_kinds() -> list[str]:
     """The kinds of server with the Auth service."""
-    has_auth = find_spec("kvserver.rpc.auth") is not None
+    has_auth = find_spec("kvserver.rpc.services.auth") is not None
     return [kind for kind in kinds() if kind != KEYDECK or has_auth]
 
 

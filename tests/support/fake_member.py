@@ -18,7 +18,7 @@ from kvserver.apply.command import Kind
 from kvserver.lease import Lessor
 from kvserver.membership.ids import RequestIds
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.interceptors import error_status
+from kvserver.rpc.interceptor import error_status
 from kvserver.transport import Method, Server
 from kvserver.watch import WatchHub
 from tests.watch.fakes import FakeHistory, encode_header

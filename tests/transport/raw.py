@@ -10,7 +10,7 @@ from typing import Any
 
 import hpack
 
-from kvserver.transport import frames
+from kvserver.transport.http2 import frames
 from tests.transport.running import WAIT_SECONDS
 
 REQUEST = [

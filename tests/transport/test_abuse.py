@@ -7,8 +7,9 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from kvserver.transport import TransportLimits, frames, header_blocks
+from kvserver.transport import TransportLimits
 from kvserver.transport.errors import ENHANCE_YOUR_CALM, REFUSED_STREAM
+from kvserver.transport.http2 import frames, hpack_encoder
 from tests.transport.raw import RawClient, block, replaced, slow_socket
 from tests.transport.running import Running, message, running, wait_for
 
@@ -67,7 +68,7 @@ async def test_continuation_flood_is_stopped(run: Running) -> None:
 
 async def test_endless_header_block_is_stopped(run: Running) -> None:
     client = await RawClient.connect(run.port)
-    field = header_blocks.field(b"token", b"t" * 15_000)
+    field = hpack_encoder.field(b"token", b"t" * 15_000)
     client.send(frames.frame(frames.HEADERS, 0, 1, field))
     for _ in range(SMALL.header_block_bytes_max // len(field)):
         client.send(frames.frame(frames.CONTINUATION, 0, 1, field))
@@ -182,7 +183,7 @@ async def test_client_that_ignores_goaway_is_disconnected(
     run: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A socket nobody reads does not outlive its connection."""
-    monkeypatch.setattr("kvserver.transport.control.LINGER_SECONDS", 0.05)
+    monkeypatch.setattr("kvserver.transport.http2.connection_control.LINGER_SECONDS", 0.05)
     run.service.chunks, run.service.chunk = 2000, b"x" * 60_000
     hello = frames.PREFACE + frames.settings([(4, 2**31 - 1)])
     grant = frames.window_update(0, 2**31 - 1 - 65_535)

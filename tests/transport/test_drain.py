@@ -8,8 +8,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvserver.transport import frames
 from kvserver.transport.errors import NO_ERROR, REFUSED_STREAM
+from kvserver.transport.http2 import frames
 from tests.transport.raw import RawClient, block, replaced
 from tests.transport.running import WAIT_SECONDS, running, wait_for
 

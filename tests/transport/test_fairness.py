@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from kvserver.transport import frames
 from kvserver.transport.handler_turns import HandlerTurns
+from kvserver.transport.http2 import frames
+from kvserver.transport.http2.frame_writer import FrameWriter
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
-from kvserver.transport.output import FrameWriter
 from kvserver.transport.turns import TURN_SECONDS, Turns
 from tests.transport.raw import RawClient, block, replaced
 from tests.transport.running import message, running

@@ -11,8 +11,8 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool
 
 from kvserver.proto import health_pb2, reflection_pb2, rpc_pb2
-from kvserver.rpc.health import Health
-from kvserver.rpc.reflection import Reflection
+from kvserver.rpc.services.health import Health
+from kvserver.rpc.services.reflection import Reflection
 from kvserver.transport import Method, Server
 
 Request = reflection_pb2.ServerReflectionRequest

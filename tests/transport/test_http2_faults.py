@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvserver.transport import frames
 from kvserver.transport.errors import (
     COMPRESSION_ERROR,
     FLOW_CONTROL_ERROR,
@@ -14,6 +13,7 @@ from kvserver.transport.errors import (
     PROTOCOL_ERROR,
     STREAM_CLOSED,
 )
+from kvserver.transport.http2 import frames
 from tests.transport.raw import REQUEST, RawClient, block, replaced
 from tests.transport.running import Running, running
 

@@ -10,9 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.transport import TransportLimits, frames, header_blocks, huffman
+from kvserver.transport import TransportLimits
 from kvserver.transport.errors import REFUSED_STREAM, ConnectionFault
-from kvserver.transport.open_block import OpenBlock
+from kvserver.transport.http2 import frames, hpack_encoder, huffman
+from kvserver.transport.http2.continued_block import OpenBlock
 from tests.transport.raw import REQUEST, RawClient, replaced
 from tests.transport.running import WAIT_SECONDS, running
 
@@ -111,7 +112,7 @@ async def test_long_huffman_string_is_decoded_frame_by_frame(
     monkeypatch.setattr(huffman, "decode_part", counted)
     code = hpack.Encoder().huffman_coder.encode(b"t" * 8) * 20_000  # eight codes fill whole bytes
     head = hpack.Encoder().encode(REQUEST) + b"\x00\x05token"
-    block = head + header_blocks.integer(len(code), 7, 0x80) + code
+    block = head + hpack_encoder.integer(len(code), 7, 0x80) + code
     async with running() as run:
         client = await RawClient.connect(run.port)
         send_block(client, 1, block)

@@ -10,7 +10,7 @@ import h2.events
 import pytest
 import uvloop
 
-from kvserver.transport import deadlines
+from kvserver.transport.grpc import deadlines
 from kvserver.transport.turns import Turns
 from tests.transport.running import H2Client, message, running, wait_for
 

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.transport import frames
+from kvserver.transport.http2 import frames
 from kvserver.transport.sending_threads import PARTS_MAX, SendingThreads, rest_of
 from tests.transport.raw import RawClient, block, replaced, slow_socket
 from tests.transport.running import WAIT_SECONDS, Running, message, running

@@ -18,7 +18,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.platform.file_limits import raise_limit
-from kvserver.transport import ALPN_PROTOCOLS, TransportLimits, frames
+from kvserver.transport import ALPN_PROTOCOLS, TransportLimits
+from kvserver.transport.http2 import frames
 from kvserver.transport.tls import server_name_of
 from kvserver.transport.turns import TURN_SECONDS, Turns
 from tests.support.certificates import Authority

@@ -11,10 +11,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.transport import RpcError, TransportLimits, frames, grpc, header_blocks
+from kvserver.transport import RpcError, TransportLimits
 from kvserver.transport.control_frame_limiter import ControlFrameLimiter
-from kvserver.transport.deadlines import DeadlineWheel
-from kvserver.transport.keepalive import Keepalive, PingPolicy
+from kvserver.transport.grpc import framing
+from kvserver.transport.grpc.deadlines import DeadlineWheel
+from kvserver.transport.http2 import frames, hpack_encoder
+from kvserver.transport.http2.keepalive import Keepalive, PingPolicy
 
 
 class FakeTimer:
@@ -237,7 +239,7 @@ def test_contradictory_limits_are_rejected() -> None:
     ],
 )
 def test_timeouts(text: bytes, seconds: float) -> None:
-    assert grpc.parse_timeout(text) == pytest.approx(seconds)
+    assert framing.parse_timeout(text) == pytest.approx(seconds)
 
 
 @given(
@@ -250,7 +252,7 @@ def test_messages_survive_any_cutting(bodies: list[tuple[bytes, bool]], cuts: li
     for body, compressed in bodies:
         sent = zlib.compress(body) if compressed else body
         data += bytes((compressed,)) + len(sent).to_bytes(4, "big") + sent
-    reader = grpc.MessageReader(b"deflate", 1000)
+    reader = framing.MessageReader(b"deflate", 1000)
     seen: list[bytes] = []
     for size in cuts:
         seen += reader.feed(data[:size])
@@ -264,7 +266,7 @@ def test_messages_survive_any_cutting(bodies: list[tuple[bytes, bool]], cuts: li
 @given(st.binary(max_size=200), st.sampled_from([b"identity", b"gzip", b"deflate"]))
 @settings(deadline=None)
 def test_random_bytes_give_messages_or_an_error(data: bytes, encoding: bytes) -> None:
-    reader = grpc.MessageReader(encoding, 100)
+    reader = framing.MessageReader(encoding, 100)
     try:
         messages = reader.feed(data)
     except RpcError as error:
@@ -274,9 +276,9 @@ def test_random_bytes_give_messages_or_an_error(data: bytes, encoding: bytes) ->
 
 
 def test_size_limit_is_inclusive() -> None:
-    assert grpc.MessageReader(b"gzip", 5).feed(grpc.message(b"12345")) == [b"12345"]
+    assert framing.MessageReader(b"gzip", 5).feed(framing.message(b"12345")) == [b"12345"]
     with pytest.raises(RpcError, match=r"larger than max \(6 vs\. 5\)"):
-        grpc.MessageReader(b"gzip", 5).feed(grpc.message(b"123456"))
+        framing.MessageReader(b"gzip", 5).feed(framing.message(b"123456"))
 
 
 # Header blocks and frames
@@ -287,7 +289,7 @@ def test_size_limit_is_inclusive() -> None:
 def test_grpc_message_is_printable_and_reversible(message: str) -> None:
     from urllib.parse import unquote
 
-    encoded = header_blocks.percent_encoded(message).decode("ascii")
+    encoded = hpack_encoder.percent_encoded(message).decode("ascii")
     assert all(" " <= letter <= "~" for letter in encoded)
     if message.isprintable() and message.isascii():
         assert encoded == message.replace("%", "%25")
@@ -303,18 +305,18 @@ def test_grpc_message_is_printable_and_reversible(message: str) -> None:
 @settings(max_examples=50, deadline=None)
 def test_cached_response_headers_are_valid(status: int, fields: list[tuple[bytes, bytes]]) -> None:
     decoder = hpack.Decoder(max_header_list_size=1 << 20)
-    block = header_blocks.block(status, fields)
+    block = hpack_encoder.block(status, fields)
     assert decoder.decode(block, raw=True) == [(b":status", b"%d" % status), *fields]
     assert not decoder.header_table.dynamic_entries
 
 
 def test_trailers() -> None:
     decoder = hpack.Decoder()
-    assert decoder.decode(header_blocks.grpc_trailers(5, "a\nb")) == [
+    assert decoder.decode(hpack_encoder.grpc_trailers(5, "a\nb")) == [
         ("grpc-status", "5"),
         ("grpc-message", "a%0Ab"),
     ]
-    assert decoder.decode(header_blocks.GRPC_OK_TRAILERS) == [("grpc-status", "0")]
+    assert decoder.decode(hpack_encoder.GRPC_OK_TRAILERS) == [("grpc-status", "0")]
 
 
 @given(st.integers(0, 2**24 - 1), st.integers(0, 255), st.integers(0, 2**31 - 1))

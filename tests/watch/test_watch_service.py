@@ -12,9 +12,9 @@ import pytest
 from kvserver import errors
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from kvserver.rpc.interceptors import Interceptor
+from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
-from kvserver.rpc.watch import ProgressTicker, WatchService, progress_interval
+from kvserver.rpc.services.watch import ProgressTicker, WatchService, progress_interval
 from kvserver.watch.watcher import NoTimer
 from tests.support.fake_member import WAIT_SECONDS, FakeMember, serving, until
 from tests.support.in_process import Lines

@@ -1,6 +1,6 @@
 """The JSON gateway: every client method as a POST with a JSON body (spec/wire-api.md §4).
 
-It calls the same handlers as gRPC clients do (`rpc/in_process.py`), so validation, authentication
+It calls the same handlers as gRPC clients do (`rpc/local_call.py`), so validation, authentication
 and metrics are the same. Errors have the form of etcd 3.6 and later.
 
 Browsers: `--cors` lists the allowed web origins, by default `*`, as in etcd. Other clients such as

@@ -19,9 +19,9 @@ from kvserver.http.gateway.metadata import metadata_of, timeout_of
 from kvserver.http.gateway.objects import ObjectCutter
 from kvserver.http.gateway.reading import decode
 from kvserver.http.gateway.writing import encode_in_slices
-from kvserver.rpc.in_process import LocalCall, LocalStream, Log, status_of
+from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method
-from kvserver.transport.deadlines import TIMER_SECONDS
+from kvserver.transport.grpc.deadlines import TIMER_SECONDS
 from kvserver.wire.decoding import decode_trusted
 
 JSON_BYTES_PER_BYTE = 2

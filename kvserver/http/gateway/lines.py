@@ -6,7 +6,7 @@ from google.protobuf.message import Message
 
 from kvserver.http.gateway import responses as answers
 from kvserver.http.gateway.writing import encode
-from kvserver.rpc.in_process import LocalStream, Log, status_of
+from kvserver.rpc.local_call import LocalStream, Log, status_of
 from kvserver.transport import HttpResponse
 
 

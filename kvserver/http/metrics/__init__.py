@@ -24,7 +24,7 @@ from kvserver.http.metrics.server import (
 from kvserver.http.metrics.unused import register_unused
 from kvserver.http.metrics.work import register_work
 from kvserver.observability.metrics import Registry
-from kvserver.rpc.interceptors import Interceptor
+from kvserver.rpc.interceptor import Interceptor
 from kvserver.transport import Method
 from kvserver.transport import Server as Transport
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from kvserver.member.periodic_tasks import PeriodicTasks
     from kvserver.rafthttp.network import PeerNetwork
     from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
-    from kvserver.rpc.member_changes import MemberChanges
+    from kvserver.rpc.peers.member_changes import MemberChanges
 
 __all__ = ["register_metrics"]
 

@@ -12,12 +12,12 @@ from kvserver.http.endpoints import HealthCounters
 from kvserver.observability.histogram import LabelledHistograms
 from kvserver.observability.metrics import Family, Registry, Samples
 from kvserver.observability.request_times import RequestTimes
-from kvserver.rpc.interceptors import Interceptor
+from kvserver.rpc.interceptor import Interceptor
 from kvserver.version import SERVER_VERSION
 
 if TYPE_CHECKING:
     from kvserver.member.loop import MemberLoop
-    from kvserver.rpc.member_changes import MemberChanges
+    from kvserver.rpc.peers.member_changes import MemberChanges
 
 
 Figure = tuple[str, Literal["counter", "gauge"], str, Callable[[], float]]

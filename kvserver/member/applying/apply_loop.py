@@ -25,7 +25,7 @@ from kvserver.member.sliced_reads import Background, Caller
 from kvserver.platform import failpoints
 from kvserver.raft import Entry, EntryType, RawNode
 from kvserver.storage.mvcc.long_delete import DeletionHistory, LongDelete, PreviousRecords
-from kvserver.transport.call import reply_or_join
+from kvserver.transport.http2.unary_call import reply_or_join
 from kvserver.watch import WatchHub
 from kvserver.wire.plain_requests import PlainTxn
 from kvserver.wire.response_header import ResponseHeaderEncoder

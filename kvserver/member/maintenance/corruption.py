@@ -1,6 +1,6 @@
 """Determines corrupt members from the hashes of all members (spec/maintenance.md §9).
 
-`rpc/corruption.py` collects them.
+`rpc/peers/corruption_checks.py` collects them.
 """
 
 from __future__ import annotations

@@ -23,8 +23,8 @@ from kvserver.errors import Code
 from kvserver.observability.metrics import CONTENT_TYPE, Registry
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
-from kvserver.rpc.health import Health
 from kvserver.rpc.retries import READS
+from kvserver.rpc.services.health import Health
 from kvserver.tools.proxy.keepalives import PATH as KEEP_ALIVE
 from kvserver.tools.proxy.keepalives import KeepAlives
 from kvserver.tools.proxy.namespace import REQUESTS, RESPONSES, Namespace

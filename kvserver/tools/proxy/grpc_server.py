@@ -22,7 +22,7 @@ from kvserver.limits import GRPC_OVERHEAD_BYTES
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.file_limits import connections_max, raise_limit
-from kvserver.rpc.interceptors import error_status
+from kvserver.rpc.interceptor import error_status
 from kvserver.rpc.retries import mark_writes
 from kvserver.tls import ServerTls, TlsSettings, client_context
 from kvserver.tls.self_signed import self_signed_pair

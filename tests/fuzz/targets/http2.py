@@ -7,7 +7,7 @@ from pathlib import Path
 
 import hpack
 
-from kvserver.transport import frames
+from kvserver.transport.http2 import frames
 from tests.fuzz import api
 from tests.fuzz.choices import Choices
 from tests.fuzz.member import grpc_headers, grpc_message, running

@@ -21,7 +21,7 @@ from kvserver.raft.plan import AppendEntries
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.event import Event
 from kvserver.storage.mvcc.store import Store
-from kvserver.transport import grpc_stream
+from kvserver.transport.http2 import grpc_call
 from kvserver.watch.hub import WatchHub
 from kvserver.watch.watcher import Watcher
 from tests.sim.mutants.plant import Plant
@@ -118,7 +118,7 @@ def entry_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 def early_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writes end with DEADLINE_EXCEEDED before their deadline, so that clients repeat them."""
     monkeypatch.setattr(services, "mark_writes", lambda methods: None)
-    monkeypatch.setattr(grpc_stream, "expiry_seconds", lambda method, seconds: seconds - 0.015)
+    monkeypatch.setattr(grpc_call, "expiry_seconds", lambda method, seconds: seconds - 0.015)
 
 
 MEMBER_MUTANTS: dict[str, Plant] = {

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvserver.rpc import lock_queue
+from kvserver.rpc.concurrency import lock_queue
 from kvserver.storage.mvcc import event
 from kvserver.watch.held_output import HeldOutput
 from kvserver.wire.key_value import read_varint

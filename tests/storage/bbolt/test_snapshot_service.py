@@ -15,8 +15,8 @@ import pytest
 from kvserver import errors
 from kvserver.limits import SNAPSHOT_STREAMS_MAX
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from kvserver.rpc.interceptors import Interceptor
-from kvserver.rpc.snapshot import SnapshotMessages, SnapshotService
+from kvserver.rpc.interceptor import Interceptor
+from kvserver.rpc.services.snapshot import SnapshotMessages, SnapshotService
 from kvserver.storage.bbolt.spool import ClosableView
 from tests.storage.bbolt.images import contents, revision
 from tests.support.fake_member import FakeMember, serving, until

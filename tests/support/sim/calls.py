@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvserver.errors import RequestError
-from kvserver.rpc.in_process import LocalStream
+from kvserver.rpc.local_call import LocalStream
 from kvserver.transport import Peer
-from kvserver.transport.deadlines import expiry_seconds, expiry_status
+from kvserver.transport.grpc.deadlines import expiry_seconds, expiry_status
 from tests.support.sim.network import Fabric, Link
 
 if TYPE_CHECKING:

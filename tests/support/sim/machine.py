@@ -19,8 +19,8 @@ from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.member import Core, Dependencies, RaftLimits
 from kvserver.config import Config, complete
 from kvserver.errors import FatalError
-from kvserver.http.peer import PeerHttpApp
 from kvserver.http.peer_api import PeerApi
+from kvserver.http.peer_app import PeerHttpApp
 from kvserver.limits import GRPC_OVERHEAD_BYTES
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.storage import MemberStorage
@@ -30,26 +30,26 @@ from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import Joined
 from kvserver.rafthttp.transfer import TransferLimits
 from kvserver.rpc.access import Access
-from kvserver.rpc.auth import AuthService
-from kvserver.rpc.cluster import ClusterService
-from kvserver.rpc.corruption import CorruptionChecks
-from kvserver.rpc.election import ElectionService
-from kvserver.rpc.interceptors import Interceptor
-from kvserver.rpc.kv import KVService
+from kvserver.rpc.concurrency.election import ElectionService
+from kvserver.rpc.concurrency.local_client import LocalClient
+from kvserver.rpc.concurrency.lock import LockService
+from kvserver.rpc.concurrency.lock_queue import LockQueue
+from kvserver.rpc.diagnostics.read_times import ReadTimes
+from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
-from kvserver.rpc.lease import LeaseService
-from kvserver.rpc.lease_forwarding import LeaseForwarder
-from kvserver.rpc.local_client import LocalClient
-from kvserver.rpc.lock import LockService
-from kvserver.rpc.lock_queue import LockQueue
-from kvserver.rpc.member_changes import MemberChanges
-from kvserver.rpc.peer_hashes import PeerHashes
-from kvserver.rpc.read_times import ReadTimes
+from kvserver.rpc.peers.corruption_checks import CorruptionChecks
+from kvserver.rpc.peers.lease_forwarder import LeaseForwarder
+from kvserver.rpc.peers.member_changes import MemberChanges
+from kvserver.rpc.peers.peer_hashes import PeerHashes
 from kvserver.rpc.retries import mark_writes
-from kvserver.rpc.watch import WatchService
+from kvserver.rpc.services.auth import AuthService
+from kvserver.rpc.services.cluster import ClusterService
+from kvserver.rpc.services.kv import KVService
+from kvserver.rpc.services.lease import LeaseService
+from kvserver.rpc.services.watch import WatchService
 from kvserver.storage.datadir import DataDir, prepare
 from kvserver.transport import HttpRequest, HttpResponse, Method
-from kvserver.transport.deadlines import DeadlineWheel
+from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.traffic import Traffic
 from kvserver.transport.turns import Turns
 from kvserver.version import SERVER_VERSION

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvserver.app.member import Core
 from kvserver.errors import FatalError
-from kvserver.http.peer import PeerHttpApp
+from kvserver.http.peer_app import PeerHttpApp
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity

@@ -12,7 +12,7 @@ import pytest
 from kvserver.errors import Code, RequestError
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.rpc.in_process import HIGH_WATER_BYTES, LocalStream
+from kvserver.rpc.local_call import HIGH_WATER_BYTES, LocalStream
 from kvserver.tools.proxy.namespace import Namespace
 from kvserver.tools.proxy.watches import Watches
 from kvserver.transport import RpcError

@@ -1,0 +1,78 @@
+"""The Lock service (spec/concurrency.md §2)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvserver import errors
+from kvserver.proto import lock_pb2, rpc_pb2
+from kvserver.rpc.concurrency.lock_queue import (
+    LockQueue,
+    LockWaiter,
+    created_at,
+    first_of,
+    method,
+    participant_key,
+    put,
+    queue_prefix,
+    read,
+)
+from kvserver.rpc.interceptor import Interceptor
+from kvserver.rpc.local_call import AnyCall
+from kvserver.transport import Method
+
+PREFIX = "/v3lockpb.Lock/"
+SESSION_EXPIRED = "mutex: session is expired"
+
+
+class LockService:
+    """Handlers of `v3lockpb.Lock`."""
+
+    def __init__(self, queues: LockQueue, gate: Interceptor) -> None:
+        self._queues = queues
+        self._client = queues.client
+        self._gate = gate
+
+    def methods(self, request_bytes_max: int) -> Iterator[Method]:
+        gate, size = self._gate, request_bytes_max
+        yield method(PREFIX + "Lock", gate, lock_pb2.LockRequest, self.lock, size)
+        yield method(PREFIX + "Unlock", gate, lock_pb2.UnlockRequest, self.unlock, size)
+
+    async def lock(self, call: AnyCall, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
+        """Locking again with the lease that holds the lock changes nothing (L3)."""
+        lease_id = await self._queues.session(call, request.lease)
+        prefix = queue_prefix(request.name)
+        key = participant_key(request.name, lease_id)
+        first = read(first_of(prefix))
+        taken = await self._queues.enter(
+            call,
+            LockWaiter(prefix, key, 0),
+            rpc_pb2.TxnRequest(
+                compare=[created_at(key, 0)],
+                success=[put(key, b"", lease_id), first],
+                failure=[read(rpc_pb2.RangeRequest(key=key)), first],
+            ),
+        )
+        ticket = LockWaiter(prefix, key, _ticket_revision(taken))
+        holders = taken.responses[1].response_range.kvs
+        if not holders or holders[0].create_revision == ticket.revision:
+            return lock_pb2.LockResponse(header=taken.header, key=key)
+        async with self._queues.queued(call, ticket, has_own_lease=bool(request.lease)):
+            await self._queues.wait(call, ticket, serializable=True)
+            own = await self._client.range_(call, rpc_pb2.RangeRequest(key=key))
+        if not own.kvs:  # the lease has ended while its owner waited (L4)
+            raise errors.RequestError(SESSION_EXPIRED)
+        return lock_pb2.LockResponse(header=own.header, key=key)
+
+    async def unlock(
+        self, call: AnyCall, request: lock_pb2.UnlockRequest
+    ) -> lock_pb2.UnlockResponse:
+        """A plain deletion, without a check of the owner (L6)."""
+        deleted = await self._client.delete(call, request.key)
+        return lock_pb2.UnlockResponse(header=deleted.header)
+
+
+def _ticket_revision(taken: rpc_pb2.TxnResponse) -> int:
+    if taken.succeeded:
+        return taken.header.revision
+    return taken.responses[0].response_range.kvs[0].create_revision

@@ -1,0 +1,222 @@
+"""The queue behind locks and elections (spec/concurrency.md §1).
+
+Participants are keys under a prefix, each attached to its lease. Their order is that of their
+create_revisions; the first one holds the lock or is the leader. Everything is done with ordinary
+requests in the caller's name. A participant leaves the queue when its caller ends or its wait fails
+(B5).
+
+Differences from etcd: a caller that ends while its key is being created leaves no key; keys are
+deleted in the name of their caller, so it works with authentication; a compaction doesn't end a
+wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from typing import Any, NamedTuple
+
+from google.protobuf.message import Message
+
+from kvserver import errors
+from kvserver.proto import rpc_pb2
+from kvserver.rpc.concurrency.local_client import LocalClient
+from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.local_call import AnyCall
+from kvserver.rpc.retries import REPEATED_TEXTS
+from kvserver.transport import Method
+
+SESSION_TTL_SECONDS = 60
+"""The TTL of the lease that the server grants to a caller without one (B4)."""
+
+_Compare = rpc_pb2.Compare
+_Range = rpc_pb2.RangeRequest
+Work = Callable[[Any, Any], Coroutine[Any, Any, Message]]
+
+
+class LockWaiter(NamedTuple):
+    """A participant's place in the queue."""
+
+    prefix: bytes
+    key: bytes
+    revision: int
+    """The key's create_revision."""
+
+
+def queue_prefix(name: bytes) -> bytes:
+    return name + b"/"
+
+
+def participant_key(name: bytes, lease_id: int) -> bytes:
+    """Lease ids in lower-case hex without padding, a minus sign before negative ones (B1)."""
+    return b"%b/%b" % (name, f"{lease_id:x}".encode())
+
+
+def first_of(prefix: bytes, **bounds: Any) -> rpc_pb2.RangeRequest:
+    """The oldest participant (B2)."""
+    return _ranked(prefix, _Range.ASCEND, **bounds)
+
+
+def _ranked(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
+    end = prefix[:-1] + bytes((prefix[-1] + 1,))  # a queue's prefix ends in a slash
+    return _Range(
+        key=prefix,
+        range_end=end,
+        sort_order=order,
+        sort_target=_Range.CREATE,
+        limit=1,
+        **bounds,
+    )
+
+
+def created_at(key: bytes, revision: int) -> rpc_pb2.Compare:
+    """The condition that the key was created at `revision`; 0 means that it doesn't exist."""
+    return _Compare(
+        key=key, target=_Compare.CREATE, result=_Compare.EQUAL, create_revision=revision
+    )
+
+
+def read(request: rpc_pb2.RangeRequest) -> rpc_pb2.RequestOp:
+    return rpc_pb2.RequestOp(request_range=request)
+
+
+def put(key: bytes, value: bytes, lease_id: int) -> rpc_pb2.RequestOp:
+    request = rpc_pb2.PutRequest(key=key, value=value, lease=lease_id)
+    return rpc_pb2.RequestOp(request_put=request)
+
+
+def deletion(ticket: LockWaiter) -> rpc_pb2.TxnRequest:
+    """Deletes the key, unless it has been deleted and created again meanwhile."""
+    request = rpc_pb2.DeleteRangeRequest(key=ticket.key)
+    return rpc_pb2.TxnRequest(
+        compare=[created_at(ticket.key, ticket.revision)],
+        success=[rpc_pb2.RequestOp(request_delete_range=request)],
+    )
+
+
+class LockQueue:
+    """Entering, waiting and leaving. Owner: the loop."""
+
+    def __init__(self, client: LocalClient) -> None:
+        self.client = client
+        self._leaving: set[asyncio.Task[Any]] = set()
+
+    async def session(self, call: AnyCall, lease_id: int) -> int:
+        """A lease to take part with: the caller's own, kept alive once, or a new one (B4)."""
+        if not lease_id:
+            return await self.client.grant(call, SESSION_TTL_SECONDS)
+        await self.client.renew(call, lease_id)
+        return lease_id
+
+    async def enter(
+        self, call: AnyCall, ticket: LockWaiter, request: rpc_pb2.TxnRequest
+    ) -> rpc_pb2.TxnResponse:
+        """Run the transaction that creates the participant's key. If the caller ends meanwhile, the
+        key is deleted again."""
+        entering = self.client.start_txn(call, request)
+        try:
+            return await asyncio.shield(entering)
+        except asyncio.CancelledError:
+            entering.add_done_callback(lambda done: self._undo(call, ticket, done))
+            raise
+
+    def _undo(self, call: AnyCall, ticket: LockWaiter, entering: asyncio.Task[Any]) -> None:
+        if entering.cancelled() or entering.exception() is not None:
+            return
+        response = entering.result()
+        if response.succeeded:
+            revision = response.header.revision
+            self.leave(call, LockWaiter(ticket.prefix, ticket.key, revision))
+
+    @asynccontextmanager
+    async def queued(
+        self, call: AnyCall, ticket: LockWaiter, *, has_own_lease: bool
+    ) -> AsyncIterator[None]:
+        """Leave the queue if the block fails or is cancelled (B5)."""
+        try:
+            yield
+        except (Exception, asyncio.CancelledError) as error:
+            if isinstance(error, errors.RequestError) and error.message in REPEATED_TEXTS:
+                await self._leave_before_retry(call, ticket, has_own_lease)
+            else:
+                self.leave(call, ticket)
+            raise
+
+    async def _leave_before_retry(
+        self, call: AnyCall, ticket: LockWaiter, has_own_lease: bool
+    ) -> None:
+        """Raises an error that clients don't repeat, unless repeating the call is harmless: the key
+        is gone, or it stays for certain and the same lease finds it again."""
+        try:
+            await self.client.clean_up(call, deletion(ticket))
+        except errors.RequestError as error:
+            if not has_own_lease or error.message not in REPEATED_TEXTS:
+                text = f"keydeck: the key may still be in the queue: {error.message}"
+                raise errors.RequestError(text) from None
+
+    async def wait(self, call: AnyCall, ticket: LockWaiter, *, serializable: bool = False) -> None:
+        """Return when no participant is before `ticket`. Each waits for its direct predecessor
+        only, and checks again when that one has left (B3).
+
+        `serializable` saves the ReadIndex rounds for a caller that makes a linearizable read
+        afterwards. This member has applied the creation of `ticket`, so it knows all predecessors;
+        if it lags, it only sees them leave later.
+        """
+        while True:
+            bound = ticket.revision - 1
+            request = _ranked(ticket.prefix, _Range.DESCEND, max_create_revision=bound)
+            request.serializable = serializable
+            response = await self.client.range_(call, request)
+            if not response.kvs:
+                return
+            await self._gone(call, response.kvs[0].key, response.header.revision)
+
+    async def _gone(self, call: AnyCall, key: bytes, revision: int) -> None:
+        """Return when the key that existed at `revision` is deleted, or when a compaction makes
+        that impossible to find out."""
+        request = rpc_pb2.WatchCreateRequest(
+            key=key, start_revision=revision + 1, filters=[rpc_pb2.WatchCreateRequest.NOPUT]
+        )
+        watch = self.client.watch(call, request)
+        try:
+            async for _ in watch:
+                return
+        finally:
+            watch.close()
+
+    def leave(self, call: AnyCall, ticket: LockWaiter) -> None:
+        """Delete the key without waiting for it, even when the caller has gone."""
+        task = asyncio.ensure_future(self._leave(call, ticket))
+        self._leaving.add(task)
+        task.add_done_callback(self._leaving.discard)
+
+    async def _leave(self, call: AnyCall, ticket: LockWaiter) -> None:
+        with suppress(errors.RequestError):  # then the lease's end removes it
+            await self.client.clean_up(call, deletion(ticket))
+
+
+def method(
+    path: str, gate: Interceptor, message: type[Message], work: Work, request_bytes_max: int
+) -> Method:
+    """A unary method in a task. Every refusal of an inner call leaves as UNKNOWN with its text
+    (spec/wire-api.md §5.2); what the gate refuses keeps its code."""
+
+    def begin(call: AnyCall, body: bytes) -> Any:
+        return work(call, parse(message, body))
+
+    guarded: Callable[[AnyCall, bytes], Any] = gate.unary(begin)
+
+    async def handler(call: AnyCall, body: bytes) -> bytes:
+        working = guarded(call, body)
+        try:
+            response: Message = await working
+        except errors.RequestError as error:
+            raise unknown(error) from None
+        return response.SerializeToString()
+
+    return Method(path, "unary", handler, request_bytes_max)
+
+
+def unknown(error: errors.RequestError) -> errors.RequestError:
+    return errors.RequestError(error.message, errors.Code.UNKNOWN)

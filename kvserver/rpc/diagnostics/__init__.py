@@ -1,0 +1,1 @@
+"""Observes requests: their durations, the busiest keys, slow-request logs and traces."""

@@ -1,0 +1,159 @@
+"""Wraps every handler: checks the metadata, and converts exceptions to gRPC statuses
+(spec/wire-api.md §3.1, §5; spec/kv.md §4 step 2)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, Protocol, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from kvserver import errors
+from kvserver.auth.identity import NOBODY, Identity
+from kvserver.rpc.access import Access
+from kvserver.rpc.local_call import AnyCall, AnyStream
+from kvserver.transport import Call
+from kvserver.wire.decoding import decode_request
+
+UnaryHandler = Callable[[AnyCall, bytes], Any]
+"""Returns the response, a coroutine of it, or None if it answers the call later."""
+M = TypeVar("M", bound=Message)
+
+
+class MemberState(Protocol):
+    """The part of the member that the interceptor uses."""
+
+    @property
+    def is_learner(self) -> bool: ...
+
+    @property
+    def has_leader(self) -> bool: ...
+
+
+class AuthSwitch(Protocol):
+    is_enabled: bool
+
+
+class NoAuth:
+    is_enabled = False
+
+
+API_VERSIONS: Final = frozenset(f"3.{minor}" for minor in range(10))
+UNKNOWN: Final = "unknown"
+"""Version of clients that send none or an unknown one, because clients must not be able to create
+any number of metrics."""
+
+NO_AUTH: Final[AuthSwitch] = NoAuth()
+
+
+class RequestMetadata:
+    """Parsed metadata, and the number of requests that had it."""
+
+    __slots__ = ("needs_leader", "requests")
+
+    def __init__(self, needs_leader: bool) -> None:
+        self.needs_leader = needs_leader
+        self.requests = 0
+
+
+class Interceptor:
+    """Wraps handlers. Counts client requests by API version for the metrics."""
+
+    def __init__(self, member: MemberState, access: Access | None = None) -> None:
+        """Without `access` there is no authentication: for tests of single services."""
+        self._member = member
+        self._access = access
+        self._conclusions: dict[tuple[str, str, bool], RequestMetadata] = {}
+
+    def unary(self, handler: UnaryHandler, *, learner_ok: bool = False) -> UnaryHandler:
+        """Wraps a handler: first checks the metadata and whether this member can serve the
+        request."""
+        member = self._member
+        access = self._access
+        auth = NO_AUTH if access is None else access.store
+
+        def guarded(call: AnyCall, body: bytes) -> Any:
+            # Hot: what the metadata means is worked out once per distinct list of header fields.
+            conclusion = call.head.note if isinstance(call, Call) else None
+            if conclusion is None:
+                conclusion = self._parse_metadata("unary", call.metadata)
+                if isinstance(call, Call):
+                    call.head.note = conclusion
+            conclusion.requests += 1
+            if member.is_learner and not learner_ok:
+                raise errors.NotSupportedForLearner
+            if conclusion.needs_leader and not member.has_leader:
+                raise errors.NoLeader
+            if auth.is_enabled:
+                assert access is not None
+                return access.run(handler, call, body)
+            return handler(call, body)
+
+        return guarded
+
+    def open_stream(self, stream: AnyStream, *, learner_ok: bool = False) -> None:
+        """The same checks at the opening of a stream."""
+        conclusion = self._parse_metadata("stream", stream.metadata)
+        conclusion.requests += 1
+        if self._member.is_learner and not learner_ok:
+            raise errors.NotSupportedForLearner
+        if conclusion.needs_leader and not self._member.has_leader:
+            raise errors.NoLeader
+        if self._access is not None and self._access.store.is_enabled:
+            self._access.admit(stream)
+
+    def _parse_metadata(self, kind: str, metadata: Mapping[str, str | bytes]) -> RequestMetadata:
+        """Parse these fields. Raises `InvalidClientAPIVersion`."""
+        version = str(metadata.get("client-api-version", UNKNOWN))
+        try:
+            version.encode()
+        except UnicodeEncodeError:  # the transport keeps what is no UTF-8 as lone surrogates
+            raise errors.InvalidClientAPIVersion from None
+        if version not in API_VERSIONS:
+            version = UNKNOWN
+        needs_leader = metadata.get("hasleader") == "true"
+        found = self._conclusions.get((kind, version, needs_leader))
+        if found is None:
+            found = self._conclusions[kind, version, needs_leader] = RequestMetadata(needs_leader)
+        return found
+
+    def client_requests(self) -> Iterator[tuple[str, str, int]]:
+        """(kind, client API version, requests), for the metrics."""
+        for kind, version in sorted({key[:2] for key in self._conclusions}):
+            both = (self._conclusions.get((kind, version, needs)) for needs in (False, True))
+            yield kind, version, sum(found.requests for found in both if found is not None)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether authentication is off, so that no identity is needed."""
+        return self._access is not None and not self._access.store.is_enabled
+
+    def identity(self, call: AnyCall | AnyStream) -> Identity:
+        """In whose name a command is proposed. Raises `InvalidAuthToken`."""
+        return NOBODY if self._access is None else self._access.identity(call)
+
+    async def settle(self, stream: AnyStream) -> None:
+        """Before a request of a stream is judged: wait for a token that is not applied here yet."""
+        if self._access is not None:
+            await self._access.settle(stream)
+
+
+def error_status(error: BaseException) -> tuple[int, str] | None:
+    """The gRPC status of one of our own errors, for the transport; None for other exceptions."""
+    if isinstance(error, errors.RequestError):
+        return error.code, error.message
+    return None
+
+
+def parse(message: type[M], body: bytes) -> M:
+    """Decode a request; an invalid one returns gRPC's own status code."""
+    try:
+        return decode_request(message, body)
+    except DecodeError as error:
+        raise undecodable(error) from None
+
+
+def undecodable(error: DecodeError) -> errors.RequestError:
+    return errors.RequestError(
+        f"grpc: error unmarshalling request: proto: {error}", errors.Code.INTERNAL
+    )

@@ -1,0 +1,1 @@
+"""Work that involves other members: lease forwarding, membership changes, corruption checks."""

@@ -1,0 +1,81 @@
+"""The Changes service: who wrote a revision, and which revision was the newest at a time.
+
+It is Keydeck's own. With authentication only users with role root may ask who it was.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+
+from google.protobuf.message import Message
+
+from kvserver import errors
+from kvserver.proto import changes_pb2
+from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.local_call import AnyCall
+from kvserver.storage.author_log import AuthorLog
+from kvserver.transport import Method
+
+PREFIX = "/keydeckpb.Changes/"
+REVISIONS_MAX = 10_000
+
+
+class ChangesService:
+    """Handlers of `keydeckpb.Changes`. Files are read in another thread."""
+
+    def __init__(
+        self, authors: AuthorLog, gate: Interceptor, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._authors = authors
+        self._gate = gate
+        self._loop = loop
+
+    def methods(self, request_bytes_max: int) -> Iterator[Method]:
+        for name, handler in (("Authors", self.authors), ("RevisionAt", self.revision_at)):
+            guarded = self._gate.unary(handler, learner_ok=True)
+            yield Method(PREFIX + name, "unary", guarded, request_bytes_max)
+
+    def authors(self, call: AnyCall, body: bytes) -> None:
+        request = parse(changes_pb2.AuthorsRequest, body)
+        if len(request.revisions) > REVISIONS_MAX:
+            raise errors.RequestError(
+                f"keydeck: more than {REVISIONS_MAX} revisions", errors.Code.INVALID_ARGUMENT
+            )
+        self._reply_later(call, lambda: self._found(list(request.revisions)))
+
+    def revision_at(self, call: AnyCall, body: bytes) -> None:
+        seconds = parse(changes_pb2.RevisionAtRequest, body).time
+
+        def bounds() -> changes_pb2.RevisionAtResponse:
+            lowest, highest = self._authors.revision_at(seconds)
+            return changes_pb2.RevisionAtResponse(revision_min=lowest, revision_max=highest)
+
+        self._reply_later(call, bounds)
+
+    def _reply_later(self, call: AnyCall, read: Callable[[], Message]) -> None:
+        self._authors.flush()
+
+        def answered(future: asyncio.Future[bytes]) -> None:
+            error = future.exception()
+            if error is None:
+                call.reply(future.result())
+            else:
+                call.fail(errors.Code.INTERNAL, f"keydeck: reading the author log failed: {error}")
+
+        reading = self._loop.run_in_executor(None, lambda: read().SerializeToString())
+        reading.add_done_callback(answered)
+
+    def _found(self, revisions: list[int]) -> changes_pb2.AuthorsResponse:
+        return changes_pb2.AuthorsResponse(
+            authors=[
+                changes_pb2.Author(
+                    revision=one.revision,
+                    time=one.seconds,
+                    address=one.address,
+                    user=one.user,
+                    request=one.request,
+                )
+                for one in self._authors.find(revisions)
+            ]
+        )

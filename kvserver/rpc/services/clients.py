@@ -1,0 +1,202 @@
+"""The Clients service: who is connected to this member, and who causes its load.
+
+It is Keydeck's own. With authentication it is for users with role root. Connections are counted
+whether somebody asks or not; nothing else is done per request.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from kvserver import errors
+from kvserver.member.reads import answer_late
+from kvserver.observability.logs import Logger
+from kvserver.proto import clients_pb2
+from kvserver.rpc.access import Access
+from kvserver.rpc.diagnostics.busy_keys import BusyKeys, KeyUse
+from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.local_call import AnyCall
+from kvserver.transport import Method, Stream
+from kvserver.transport.http2.connection import Http2Connection
+from kvserver.transport.http2.grpc_call import GrpcStream
+from kvserver.transport.traffic import Traffic
+from kvserver.watch import WatchHub, WatchStream
+
+PREFIX: Final = "/keydeckpb.Clients/"
+KEEP_ALIVE: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
+CLIENTS_MAX: Final = 10_000
+WATCHES_MAX: Final = 1_000
+BUSY_KEYS_MAX: Final = 100
+COUNT_SECONDS_MAX: Final = 60
+
+
+class ClientsService:
+    """Handlers of `keydeckpb.Clients`. Owner: the event loop."""
+
+    def __init__(
+        self,
+        traffic: Traffic,
+        busy_keys: BusyKeys,
+        member_id: int,
+        hub: WatchHub,
+        gate: Interceptor,
+        access: Access,
+        log: Logger,
+    ) -> None:
+        self._traffic = traffic
+        self._busy_keys = busy_keys
+        self._member_id = member_id
+        self._hub = hub
+        self._gate = gate
+        self._access = access
+        self._log = log
+
+    def methods(self, request_bytes_max: int) -> Iterator[Method]:
+        for name, handler in (
+            ("List", self.list_clients),
+            ("BusyKeys", self.count_busy_keys),
+            ("Disconnect", self.disconnect),
+            ("CancelWatch", self.cancel_watch),
+        ):
+            guarded = self._gate.unary(handler, learner_ok=True)
+            yield Method(PREFIX + name, "unary", guarded, request_bytes_max)
+
+    def list_clients(self, call: AnyCall, body: bytes) -> bytes:
+        address = parse(clients_pb2.ClientsRequest, body).address
+        connections = [self._connection(address)] if address else self._connections()
+        watches = self._watch_streams()
+        response = clients_pb2.ClientsResponse()
+        for connection in islice(connections, CLIENTS_MAX):
+            client = self._describe(connection, watches[connection])
+            if address:
+                client.watches.extend(islice(_open_watches(watches[connection]), WATCHES_MAX))
+            response.clients.append(client)
+        response.slow_calls.extend(
+            clients_pb2.SlowCall(
+                time=int(slow.began),
+                address=slow.peer,
+                method=slow.path,
+                seconds=slow.took_seconds,
+                content=slow.content,
+            )
+            for slow in self._traffic.recent_slow_calls
+        )
+        return response.SerializeToString()
+
+    def count_busy_keys(self, call: AnyCall, body: bytes) -> None:
+        """Responds after the time that the client asks for."""
+        seconds = parse(clients_pb2.BusyKeysRequest, body).seconds
+        if not 1 <= seconds <= COUNT_SECONDS_MAX:
+            raise errors.RequestError(
+                f"keydeck: seconds must be from 1 to {COUNT_SECONDS_MAX}",
+                errors.Code.INVALID_ARGUMENT,
+            )
+
+        def answer(counts: Counter[KeyUse]) -> bytes:
+            response = clients_pb2.BusyKeysResponse(member_id=self._member_id)
+            response.keys.extend(_busiest(counts))
+            return response.SerializeToString()
+
+        self._busy_keys.count(seconds, lambda counts: answer_late(call, lambda: answer(counts)))
+
+    def disconnect(self, call: AnyCall, body: bytes) -> bytes:
+        """The client may connect again; most do so by themselves."""
+        address = parse(clients_pb2.DisconnectRequest, body).address
+        connection = self._connection(address)
+        if call.peer is not None and call.peer.address == address:
+            raise errors.RequestError(
+                "keydeck: this is your own connection", errors.Code.INVALID_ARGUMENT
+            )
+        self._log.warn("disconnecting a client on request", remote=address, by=self._user(call))
+        connection.abort()
+        return b""
+
+    def cancel_watch(self, call: AnyCall, body: bytes) -> bytes:
+        """The client is told that its watch is cancelled. Most libraries don't renew it."""
+        request = parse(clients_pb2.CancelWatchRequest, body)
+        for stream, watches in self._watch_streams()[self._connection(request.address)]:
+            if stream.stream_id == request.stream_id and request.watch_id in watches.watchers:
+                watches.cancel(request.watch_id)
+                self._log.warn(
+                    "cancelled a watch on request",
+                    remote=request.address,
+                    watch_id=request.watch_id,
+                    by=self._user(call),
+                )
+                return b""
+        raise errors.RequestError("keydeck: there is no such watch", errors.Code.NOT_FOUND)
+
+    def _connections(self) -> Iterator[Http2Connection]:
+        for endpoint in self._traffic.endpoints:
+            for connection in endpoint.connections:
+                if isinstance(connection, Http2Connection):
+                    yield connection
+
+    def _connection(self, address: str) -> Http2Connection:
+        for connection in self._connections():
+            if address and connection.peer.address == address:
+                return connection
+        raise errors.RequestError(
+            f"keydeck: no client is connected from {address!r}", errors.Code.NOT_FOUND
+        )
+
+    def _watch_streams(self) -> defaultdict[object, list[tuple[Stream, WatchStream]]]:
+        """The watch streams by connection."""
+        found: defaultdict[object, list[tuple[Stream, WatchStream]]] = defaultdict(list)
+        for watches in self._hub.streams:
+            if isinstance(watches.sink, Stream):  # or one of the JSON gateway
+                found[watches.sink.connection].append((watches.sink, watches))
+        return found
+
+    def _describe(
+        self, connection: Http2Connection, watches: list[tuple[Stream, WatchStream]]
+    ) -> clients_pb2.ConnectedClient:
+        paths = Counter(
+            stream.method.path
+            for stream in connection.streams.values()
+            if isinstance(stream, GrpcStream)
+        )
+        head = connection.newest_head
+        metadata = {} if head is None else head.metadata
+        name = connection.peer.common_name or ""
+        return clients_pb2.ConnectedClient(
+            address=connection.peer.address,
+            user=self._access.user_name(metadata, name),
+            agent=str(metadata.get("user-agent", "")).encode(errors="replace").decode(),
+            connected_seconds=int(connection.loop.time() - connection.opened_at),
+            requests=connection.calls_ended,
+            messages=connection.messages_moved,
+            bytes_received=connection.bytes_received,
+            bytes_sent=connection.bytes_sent,
+            open_calls=paths.total(),
+            watch_count=sum(len(each.watchers) for _, each in watches),
+            lease_streams=paths[KEEP_ALIVE],
+        )
+
+    def _user(self, call: AnyCall) -> str:
+        return self._access.identity(call).username
+
+
+def _open_watches(
+    streams: list[tuple[Stream, WatchStream]],
+) -> Iterator[clients_pb2.OpenWatch]:
+    for stream, watches in streams:
+        for watcher in watches.watchers.values():
+            yield clients_pb2.OpenWatch(
+                stream_id=stream.stream_id,
+                watch_id=watcher.id,
+                key=watcher.key,
+                range_end=watcher.end,
+            )
+
+
+def _busiest(counts: Counter[KeyUse]) -> Iterator[clients_pb2.BusyKey]:
+    totals: Counter[tuple[bytes, bytes]] = Counter()
+    for use, count in counts.items():
+        totals[use.key, use.range_end] += count
+    for (key, end), _ in totals.most_common(BUSY_KEYS_MAX):
+        reads, writes = (counts[KeyUse(key, end, is_write)] for is_write in (False, True))
+        yield clients_pb2.BusyKey(key=key, range_end=end, reads=reads, writes=writes)

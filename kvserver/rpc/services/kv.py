@@ -1,0 +1,278 @@
+"""The KV service: validation, then the log or a read (spec/kv.md).
+
+Checks come in the order of spec/kv.md §4. A plain `Put` costs no task and no future: its `Call`
+waits in the member's table until the entry is applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from kvserver import errors
+from kvserver.apply.command import Kind
+from kvserver.apply.quota import put_cost, txn_cost
+from kvserver.auth.identity import NOBODY
+from kvserver.member.loop import MemberLoop
+from kvserver.member.maintenance.compaction_runner import PhysicalWaiter
+from kvserver.member.proposals import ProposalQueue
+from kvserver.member.reads import answer_late
+from kvserver.member.sliced_reads import Background
+from kvserver.platform import failpoints
+from kvserver.proto import rpc_pb2
+from kvserver.rpc.access import Access
+from kvserver.rpc.diagnostics.read_times import ReadTimes
+from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
+from kvserver.rpc.local_call import AnyCall, AnyStream
+from kvserver.rpc.prefix_rules import PrefixRules
+from kvserver.storage.mvcc.range import check_range
+from kvserver.storage.mvcc.range_stream import check_range_stream
+from kvserver.storage.mvcc.txn import check_revision
+from kvserver.storage.mvcc.txn_check import (
+    check_delete,
+    check_put,
+    check_txn,
+    txn_is_serializable,
+)
+from kvserver.transport import Method
+from kvserver.transport.http2.unary_call import reply_or_join
+from kvserver.transport.turns import Turns
+from kvserver.wire.plain_requests import PlainTxn, plain_get, plain_put, plain_txn
+
+PREFIX: Final = "/etcdserverpb.KV/"
+
+
+class KVService:
+    """Handlers of `etcdserverpb.KV`."""
+
+    def __init__(
+        self,
+        member: MemberLoop,
+        background: Background,
+        gate: Interceptor,
+        access: Access,
+        txn_ops_max: int,
+        times: ReadTimes,
+        turns: Turns,
+        rules: PrefixRules | None = None,
+    ) -> None:
+        """`rules` check what clients ask for."""
+        self._read_ahead = background.read_ahead
+        self._member = member
+        self._applier = member.applier
+        self._store = member.store
+        self._background = background
+        self._gate = gate
+        self._access = access
+        self._auth = access.store
+        self._txn_ops_max = txn_ops_max
+        self._times = times
+        self._request_times = times.times
+        self._quick_seconds = times.quick_seconds
+        self._turns = turns
+        self._rules = rules
+        self._writes: PrefixRules | ProposalQueue = member.proposals if rules is None else rules
+
+    def methods(self, request_bytes_max: int) -> Iterator[Method]:
+        unary: dict[str, UnaryHandler] = {
+            "Put": self.put,
+            "DeleteRange": self.delete_range,
+            "Txn": self.txn,
+            "Compact": self.compact,
+        }
+        for name, handler in unary.items():
+            yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
+        guarded = self._gate.unary(self.range_, learner_ok=True)
+        yield Method(PREFIX + "Range", "unary", guarded, request_bytes_max)
+        yield Method(PREFIX + "RangeStream", "stream", self.range_stream, request_bytes_max)
+
+    # -- writes
+
+    def put(self, call: AnyCall, body: bytes) -> None:
+        # Hot, as is `range_`: nothing here but what a put needs.
+        request = plain_put(body) or parse(rpc_pb2.PutRequest, body)
+        if self._applier.is_near_quota:
+            self._member.check_quota(put_cost(request))
+        if isinstance(request, rpc_pb2.PutRequest):
+            check_put(request)
+        identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
+        self._writes.propose(Kind.PUT, request, call, identity)
+
+    def delete_range(self, call: AnyCall, body: bytes) -> None:
+        request = parse(rpc_pb2.DeleteRangeRequest, body)
+        check_delete(request)
+        identity = self._access.identity(call)
+        self._writes.propose(Kind.DELETE_RANGE, request, call, identity)
+
+    def compact(self, call: AnyCall, body: bytes) -> None:
+        request = parse(rpc_pb2.CompactionRequest, body)
+        waiter = PhysicalWaiter(self._member.compactions, call) if request.physical else call
+        identity = self._access.identity(call)
+        self._member.proposals.propose(Kind.COMPACTION, request, waiter, identity)
+
+    def txn(self, call: AnyCall, body: bytes) -> bytes | None:
+        plain = plain_txn(body) if self._txn_ops_max > 0 else None
+        if plain is not None and not self._applier.is_near_quota:
+            identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
+            if identity is not NOBODY and plain.otherwise_get:
+                self._check_ranges(call, plain)
+            self._writes.propose(Kind.TXN, plain, call, identity)
+            return None
+        arrived = self._times.now()
+        request = parse(rpc_pb2.TxnRequest, body)
+        if self._applier.is_near_quota:
+            if max(len(request.success), len(request.failure)) > self._txn_ops_max:
+                raise errors.TooManyOps  # before anything looks at each of them
+            self._member.check_quota(txn_cost(request))
+        if check_txn(request, self._txn_ops_max):
+            if txn_is_serializable(request):
+                return self._read_txn(call, request, arrived)
+            return self._read(call, lambda: self._read_txn(call, request, arrived))
+        self._check_ranges(call, request)
+        self._writes.propose(Kind.TXN, request, call, self._access.identity(call))
+        return None
+
+    def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
+        """etcd members before 3.7 drop the ranges from a transaction of another member. They would
+        apply its writes although a range makes it fail here (spec/raft-wire.md W4)."""
+        if self._member.membership.rules_version() >= (3, 7):
+            return
+        txn = request.message() if isinstance(request, PlainTxn) else request
+        for op in (*txn.success, *txn.failure):
+            if op.HasField("request_range"):
+                read = op.request_range
+                self._access.permit(call, read)
+                check_revision(self._store, read.revision)
+
+    def _read_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest, arrived: float) -> bytes | None:
+        try:
+            self._permit_read(call, request)
+            revision, body = self._member.store.txn(request)
+        except errors.RequestError as error:
+            self._times.note_failure(request, arrived, error)
+            raise
+        reply = self._member.header(revision) + body
+        self._times.note_txn(request, arrived, reply)
+        self._turns.look()
+        return reply
+
+    # -- reads
+
+    def range_(self, call: AnyCall, body: bytes) -> bytes | None:
+        member = self._member
+        arrived = self._times.now()
+        key, is_serializable = plain_get(body)
+        if (
+            key
+            and (is_serializable or member.reads.is_immediate)
+            and not self._auth.is_enabled
+            and not self._read_ahead.is_active
+            and not (self._rules is not None and self._rules.limits_reads)
+        ):
+            return self._get(key, body, arrived)
+        request = parse(rpc_pb2.RangeRequest, body)
+        check_range(request)
+        if member.reads.is_immediate or request.serializable:
+            return self._read_range(call, request, arrived)
+        if member.is_learner:
+            raise errors.NotSupportedForLearner
+        return self._read(call, lambda: self._read_range(call, request, arrived))
+
+    def _get(self, key: bytes, body: bytes, arrived: float) -> bytes:
+        """Answer a plain get, whose encoded request is `body`."""
+        revision, found = self._store.get(key)
+        reply = self._member.header(revision) + found
+        took = self._times.now() - arrived
+        if took < self._quick_seconds:
+            counted = self._request_times
+            counted.quick_reads += 1
+            counted.quick_read_seconds += took
+        else:
+            self._times.note_range(parse(rpc_pb2.RangeRequest, body), arrived, arrived, reply)
+        return reply
+
+    def _read(self, call: AnyCall, answer: Callable[[], bytes | None]) -> bytes | None:
+        """A linearizable read. A ReadIndex round may confirm thousands of large ranges at the same
+        time, so they are answered one after the other, with pauses for other work."""
+
+        def answer_in_turn() -> bytes | None:
+            if not self._turns.count():
+                return answer()
+            self._turns.add(lambda: answer_late(call, answer))
+            return None
+
+        return self._member.reads.read(call, answer_in_turn)
+
+    def _read_range(
+        self, call: AnyCall, request: rpc_pb2.RangeRequest, arrived: float, is_new: bool = True
+    ) -> bytes | None:
+        member, times = self._member, self._times
+        began = times.now()
+        try:
+            self._permit_read(call, request, is_new)
+            if not request.range_end and not self._read_ahead.is_active:  # needs no cursor
+                revision, found = member.store.range_(request)
+                reply = member.header(revision) + found
+                times.note_range(request, arrived, began, reply)
+                return reply
+            if self._background.is_full and member.store.is_long_range(request):
+                self._background.when_free(
+                    lambda: answer_late(
+                        call, lambda: self._read_range(call, request, arrived, False)
+                    )
+                )
+                return None
+            cursor = member.store.range_cursor(request)
+        except errors.RequestError as error:
+            times.note_failure(request, arrived, error)
+            raise
+        auth_revision = self._auth.revision
+
+        def answer() -> bytes | None:
+            self._check_revision(auth_revision)
+            parts = cursor.response(member.header)
+            times.note_range(request, arrived, began, parts, cursor.kv_count)
+            return reply_or_join(call, parts, cursor.kv_count)
+
+        is_complete = cursor.step()
+        self._turns.look()  # such a read may have taken as long as a hundred others
+        if is_complete:
+            return answer()
+        is_long = member.store.is_long_range(request)
+        self._background.run(cursor, call, answer, is_long=is_long)
+        return None
+
+    def _permit_read(self, call: AnyCall | AnyStream, request: Any, is_new: bool = True) -> None:
+        """Authorization, then the rules. These count a read once, when it `is_new`."""
+        if self._auth.is_enabled:
+            self._access.permit(call, request)
+        if self._rules is not None and self._rules.limits_reads and is_new:
+            self._rules.check_read(request, self._access.identity(call).username)
+
+    def _check_revision(self, revision: int) -> None:
+        """Discard a result that was read in slices if permissions may have changed meanwhile
+        (spec/kv.md §4.7)."""
+        if self._auth.is_enabled and self._auth.revision != revision:
+            raise errors.AuthOldRevision
+
+    async def range_stream(self, stream: AnyStream) -> None:
+        self._gate.open_stream(stream)
+        async for body in stream:
+            request = parse(rpc_pb2.RangeRequest, body)
+            check_range_stream(request)
+            if not request.serializable:
+                await self._member.reads.readable()
+            await self._access.settle(stream)
+            self._permit_read(stream, request)
+            auth_revision = self._auth.revision
+            for chunk in self._member.store.range_stream(request, self._member.header):
+                self._check_revision(auth_revision)
+                await failpoints.wait("beforeRangeStreamChunk")
+                if isinstance(chunk, list):
+                    await self._read_ahead.wait(chunk)
+                elif chunk:
+                    stream.send(chunk)
+                    await stream.drain()
+                await asyncio.sleep(0)  # a client that reads fast never makes `drain` wait
+            return

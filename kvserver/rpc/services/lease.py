@@ -1,0 +1,338 @@
+"""The Lease service: grants and revokes go to the log, the rest asks the primary's lessor
+(spec/lease.md).
+
+A keep-alive is answered without a task or a future unless the lease is past its deadline, has a
+checkpoint to clear, or there is no primary here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final, Protocol
+
+from kvserver import errors
+from kvserver.apply.command import Kind
+from kvserver.lease.errors import NotPrimary
+from kvserver.limits import LEASE_COST_BYTES
+from kvserver.member.loop import MemberLoop
+from kvserver.member.proposals import ProposalQueue
+from kvserver.platform import failpoints
+from kvserver.proto import internal_pb2, rpc_pb2
+from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.leader_guard import LeaderGuard
+from kvserver.rpc.local_call import AnyCall, AnyStream
+from kvserver.rpc.prefix_rules import PrefixRules
+from kvserver.transport import Method, Stream
+from kvserver.wire.plain_requests import plain_keep_alive
+from kvserver.wire.varint import varint
+
+PREFIX: Final = "/etcdserverpb.Lease/"
+APPLIED_WAIT_SECONDS_MAX: Final = 1.0
+"""How long a lease request at the leader waits until committed entries are applied (K7, T3)."""
+RENEWALS_PER_BATCH_MAX: Final = 128
+"""Keep-alives of one stream that share their checks and one DATA frame."""
+
+Authorize = Callable[[AnyCall | AnyStream, str, Sequence[bytes]], None]
+"""(call, "read" or "write", keys of the lease): raises `RequestError` when the caller may not.
+With no keys it asks only for a known caller (spec/lease.md G1, K11, T4, L2)."""
+
+
+class LeaderLeases(Protocol):
+    """The leader's lessor, as a member that is not the leader reaches it (K6, T1).
+
+    Both raise `NoLeader` or `Timeout` when the leader cannot be asked, and return None when this
+    member has become the leader meanwhile.
+    """
+
+    async def renew(self, lease_id: int) -> int | None: ...
+
+    async def time_to_live(
+        self, request: rpc_pb2.LeaseTimeToLiveRequest
+    ) -> rpc_pb2.LeaseTimeToLiveResponse | None: ...
+
+
+class LeaseService:
+    """Handlers of `etcdserverpb.Lease`."""
+
+    def __init__(
+        self,
+        member: MemberLoop,
+        gate: Interceptor,
+        guard: LeaderGuard,
+        leader: LeaderLeases | None = None,
+        authorize: Authorize | None = None,
+        rules: PrefixRules | None = None,
+    ) -> None:
+        self._writes: PrefixRules | ProposalQueue = member.proposals if rules is None else rules
+        self._member = member
+        self._gate = gate
+        self._guard = guard
+        self._leader = leader
+        self._authorize = authorize
+        self._promotion: asyncio.Event | None = None
+
+    def methods(self, request_bytes_max: int) -> Iterator[Method]:
+        unary = {
+            "LeaseGrant": self.grant,
+            "LeaseRevoke": self.revoke,
+            "LeaseTimeToLive": self.time_to_live,
+            "LeaseLeases": self.leases,
+        }
+        for name, handler in unary.items():
+            yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
+        yield Method(PREFIX + "LeaseKeepAlive", "stream", self.keep_alive, request_bytes_max)
+
+    # -- through the log
+
+    def grant(self, call: AnyCall, body: bytes) -> None:
+        request = parse(rpc_pb2.LeaseGrantRequest, body)
+        member = self._member
+        member.check_quota(LEASE_COST_BYTES)
+        self._permit(call, "write", ())
+        if request.ID == 0:  # picked here, so that it is the same on every member (G2)
+            while request.ID == 0 or member.lessor.exists(request.ID):
+                request.ID = member.request_ids.next_lease_id()
+        member.proposals.propose(Kind.LEASE_GRANT, request, call, self._gate.identity(call))
+
+    def revoke(self, call: AnyCall, body: bytes) -> None:
+        request = parse(rpc_pb2.LeaseRevokeRequest, body)
+        self._permit(call, "write", ())
+        identity = self._gate.identity(call)
+        self._writes.propose(Kind.LEASE_REVOKE, request, call, identity)
+
+    # -- reads
+
+    def leases(self, call: AnyCall, body: bytes) -> bytes:
+        """Answered from this member's state (L1)."""
+        parse(rpc_pb2.LeaseLeasesRequest, body)
+        member = self._member
+        ids = member.lessor.leases()
+        if self._authorize is not None:
+            for lease_id in ids:
+                self._authorize(call, "read", member.lease_keys(lease_id))
+        response = rpc_pb2.LeaseLeasesResponse(
+            leases=[rpc_pb2.LeaseStatus(ID=lease_id) for lease_id in ids]
+        )
+        return member.header(member.store.revision) + response.SerializeToString()
+
+    def time_to_live(self, call: AnyCall, body: bytes) -> bytes | None:
+        request = parse(rpc_pb2.LeaseTimeToLiveRequest, body)
+        member = self._member
+        is_delayed = failpoints.is_armed("beforeLookupWhenLeaseTimeToLive")
+        if member.lessor.is_primary and not self._is_behind() and not is_delayed:
+            return self._time_to_live(call, request)
+        task = member.loop.create_task(self._time_to_live_later(call, request))
+        call.on_cancel = lambda: _cancel(task)
+        return None
+
+    def _time_to_live(self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest) -> bytes:
+        member = self._member
+        lease_id = request.ID
+        ttl, granted = member.lessor.time_to_live(lease_id, member.clock.monotonic())
+        response = rpc_pb2.LeaseTimeToLiveResponse(ID=lease_id, TTL=ttl, grantedTTL=granted)
+        if request.keys:
+            keys = member.lease_keys(lease_id)
+            self._permit(call, "read", keys)
+            response.keys.extend(keys)
+        return member.header(member.store.revision) + response.SerializeToString()
+
+    async def _time_to_live_later(
+        self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest
+    ) -> None:
+        member = self._member
+        try:
+            if not member.lessor.is_primary and self._leader is not None:
+                response = await self._leader.time_to_live(request)
+                if response is not None:
+                    if request.keys:
+                        self._permit(call, "read", sorted(response.keys))
+                    response.ClearField("header")
+                    header = member.header(member.store.revision)
+                    call.reply(header + response.SerializeToString())
+                    return
+            await self._primary()
+            await self._applied()
+            await failpoints.wait("beforeLookupWhenLeaseTimeToLive")
+            call.reply(self._time_to_live(call, request))
+        except NotPrimary:
+            call.fail(errors.LeaderChanged.code, errors.LeaderChanged.message)
+        except Exception as error:
+            call.fail_with(error)
+
+    # -- renewals
+
+    async def keep_alive(self, stream: AnyStream) -> None:
+        """One answer per request, in order (K1); ends without an error after the client's
+        half-close (K9)."""
+        gate = self._gate
+        gate.open_stream(stream)
+        if stream.metadata.get("hasleader") == "true":
+            self._guard.add(stream)
+        member = self._member
+        try:
+            async for first in stream:
+                bodies = [first]
+                if isinstance(stream, Stream) and self._may_renew_at_once(member.clock.monotonic()):
+                    bodies += stream.take_received(RENEWALS_PER_BATCH_MAX - 1)
+                for body in self._renew_at_once(stream, bodies):
+                    lease_id = parse(rpc_pb2.LeaseKeepAliveRequest, body).ID
+                    header = member.header(member.store.revision)  # before the renewal (K5)
+                    ttl = await self._renew(stream, lease_id)
+                    stream.send(header + _keep_alive_answer(lease_id, ttl))
+                if not stream.writable:
+                    await stream.drain()
+        finally:
+            self._guard.discard(stream)
+
+    def _may_renew_at_once(self, now: float) -> bool:
+        """Whether a renewal needs neither a permission nor another member."""
+        return (
+            self._member.lessor.is_primary
+            and (self._authorize is None or self._gate.is_open)
+            and self._member.is_active_leader(now)
+            and not self._may_lack_commit()
+            and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
+        )
+
+    def _renew_at_once(self, stream: AnyStream, bodies: list[bytes]) -> list[bytes]:
+        """Answer requests until one may have to wait or fail; returns the rest. Hot."""
+        member = self._member
+        now = member.clock.monotonic()
+        if not self._may_renew_at_once(now):
+            return bodies
+        header = member.header(member.store.revision)
+        answers = []
+        for body in bodies:
+            lease_id = plain_keep_alive(body)
+            ttl = member.lessor.renew(lease_id, now) if lease_id else None
+            if not ttl:
+                break
+            answers.append(b"%b\x10%b\x18%b" % (header, body[1:], varint(ttl)))
+        if answers:
+            stream.send_many(answers)
+        return bodies[len(answers) :]
+
+    async def _renew(self, stream: AnyStream, lease_id: int) -> int:
+        """The granted TTL, or 0 for a lease that is not there (any more)."""
+        member = self._member
+        lessor = member.lessor
+        if self._authorize is not None:
+            await self._gate.settle(stream)
+            self._authorize(stream, "write", member.lease_keys(lease_id))
+        while True:
+            ttl = await self.renew_here(lease_id) if lessor.is_primary else None
+            if ttl is None and self._leader is not None:
+                ttl = await self._leader.renew(lease_id)
+            if ttl is not None:
+                return ttl
+            await self._primary()
+
+    async def renew_here(self, lease_id: int) -> int | None:
+        """The same at the primary; None when this member's lessor is not it, or may not be."""
+        member = self._member
+        lessor = member.lessor
+        if self._may_lack_commit():  # another member may have seen the lease's end
+            with suppress(errors.RequestError):
+                await self._applied()
+        await failpoints.wait("beforeCheckpointInLeaseRenew")
+        while lessor.is_primary and not member.is_blocked(member.clock.monotonic()):
+            now = member.clock.monotonic()
+            if not member.is_active_leader(now):
+                with suppress(errors.LeaderChanged):
+                    await member.confirm_leadership()
+                continue
+            ttl = lessor.renew(lease_id, now)
+            if ttl:
+                return ttl
+            if ttl is None:
+                await self._renewable(lease_id)
+            elif self._is_behind():  # it may be in the entries not applied yet (K7)
+                await self._applied()
+            else:
+                return 0
+        return None
+
+    async def _renewable(self, lease_id: int) -> None:
+        """Wait until a lease that could not be renewed may be, or is gone (K4, K10)."""
+        member = self._member
+        ended: asyncio.Future[None] = member.loop.create_future()
+        if member.lessor.is_expired(lease_id, member.clock.monotonic()):
+            member.lessor.when_ended(lease_id, lambda: _settle(ended))
+            await ended
+            return
+        request = internal_pb2.LeaseCheckpointRequest()
+        request.checkpoints.add(ID=lease_id, remaining_TTL=0)
+        waiter = _FutureWaiter(ended)
+        member.proposals.propose(Kind.LEASE_CHECKPOINT, request, waiter)
+        await ended
+
+    # -- waiting
+
+    async def _primary(self) -> None:
+        """Wait until this member's lessor is primary; `NoLeader` after the request timeout (K6)."""
+        if self._member.lessor.is_primary:
+            return
+        if self._promotion is None:  # one for all who wait
+            self._promotion = asyncio.Event()
+            self._member.lessor.when_primary(self._promotion.set)
+        try:
+            async with asyncio.timeout(self._member.request_timeout_seconds):
+                await self._promotion.wait()
+        except TimeoutError:
+            raise errors.NoLeader from None
+        self._promotion = None
+
+    async def _applied(self) -> None:
+        """Wait until everything committed is applied here (K7, T3)."""
+        try:
+            async with asyncio.timeout(APPLIED_WAIT_SECONDS_MAX):
+                await self._member.reads.caught_up()
+        except TimeoutError:
+            raise errors.TimeoutWaitAppliedIndex from None
+
+    def _is_behind(self) -> bool:
+        """Whether there may be committed entries that aren't applied here, including those that
+        only another member knows to be committed."""
+        return bool(self._member.node.observable_commit_index > self._member.applied_index)
+
+    def _may_lack_commit(self) -> bool:
+        """Whether another member may know of a commit that this leader doesn't know yet."""
+        node = self._member.node
+        return bool(node.observable_commit_index > node.committed)
+
+    def _permit(self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]) -> None:
+        if self._authorize is not None:
+            self._authorize(call, access, keys)
+
+
+def _keep_alive_answer(lease_id: int, ttl_seconds: int) -> bytes:
+    """`LeaseKeepAliveResponse` without its header. By hand: a third of the message's own cost."""
+    ttl = b"\x18" + varint(ttl_seconds) if ttl_seconds else b""
+    return b"\x10" + varint(lease_id) + ttl if lease_id else ttl
+
+
+def _settle(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()
+
+
+class _FutureWaiter:
+    """A future that waits for a proposal's outcome."""
+
+    __slots__ = ("_future",)
+
+    def __init__(self, future: asyncio.Future[None]) -> None:
+        self._future = future
+
+    def reply(self, body: bytes) -> None:
+        _settle(self._future)
+
+    def fail(self, code: int, message: str) -> None:
+        if not self._future.done():
+            self._future.set_exception(errors.RequestError(message, errors.Code(code)))

@@ -1,0 +1,172 @@
+"""The Maintenance service of one member: Status, Alarm, Defragment, Hash, HashKV
+(spec/maintenance.md).
+
+Snapshot and Downgrade have files of their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+from kvserver import errors
+from kvserver.apply.alarms import alarm_name
+from kvserver.apply.command import Kind
+from kvserver.member.disk.storage import MemberStorage
+from kvserver.member.loop import MemberLoop
+from kvserver.member.reads import answer_late
+from kvserver.member.sliced_reads import Background
+from kvserver.proto import rpc_pb2
+from kvserver.rpc.access import Access
+from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.local_call import AnyCall
+from kvserver.rpc.services.health import Health
+from kvserver.storage.mvcc.backend_hash import BackendHash
+from kvserver.transport import Method
+from kvserver.version import SERVER_VERSION
+
+PREFIX = "/etcdserverpb.Maintenance/"
+
+
+class MaintenanceService:
+    """Handlers of `etcdserverpb.Maintenance`."""
+
+    def __init__(
+        self,
+        member: MemberLoop,
+        storage: MemberStorage,
+        background: Background,
+        gate: Interceptor,
+        access: Access,
+        health: Health | None = None,
+    ) -> None:
+        """`health` is set to NOT_SERVING during a defragmentation."""
+        self._health = health
+        self._member = member
+        self._storage = storage
+        self._background = background
+        self._gate = gate
+        self._access = access
+        self._defragmenting: list[AnyCall] = []
+        self._moving: asyncio.Task[None] | None = None
+
+    def methods(self, request_bytes_max: int) -> Iterator[Method]:
+        unary = {
+            "Alarm": self.alarm,
+            "Defragment": self.defragment,
+            "Hash": self.hash,
+            "HashKV": self.hash_kv,
+            "MoveLeader": self.move_leader,
+        }
+        for name, handler in unary.items():
+            yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
+        status = self._gate.unary(self.status, learner_ok=True)
+        yield Method(PREFIX + "Status", "unary", status, request_bytes_max)
+
+    def alarm(self, call: AnyCall, body: bytes) -> None:
+        """All three actions go through the log (spec/maintenance.md A5). Changes are for admins
+        (P1)."""
+        request = parse(rpc_pb2.AlarmRequest, body)
+        if request.action != rpc_pb2.AlarmRequest.GET:
+            self._access.permit_admin(call)
+        self._member.proposals.propose(Kind.ALARM, request, call, self._access.identity(call))
+
+    def status(self, call: AnyCall, body: bytes) -> bytes:
+        parse(rpc_pb2.StatusRequest, body)
+        member = self._member
+        status = member.raft_status()
+        response = rpc_pb2.StatusResponse(
+            version=SERVER_VERSION,
+            dbSize=self._storage.backend.size_bytes,
+            dbSizeInUse=self._storage.backend.size_in_use_bytes,
+            leader=status.leader,
+            raftIndex=status.committed,
+            raftTerm=status.term,
+            raftAppliedIndex=status.applied,
+            isLearner=member.is_learner,
+            storageVersion=member.membership.version or "",
+            dbSizeQuota=member.applier.quota_bytes,
+        )
+        target = member.membership.downgrade_target
+        response.downgradeInfo.enabled = bool(target)
+        response.downgradeInfo.targetVersion = target
+        response.downgradeInfo.SetInParent()
+        response.errors.extend(self._errors(status.leader))
+        return member.header(member.store.revision) + response.SerializeToString()
+
+    def _errors(self, leader: int) -> Iterator[str]:
+        if not leader:
+            yield errors.NoLeader.message
+        for member_id, kind in self._member.alarms.pairs():
+            yield f"memberID:{member_id} alarm:{alarm_name(kind)} "
+
+    def defragment(self, call: AnyCall, body: bytes) -> None:
+        """Online (design D8). Calls that come while one runs get its outcome."""
+        parse(rpc_pb2.DefragmentRequest, body)
+        self._defragmenting.append(call)
+        if len(self._defragmenting) == 1:
+            if self._health is not None:
+                self._health.set_serving(False)
+            self._storage.defragment(self._defragmented)
+
+    def _defragmented(self, failure: str) -> None:
+        if self._health is not None:
+            self._health.set_serving(True)
+        calls, self._defragmenting = self._defragmenting, []
+        for call in calls:
+            if failure:
+                call.fail(errors.Code.UNKNOWN, failure)
+            else:
+                call.reply(b"")
+
+    def move_leader(self, call: AnyCall, body: bytes) -> bytes | None:
+        """Transfer the leadership, as the leader only (spec/maintenance.md L1 to L4)."""
+        request = parse(rpc_pb2.MoveLeaderRequest, body)
+        member = self._member
+        if not member.is_leader:
+            raise errors.NotLeader
+        target = request.targetID
+        if target == member.member_id:
+            return b""
+        known = member.membership.get(target)
+        if known is None or known.is_learner:
+            raise errors.BadLeaderTransferee
+        self._moving = member.loop.create_task(self._move_leader(call, target))
+        return None
+
+    async def _move_leader(self, call: AnyCall, target: int) -> None:
+        try:
+            await self._member.move_leader(target)
+        except Exception as error:
+            call.fail_with(error)
+        else:
+            call.reply(b"")
+
+    def hash(self, call: AnyCall, body: bytes) -> None:
+        parse(rpc_pb2.HashRequest, body)
+        if self._background.is_full:  # each hash takes one of LMDB's 126 reader slots
+            self._background.when_free(lambda: answer_late(call, lambda: self.hash(call, body)))
+            return
+        member = self._member
+        job = BackendHash(self._storage.backend)
+        started, stats = self._background.now(), self._background.stats
+
+        def reply() -> bytes:
+            stats.hash_seconds.observe(self._background.now() - started)
+            response = rpc_pb2.HashResponse(hash=job.result())
+            return member.header(member.store.revision) + response.SerializeToString()
+
+        self._background.run(job, call, reply, job.close)
+
+    def hash_kv(self, call: AnyCall, body: bytes) -> None:
+        request = parse(rpc_pb2.HashKVRequest, body)
+        member = self._member
+        job = member.store.hash_kv(request.revision)
+        started, stats = self._background.now(), self._background.stats
+
+        def reply() -> bytes:
+            stats.hash_rev_seconds.observe(self._background.now() - started)
+            revision, found = job.result()
+            return member.header(revision) + found
+
+        self._background.run(job, call, reply)

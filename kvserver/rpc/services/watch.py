@@ -1,0 +1,176 @@
+"""The Watch service: one hub stream per gRPC stream (spec/watch.md).
+
+The transport's stream is the hub's sink. While it is not writable no further request is read, so
+neither events nor answers can pile up. The client's half-close ends nothing (W13): the call lasts
+until it is cancelled, the server stops, or a `hasleader` stream has no leader (W14).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Final, Protocol
+
+from kvserver.errors import RequestError
+from kvserver.limits import WATCH_PROGRESS_INTERVAL_SECONDS, WATCH_PROGRESS_INTERVAL_SECONDS_MIN
+from kvserver.observability.logs import Logger
+from kvserver.proto import rpc_pb2
+from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.leader_guard import LeaderGuard
+from kvserver.rpc.local_call import AnyStream
+from kvserver.transport import Method
+from kvserver.watch import WatchHub, WatchStream
+from kvserver.watch.watcher import Timer
+
+PATH: Final = "/etcdserverpb.Watch/Watch"
+PROGRESS_JITTER: Final = 0.1
+"""Each stream's interval is longer by a random part of this (G1)."""
+
+Authorize = Callable[[AnyStream, bytes, bytes], None]
+"""Raises `RequestError` when the stream's user may not read [key, end) (spec/watch.md A1)."""
+
+OnCreate = Callable[[AnyStream, rpc_pb2.WatchCreateRequest], None]
+"""Called for every request to create a watch, whatever its result."""
+
+_CODE_NAMES: Final = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
+"""Spelling of the codes in the reason of a refused watch."""
+
+
+class WatchMember(Protocol):
+    """The part of the member that the service uses."""
+
+    @property
+    def hub(self) -> WatchHub: ...
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop: ...
+
+    def schedule_hub(self) -> None:
+        """Have the hub's `step` run soon, again and again while it returns True."""
+
+
+class WatchService:
+    """The handler of `etcdserverpb.Watch`. `random` gives numbers in [0, 1)."""
+
+    def __init__(
+        self,
+        member: WatchMember,
+        gate: Interceptor,
+        guard: LeaderGuard,
+        random: Callable[[], float],
+        progress_interval_seconds: float = WATCH_PROGRESS_INTERVAL_SECONDS,
+        authorize: Authorize | None = None,
+        on_create: OnCreate | None = None,
+    ) -> None:
+        self._member = member
+        self._gate = gate
+        self._guard = guard
+        self._random = random
+        self._progress_interval_seconds = progress_interval_seconds
+        self._authorize = authorize
+        self._on_create = on_create
+
+    def methods(self, request_bytes_max: int) -> Iterator[Method]:
+        yield Method(PATH, "stream", self.watch, request_bytes_max)
+
+    async def watch(self, stream: AnyStream) -> None:
+        self._gate.open_stream(stream)
+        loop = self._member.loop
+
+        def resume() -> None:
+            watches.resume()
+            self._member.schedule_hub()
+
+        def resume_later(seconds: float) -> None:
+            loop.call_later(seconds, resume)
+
+        watches = self._member.hub.open_stream(stream, self._refusals(stream), resume_later)
+        stream.on_writable = resume
+        interval = self._progress_interval_seconds * (1 + PROGRESS_JITTER * self._random())
+        ticker = ProgressTicker(loop, watches, interval, self._member.hub.timer)
+        ended: asyncio.Future[None] = loop.create_future()
+        if stream.metadata.get("hasleader") == "true":
+            self._guard.add(stream, lambda: ended.set_result(None))
+        try:
+            await self._read(stream, watches)
+            if not stream.done:  # half-closed (W13): now only the guard or a cancel ends it
+                await ended
+        finally:
+            self._guard.discard(stream)
+            ticker.cancel()
+            watches.close()
+
+    async def _read(self, stream: AnyStream, watches: WatchStream) -> None:
+        member = self._member
+        timer = member.hub.timer
+
+        async for body in stream:
+            await self._gate.settle(stream)
+            request = parse(rpc_pb2.WatchRequest, body)
+            began = timer.now()
+            watches.request(request)
+            timer.answered(began)
+            if self._on_create is not None and request.HasField("create_request"):
+                self._on_create(stream, request.create_request)
+            if member.hub.has_work:
+                member.schedule_hub()
+            if not stream.writable:
+                await stream.drain()
+
+    def _refusals(self, stream: AnyStream) -> Callable[[bytes, bytes], str | None]:
+        """Returns the function that the hub calls to find out why the user may not watch a range
+        (A1)."""
+        authorize = self._authorize
+
+        def refusal(key: bytes, end: bytes) -> str | None:
+            if authorize is None:
+                return None
+            try:
+                authorize(stream, key, end)
+            except RequestError as error:
+                name = _CODE_NAMES.get(error.code, "Unknown")
+                return f"rpc error: code = {name} desc = {error.message}"
+            return None
+
+        return refusal
+
+
+def progress_interval(configured_seconds: float, log: Logger) -> float:
+    """The interval that `--watch-progress-notify-interval` stands for (G1)."""
+    if configured_seconds <= 0:
+        return WATCH_PROGRESS_INTERVAL_SECONDS
+    if configured_seconds < WATCH_PROGRESS_INTERVAL_SECONDS_MIN:
+        log.warn(
+            "adjusting watch progress notify interval to minimum period",
+            min_watch_progress_notify_interval=WATCH_PROGRESS_INTERVAL_SECONDS_MIN,
+        )
+        return WATCH_PROGRESS_INTERVAL_SECONDS_MIN
+    return configured_seconds
+
+
+class ProgressTicker:
+    """Runs a stream's progress at its interval, from the stream's start on (G1)."""
+
+    __slots__ = ("_handle", "_interval_seconds", "_loop", "_timer", "_watches")
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        watches: WatchStream,
+        interval_seconds: float,
+        timer: Timer,
+    ) -> None:
+        self._timer = timer
+        self._loop = loop
+        self._watches = watches
+        self._interval_seconds = interval_seconds
+        self._handle = loop.call_later(interval_seconds, self._tick)
+
+    def cancel(self) -> None:
+        self._handle.cancel()
+
+    def _tick(self) -> None:
+        self._handle = self._loop.call_later(self._interval_seconds, self._tick)
+        began = self._timer.now()
+        self._watches.progress_tick()
+        self._timer.progressed(began)

@@ -1,0 +1,268 @@
+"""A connection whose protocol isn't known yet: TLS handshake, then the first bytes.
+
+Without TLS it is the HTTP/2 preface or something else (spec/wire-api.md §3.4). With TLS, ALPN names
+the protocol; if the client sent none, the first bytes decide. A listener that accepts both
+recognises TLS by the first byte. Handshake and preface have deadlines. If there are too many
+connections or handshakes, an older one makes room (`admission.py`). Handshakes take turns, so that
+a burst doesn't block the event loop.
+
+TLS starts after the first bytes have arrived, and they are then passed to the loop's TLS layer:
+uvloop can't pause reading in `connection_made`, so bytes of the handshake may arrive before
+`start_tls`. Owner: the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from typing import Any
+
+from kvserver.transport.admission import Evictable
+from kvserver.transport.endpoint import Connection, Endpoint
+from kvserver.transport.http1.connection import Http1Connection
+from kvserver.transport.http2 import frames
+from kvserver.transport.http2.connection import Http2Connection
+from kvserver.transport.remote import address_of, host_of, peer_of
+from kvserver.transport.tls import TlsRefused, TlsSource, server_name_of, start_tls
+from kvserver.transport.turns import Turns
+
+_TLS_HANDSHAKE = 0x16
+_ENDED = "EOF"
+
+
+class Acceptor:
+    """Makes the protocol of each connection that one listener accepts."""
+
+    __slots__ = ("handshakes", "plain", "secure", "starts", "steps", "tls")
+
+    def __init__(
+        self, plain: Endpoint | None, secure: Endpoint | None, tls: TlsSource | None
+    ) -> None:
+        """`plain` serves connections without TLS, `secure` those with it; None rejects them."""
+        self.plain = plain
+        self.secure = secure
+        self.tls = tls
+        self.handshakes = Evictable()
+        """TLS handshakes in progress."""
+        self.starts = None if secure is None else secure.turns.separate()
+        """Handshakes that wait to begin. Their time limit doesn't run yet."""
+        self.steps = None if secure is None else secure.turns.separate()
+        """Input of handshakes in progress, which doesn't wait for those."""
+
+    def __call__(self) -> ProtocolDetector:
+        return ProtocolDetector(self)
+
+
+class ProtocolDetector(asyncio.Protocol):
+    def __init__(self, acceptor: Acceptor) -> None:
+        endpoint = acceptor.plain or acceptor.secure
+        assert endpoint is not None
+        self._acceptor = acceptor
+        self._endpoint = endpoint
+        """Of a connection that may still be either: the plain one, until its first byte."""
+        self._transport: asyncio.Transport | None = None
+        self._data = b""
+        self._deadline: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._has_hello = False
+        self._pending = False
+        self._rejected = False
+        self._address = ""
+        self._host = ""
+        self._tls: ssl.SSLObject | None = None
+        """The result of a finished handshake."""
+        self._server_name = ""
+        self._is_readable = acceptor.secure is None
+        """The first bytes are HTTP, not a TLS handshake."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport  # type: ignore[assignment]
+        self._address = address_of(transport)
+        self._host = host_of(transport)
+        endpoint = self._endpoint
+        counters, limits = endpoint.counters, endpoint.limits
+        counters.connections_accepted += 1
+        counters.connections_pending += 1
+        self._pending = True
+        if self._acceptor.plain is not None:
+            self._await_preface()
+        else:
+            seconds = limits.handshake_seconds
+            self._deadline = endpoint.loop.call_later(seconds, self._reject, "i/o timeout")
+        endpoint.unused.add(self, self._host, self._reject)
+        if counters.connections_open + counters.connections_pending > limits.connections_max:
+            endpoint.unused.evict("too many open connections")
+
+    def data_received(self, data: bytes) -> None:
+        if self._rejected:
+            return
+        self._data += data
+        acceptor = self._acceptor
+        if not self._is_readable and not self._has_hello and self._transport is not None:
+            if data[0] == _TLS_HANDSHAKE:
+                self._begin_handshake(data)
+            elif acceptor.plain is not None:
+                self._is_readable = True
+            else:
+                self._transport.pause_reading()
+                self._reject("tls: first record does not look like a TLS handshake")
+        if self._is_readable:
+            self._sniff()
+
+    def _begin_handshake(self, hello: bytes) -> None:
+        acceptor = self._acceptor
+        assert self._transport is not None and acceptor.starts is not None and acceptor.secure
+        self._transport.pause_reading()
+        self._has_hello = True
+        self._endpoint = acceptor.secure
+        self._cancel_deadline()
+        self._server_name = server_name_of(hello)
+        acceptor.starts.add(self._start_task)
+
+    def _start_task(self) -> None:
+        acceptor = self._acceptor
+        assert acceptor.tls is not None and acceptor.starts and acceptor.steps
+        acceptor.starts.is_over = True  # one per iteration, as connections are accepted
+        self._task = self._endpoint.loop.create_task(self._handshake(acceptor.tls, acceptor.steps))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        self._no_longer_pending()
+        if self._tls is None and (self._has_hello or self._acceptor.plain is None):
+            self._reject(_ENDED)
+
+    async def _handshake(self, tls: TlsSource, turns: Turns) -> None:
+        transport, limits = self._transport, self._endpoint.limits
+        if transport is None or transport.is_closing():
+            return
+        handshakes = self._acceptor.handshakes
+        if len(handshakes) >= limits.handshakes_max:
+            handshakes.evict("too many TLS handshakes in progress")
+        handshakes.add(self, self._host, self._reject)
+        hello, self._data = self._data, b""
+        try:
+            seconds = limits.handshake_seconds
+            secured = await start_tls(transport, self, tls.context(), hello, seconds, turns)
+            if secured is None or secured.is_closing() or self._rejected:
+                self._no_longer_pending()
+                return
+            self._transport = secured
+            self._tls = secured.get_extra_info("ssl_object")
+            await self._check(tls, secured)
+        except TlsRefused as refusal:
+            self._reject(str(refusal))
+            return
+        except (OSError, ValueError) as error:
+            self._reject(tls.explain(error))
+            return
+        handshakes.discard(self)
+        if secured.is_closing() or self._rejected:
+            self._no_longer_pending()
+            return
+        self._is_readable = True
+        self._await_preface()
+        assert self._tls is not None
+        if self._tls.selected_alpn_protocol() == "http/1.1":
+            self._become_http1()
+        else:
+            self._sniff()
+
+    async def _check(self, tls: TlsSource, secured: asyncio.Transport) -> None:
+        """Check the client's certificate. That may need name look-ups; data that arrives meanwhile
+        stays in the socket."""
+        assert self._tls is not None
+        secured.pause_reading()
+        async with asyncio.timeout(self._endpoint.limits.handshake_seconds):
+            await tls.check(self._tls, self._host)
+        if not secured.is_closing():
+            secured.resume_reading()
+
+    def _cancel_deadline(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+    def _await_preface(self) -> None:
+        endpoint = self._endpoint
+        self._deadline = endpoint.loop.call_later(endpoint.limits.preface_seconds, self._too_late)
+
+    def _too_late(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _reject(self, reason: str) -> None:
+        self._no_longer_pending()
+        if self._rejected:
+            return
+        self._rejected = True
+        endpoint = self._endpoint
+        endpoint.counters.handshakes_failed += 1
+        fields: dict[str, Any] = {"remote-addr": self._address, "server-name": self._server_name}
+        if self._tls is not None:
+            fields |= _names_of(self._tls)
+        fields["error"] = reason
+        # A client that only checks whether the port is open causes no warning.
+        level = "debug" if reason == _ENDED else "warn"
+        endpoint.log(level, f"rejected connection on {endpoint.kind} endpoint", fields)
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _sniff(self) -> None:
+        data = self._data
+        preface = frames.PREFACE
+        if data.startswith(preface):
+            self._become_http2()
+        elif data and not preface.startswith(data):
+            self._become_http1()
+
+    def _become_http2(self) -> None:
+        transport = self._handed_over()
+        if not self._endpoint.serve_grpc and self._endpoint is self._acceptor.plain:
+            transport.abort()
+            return
+        connection = Http2Connection(self._endpoint, transport, peer_of(self._address, self._tls))
+        transport.set_protocol(connection)
+        self._await_request(connection)
+        connection.start()
+        rest = self._data[len(frames.PREFACE) :]
+        if rest:
+            connection.data_received(rest)
+
+    def _become_http1(self) -> None:
+        transport = self._handed_over()
+        if self._data[:1] == bytes((_TLS_HANDSHAKE,)) or self._endpoint.http_handler is None:
+            transport.abort()
+            return
+        connection = Http1Connection(self._endpoint, transport, peer_of(self._address, self._tls))
+        transport.set_protocol(connection)
+        self._await_request(connection)
+        connection.start()
+        if self._data:
+            connection.data_received(self._data)
+
+    def _handed_over(self) -> asyncio.Transport:
+        assert self._transport is not None
+        self._no_longer_pending()
+        return self._transport
+
+    def _await_request(self, connection: Connection) -> None:
+        """A preface or half a request doesn't protect a connection from being replaced."""
+        self._endpoint.unused.add(connection, self._host, lambda reason: connection.abort())
+
+    def _no_longer_pending(self) -> None:
+        self._cancel_deadline()
+        self._endpoint.unused.discard(self)
+        self._acceptor.handshakes.discard(self)
+        if self._pending:
+            self._pending = False
+            self._endpoint.counters.connections_pending -= 1
+
+
+def _names_of(tls: ssl.SSLObject) -> dict[str, list[str]]:
+    """For whom the certificate is that was shown."""
+    certificate: Any = tls.getpeercert() or {}
+    names = certificate.get("subjectAltName", ())
+    return {
+        "ip-addresses": [value for kind, value in names if kind == "IP Address"],
+        "dns-names": [value for kind, value in names if kind == "DNS"],
+    }

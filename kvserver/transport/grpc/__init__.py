@@ -1,0 +1,1 @@
+"""The parts of gRPC that need no connection: methods, message framing and deadlines."""

@@ -1,0 +1,89 @@
+"""Deadlines of all calls, with a single timer.
+
+Calls are in slots by their deadline; adding and removing one is a set operation. Only the next slot
+needs a timer, however many calls wait. A deadline fires at the end of its slot: never early, and at
+most one slot late. Owner: the event loop.
+
+The wheel reads a clock, because uvloop's time is that at which the iteration began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from heapq import heappop, heappush
+from typing import Final, Protocol
+
+from kvserver.transport.errors import DEADLINE_EXCEEDED, UNAVAILABLE
+from kvserver.transport.grpc.method import Method
+
+SLOTS_PER_SECOND: Final = 100
+TIMER_SECONDS: Final = 0.001
+"""uvloop rounds timers to this, so they may fire early."""
+WRITE_GRACE_SECONDS: Final = 1.0
+"""A write ends this long after its deadline. Clients cancel it before, and report their own
+deadline."""
+
+
+def expiry_seconds(method: Method, timeout_seconds: float) -> float:
+    """When a call with this timeout expires."""
+    return timeout_seconds + WRITE_GRACE_SECONDS if method.write_timeout_text else timeout_seconds
+
+
+def expiry_status(method: Method) -> tuple[int, str]:
+    if method.write_timeout_text:
+        return UNAVAILABLE, method.write_timeout_text
+    return DEADLINE_EXCEEDED, "context deadline exceeded"
+
+
+class Expiring(Protocol):
+    def expire(self) -> None: ...
+
+
+class DeadlineWheel:
+    __slots__ = ("_loop", "_order", "_slots", "_timer", "clock")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> None:
+        self.clock = clock
+        self._loop = loop
+        self._slots: dict[int, set[Expiring]] = {}
+        self._order: list[int] = []
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, deadline: float, call: Expiring) -> set[Expiring]:
+        """Puts `call` into the slot of `deadline` (by `clock`); discard it there when it ends."""
+        number = int(deadline * SLOTS_PER_SECOND) + 1
+        slot = self._slots.get(number)
+        if slot is None:
+            slot = self._slots[number] = set()
+            heappush(self._order, number)
+            if self._order[0] == number:
+                self._arm()
+        slot.add(call)
+        return slot
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._slots.clear()
+        self._order.clear()
+
+    def _is_armed(self) -> bool:
+        return self._timer is not None
+
+    def _arm(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        seconds = self._order[0] / SLOTS_PER_SECOND - self.clock()
+        self._timer = self._loop.call_later(max(seconds, TIMER_SECONDS), self._turn)
+
+    def _turn(self) -> None:
+        self._timer = None
+        now = self.clock() * SLOTS_PER_SECOND
+        while self._order and self._order[0] <= now:
+            number = heappop(self._order)
+            for call in tuple(self._slots.pop(number)):
+                call.expire()
+        if self._order and not self._is_armed():
+            self._arm()

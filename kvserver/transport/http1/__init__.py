@@ -1,0 +1,1 @@
+"""HTTP/1.1 connections, and their upgrade to WebSocket."""

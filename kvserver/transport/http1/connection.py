@@ -1,0 +1,427 @@
+"""HTTP/1.x on the same port: parsing by httptools, one worker task per connection.
+
+Requests are answered in the order they came (pipelining); parsing and reading pause while enough of
+them wait. Invariants: the head and the body of a request are bounded while they are read; after a
+protocol error or an oversized request the connection closes behind its answer. Owner: the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping
+from importlib import import_module
+from types import ModuleType
+
+import httptools
+
+from kvserver.transport.body_stream import BodyStream
+from kvserver.transport.endpoint import Endpoint
+from kvserver.transport.handler_turns import HandlerTurns
+from kvserver.transport.http1.paced_input import PacedInput
+from kvserver.transport.http_message import HttpRequest, HttpResponse
+from kvserver.transport.http_respond import (
+    BODILESS,
+    close_body,
+    reason_phrase,
+    respond,
+    response_headers,
+    text_response,
+)
+from kvserver.transport.remote import Peer
+from kvserver.transport.turns import LOOK_BYTES
+
+WEBSOCKET = "kvserver.transport.http1.websocket"
+OPTIONS_MAX = 32
+"""Parts of a `Connection` header that are looked at."""
+Queued = tuple[HttpRequest | HttpResponse, bool]
+"""A request, or the refusal that stands in for one; and whether the connection stays open."""
+
+
+class Http1Connection(asyncio.Protocol):
+    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, peer: Peer) -> None:
+        self.endpoint = endpoint
+        self.transport = transport
+        self.peer = peer
+        self._parser = httptools.HttpRequestParser(self)
+        self._input = PacedInput(endpoint.turns, transport, self._parse, self._wanted)
+        self._turns = HandlerTurns(endpoint.loop, endpoint.turns)
+        self._queue: deque[Queued] = deque()
+        self._task: asyncio.Task[None] | None = None
+        self._refused = False
+        self._draining = False
+        self._paused_writing = False
+        self._writable: asyncio.Future[None] | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._half_closed_timer: asyncio.TimerHandle | None = None
+        self._is_streaming = False
+        self._stream: BodyStream | None = None
+        self._handshake: HttpRequest | None = None
+        self._asks_upgrade = False
+        self._head_bytes = 0
+        """Input since the last head or part of a body. The parser may hold all of it."""
+        self._reset_message()
+
+    def start(self) -> None:
+        self.endpoint.opened(self)
+        self._arm_idle()
+
+    # Connection, for the server
+
+    @property
+    def open_streams(self) -> int:
+        return len(self._queue) + (self._task is not None)
+
+    def begin_drain(self) -> None:
+        self._draining = True
+        if not self.open_streams:
+            self.transport.close()
+
+    def abort(self) -> None:
+        self.transport.abort()
+
+    # asyncio.Protocol
+
+    def data_received(self, data: bytes) -> None:
+        if not self._refused:
+            self._input.feed(data)
+
+    def _wanted(self) -> int:
+        """The number of bytes that are parsed at once: the rest of a body, or a few request
+        heads."""
+        limits = self.endpoint.limits
+        if len(self._queue) >= limits.http_pipelined_max:
+            return 0
+        if self._stream is not None and self._stream.held_bytes > limits.stream_window_bytes:
+            return 0
+        return max(self._body_left, LOOK_BYTES)
+
+    def _parse(self, data: bytes) -> None:
+        if self._refused:
+            return
+        self._head_bytes += len(data)
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserUpgrade as upgrade:
+            rest = data[upgrade.args[0] :]
+            if self._handshake is not None:
+                self._upgrade(self._handshake, rest + self._input.take_rest())
+            else:
+                self._decline_upgrade(rest)
+            return
+        except httptools.HttpParserError:
+            self._refuse(400, "Bad Request")
+        if self._head_bytes > self.endpoint.limits.header_list_bytes_max:
+            self._refuse(431, "Request Header Fields Too Large")
+
+    def _decline_upgrade(self, rest: bytes) -> None:
+        """Goes on as if the request had asked for no other protocol, as HTTP allows. The parser has
+        skipped the body of such a request, so it is given the head again without that wish."""
+        self._asks_upgrade = False
+        method = self._parser.get_method().decode("latin-1")
+        if method == "CONNECT":
+            self._refuse(405, "Method Not Allowed")
+            return
+        headers = {name: value for name, value in self._headers.items() if name != "upgrade"}
+        options = [part.strip() for part in headers.pop("connection", "").split(",", OPTIONS_MAX)]
+        headers["connection"] = ", ".join(part for part in options if part.lower() != "upgrade")
+        head = _head(f"{method} {self._url.decode('latin-1')}", self._parser, headers)
+        self._parser = httptools.HttpRequestParser(self)
+        self._input.push_back(head + rest)
+
+    def eof_received(self) -> bool | None:
+        if self._stream is not None:
+            self._stream.fail()
+        # A client may half-close and still wait for its answers, but most that close have gone:
+        # an answer without an end stops at once, one that is long in coming does not come.
+        self._draining = True
+        if self._is_streaming or not self.open_streams or self.peer.is_tls:  # TLS can't half-close
+            return False
+        seconds = self.endpoint.limits.http_half_closed_seconds
+        self._half_closed_timer = self.endpoint.loop.call_later(seconds, self.transport.close)
+        return True
+
+    def pause_writing(self) -> None:
+        self._paused_writing = True
+
+    def resume_writing(self) -> None:
+        self._paused_writing = False
+        if self._writable is not None and not self._writable.done():
+            self._writable.set_result(None)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._queue.clear()
+        self._input.take_rest()
+        if self._stream is not None:
+            self._stream.fail()
+        for timer in (self._idle_timer, self._half_closed_timer):
+            if timer is not None:
+                timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
+        self.endpoint.lost(self)
+
+    # httptools callbacks
+
+    def _reset_message(self) -> None:
+        self._url = b""
+        self._fields: dict[str, list[str]] = {}
+        self._headers: dict[str, str] = {}
+        self._body: list[bytes] = []
+        self._body_bytes = 0
+        self._body_left = 0
+        self._fields_bytes = 0
+        self._field_count = 0
+
+    def on_message_begin(self) -> None:
+        self._reset_message()
+
+    def on_url(self, url: bytes) -> None:
+        self._url += url
+        self._count_field(len(url))
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._field_count += 1
+        self._count_field(len(name) + len(value) + 4)
+        self._fields.setdefault(name.decode("latin-1").lower(), []).append(value.decode("latin-1"))
+
+    def on_headers_complete(self) -> None:
+        self.endpoint.unused.discard(self)
+        self._head_bytes = 0
+        if self._refused:
+            return
+        self._headers = {name: ", ".join(values) for name, values in self._fields.items()}
+        if self.endpoint.websocket_refusal is not None and not self.open_streams:
+            request = self._request(b"", None)
+            if _is_websocket_handshake(request):
+                self._handshake = request
+                return
+        self._asks_upgrade = self._parser.should_upgrade()
+        if self._asks_upgrade:
+            return
+        length = self._headers.get("content-length", "")
+        limits = self.endpoint.limits
+        method = self._parser.get_method().decode("latin-1")
+        path = self._url.partition(b"?")[0].decode("latin-1")
+        wants_stream = self.endpoint.wants_body_stream
+        streamed = wants_stream is not None and wants_stream(method, path)
+        self._body_left = int(length or 0)  # the parser has seen that it is a number
+        if self._body_left > limits.http_body_bytes_max and not streamed:
+            self._refuse(413, "Request Entity Too Large")
+            return
+        if self._headers.get("expect", "").lower() == "100-continue" and not self.open_streams:
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        if streamed:
+            self._stream = BodyStream(self.endpoint.loop, self._body_taken)
+            self._enqueue(self._request(b"", self._stream))
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        self._body_left = max(0, self._body_left - len(body))
+        if self._stream is not None:
+            self._stream.feed(body)
+            return
+        self._body_bytes += len(body)
+        if self._body_bytes > self.endpoint.limits.http_body_bytes_max:
+            self._refuse(413, "Request Entity Too Large")
+        if not self._refused:
+            self._body.append(body)
+
+    def on_message_complete(self) -> None:
+        self._head_bytes = 0
+        if self._handshake is not None or self._asks_upgrade:
+            return
+        if self._stream is not None:
+            self._stream.end()
+            self._stream = None
+        elif not self._refused:
+            self._enqueue(self._request(b"".join(self._body), None))
+        self._body = []
+
+    def _count_field(self, size: int) -> None:
+        self._fields_bytes += size
+        limits = self.endpoint.limits
+        if (
+            self._fields_bytes > limits.header_list_bytes_max
+            or self._field_count > limits.header_fields_max
+            or len(self._url) > limits.target_bytes_max
+        ):
+            self._refuse(431, "Request Header Fields Too Large")
+
+    def _body_taken(self, size: int) -> None:
+        if self._stream is not None and (
+            self._stream.held_bytes <= self.endpoint.limits.stream_window_bytes // 2
+        ):
+            self._input.go_on()
+
+    def _request(self, body: bytes, chunks: BodyStream | None) -> HttpRequest:
+        path, _, query = self._url.decode("latin-1").partition("?")
+        if not path.startswith("/") and "://" in path:  # absolute form, as proxies send it
+            path = "/" + path.partition("://")[2].partition("/")[2]
+        method = self._parser.get_method().decode("latin-1")
+        return HttpRequest(method, path, query, self._headers, body, self.peer, chunks)
+
+    def _upgrade(self, request: HttpRequest, rest: bytes) -> None:
+        """From here on the connection is a WebSocket's, unless it is refused. The first one imports
+        the module, in a thread: it takes 50 ms. Naming it before that ends would wait for it."""
+        if self.endpoint.has_websocket_module:
+            self._become_websocket(request, rest)
+            return
+
+        def imported(future: asyncio.Future[ModuleType]) -> None:
+            future.result()
+            self.endpoint.has_websocket_module = True
+            if not self.transport.is_closing():
+                self.transport.resume_reading()
+                self._become_websocket(request, rest)
+
+        self.transport.pause_reading()
+        importing = self.endpoint.loop.run_in_executor(None, import_module, WEBSOCKET)
+        importing.add_done_callback(imported)
+
+    def _become_websocket(self, request: HttpRequest, rest: bytes) -> None:
+        from kvserver.transport.http1.websocket import (
+            WebSocketConnection,
+            as_post,
+            handshake_fields,
+        )
+
+        assert self.endpoint.websocket_refusal is not None
+        refusal = self.endpoint.websocket_refusal(as_post(request))
+        if refusal is not None:
+            self._refused = True
+            self._put(refusal, keep_alive=False)
+            return
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        head = _head("GET /", self._parser, handshake_fields(request))
+        socket = WebSocketConnection(self.endpoint, self.transport, request, head)
+        self.endpoint.opened(socket)
+        self.endpoint.lost(self)
+        self.transport.set_protocol(socket)
+        if rest:
+            socket.data_received(rest)
+
+    # Answers
+
+    def _refuse(self, status: int, message: str) -> None:
+        """Respond to the current request with an error; later input isn't read."""
+        if not self._refused:
+            self._refused = True
+            self._put(text_response(status, message), keep_alive=False)
+
+    def _enqueue(self, request: HttpRequest) -> None:
+        self._put(request, bool(self._parser.should_keep_alive()))
+
+    def _put(self, item: HttpRequest | HttpResponse, keep_alive: bool) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
+        self._queue.append((item, keep_alive))
+        if self._task is None:
+            self._task = self.endpoint.loop.create_task(self._work())
+
+    def _arm_idle(self) -> None:
+        seconds = self.endpoint.limits.http_idle_seconds
+        self._idle_timer = self.endpoint.loop.call_later(seconds, self.transport.close)
+
+    async def _work(self) -> None:
+        try:
+            while self._queue:
+                item, keep_alive = self._queue.popleft()
+                if not self._queue:
+                    self._input.go_on()
+                await self._turns.begin()
+                if not await self._answer(item, keep_alive):
+                    self._queue.clear()
+                    self.transport.close()
+                    return
+        finally:
+            self._task = None
+        self._arm_idle()
+
+    async def _answer(self, item: HttpRequest | HttpResponse, keep_alive: bool) -> bool:
+        """Sends one response. Returns whether the connection stays open."""
+        if isinstance(item, HttpRequest):
+            response = await respond(self.endpoint, item)
+            head_only = item.method == "HEAD"
+        else:
+            response, head_only = item, False
+        keep_alive = keep_alive and not self._draining and not self.endpoint.draining
+        if isinstance(response.body, bytes):
+            self.transport.write(
+                self._head(response, head_only, keep_alive) + _shown(response, head_only)
+            )
+        else:
+            keep_alive = await self._stream_body(response, head_only, keep_alive)
+        if self._paused_writing:
+            await self._wait_writable()
+        if isinstance(item, HttpRequest) and item.chunks is not None and self._stream is not None:
+            return False  # the handler did not want the rest of the body
+        return keep_alive
+
+    async def _stream_body(self, response: HttpResponse, head_only: bool, keep_alive: bool) -> bool:
+        assert not isinstance(response.body, bytes)
+        self.transport.write(self._head(response, head_only, keep_alive))
+        self._is_streaming = True
+        try:
+            if not head_only:
+                if response.on_streaming is not None:
+                    response.on_streaming(self._write_piece)
+                async for piece in response.body:
+                    if piece:
+                        self.transport.write(b"%x\r\n%b\r\n" % (len(piece), piece))
+                    if self._paused_writing:
+                        await self._wait_writable()
+                self.transport.write(b"0\r\n\r\n")
+        except Exception as error:
+            self.endpoint.log("error", "http handler failed", {"error": repr(error)})
+            return False  # without the last chunk the client sees that something is missing
+        finally:
+            self._is_streaming = False
+            await close_body(response.body)
+        return keep_alive
+
+    def _head(self, response: HttpResponse, head_only: bool, keep_alive: bool) -> bytes:
+        lines = [f"HTTP/1.1 {response.status} {reason_phrase(response.status)}"]
+        headers = response_headers(response, head_only)
+        lines += [f"{_title(name)}: {value}" for name, value in headers]
+        if not isinstance(response.body, bytes):
+            lines.append("Transfer-Encoding: chunked")
+        if not keep_alive:
+            lines.append("Connection: close")
+        return "\r\n".join([*lines, "", ""]).encode("latin-1", "replace")
+
+    def _write_piece(self, piece: bytes) -> bool:
+        """Writes a part of a streamed body directly, before its iterator continues."""
+        # Hot: once per message between members.
+        if self._paused_writing or not self._is_streaming or self.transport.is_closing():
+            return False
+        self.transport.write(b"%x\r\n%b\r\n" % (len(piece), piece))
+        return True
+
+    async def _wait_writable(self) -> None:
+        self._writable = self.endpoint.loop.create_future()
+        await self._writable
+
+
+def _is_websocket_handshake(request: HttpRequest) -> bool:
+    upgrade = request.headers.get("upgrade", "")
+    return request.method == "GET" and upgrade.lower() == "websocket"
+
+
+def _head(line: str, parser: httptools.HttpRequestParser, headers: Mapping[str, str]) -> bytes:
+    """The head of a request, written again from its parsed form."""
+    lines = [f"{line} HTTP/{parser.get_http_version()}"]
+    lines += [f"{name}: {value}" for name, value in headers.items()]
+    return "\r\n".join([*lines, "", ""]).encode("latin-1")
+
+
+def _shown(response: HttpResponse, head_only: bool) -> bytes:
+    hidden = head_only or response.status in BODILESS
+    assert isinstance(response.body, bytes)
+    return b"" if hidden else response.body
+
+
+def _title(name: str) -> str:
+    return "-".join(part.capitalize() for part in name.split("-"))

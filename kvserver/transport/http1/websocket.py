@@ -1,0 +1,257 @@
+"""Treats a WebSocket as a streamed HTTP request: the received messages are the body of a POST, and
+every line of the response is sent as a text message.
+
+The frames are the business of `websockets`' own protocol object, which does no I/O. It wants to
+parse the handshake itself, so it is fed the head that HTTP/1.1 has parsed already. Invariants: what
+a client sends ahead is bounded by a window; nothing is sent while the socket takes no more; the
+handler is cancelled when the client goes. Owner: the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Sequence
+
+from websockets.exceptions import WebSocketException
+from websockets.frames import Frame, Opcode
+from websockets.http11 import Request
+from websockets.server import ServerProtocol
+from websockets.typing import Subprotocol
+
+from kvserver.transport.body_stream import BodyStream
+from kvserver.transport.control_frame_limiter import ControlFrameLimiter
+from kvserver.transport.endpoint import Endpoint
+from kvserver.transport.http1.paced_input import PacedInput
+from kvserver.transport.http_message import HttpRequest, HttpResponse
+from kvserver.transport.http_respond import close_body
+
+PARSED_BYTES = 128
+"""Input that is parsed at once. A frame may have only six bytes and costs as much as a request."""
+CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND = 20, 1.0
+"""Without content. Clients send a ping every few seconds, and each costs as much as a request."""
+NORMAL, GOING_AWAY, POLICY_VIOLATION, TOO_BIG, INTERNAL = 1000, 1001, 1008, 1009, 1011
+BEARER = "Bearer"
+TOKEN_COOKIE = re.compile(r";[ \t]*token=([^;]*)")
+HANDSHAKE_FIELDS = ("host", "connection", "upgrade", "sec-websocket-key", "sec-websocket-version")
+HANDSHAKE_FIELD_BYTES_MAX = 1024
+PASSED = ("host", "origin", "referer", "sec-fetch-site")
+"""The headers of the handshake that reach the handler; a page can't set any others."""
+
+
+def as_post(request: HttpRequest) -> HttpRequest:
+    """The request that the handler sees, without its body. A page names its token as the second
+    subprotocol or in a cookie (spec/wire-api.md §4.3)."""
+    headers = {name: request.headers[name] for name in PASSED if name in request.headers}
+    headers["content-type"] = "application/json"
+    token = _token(request)
+    if token:
+        headers["authorization"] = f"{BEARER} {token}"
+    return HttpRequest("POST", request.path, request.query, headers, b"", request.peer)
+
+
+def handshake_fields(request: HttpRequest) -> dict[str, str]:
+    """The fields that `websockets` needs. It can't parse long ones, such as a token."""
+    headers = request.headers
+    fields = {
+        name: headers[name][:HANDSHAKE_FIELD_BYTES_MAX]
+        for name in HANDSHAKE_FIELDS
+        if name in headers
+    }
+    if BEARER in _subprotocols(request):
+        fields["sec-websocket-protocol"] = BEARER
+    return fields
+
+
+def _subprotocols(request: HttpRequest) -> list[str]:
+    offered = request.headers.get("sec-websocket-protocol", "")
+    return [part.strip() for part in offered.split(",", 8)]
+
+
+def _token(request: HttpRequest) -> str:
+    named = _subprotocols(request)
+    if len(named) == 2 and named[0] == BEARER:
+        return named[1]
+    cookie = TOKEN_COOKIE.search(";" + request.headers.get("cookie", ""))
+    return cookie[1].rstrip() if cookie else ""
+
+
+class WebSocketConnection(asyncio.Protocol):
+    """A connection from its handshake on. Takes the transport over from `Http1Connection`."""
+
+    def __init__(
+        self, endpoint: Endpoint, transport: asyncio.Transport, request: HttpRequest, head: bytes
+    ) -> None:
+        self._endpoint = endpoint
+        self._transport = transport
+        self._request = request
+        self._input = PacedInput(endpoint.turns, transport, self._parse, self._wanted)
+        self._body = BodyStream(endpoint.loop, self._taken)
+        self._fragments: list[bytes] = []
+        self._writable: asyncio.Future[None] | None = None
+        self._is_paused = False
+        self._closing: asyncio.TimerHandle | None = None
+        self._control_frames = ControlFrameLimiter(
+            CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND, endpoint.loop.time()
+        )
+        self._protocol = ServerProtocol(
+            subprotocols=[Subprotocol(BEARER)],
+            select_subprotocol=_bearer_if_offered,
+            max_size=endpoint.limits.http_body_bytes_max,
+        )
+        self._protocol.receive_data(head)
+        self._task: asyncio.Task[None] | None = None
+        # There is none if this stricter parser rejects the head; the connection is then closed.
+        for handshake in self._protocol.events_received():
+            assert isinstance(handshake, Request)
+            answer = self._protocol.accept(handshake)
+            self._protocol.send_response(answer)
+            if answer.status_code == 101:
+                self._task = endpoint.loop.create_task(self._serve())
+        self._flush()
+
+    # Connection, for the server
+
+    @property
+    def open_streams(self) -> int:
+        return int(self._task is not None and not self._task.done())
+
+    def begin_drain(self) -> None:
+        self._close(GOING_AWAY, "the server stops")
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    # asyncio.Protocol
+
+    def data_received(self, data: bytes) -> None:
+        self._input.feed(data)
+
+    def _wanted(self) -> int:
+        is_full = self._body.held_bytes > self._endpoint.limits.stream_window_bytes
+        return 0 if is_full or self._is_paused else PARSED_BYTES
+
+    def _parse(self, data: bytes) -> None:
+        self._protocol.receive_data(data)
+        for event in self._protocol.events_received():
+            if isinstance(event, Frame):
+                self._on_frame(event)
+        self._flush()
+
+    def eof_received(self) -> bool | None:
+        self._protocol.receive_eof()
+        self._flush()
+        return False
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._input.take_rest()
+        self._body.fail()
+        if self._closing is not None:
+            self._closing.cancel()
+        if self._task is not None:
+            self._task.cancel()
+        self._endpoint.lost(self)
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self._input.go_on()
+        if self._writable is not None and not self._writable.done():
+            self._writable.set_result(None)
+
+    # In
+
+    def _on_frame(self, frame: Frame) -> None:
+        if frame.opcode is Opcode.CLOSE:
+            self._body.end()
+            return
+        is_control = frame.opcode not in (Opcode.TEXT, Opcode.BINARY, Opcode.CONT)
+        if (is_control or not frame.data) and self._is_flooded():
+            self._close(POLICY_VIOLATION, "too many control frames")
+            self._transport.abort()
+            return
+        if is_control:
+            return  # pings are answered by the protocol
+        self._fragments.append(bytes(frame.data))
+        if not frame.fin:
+            return
+        message, self._fragments = b"".join(self._fragments), []
+        self._body.feed(message)
+
+    def _is_flooded(self) -> bool:
+        """Counts a frame without content; whether there are too many."""
+        frames = self._control_frames
+        return frames.near() and frames.exceeded(self._endpoint.loop.time(), 0, 0)
+
+    def _taken(self, size: int) -> None:
+        if self._body.held_bytes <= self._endpoint.limits.stream_window_bytes // 2:
+            self._input.go_on()
+
+    # Out
+
+    async def _serve(self) -> None:
+        handler = self._endpoint.http_handler
+        assert handler is not None
+        code, reason = NORMAL, ""
+        try:
+            response = await handler(await self._whole_request())
+            await self._send(response)
+        except (ConnectionResetError, WebSocketException):
+            return
+        except Exception as error:
+            fields = {"path": self._request.path, "error": repr(error), "exc": error}
+            self._endpoint.log("error", "http handler failed", fields)
+            code, reason = INTERNAL, "internal error"
+        self._close(code, reason)
+
+    async def _whole_request(self) -> HttpRequest:
+        """A unary method's request is the first message; a stream's are all of them."""
+        post = as_post(self._request)
+        wants_stream = self._endpoint.wants_body_stream
+        is_stream = wants_stream is not None and wants_stream("POST", post.path)
+        body = b"" if is_stream else await anext(self._body, b"")
+        chunks = self._body if is_stream else None
+        return HttpRequest("POST", post.path, post.query, post.headers, body, post.peer, chunks)
+
+    async def _send(self, response: HttpResponse) -> None:
+        if isinstance(response.body, bytes):
+            await self._send_lines(response.body)
+            return
+        try:
+            async for piece in response.body:
+                await self._send_lines(piece)
+        finally:
+            await close_body(response.body)
+
+    async def _send_lines(self, piece: bytes) -> None:
+        for line in piece.splitlines():
+            if line:
+                self._protocol.send_text(line)
+                self._flush()
+        if self._is_paused:
+            self._writable = self._endpoint.loop.create_future()
+            await self._writable
+
+    def _close(self, code: int, reason: str) -> None:
+        with contextlib.suppress(WebSocketException):  # it is closed, or closing
+            self._protocol.send_close(code, reason)
+        self._flush()
+
+    def _flush(self) -> None:
+        for data in self._protocol.data_to_send():
+            if data:
+                self._transport.write(data)
+            else:
+                self._transport.close()  # behind what has been written
+        if self._protocol.close_expected() and self._closing is None:
+            seconds = self._endpoint.limits.http_half_closed_seconds
+            self._closing = self._endpoint.loop.call_later(seconds, self._transport.close)
+
+
+def _bearer_if_offered(
+    protocol: ServerProtocol, offered: Sequence[Subprotocol]
+) -> Subprotocol | None:
+    return Subprotocol(BEARER) if BEARER in offered else None

@@ -1,0 +1,100 @@
+"""A header block that continues in CONTINUATION frames.
+
+Decoding a megabyte of Huffman code at once would block the event loop. So each fragment is decoded
+when it arrives, and the result is the same block with plain strings, which `hpack_cache.py` only
+has to copy. Owner: the connection.
+"""
+
+from __future__ import annotations
+
+from kvserver.transport.errors import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, ConnectionFault
+from kvserver.transport.http2 import hpack_encoder, huffman
+from kvserver.transport.http2.hpack_decoder import long_integer
+from kvserver.transport.limits import TransportLimits
+
+
+class OpenBlock:
+    def __init__(self, stream_id: int, flags: int, limits: TransportLimits) -> None:
+        self.stream_id = stream_id
+        self.flags = flags
+        """Of the HEADERS frame."""
+        self._bytes_left = limits.header_block_bytes_max
+        self._fields_left = 2 * limits.header_fields_max
+        self._plain = bytearray()
+        self._rest = b""
+        """An integer that the last fragment has cut off."""
+        self._strings_left = 0
+        """Of the current field."""
+        self._string = bytearray()
+        self._string_bytes_left = 0
+        self._is_huffman = False
+        self._huffman_state = 0
+
+    def feed(self, fragment: bytes) -> None:
+        """Raises ConnectionFault."""
+        data, position = self._rest + fragment, 0
+        try:
+            while position < len(data):
+                if self._string_bytes_left:
+                    position = self._continue_string(data, position)
+                elif self._strings_left:
+                    position = self._begin_string(data, position)
+                else:
+                    position = self._begin_field(data, position)
+        except IndexError:
+            pass  # the integer at `position` continues in the next fragment
+        except huffman.HuffmanError as error:
+            raise ConnectionFault(COMPRESSION_ERROR, "malformed header block") from error
+        self._rest = data[position:]
+        self._bytes_left -= len(fragment)
+        if self._bytes_left < 0 or self._fields_left < 0:
+            raise ConnectionFault(ENHANCE_YOUR_CALM, "header block too long")
+
+    def finish(self) -> bytes:
+        """Raises ConnectionFault."""
+        if self._rest or self._strings_left:
+            raise ConnectionFault(COMPRESSION_ERROR, "malformed header block")
+        return bytes(self._plain)
+
+    def _begin_field(self, data: bytes, position: int) -> int:
+        """The representations of RFC 7541 §6."""
+        first = data[position]
+        if first >= 0x80 or 0x20 <= first < 0x40:  # an index, or a new size of the table
+            _, end = _integer(data, position, 0x7F if first >= 0x80 else 0x1F)
+        else:
+            name_index, end = _integer(data, position, 0x3F if first >= 0x40 else 0x0F)
+            self._strings_left = 1 if name_index else 2
+        self._plain += data[position:end]
+        self._fields_left -= 1
+        return end
+
+    def _begin_string(self, data: bytes, position: int) -> int:
+        self._string_bytes_left, end = _integer(data, position, 0x7F)
+        self._is_huffman = data[position] >= 0x80
+        self._huffman_state = 0
+        if not self._string_bytes_left:
+            self._end_string()
+        return end
+
+    def _continue_string(self, data: bytes, position: int) -> int:
+        part = data[position : position + self._string_bytes_left]
+        self._string_bytes_left -= len(part)
+        end = position + len(part)
+        is_last = not self._string_bytes_left
+        if self._is_huffman:
+            part, self._huffman_state = huffman.decode_part(part, self._huffman_state, is_last)
+        self._string += part
+        if is_last:
+            self._end_string()
+        return end
+
+    def _end_string(self) -> None:
+        self._plain += hpack_encoder.integer(len(self._string), 7, 0)
+        self._plain += self._string
+        self._string.clear()
+        self._strings_left -= 1
+
+
+def _integer(data: bytes, position: int, prefix: int) -> tuple[int, int]:
+    value = data[position] & prefix
+    return (value, position + 1) if value < prefix else long_integer(data, position + 1, prefix)

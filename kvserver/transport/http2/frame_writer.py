@@ -1,0 +1,344 @@
+"""The sending half of an HTTP/2 connection: one write per loop turn, under flow control.
+
+Frames are appended to a list and leave in one `transport.write`, or from a thread if they are long.
+DATA that the peer's windows do not admit, or that the socket has no room for, waits in its stream's
+queue and goes out round robin, a frame per stream, when there is room again.
+
+Invariants: `send_window` is what the peer still admits on the connection and is never overdrawn;
+a stream is in `_sendable` exactly while it has something queued and its own window is open, so
+that streams which cannot send cost nothing however many they are; nothing of a stream follows its
+trailers. Owner: the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from struct import Struct
+from typing import TYPE_CHECKING, Final
+
+from kvserver.transport.http2 import frames, hpack_encoder
+from kvserver.transport.limits import TransportLimits
+from kvserver.transport.outbox import Outbox
+from kvserver.transport.sending_threads import PARTS_MAX, SendingThreads
+
+if TYPE_CHECKING:
+    from kvserver.transport.http2.stream import Http2Stream
+
+_RESPONSE: Final = hpack_encoder.GRPC_RESPONSE
+_TRAILERS: Final = hpack_encoder.GRPC_OK_TRAILERS
+
+# A whole reply is one pack call around the body instead of five frames glued together.
+_REPLY_HEAD: Final = Struct(f">5sL{len(_RESPONSE)}sHBHLBL")
+_REPLY_TAIL: Final = Struct(f">5sL{len(_TRAILERS)}s")
+_MESSAGE_HEAD: Final = Struct(">HBHLBL")
+_HEADERS_START: Final = frames.frame(frames.HEADERS, frames.END_HEADERS, 0, _RESPONSE)[:5]
+_TRAILERS_START: Final = frames.frame(
+    frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, 0, _TRAILERS
+)[:5]
+_pack_reply_head: Final = _REPLY_HEAD.pack
+_pack_message_head: Final = _MESSAGE_HEAD.pack
+_pack_tail: Final = _REPLY_TAIL.pack
+
+
+class FrameWriter:
+    """Base of the connection; knows streams only as queues."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        limits: TransportLimits,
+        outbox: Outbox,
+        threads: SendingThreads | None = None,
+    ) -> None:
+        self.loop = loop
+        self._outbox = outbox
+        self.limits = limits
+        self.transport: asyncio.Transport | None = None
+        self.send_window = frames.WINDOW_BYTES_DEFAULT
+        self.initial_window = frames.WINDOW_BYTES_DEFAULT
+        self.frame_bytes_max = frames.FRAME_BYTES_DEFAULT
+        self.bytes_sent = 0
+        self.messages_moved = 0
+        """Of streams, either way: honest peers answer each with window updates and pings."""
+        self.unsent_bytes = 0
+        """Queued DATA of all streams."""
+        self.closing = False
+        self.write_paused = False
+        """The socket has no room, or a thread is writing to it."""
+        self.output_seen = False
+        """HEADERS or DATA left since the last ping: a ping then is no strike."""
+        self._out: list[bytes | memoryview] = []
+        self._out_bytes = 0
+        self._flush_due = False
+        self._threads = threads
+        self._thread_sends = False
+        self._fast = True
+        self._table_update_due = False
+        self._encoder_table_bytes = 4096
+        self._sendable: OrderedDict[int, Http2Stream] = OrderedDict()
+
+    # Frames out
+
+    def emit(self, data: bytes) -> None:
+        self._out.append(data)
+        self._out_bytes += len(data)
+        if not self._flush_due:
+            self._flush_due = True
+            self._outbox.add(self)
+
+    def emit_headers(self, stream_id: int, block: bytes, end_stream: bool) -> None:
+        if self._table_update_due:
+            self._table_update_due = False
+            self._fast = True
+            block = hpack_encoder.TABLE_SIZE_ZERO + block
+        self.output_seen = True
+        flags = frames.END_STREAM if end_stream else 0
+        size = self.frame_bytes_max
+        if len(block) <= size:
+            self.emit(frames.frame(frames.HEADERS, flags | frames.END_HEADERS, stream_id, block))
+            return
+        self.emit(frames.frame(frames.HEADERS, flags, stream_id, block[:size]))
+        for start in range(size, len(block), size):
+            last = frames.END_HEADERS if start + size >= len(block) else 0
+            piece = block[start : start + size]
+            self.emit(frames.frame(frames.CONTINUATION, last, stream_id, piece))
+
+    def emit_end(self, stream_id: int) -> None:
+        self.emit(frames.frame(frames.DATA, frames.END_STREAM, stream_id))
+
+    def emit_reply(self, stream: Http2Stream, body: bytes) -> bool:
+        """HEADERS, DATA and OK trailers in one piece; False if the windows do not admit it."""
+        size = len(body) + 5
+        if (
+            size > self.send_window
+            or size > stream.send_window
+            or size > self.frame_bytes_max
+            or not self._fast
+        ):
+            return False
+        self.send_window -= size
+        stream_id = stream.stream_id
+        # 0 is the DATA type and no flags, then the uncompressed flag of the message.
+        self._out.append(
+            _pack_reply_head(
+                _HEADERS_START,
+                stream_id,
+                _RESPONSE,
+                size >> 8,
+                size & 0xFF,
+                0,
+                stream_id,
+                0,
+                size - 5,
+            )
+            + body
+            + _pack_tail(_TRAILERS_START, stream_id, _TRAILERS)
+        )
+        self._out_bytes += size
+        self.output_seen = True
+        if not self._flush_due:
+            self._flush_due = True
+            self._outbox.add(self)
+        return True
+
+    def emit_message(self, stream: Http2Stream, body: bytes) -> bool:
+        """One message of a stream in one DATA frame; False if it has to be queued."""
+        size = len(body) + 5
+        if (
+            size > self.send_window
+            or size > stream.send_window
+            or size > self.frame_bytes_max
+            or self.write_paused
+            or stream.queued_bytes
+        ):
+            return False
+        self.send_window -= size
+        stream.send_window -= size
+        self._out.append(
+            _pack_message_head(size >> 8, size & 0xFF, 0, stream.stream_id, 0, size - 5) + body
+        )
+        self.messages_moved += 1
+        self._out_bytes += size
+        self.output_seen = True
+        if not self._flush_due:
+            self._flush_due = True
+            self._outbox.add(self)
+        return True
+
+    def emit_messages(self, stream: Http2Stream, bodies: list[bytes]) -> bool:
+        """Several messages of a stream in one DATA frame; False if they have to go one by one."""
+        payload = b"".join([b"\0" + len(body).to_bytes(4) + body for body in bodies])
+        size = len(payload)
+        if (
+            size > self.send_window
+            or size > stream.send_window
+            or size > self.frame_bytes_max
+            or self.write_paused
+            or stream.queued_bytes
+        ):
+            return False
+        self.send_window -= size
+        stream.send_window -= size
+        self.emit(frames.frame(frames.DATA, 0, stream.stream_id, payload))
+        self.messages_moved += len(bodies)
+        self.output_seen = True
+        return True
+
+    def flush(self) -> None:
+        """Hands the output of this turn to the socket in one write."""
+        self._flush_due = False
+        out = self._out
+        if not out or self._thread_sends:
+            return
+        if self._out_bytes >= self.limits.thread_bytes_min and self._send_in_thread():
+            return
+        data = out[0] if len(out) == 1 else b"".join(out)
+        out.clear()
+        self._out_bytes = 0
+        self.bytes_sent += len(data)
+        if self.transport is not None and not self.closing:
+            self.transport.write(data)
+
+    def _send_in_thread(self) -> bool:
+        """Like `flush`; False if the event loop has to send."""
+        threads, transport = self._threads, self.transport
+        if (
+            threads is None
+            or transport is None
+            or self.closing
+            or len(self._out) > PARTS_MAX
+            or transport.get_write_buffer_size()
+            or transport.get_extra_info("ssl_object") is not None
+            or not threads.send(transport, self._out, self._thread_has_sent)
+        ):
+            return False
+        parts, self._out = self._out, []
+        self._out_bytes = 0
+        self.bytes_sent += sum(map(len, parts))
+        self._thread_sends = True
+        self.pause_writing()
+        return True
+
+    def _thread_has_sent(self, rest: list[bytes | memoryview]) -> None:
+        """A thread has sent everything but `rest`, for which the socket had no room."""
+        self._thread_sends = False
+        transport = self.transport
+        if transport is None or transport.is_closing():
+            return
+        if self.closing:
+            transport.writelines([*rest, *self._out])
+            transport.close()
+            return
+        if rest:
+            returned = rest[1:]
+            size = sum(map(len, returned))
+            self._out[:0] = returned
+            self._out_bytes += size
+            self.bytes_sent -= size
+            # The transport calls `resume_writing` as soon as the socket has taken this part.
+            transport.set_write_buffer_limits(high=0)
+            transport.write(rest[0])
+            transport.set_write_buffer_limits(high=self.limits.socket_high_water_bytes)
+            if transport.get_write_buffer_size():
+                return
+        self.resume_writing()
+
+    # Flow control
+
+    def enqueue(self, stream: Http2Stream, added_bytes: int) -> None:
+        """`stream` has `added_bytes` more to send."""
+        self.unsent_bytes += added_bytes
+        self.window_opened(stream)
+
+    def forget_output(self, stream: Http2Stream) -> None:
+        """The stream is over: what it had queued will not be sent."""
+        self._sendable.pop(stream.stream_id, None)
+        self.unsent_bytes -= stream.queued_bytes
+        stream.queued_bytes = 0
+
+    def window_opened(self, stream: Http2Stream) -> None:
+        """The stream may have something to send and a window for it."""
+        if stream.queued_bytes and stream.send_window > 0:
+            self._sendable.setdefault(stream.stream_id, stream)
+            self.pump()
+
+    def pump(self) -> None:
+        """Sends what the windows admit, a frame per stream and round. A single stream sends as
+        many as fill the next write."""
+        sendable = self._sendable
+        limits, frame_bytes = self.limits, self.frame_bytes_max
+        is_large = self._threads is not None and self.unsent_bytes >= limits.thread_bytes_min
+        flush_bytes = limits.thread_bytes_max if is_large else limits.flush_bytes
+        while sendable and self.send_window > 0 and not self.write_paused:
+            stream_id, stream = sendable.popitem(last=False)
+            count = 1 if sendable else max(flush_bytes - self._out_bytes, 0) // frame_bytes + 1
+            size = min(self.send_window, stream.send_window, count * frame_bytes)
+            size = min(size, stream.queued_bytes)
+            self.send_window -= size
+            stream.send_window -= size
+            self.unsent_bytes -= size
+            self.output_seen = True
+            self._emit_data(stream_id, stream.take(size), size)
+            if not stream.queued_bytes:
+                stream.drained()
+            elif stream.send_window > 0:
+                sendable[stream_id] = stream
+            if self._out_bytes > flush_bytes:
+                self.flush()
+
+    def _emit_data(self, stream_id: int, parts: list[bytes | memoryview], size: int) -> None:
+        """Emit `parts`, `size` bytes in total, as DATA frames without copying them."""
+        out, frame_bytes = self._out, self.frame_bytes_max
+        room = min(size, frame_bytes)
+        unframed = size - room
+        header = frames.header(frames.DATA, 0, stream_id, room)
+        self.emit(header)
+        self._out_bytes += size
+        for part in parts:
+            at, length = 0, len(part)
+            if length > room:
+                view = memoryview(part)
+                while length - at > room:
+                    out.append(view[at : at + room])
+                    at, room = at + room, min(unframed, frame_bytes)
+                    unframed -= room
+                    if room < frame_bytes:
+                        header = frames.header(frames.DATA, 0, stream_id, room)
+                    out.append(header)
+                out.append(view[at:])
+            else:
+                out.append(part)
+            room -= length - at
+
+    def change_initial_window(self, streams: dict[int, Http2Stream], size: int) -> bool:
+        """SETTINGS_INITIAL_WINDOW_SIZE moves every open stream's window (RFC 9113 §6.9.2)."""
+        delta = size - self.initial_window
+        self.initial_window = size
+        for stream in streams.values():
+            stream.send_window += delta
+            if stream.send_window > frames.WINDOW_BYTES_MAX:
+                return False
+            if stream.send_window <= 0:
+                self._sendable.pop(stream.stream_id, None)
+            elif stream.queued_bytes:
+                self._sendable.setdefault(stream.stream_id, stream)
+        self.pump()
+        return True
+
+    def change_header_table(self, size: int) -> None:
+        """We insert nothing, but a lowered maximum must be acknowledged in the next block."""
+        if size < self._encoder_table_bytes:
+            self._encoder_table_bytes = 0
+            self._table_update_due = True
+            self._fast = False
+
+    # Socket backpressure
+
+    def pause_writing(self) -> None:
+        self.write_paused = True
+
+    def resume_writing(self) -> None:
+        self.write_paused = False
+        self.pump()
+        self.flush()

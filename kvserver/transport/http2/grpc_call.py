@@ -1,0 +1,131 @@
+"""The common part of unary calls and streams: method, deadline, status, cancellation."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from kvserver.transport.errors import CANCELLED, UNAVAILABLE
+from kvserver.transport.grpc.deadlines import Expiring, expiry_seconds, expiry_status
+from kvserver.transport.grpc.method import Method
+from kvserver.transport.http2 import hpack_encoder
+from kvserver.transport.http2.request_head import RequestHead
+from kvserver.transport.http2.stream import Http2Stream
+
+if TYPE_CHECKING:
+    from kvserver.transport.http2.stream_manager import StreamManager
+
+
+class GrpcStream(Http2Stream):
+    deadline: float | None = None
+    """Monotonic time, or None."""
+    on_cancel: Callable[[], None] | None = None
+    """Called once if the call ends before its answer: reset, disconnect or deadline."""
+    _slot: set[Expiring] | None = None
+    _task: asyncio.Task[Any] | None = None
+
+    def __init__(
+        self, connection: StreamManager, stream_id: int, head: RequestHead, method: Method
+    ) -> None:
+        self.connection = connection
+        self.stream_id = stream_id
+        self.head = head
+        self.send_window = connection.initial_window
+        self.method = method
+        method.counters.started += 1
+
+    def set_timeout(self, seconds: float) -> None:
+        wheel = self.connection.endpoint.wheel
+        now = wheel.clock()
+        self.deadline = now + seconds
+        self._slot = wheel.add(now + expiry_seconds(self.method, seconds), self)
+
+    def fail(self, code: int, message: str) -> None:
+        """Ends the call with this status. Nothing happens if it has already ended."""
+        if self.done:
+            return
+        self._settle(code)
+        if self.headers_sent:
+            self._finish(hpack_encoder.grpc_trailers(code, message))
+        else:
+            self._finish(hpack_encoder.grpc_trailers_only(code, message))
+
+    def expire(self) -> None:
+        """The deadline has passed (called by the wheel)."""
+        self._slot = None
+        self._discard_queue()
+        code, message = expiry_status(self.method)
+        self._cancel_with(code, message)
+
+    def closed(self) -> None:
+        self.cancelled = True
+        if self.done:
+            return
+        on_cancel, task = self.on_cancel, self._task
+        self._settle(CANCELLED)
+        self._stop_handler(on_cancel, task)
+
+    def _cancel_with(self, code: int, message: str) -> None:
+        if self.done:
+            return
+        on_cancel, task = self.on_cancel, self._task
+        self.cancelled = True
+        self.fail(code, message)
+        self._stop_handler(on_cancel, task)
+
+    def _stop_handler(
+        self, on_cancel: Callable[[], None] | None, task: asyncio.Task[Any] | None
+    ) -> None:
+        if task is not None:
+            task.cancel()
+        if on_cancel is not None:
+            try:
+                on_cancel()
+            except Exception as error:
+                self.connection.endpoint.status_of(error, self.method.path)
+
+    def fail_with(self, error: BaseException) -> None:
+        """End the call as if its handler had raised `error`."""
+        if not self.done:
+            code, message = self.connection.endpoint.status_of(error, self.method.path)
+            self.fail(code, message)
+
+    def _settle(self, code: int) -> None:
+        """The result is known: count it, remove the deadline, and delete references that could form
+        cycles."""
+        self.done = True
+        if self._slot is not None:
+            self._slot.discard(self)
+            self._slot = None
+        self.on_cancel = None
+        self._task = None
+        if code:
+            failed = self.method.counters.failed
+            failed[code] = failed.get(code, 0) + 1
+        else:
+            self.method.counters.ok += 1
+
+    def _run(self, *request: bytes) -> None:
+        """Runs the method's handler as a task."""
+        endpoint = self.connection.endpoint
+        endpoint.turns.charge_task()
+        task = endpoint.loop.create_task(self.method.handler(self, *request))
+        if not task.done():
+            self._task = task
+        task.add_done_callback(self._task_done)
+
+    def _task_done(self, task: asyncio.Task[Any]) -> None:
+        self._task = None
+        if task.cancelled():
+            # Unless the call has ended, it wasn't the client. It would repeat it after CANCELLED.
+            self.fail(UNAVAILABLE, "the server interrupted the call")
+            return
+        error = task.exception()
+        if error is not None:
+            self.fail_with(error)
+        elif not self.done:
+            self._returned(task.result())
+
+    def _returned(self, result: Any) -> None:
+        raise NotImplementedError

@@ -1,0 +1,244 @@
+"""Decodes request header blocks (RFC 7541), remembering what blocks and field lists meant.
+
+Every field has a number that never changes its meaning during a connection: 1-61 for the static
+table, and 62 + n for the n-th entry ever inserted into the dynamic table. HPACK's own indexes
+shift with each insertion; these numbers do not. So there are two caches, each valid by
+construction:
+
+- a field list, written as the tuple of its numbers (literals that are not inserted stand for
+  themselves), always means the same `RequestHead`: never invalidated, only bounded;
+- a block that did not change the table means the same until the table changes.
+
+`grpc-timeout` is kept apart from the list, because clients with deadlines send a new one with
+every call, most of them inserting it: such a call costs one walk over a few bytes and one lookup.
+
+Not here: what a field list means (`head.py`). Owner: the connection.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from hpack.table import HeaderTable
+
+from kvserver.transport.errors import COMPRESSION_ERROR, ConnectionFault
+from kvserver.transport.grpc.framing import parse_timeout
+from kvserver.transport.http2 import huffman
+from kvserver.transport.http2.request_head import HeadBuilder, RequestHead
+
+Field = tuple[bytes, bytes]
+Decoded = tuple[RequestHead, float | None]
+
+TABLE_BYTES: Final = 4096
+"""The decoder's table; the protocol's default, so it is never announced."""
+FIELD_OVERHEAD_BYTES: Final = 32
+BLOCKS_MAX: Final = 128
+BLOCK_BYTES_MAX: Final = 4096
+"""Longer blocks are decoded each time, so that the caches stay below a megabyte or two."""
+HEADS_MAX: Final = 256
+_STATIC_LENGTH: Final = 61
+_STATIC: Final[list[Field]] = [(b"", b""), *HeaderTable.STATIC_TABLE]
+_FIRST_DYNAMIC: Final = _STATIC_LENGTH + 1
+EVICTED_MAX: Final = 64
+"""Evicted entries that are kept, to remove several at a time."""
+EVICTING_BYTES: Final = 256
+"""A longer block may insert long entries, and removes those that have been evicted."""
+_TIMEOUT: Final = b"grpc-timeout"
+_VARINT_SHIFT_MAX: Final = 21
+
+
+def long_integer(block: bytes, position: int, value: int) -> tuple[int, int]:
+    """The continuation bytes of an integer whose prefix was full (RFC 7541 §5.1)."""
+    shift = 0
+    while True:
+        byte = block[position]
+        position += 1
+        value += (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value, position
+        shift += 7
+        if shift > _VARINT_SHIFT_MAX:
+            raise ConnectionFault(COMPRESSION_ERROR, "integer too long in header block")
+
+
+def _string(block: bytes, position: int) -> tuple[bytes, int]:
+    first = block[position]
+    position += 1
+    length = first & 0x7F
+    if length == 0x7F:
+        length, position = long_integer(block, position, 0x7F)
+    end = position + length
+    if end > len(block):
+        raise ConnectionFault(COMPRESSION_ERROR, "string runs past the header block")
+    data = block[position:end]
+    return (huffman.decode(data) if first & 0x80 else data), end
+
+
+class HeaderDecoder:
+    __slots__ = (
+        "_blocks",
+        "_build",
+        "_bytes",
+        "_bytes_max",
+        "_entries",
+        "_first",
+        "_heads",
+        "_oldest",
+        "_sizes",
+    )
+
+    def __init__(self, build: HeadBuilder) -> None:
+        self._build = build
+        self._entries: list[Field] = []
+        """The dynamic table, and before it some entries that have been evicted. Those that a block
+        evicts are needed until its list is resolved."""
+        self._sizes: list[int] = []
+        """Of the entries: reading them from there would fetch each from memory once more."""
+        self._first = _FIRST_DYNAMIC
+        """The number of the first entry."""
+        self._oldest = _FIRST_DYNAMIC
+        """The number of the oldest entry that hasn't been evicted."""
+        self._bytes = 0
+        self._bytes_max = TABLE_BYTES
+        self._blocks: dict[bytes, Decoded] = {}
+        self._heads: dict[tuple[int | Field, ...], Decoded] = {}
+
+    @property
+    def newest_head(self) -> RequestHead | None:
+        """The head of the newest list of fields."""
+        decoded = next(reversed((self._heads or self._blocks).values()), None)
+        return None if decoded is None else decoded[0]
+
+    def decode(self, block: bytes) -> Decoded:
+        """The head and the deadline in seconds, if any. Raises ConnectionFault."""
+        known = self._blocks.get(block)
+        if known is not None:
+            return known
+        version = self._first + len(self._entries)
+        size_max = self._bytes_max
+        try:
+            numbers, timeout = self._walk(block)
+        except (IndexError, KeyError, huffman.HuffmanError) as error:
+            raise ConnectionFault(COMPRESSION_ERROR, "malformed header block") from error
+        decoded = self._resolve(tuple(numbers), len(block) <= BLOCK_BYTES_MAX)
+        if timeout is not None:
+            decoded = (decoded[0], parse_timeout(timeout))
+        if version != self._first + len(self._entries) or size_max != self._bytes_max:
+            self._blocks.clear()
+            evicted = self._oldest - self._first
+            if evicted >= EVICTED_MAX or len(block) > EVICTING_BYTES:
+                del self._entries[:evicted]
+                del self._sizes[:evicted]
+                self._first = self._oldest
+        elif len(block) <= BLOCK_BYTES_MAX:
+            if len(self._blocks) >= BLOCKS_MAX:
+                self._blocks.clear()
+            self._blocks[block] = decoded
+        return decoded
+
+    def _walk(self, block: bytes) -> tuple[list[int | Field], bytes | None]:
+        # One loop instead of a method per representation: with a fresh deadline in each call this
+        # runs for every call, and saves about 2 us of it.
+        numbers: list[int | Field] = []
+        timeout = None
+        position = 0
+        size = len(block)
+        append = numbers.append
+        base = self._first + len(self._entries) + _STATIC_LENGTH
+        oldest = self._oldest
+        while position < size:
+            first = block[position]
+            position += 1
+            if first >= 0x80:
+                index = first & 0x7F
+                if index == 0x7F:
+                    index, position = long_integer(block, position, 0x7F)
+                if index > 61:
+                    index = base - index
+                    if index < oldest:
+                        raise KeyError(index)
+                elif index == 0:
+                    raise KeyError(index)
+                append(index)
+                continue
+            if first >= 0x40:
+                index, prefix = first & 0x3F, 0x3F
+            elif first < 0x20:
+                index, prefix = first & 0x0F, 0x0F
+            else:
+                position = self._resize(block, position, first & 0x1F, bool(numbers or timeout))
+                oldest = self._oldest
+                continue
+            if index == prefix:
+                index, position = long_integer(block, position, prefix)
+            if index > 61:
+                index = base - index
+                if index < oldest:
+                    raise KeyError(index)
+                name = self._field(index)[0]
+            elif index:
+                name = self._field(index)[0]
+            else:
+                name, position = _string(block, position)
+            value, position = _string(block, position)
+            number: int | Field = (name, value)
+            if first >= 0x40:
+                number = self._insert(name, value)
+                base += 1
+                oldest = self._oldest
+            if name == _TIMEOUT:
+                timeout = value
+            else:
+                append(number)
+        return numbers, timeout
+
+    def _field(self, number: int) -> Field:
+        return _STATIC[number] if number <= _STATIC_LENGTH else self._entries[number - self._first]
+
+    def _insert(self, name: bytes, value: bytes) -> int | Field:
+        size = len(name) + len(value) + FIELD_OVERHEAD_BYTES
+        self._bytes += size
+        number = self._first + len(self._entries)
+        self._entries.append((name, value))
+        self._sizes.append(size)
+        if self._bytes > self._bytes_max:
+            self._evict()
+        return number
+
+    def _evict(self) -> None:
+        while self._bytes > self._bytes_max:
+            self._bytes -= self._sizes[self._oldest - self._first]
+            self._oldest += 1
+
+    def _resize(self, block: bytes, position: int, size: int, late: bool) -> int:
+        if size == 0x1F:
+            size, position = long_integer(block, position, 0x1F)
+        if late or size > TABLE_BYTES:
+            raise ConnectionFault(COMPRESSION_ERROR, "header table update out of place")
+        self._bytes_max = size
+        self._evict()
+        return position
+
+    def _resolve(self, numbers: tuple[int | Field, ...], remember: bool) -> Decoded:
+        known = self._heads.get(numbers)
+        if known is not None:
+            return known
+        fields = []
+        others = []
+        timeout = None
+        for number in numbers:
+            field = self._field(number) if isinstance(number, int) else number
+            if field[0] == _TIMEOUT:
+                timeout = parse_timeout(field[1])
+            else:
+                fields.append(field)
+                others.append(number)
+        if timeout is None:
+            decoded: Decoded = (self._build(fields), None)
+        else:
+            decoded = (self._resolve(tuple(others), remember)[0], timeout)
+        if remember:
+            if len(self._heads) >= HEADS_MAX:
+                self._heads.clear()
+            self._heads[numbers] = decoded
+        return decoded

@@ -1,0 +1,224 @@
+"""A server-streaming or bidirectional call, run by one task: the handler.
+
+Reading: the peer may send one window ahead of the handler; its window grows as messages are taken.
+Sending never blocks: what the peer's windows do not admit is queued, and a handler that cares for
+memory looks at `writable`, `on_writable` or `drain`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvserver.transport.errors import ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
+from kvserver.transport.grpc.framing import PREFIX_BYTES, MessageReader, message, message_head
+from kvserver.transport.http2 import hpack_encoder
+from kvserver.transport.http2.grpc_call import GrpcStream
+
+MESSAGES_PER_TURN: Final = 32
+"""Number of messages that a handler gets without a pause for other connections."""
+UNJOINED_BYTES_MIN: Final = 1024
+"""Parts that are shorter on average take less time to join than to queue."""
+
+
+class Stream(GrpcStream):
+    on_writable: Callable[[], None] | None = None
+    """Called (in a later turn) once the queue has fallen below the low-water mark again."""
+    _reader: MessageReader | None = None
+    _waiter: asyncio.Future[None] | None = None
+    _drained: asyncio.Future[None] | None = None
+    _uncredited = 0
+    _held_bytes = 0
+    _full = False
+    _taken = 0
+    """Messages since the handler last waited."""
+    _messages: deque[bytes]
+
+    def start(self) -> None:
+        self._messages = deque()
+        self._reader = MessageReader(self.head.encoding, self.method.request_bytes_max)
+        self._run()
+
+    # Receiving
+
+    def __aiter__(self) -> Stream:
+        return self
+
+    async def __anext__(self) -> bytes:
+        self._taken += 1
+        if self._taken > MESSAGES_PER_TURN and self._messages:
+            self._taken = 0
+            await self.connection.handlers.next_turn()
+        while not self._messages:
+            self._taken = 0
+            if self.ended or self.done:
+                raise StopAsyncIteration
+            self._waiter = self.connection.endpoint.loop.create_future()
+            await self._waiter
+        body = self._messages.popleft()
+        self._release(1, len(body))
+        return body
+
+    def take_received(self, count_max: int) -> list[bytes]:
+        """Further messages that have arrived already, for a handler that works in batches."""
+        take = self._messages.popleft
+        bodies = [take() for _ in range(min(count_max, len(self._messages)))]
+        self._taken += len(bodies)
+        self._release(len(bodies), sum(map(len, bodies)))
+        return bodies
+
+    def _release(self, count: int, size: int) -> None:
+        """The handler has taken `count` messages of `size` bytes in total."""
+        self._hold(-size)
+        credit = self._uncredited
+        if self._messages:
+            credit = min(credit, size + count * PREFIX_BYTES)
+        self._credit(credit)
+
+    def data(self, payload: bytes, ended: bool) -> None:
+        reader = self._reader
+        if self.done or reader is None:
+            self.connection.consumed(self, len(payload))
+            return
+        try:
+            before = reader.held_bytes
+            messages = reader.feed(payload)
+            if ended and reader.held_bytes:
+                raise RpcError(INTERNAL, "unexpected EOF")
+        except RpcError as error:
+            self._cancel_with(error.code, error.message)
+            return
+        size = sum(map(len, messages))
+        self.method.counters.received(len(messages), size)
+        self.connection.messages_moved += len(messages)
+        self._messages.extend(messages)
+        self._uncredited += len(payload)
+        if self._uncredited + self.received > self.connection.limits.stream_window_bytes:
+            self.connection.reset(self, FLOW_CONTROL_ERROR)
+            return
+        if not self._messages:
+            # Part of a message: the handler cannot take it before the rest has come.
+            self._credit(self._uncredited)
+        growth = size + reader.held_bytes - before
+        self._held_bytes += growth
+        if not self.connection.hold(self, growth, ENHANCE_YOUR_CALM):
+            return
+        if messages or ended:
+            self._wake()
+
+    def _hold(self, growth: int) -> None:
+        self._held_bytes += growth
+        self.connection.received_bytes += growth
+
+    def _credit(self, size: int) -> None:
+        self._uncredited -= size
+        self.connection.consumed(self, size)
+
+    def _wake(self) -> None:
+        waiter, self._waiter = self._waiter, None
+        if waiter is not None and not waiter.done():
+            waiter.set_result(None)
+
+    # Sending
+
+    @property
+    def writable(self) -> bool:
+        """False from the high-water mark on, until the queue is below the low-water mark."""
+        return not self._full
+
+    def send(self, body: bytes) -> None:
+        """Sends one message, or queues it. Nothing happens once the stream has ended."""
+        if self.done:
+            return
+        self.method.counters.sent(1, len(body))
+        if not self.headers_sent:
+            self.send_headers()
+        if not self.connection.emit_message(self, body):
+            self._queue_message([message(body)])
+
+    def send_parts(self, parts: list[bytes]) -> None:
+        """The same as `send` for the joined `parts`, but long ones are not copied."""
+        size = sum(map(len, parts))
+        if size < UNJOINED_BYTES_MIN * len(parts):
+            self.send(b"".join(parts))
+        elif not self.done:
+            self.method.counters.sent(1, size)
+            self.send_headers()
+            self._queue_message([message_head(size), *filter(None, parts)])
+
+    def _queue_message(self, parts: list[bytes]) -> None:
+        self._queue_parts(parts)
+        if self.queued_bytes >= self.connection.limits.stream_high_water_bytes:
+            self._full = True
+
+    def send_many(self, bodies: list[bytes]) -> None:
+        """The same as `send` for each, in one DATA frame if it fits."""
+        if self.done:
+            return
+        if not self.headers_sent:
+            self.send_headers()
+        if self.connection.emit_messages(self, bodies):
+            self.method.counters.sent(len(bodies), sum(map(len, bodies)))
+            return
+        for body in bodies:
+            self.send(body)
+
+    def send_headers(self) -> None:
+        """Send the response headers now. Otherwise they are sent with the first message."""
+        if not self.headers_sent and not self.done:
+            self.headers_sent = True
+            self.connection.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, False)
+
+    async def drain(self) -> None:
+        """Returns when the stream is writable; after a full queue, below the low-water mark."""
+        if not self._full or self.done:
+            return
+        if self._drained is None:
+            self._drained = self.connection.endpoint.loop.create_future()
+        await asyncio.shield(self._drained)
+
+    def take(self, size: int) -> list[bytes | memoryview]:
+        parts = super().take(size)
+        if self._full and self.queued_bytes <= self.connection.limits.stream_low_water_bytes:
+            self._full = False
+            self._release_drain()
+            if self.on_writable is not None and not self.done:
+                self.connection.loop.call_soon(self._tell_writable)
+        return parts
+
+    def _tell_writable(self) -> None:
+        on_writable = self.on_writable
+        if on_writable is not None:
+            try:
+                on_writable()
+            except Exception as error:
+                self._cancel_with(*self.connection.endpoint.status_of(error, self.method.path))
+
+    def _release_drain(self) -> None:
+        drained, self._drained = self._drained, None
+        if drained is not None and not drained.done():
+            drained.set_result(None)
+
+    # The end
+
+    def _returned(self, result: Any) -> None:
+        self._settle(OK)
+        if self.headers_sent:
+            self._finish(hpack_encoder.GRPC_OK_TRAILERS)
+        else:
+            self._finish(hpack_encoder.GRPC_RESPONSE + hpack_encoder.GRPC_OK_TRAILERS)
+
+    def _settle(self, code: int) -> None:
+        super()._settle(code)
+        self._hold(-self._held_bytes)
+        self._messages.clear()
+        self._reader = None
+        self.on_writable = None
+        self._wake()
+        self._release_drain()
+
+    def closed(self) -> None:
+        self._discard_queue()
+        super().closed()

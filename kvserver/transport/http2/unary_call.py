@@ -1,0 +1,121 @@
+"""A unary call. The handler answers at once, later through `reply`, or as a task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from kvserver.transport.errors import INTERNAL, OK, REFUSED_STREAM, RpcError
+from kvserver.transport.grpc.framing import MessageReader, message_head
+from kvserver.transport.http2 import hpack_encoder
+from kvserver.transport.http2.grpc_call import GrpcStream
+
+
+class Call(GrpcStream):
+    _reader: MessageReader | None = None
+    _body: bytes | None = None
+    request = b""
+    """The request's message, once it is whole."""
+    _held_bytes = 0
+    is_monitored = False
+    """Whether its end will be reported (slow_calls.py)."""
+    on_end: Callable[[int, Sequence[bytes]], None] | None = None
+    """Called once with the status code and, for OK, the response's parts (slow_calls.py)."""
+    item_count = 0
+    """Repeated items of a response in several parts, for the log."""
+
+    def dispatch(self, body: bytes) -> None:
+        """The request is complete: runs the handler."""
+        self.request = body
+        method = self.method
+        method.counters.received(1, len(body))
+        if method.is_task:
+            self._run(body)
+            return
+        try:
+            reply = method.handler(self, body)
+        except Exception as error:
+            self.fail_with(error)
+            return
+        if reply is not None:
+            self.reply(reply)
+
+    def reply(self, body: bytes, more: Sequence[bytes] = ()) -> None:
+        """Answers with OK and `body`. The parts in `more` follow it, so that a large response
+        needn't be joined. Nothing happens if the call has already ended."""
+        if self.done:
+            return
+        super()._settle(OK)
+        self.method.counters.sent(1, len(body) + sum(map(len, more)) if more else len(body))
+        if self.on_end is not None:
+            self.on_end(OK, (body, *more))
+        connection = self.connection
+        if not more and connection.emit_reply(self, body):
+            connection.release(self)
+            return
+        self.headers_sent = True
+        connection.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, end_stream=False)
+        parts = [body, *more]
+        self._queue_parts([message_head(sum(map(len, parts))), *parts])
+        self._finish(hpack_encoder.GRPC_OK_TRAILERS)
+
+    def data(self, payload: bytes, ended: bool) -> None:
+        """Handles DATA frames, except the common one that has a whole message and ends the
+        stream."""
+        if self.done:
+            return
+        reader = self._reader
+        if reader is None:
+            reader = MessageReader(self.head.encoding, self.method.request_bytes_max)
+            self._reader = reader
+        try:
+            for body in reader.feed(payload):
+                if self._body is not None:
+                    raise RpcError(INTERNAL, "more than one message in a unary request")
+                self._body = body
+            if ended and reader.held_bytes:
+                raise RpcError(INTERNAL, "unexpected EOF")
+            if ended and self._body is None:
+                raise RpcError(INTERNAL, "no message in a unary request")
+        except RpcError as error:
+            self._release_held()
+            self.fail(error.code, error.message)
+            return
+        if ended:
+            whole, self._body, self._reader = self._body, None, None
+            self._release_held()
+            assert whole is not None
+            self.dispatch(whole)
+            return
+        self._held_bytes += len(payload)
+        if self.connection.hold(self, len(payload), REFUSED_STREAM):
+            self.connection.consumed(self, len(payload))
+
+    def closed(self) -> None:
+        self._release_held()
+        super().closed()
+
+    def _release_held(self) -> None:
+        self.connection.received_bytes -= self._held_bytes
+        self._held_bytes = 0
+
+    def _settle(self, code: int) -> None:
+        super()._settle(code)
+        self._reader = None
+        self._body = None
+        if self.on_end is not None:
+            self.on_end(code, ())
+
+    def _returned(self, result: Any) -> None:
+        self.reply(result)
+
+
+def reply_or_join(call: object, parts: list[bytes], item_count: int = 0) -> bytes | None:
+    """Answer an HTTP/2 call with `parts`, without copying them. For another kind of call, or for a
+    single part, returns the response instead. The first and the last part consist of whole fields,
+    and those in between only have repeated items (`slow_calls.CompletedCall`)."""
+    if len(parts) == 1 or not isinstance(call, Call):
+        return b"".join(parts)
+    call.item_count = item_count
+    call.reply(parts[0], parts[1:])
+    return None
