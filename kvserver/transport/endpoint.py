@@ -10,7 +10,7 @@ from kvserver.transport.admission import Evictable
 from kvserver.transport.counters import Counters
 from kvserver.transport.errors import INTERNAL, RpcError
 from kvserver.transport.grpc.deadlines import DeadlineWheel
-from kvserver.transport.http2.request_head import HeadFactory
+from kvserver.transport.grpc.method import Method
 from kvserver.transport.http_message import HttpRequest, HttpResponse
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
@@ -47,12 +47,12 @@ class Endpoint:
         "draining",
         "error_status",
         "has_websocket_module",
-        "heads",
         "http_handler",
         "kind",
         "limits",
         "log",
         "loop",
+        "methods",
         "outbox",
         "sending_threads",
         "serve_grpc",
@@ -71,7 +71,7 @@ class Endpoint:
         outbox: Outbox,
         turns: Turns,
         wheel: DeadlineWheel,
-        heads: HeadFactory,
+        methods: dict[str, Method],
         unused: Evictable,
         http_handler: HttpHandler | None,
         log: Log,
@@ -88,7 +88,7 @@ class Endpoint:
         self.outbox = outbox
         self.turns = turns
         self.wheel = wheel
-        self.heads = heads
+        self.methods = methods
         self.unused = unused
         """The server's connections that have sent no request yet."""
         self.http_handler = http_handler

@@ -22,7 +22,6 @@ from kvserver.transport.endpoint import (
 )
 from kvserver.transport.grpc.deadlines import DeadlineWheel
 from kvserver.transport.grpc.method import Method
-from kvserver.transport.http2.request_head import HeadFactory
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.sending_threads import SendingThreads
@@ -138,10 +137,10 @@ class Server:
         loop = asyncio.get_running_loop()
         plain = secure = None
         if tls is None or accept_plain:
-            plain = self._endpoint(loop, False, serve_grpc, serve_http)
+            plain = self._endpoint(loop, serve_grpc, serve_http)
             self._endpoints.append(plain)
         if tls is not None:
-            secure = self._endpoint(loop, True, serve_grpc, serve_http)
+            secure = self._endpoint(loop, serve_grpc, serve_http)
             self._endpoints.append(secure)
         return Acceptor(plain, secure, tls)
 
@@ -189,7 +188,6 @@ class Server:
     def _endpoint(
         self,
         loop: asyncio.AbstractEventLoop,
-        secure: bool,
         serve_grpc: bool,
         serve_http: bool,
     ) -> Endpoint:
@@ -203,13 +201,6 @@ class Server:
                 self._slow_calls.start()
         if self._sending_threads is None and self._limits.sending_threads:
             self._sending_threads = SendingThreads(loop, self._limits.sending_threads)
-        # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
-        heads = HeadFactory(
-            self._methods,
-            self._limits,
-            serve_grpc,
-            serve_http and secure and self._http_handler is not None,
-        )
         return Endpoint(
             loop,
             self._limits,
@@ -217,7 +208,7 @@ class Server:
             self._outbox,
             self._turns,
             self._wheel,
-            heads,
+            self._methods,
             self._unused,
             self._http_handler if serve_http else None,
             self._log,

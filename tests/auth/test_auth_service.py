@@ -8,8 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from kvserver.rpc.interceptor import Interceptor
-from kvserver.rpc.services.auth import AuthService
 
 from kvserver import errors
 from kvserver.apply.auth import AuthApplier
@@ -21,6 +19,8 @@ from kvserver.member.password_hasher import PasswordHasher
 from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.access import Access
+from kvserver.rpc.interceptor import Interceptor
+from kvserver.rpc.services.auth import AuthService
 from tests.auth.rig import Rig, call_of
 from tests.support.memory_backend import MemoryBackend
 

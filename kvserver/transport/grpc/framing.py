@@ -6,7 +6,6 @@ import zlib
 from typing import Final
 
 from kvserver.transport.errors import INTERNAL, RESOURCE_EXHAUSTED, RpcError
-from kvserver.transport.http2.frames import uint32_at
 
 PREFIX_BYTES: Final = 5
 MALFORMED_TIMEOUT: Final = -1.0
@@ -41,9 +40,9 @@ def message_head(size: int) -> bytes:
     return b"\x00" + size.to_bytes(4)
 
 
-def message_length(data: bytes, position: int) -> int:
-    """Of the message whose head begins at `position`."""
-    return uint32_at(data, position + 1)
+def message_length(data: bytes, at: int) -> int:
+    """The length of the message whose prefix begins at `at`."""
+    return data[at + 1] << 24 | data[at + 2] << 16 | data[at + 3] << 8 | data[at + 4]
 
 
 def message(body: bytes) -> bytes:

@@ -142,9 +142,9 @@ MALFORMED_TIMEOUT: Final = _refused(INTERNAL, "malformed grpc-timeout", status=4
 
 
 class HeadFactory:
-    """Builds heads for the connections of one listener."""
+    """Builds heads for one connection."""
 
-    __slots__ = ("_limits", "_methods", "_serve_grpc", "_serve_http", "_services")
+    __slots__ = ("_limits", "_methods", "_serve_grpc", "_serve_http")
 
     def __init__(
         self,
@@ -154,7 +154,6 @@ class HeadFactory:
         serve_http: bool = False,
     ) -> None:
         self._methods = methods
-        self._services = {path.rpartition("/")[0] for path in methods}
         self._limits = limits
         self._serve_grpc = serve_grpc
         self._serve_http = serve_http
@@ -221,6 +220,6 @@ class HeadFactory:
         service, _, name = path.rpartition("/")
         if not path.startswith("/") or not service:
             return f'malformed method name: "{path}"'
-        if service in self._services and self._serve_grpc:
+        if self._serve_grpc and any(known.startswith(f"{service}/") for known in self._methods):
             return f"unknown method {name} for service {service[1:]}"
         return f"unknown service {service[1:]}"

@@ -29,7 +29,7 @@ from kvserver.transport.http2.continued_block import OpenBlock
 from kvserver.transport.http2.frame_writer import FrameWriter
 from kvserver.transport.http2.hpack_decoder import HeaderDecoder
 from kvserver.transport.http2.http_exchange import HttpExchange
-from kvserver.transport.http2.request_head import MALFORMED_TIMEOUT, RequestHead
+from kvserver.transport.http2.request_head import MALFORMED_TIMEOUT, HeadFactory, RequestHead
 from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.http2.streaming_call import Stream
 from kvserver.transport.http2.timed_call import TimedCall
@@ -66,7 +66,11 @@ class StreamManager(FrameWriter):
         self._large_heads: dict[int, int] = {}
         """Counted bytes by stream ID. Streams that have ended are removed when room is needed."""
         self._large_head_bytes = 0
-        self._decoder = HeaderDecoder(endpoint.heads)
+        # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
+        serve_http = peer.is_tls and endpoint.http_handler is not None
+        self._decoder = HeaderDecoder(
+            HeadFactory(endpoint.methods, limits, endpoint.serve_grpc, serve_http)
+        )
         self.handlers = HandlerTurns(endpoint.loop, endpoint.turns)
         self._accepting = True
         self.calls_ended = 0
