@@ -14,7 +14,7 @@ from django.http import HttpRequest
 
 from console import config
 from console.cluster_api import ClusterError, Denied, FateUnknown
-from console.commands.equivalent import Command
+from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
 from console.models import Account, AuditRow, Cluster
 

@@ -1,18 +1,26 @@
-"""The rules that Keydeck's members enforce for a key: keys under `keydeck/rules/` (README.md)."""
+"""Finds the rules that Keydeck's members enforce for a key (README.md)."""
 
 from __future__ import annotations
 
+import atexit
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-
-import yaml
+from functools import lru_cache
 
 from console.cluster_api import ClusterError, Reader
 from kvserver.client.key_ranges import prefix_range
+from kvserver.errors import RequestError
+from kvserver.rules import RULES_MAX, RULES_PREFIX
+from kvserver.rules.checker import CheckAborted, RuleChecker
+from kvserver.rules.rule import Rule, check_rule, parse_rule
 
-RULES = b"keydeck/rules/"
-RULES_MAX = 200
-RULE_BYTES_MAX = 64 * 1024
+CHECK_SECONDS_MAX = 5.0
+"""After this time a page leaves out the remaining rules."""
+
+_checker = RuleChecker()
+atexit.register(_checker.stop)
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,44 +34,50 @@ class PrefixRule:
 
 
 def rules_for(reader: Reader, key: bytes) -> list[PrefixRule]:
-    """Empty if there are none or they may not be read: they are an addition to a page."""
-    if key.startswith(RULES):  # rules don't apply to rules
+    """The valid rules for a key. Empty if they can't be read, because a page works without them."""
+    if key.startswith(RULES_PREFIX):  # rules don't apply to rules
         return []
     try:
-        part = reader.part(prefix_range(RULES), RULES_MAX, has_values=True)
+        part = reader.part(prefix_range(RULES_PREFIX), RULES_MAX, has_values=True)
     except ClusterError:
         return []
     found = []
-    for rule in part.keys:
-        if len(rule.value or b"") > RULE_BYTES_MAX:
-            continue
-        try:
-            content = yaml.safe_load(rule.value or b"")
-            # Lists of aliases could be endless as text; members refuse them, etcd stores them.
-            fields = {name: str(it) for name, it in content.items() if isinstance(it, (str, int))}
-            prefix = fields.get("prefix", "").encode()
-        except Exception:  # the value may be anything; members ignore such a rule, too
-            continue
-        if key.startswith(prefix):
-            limits = ", ".join(_limits(fields, has_schema=bool(content.get("schema"))))
-            owner, note = fields.get("owner", ""), fields.get("note", "")
-            found.append(PrefixRule(rule.key, limits, owner, note))
+    deadline = time.monotonic() + CHECK_SECONDS_MAX
+    for stored in part.keys:
+        value = stored.value or b""
+        with suppress(Exception):  # etcd stores any value; members ignore such a rule too
+            rule = parse_rule("", value)
+            if key.startswith(rule.prefix.encode()) and (rule.schema is None or _compiles(value)):
+                limits = ", ".join(_limits(rule))
+                found.append(PrefixRule(stored.key, limits, rule.owner or "", rule.note or ""))
+        if time.monotonic() > deadline:
+            break
     return found
 
 
-def _limits(fields: dict[str, str], *, has_schema: bool) -> Iterator[str]:
-    if has_schema:
+@lru_cache(RULES_MAX)
+def _compiles(value: bytes) -> bool:
+    """Whether members accept the rule's schema. A child process with a time limit compiles it."""
+    try:
+        _checker.run_blocking(check_rule, "", value)
+    except (RequestError, CheckAborted):
+        return False
+    return True
+
+
+def _limits(rule: Rule) -> Iterator[str]:
+    if rule.schema is not None:
         yield "matches a JSON Schema"
-    elif fields.get("format"):
-        yield f"valid {fields['format'].upper()}"
-    for name, words in (
-        ("max_value_bytes", "at most {} bytes"),
-        ("max_keys", "at most {} keys"),
-        ("max_deletes", "at most {} deletions at once"),
-        ("max_writes_per_second", "at most {} writes per second"),
-        ("max_reads_per_second", "at most {} reads per second"),
+    elif rule.format:
+        yield f"valid {rule.format.upper()}"
+    for limit, words in (
+        (rule.max_value_bytes, "at most {} bytes"),
+        (rule.max_keys, "at most {} keys"),
+        (rule.max_deletes, "at most {} deletions at once"),
+        (rule.max_writes_per_second, "at most {} writes per second"),
+        (rule.max_reads_per_second, "at most {} reads per second"),
     ):
-        if name in fields:
-            yield words.format(fields[name])
-    if fields.get("user"):
-        yield f"for requests of {fields['user']}"
+        if limit is not None:
+            yield words.format(limit)
+    if rule.user:
+        yield f"for requests of {rule.user}"

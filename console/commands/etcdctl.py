@@ -11,11 +11,11 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from console.commands.equivalent import (
+from console.commands.command import (
     VALUE_BYTES_MAX,
+    Body,
     Call,
     Command,
-    calls_of,
     range_call,
     txn_call,
     watch_call,
@@ -28,6 +28,51 @@ BARE = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
 # A doubled backslash is matched first, so that what follows it is not taken for an escape.
 GO_ESCAPES = re.compile(r'\\\\|\\x0a|\\x09|"')
 GO_NAMES = {"\\\\": "\\\\", r"\x0a": r"\n", r"\x09": r"\t", '"': r"\""}
+NO_SHELL_WORD = "# a NUL byte cannot stand in a command line: etcdctl cannot say this"
+
+ROUTES = {
+    "auth disable": ("auth/disable",),
+    "auth enable": ("auth/enable",),
+    "compaction": ("kv/compaction", "revision"),
+    "defrag": ("maintenance/defragment",),
+    "endpoint hashkv": ("maintenance/hash",),
+    "endpoint status": ("maintenance/status",),
+    "lease grant": ("lease/grant", "TTL"),
+    "lease keep-alive": ("lease/keepalive", "ID"),
+    "lease list": ("lease/leases",),
+    "lease revoke": ("lease/revoke", "ID"),
+    "lease timetolive": ("lease/timetolive", "ID"),
+    "member add": ("cluster/member/add",),
+    "member list": ("cluster/member/list",),
+    "member promote": ("cluster/member/promote", "ID"),
+    "member remove": ("cluster/member/remove", "ID"),
+    "move-leader": ("maintenance/transfer-leadership", "targetID"),
+    "role add": ("auth/role/add", "name"),
+    "role delete": ("auth/role/delete", "role"),
+    "role get": ("auth/role/get", "role"),
+    "role grant-permission": ("auth/role/grant", "name"),
+    "role list": ("auth/role/list",),
+    "role revoke-permission": ("auth/role/revoke", "role"),
+    "user add": ("auth/user/add", "name"),
+    "user delete": ("auth/user/delete", "name"),
+    "user get": ("auth/user/get", "name"),
+    "user grant-role": ("auth/user/grant", "user", "role"),
+    "user list": ("auth/user/list",),
+    "user passwd": ("auth/user/changepw", "name"),
+    "user revoke-role": ("auth/user/revoke", "name", "role"),
+}
+"""For each subcommand, its path in the JSON gateway and the fields for its first operands."""
+FLAG_FIELDS = {
+    "keys": "keys",
+    "physical": "physical",
+    "learner": "isLearner",
+    "peer_urls": "peerURLs",
+}
+Flag = bool | str | list[str]
+
+
+class Unquoted(str):
+    """Text that the shell interprets, such as a variable or a comment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +82,26 @@ class Etcdctl:
     endpoints: tuple[str, ...]
     user: str = ""
 
-    def line(self, *words: str) -> Command:
-        return self._command(" ".join([self._start(), *words]), calls_of(words))
+    def line(
+        self, name: str, *operands: str | bytes | int, body: Body | None = None, **flags: Flag
+    ) -> Command:
+        """The subcommand `name` in all forms. A number is the ID of a lease or a member. `body`
+        has the fields of the gateway's request that ROUTES and FLAG_FIELDS don't give."""
+        texts = [f"{each:x}" if isinstance(each, int) else each for each in operands]
+        data = [text.encode() if isinstance(text, str) else text for text in texts]
+        if any(b"\0" in word for word in data):
+            return Command(NO_SHELL_WORD)
+        flags = {flag: value for flag, value in flags.items() if value is not False}
+        options = [_flag(flag, value) for flag, value in flags.items()]
+        words = [*_dashes(*data), *map(_word, texts)]
+        has_flags_last = name.startswith(("lease", "member")) and not _dashes(*data)
+        words = [*words, *options] if has_flags_last else [*options, *words]
+        if name not in ROUTES:
+            return self._words([name, *words])
+        path, *fields = ROUTES[name]
+        request: Body = dict(zip(fields, map(str, operands), strict=False))
+        request |= {FLAG_FIELDS[flag]: flags[flag] for flag in flags if flag in FLAG_FIELDS}
+        return self._words([name, *words], Call(f"/v3/{path}", request | (body or {})))
 
     def _start(self) -> str:
         start = ["etcdctl", f"--endpoints={','.join(self.endpoints)}"]
@@ -52,8 +115,8 @@ class Etcdctl:
             endpoint = f"http://{endpoint}"
         return Command(text, calls, endpoint, self.user, without_values)
 
-    def _words(self, words: Sequence[str], call: Call) -> Command:
-        return self._command(" ".join([self._start(), *words]), [call])
+    def _words(self, words: Sequence[str], *calls: Call) -> Command:
+        return self._command(" ".join([self._start(), *words]), calls)
 
     def at(self, endpoint: str) -> Etcdctl:
         """The same, asking one member only."""
@@ -61,11 +124,8 @@ class Etcdctl:
 
     def get(self, key: bytes, revision: int = 0, *, consistency: str = "") -> Command:
         """`consistency` is l, s, or empty for etcdctl's default."""
-        flags = _read_flags(revision, consistency)
         call = range_call(key, revision=revision, is_serializable=consistency == "s")
-        if b"\0" in key:
-            return self._input(" ".join(["get", *flags, go_string(key)]), call)
-        return self._words(["get", *flags, *_operand(key)], call)
+        return self._get(key, _read_flags(revision, consistency), call)
 
     def list(
         self, prefix: bytes, limit: int, revision: int = 0, *, consistency: str = ""
@@ -73,15 +133,15 @@ class Etcdctl:
         flags = [*([f"--limit={limit}"] if limit else []), *_read_flags(revision, consistency)]
         keys = prefix_range(prefix)
         call = range_call(
-            keys.start,
-            keys.end,
-            limit=limit,
-            revision=revision,
-            is_serializable=consistency == "s",
+            keys.start, keys.end, limit=limit, revision=revision, is_serializable=consistency == "s"
         )
-        if b"\0" in prefix:
-            return self._input(" ".join(["get", "--prefix", *flags, go_string(prefix)]), call)
-        return self._words(["get", "--prefix", *flags, *_operand(prefix)], call)
+        return self._get(prefix, ["--prefix", *flags], call)
+
+    def _get(self, key: bytes, flags: Sequence[str], call: Call) -> Command:
+        if b"\0" not in key:
+            return self._words(["get", *flags, *_dashes(key), shell_word(key)], call)
+        line = " ".join(["get", *flags, go_string(key)])
+        return self._words([f"txn <<'END'\n\n{line}\n\n\nEND"], call)
 
     def watch(self, keys: KeyRange, revision: int = 0) -> Command:
         """A watch that goes on until it is interrupted. A range with NUL bytes, which no shell
@@ -96,8 +156,7 @@ class Etcdctl:
         bounds = _bounds(keys)
         if any(b"\0" in bound for bound in bounds):
             words = " ".join(["watch", *flags, *map(go_string, bounds)])
-            text = f"{self._start()} watch -i <<'END'\n{words}\nEND"
-            return self._command(text, [call])
+            return self._words([f"watch -i <<'END'\n{words}\nEND"], call)
         return self._words(["watch", *flags, *_dashes(*bounds), *map(shell_word, bounds)], call)
 
     def put(
@@ -115,11 +174,11 @@ class Etcdctl:
         return self._command(text, [txn_call(txn)], without_values)
 
     def _txn(self, txn: Txn, value: Callable[[bytes], str]) -> str:
-        said = [guard for guard in txn.guards if _can_say(guard)]
+        supported = [guard for guard in txn.guards if _is_supported(guard)]
         text = "\n".join(
             [
                 f"{self._start()} txn <<'END'",
-                *(_compare(guard, value) for guard in said),
+                *(_compare(guard, value) for guard in supported),
                 "",
                 *(_operation(one, value) for one in txn.then),
                 "",
@@ -128,21 +187,15 @@ class Etcdctl:
                 "END",
             ]
         )
-        return text if len(said) == len(txn.guards) else f"{UNSAID}\n{text}"
-
-    def lease(self, verb: str, lease: int, *flags: str) -> Command:
-        return self.line("lease", verb, f"{lease:x}", *flags)
-
-    def _input(self, then: str, call: Call) -> Command:
-        return self._command(f"{self._start()} txn <<'END'\n\n{then}\n\n\nEND", [call])
+        return text if len(supported) == len(txn.guards) else f"{OMITTED_COMPARES}\n{text}"
 
 
-UNSAID = (
+OMITTED_COMPARES = (
     "# etcdctl compares neither ranges nor leases: this is less guarded than what the console does"
 )
 
 
-def _can_say(guard: Guard) -> bool:
+def _is_supported(guard: Guard) -> bool:
     return not guard.end and guard.target != "lease"
 
 
@@ -191,6 +244,19 @@ def _operation(one: Operation, value: Callable[[bytes], str]) -> str:
     return " ".join([verb, *flags, *_dashes(*bounds), *map(go_string, bounds)])
 
 
+def _flag(name: str, value: Flag) -> str:
+    if isinstance(value, bool):
+        return f"--{name.replace('_', '-')}"
+    text = _word(",".join(value) if isinstance(value, list) else value)
+    return f"-{name} {text}" if len(name) == 1 else f"--{name.replace('_', '-')}={text}"
+
+
+def _word(text: str | bytes) -> str:
+    if isinstance(text, Unquoted):
+        return text
+    return shell_word(text.encode() if isinstance(text, str) else text)
+
+
 def shell_word(data: bytes) -> str:
     """One word of a bash command that is exactly these bytes, none of them NUL."""
     if BARE.match(data):
@@ -203,10 +269,6 @@ def shell_word(data: bytes) -> str:
 def go_string(data: bytes) -> str:
     """A Go string literal: byte text's escapes are Go's too, line ends read better as such."""
     return '"' + GO_ESCAPES.sub(lambda found: GO_NAMES[found[0]], show(data)) + '"'
-
-
-def _operand(data: bytes) -> tuple[str, ...]:
-    return (*_dashes(data), shell_word(data))
 
 
 def _dashes(*operands: bytes) -> tuple[str, ...]:

@@ -34,13 +34,13 @@ from kvserver.rpc.rule_limits import (
     READ,
     RULES,
     RULES_END,
-    RULES_PREFIX,
     Budget,
     KeyAccess,
     RuleLimits,
     branches_of,
     shown,
 )
+from kvserver.rules import RULES_MAX, RULES_PREFIX
 from kvserver.wire.key_value import decode_kv
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 RELOAD_SECONDS: Final = 1.0
 """A rule is enforced so long after it was written, at the latest. The member that a rule is written
 through enforces it at once."""
-RULES_MAX: Final = 200
 COMPARISONS_MAX: Final = 100_000
 """Operations of a request times rules. Enough for 128 compares and operations per branch, with all
 rules."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from kvserver import errors
 from kvserver.auth.required_permissions import LeaseKeys
 from kvserver.proto import rpc_pb2
+from kvserver.rules import RULES_PREFIX
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.range import interval_end
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
@@ -17,7 +18,6 @@ from kvserver.wire.plain_requests import PlainPut, PlainTxn
 if TYPE_CHECKING:
     from kvserver.rules.rule import Rule
 
-RULES_PREFIX: Final = b"keydeck/rules/"
 RULES_END: Final = b"keydeck/rules0"
 
 Interval = tuple[bytes, bytes | None]

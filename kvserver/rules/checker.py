@@ -61,6 +61,10 @@ class RuleChecker:
         except TimeoutError:
             raise errors.RequestTooManyRequests from None
 
+    def run_blocking(self, check: Callable[..., Any], *arguments: Any) -> None:
+        """Like `run`, from any thread and for a small input."""
+        self._thread.submit(self._ask, (CHECK_SECONDS_BASE, check, arguments)).result()
+
     def stop(self) -> None:
         self._is_stopped = True
         if (child := self._child) is not None:

@@ -1,7 +1,7 @@
 """One rule for a prefix: how it is written, and whether a value obeys it.
 
 All functions take time linear in their input. That can still be seconds, so only `parse_rule` and
-checks of short values without a schema run on the event loop (rule_checker.py).
+checks of short values without a schema run on the event loop (checker.py).
 """
 
 from __future__ import annotations

@@ -150,7 +150,7 @@ class SnapshotJob(Worker):
             Actor.of(self.job),
             "save snapshot",
             snapshot.file,
-            command=command.line("snapshot", "save", snapshot.file.rpartition("/")[2]),
+            command=command.line("snapshot save", snapshot.file.rpartition("/")[2]),
         ) as row:
             row.account_name = self.job.account_name
             stream = self.dependencies.stream(member)

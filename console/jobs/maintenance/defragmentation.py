@@ -129,7 +129,7 @@ class Defragmentation(Worker):
         step["state"], step["detail"] = "gate", f"hands the leadership over to {target.label}"
         self.save()
         command = etcdctl_for(self.job.cluster).at(leader.reached_at)
-        line = command.line("move-leader", target.hex_id)
+        line = command.line("move-leader", target.id)
         try:
             with recorded(Actor.of(self.job), "move leader", words, command=line) as row:
                 self.with_heartbeat(self.dependencies.move, leader, target)

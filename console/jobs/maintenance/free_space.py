@@ -125,7 +125,7 @@ class FreeSpace(Defragmentation):
         if not revision:
             step["detail"] = "There are no old revisions."
             return ""
-        command = etcdctl_for(self.job.cluster).line("compaction", "--physical", str(revision))
+        command = etcdctl_for(self.job.cluster).line("compaction", str(revision), physical=True)
         actor = Actor.of(self.job)
         with recorded(actor, "compact", f"revision {revision}", command=command) as row:
             self.with_heartbeat(self.dependencies.compact, revision)
@@ -143,7 +143,7 @@ class FreeSpace(Defragmentation):
             )
         alarms = [alarm for alarm in health.alarms if alarm.kind == "NOSPACE"]
         for alarm in alarms:
-            command = etcdctl_for(self.job.cluster).line("alarm", "disarm")
+            command = etcdctl_for(self.job.cluster).line("alarm disarm")
             what = f"{alarm.kind} on {alarm.member}"
             with recorded(Actor.of(self.job), "disarm alarm", what, command=command) as row:
                 self.dependencies.disarm(alarm)

@@ -6,7 +6,7 @@ from typing import Any
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, FateUnknown, Writer
-from console.commands.equivalent import Command
+from console.commands.command import Command
 from console.domain.transfer.batches import BatchResult, failed, result_of
 from console.models import Cluster
 from kvserver.client.batches import Change, txn_of

@@ -68,9 +68,7 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
         "sources": [row.member for row in health.rows if row.member.reached_at],
         "chosen": member,
         "last": _verified(request).first(),
-        "command": tool.at(member.reached_at).line("snapshot", "save", "backup.db")
-        if member
-        else "",
+        "command": tool.at(member.reached_at).line("snapshot save", "backup.db") if member else "",
     }
     return render(request, "backups/snapshots.html", context, status=422 if errors else 200)
 
@@ -196,7 +194,7 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     except ClusterError as error:
         return cluster_error(request, error, "Downloading a snapshot", **frame("Snapshots"))
     name = f"{request.cluster.slug}-{now():%Y%m%dT%H%M%SZ}-rev{stream.revision}.db"
-    command = etcdctl_for(request.cluster).at(member.reached_at).line("snapshot", "save", name)
+    command = etcdctl_for(request.cluster).at(member.reached_at).line("snapshot save", name)
     row = begun(request, "download snapshot", f"{name} from {member.label}", command=command)
 
     def at_end(why: str) -> None:

@@ -160,7 +160,7 @@ def _put(request: ConsoleRequest, draft: Draft, frame: dict[str, Any]) -> HttpRe
 def _with_lease(request: ConsoleRequest, draft: Draft) -> Draft:
     """Grants the lease that ends after the time that was entered."""
     seconds = parse_seconds(draft.lasts_text)
-    command = etcdctl_for(request.cluster).line("lease", "grant", str(seconds))
+    command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     with recorded(request, "grant lease", "", command=command) as row:
         granted = request.gateway.grant_lease(seconds)
         row.target, row.outcome = granted.id_hex, Outcome.DONE

@@ -41,7 +41,7 @@ def leases(request: ConsoleRequest) -> HttpResponse:
         "title": "Leases",
         "rail_current": "leases",
         "crumbs": [("Leases", None)],
-        "command": etcdctl_for(request.cluster).line("lease", "list"),
+        "command": etcdctl_for(request.cluster).line("lease list"),
     }
     try:
         skip = number_of(request.GET.get("skip", ""))
@@ -76,7 +76,7 @@ def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
         context, found = _keys_of(request, number)
     except ClusterError as error:
         return cluster_error(request, error, f"Reading the lease {number:x}", **frame)
-    command = etcdctl_for(request.cluster).lease("timetolive", number, "--keys")
+    command = etcdctl_for(request.cluster).line("lease timetolive", number, keys=True)
     status = 404 if found.is_gone else 200
     return render(
         request, "leases/lease.html", frame | context | {"command": command}, status=status
@@ -120,13 +120,13 @@ def grant_lease(request: ConsoleRequest) -> HttpResponse:
         "id_text": request.POST.get("id", "").strip(),
     }
     if request.method != "POST":
-        command = etcdctl_for(request.cluster).line("lease", "grant", frame["ttl"])
+        command = etcdctl_for(request.cluster).line("lease grant", frame["ttl"])
         return render(request, "leases/grant.html", frame | {"command": command})
     seconds, number, errors = _granted(frame["ttl"], frame["id_text"])
     if errors:
         return render(request, "leases/grant.html", frame | {"errors": errors}, status=422)
-    flags = [str(seconds)]  # etcdctl cannot choose the id of a lease
-    command = etcdctl_for(request.cluster).line("lease", "grant", *flags)
+    # etcdctl cannot choose the ID of a lease.
+    command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     try:
         with recorded(
             request, "grant lease", f"{number:x}" if number else "", command=command
@@ -165,7 +165,7 @@ def keep_alive(request: ConsoleRequest, lease: str) -> HttpResponse:
         number = lease_id(lease)
     except BadAddress as error:
         return plain(request, "This address names no lease", f"In it {error}.", 400)
-    command = etcdctl_for(request.cluster).lease("keep-alive", number, "--once")
+    command = etcdctl_for(request.cluster).line("lease keep-alive", number, once=True)
     try:
         with recorded(request, "keep lease alive", f"{number:x}", command=command) as row:
             renewed = request.gateway.keep_lease_alive(number)
@@ -202,7 +202,7 @@ def revoke_lease(request: ConsoleRequest, lease: str) -> HttpResponse:
     context |= {
         "is_dialog": is_dialog,
         "has_changed": request.method == "POST",
-        "command": etcdctl_for(request.cluster).lease("revoke", number),
+        "command": etcdctl_for(request.cluster).line("lease revoke", number),
     }
     template = "leases/_revoke.html" if is_dialog else "leases/revoke.html"
     status = 409 if request.method == "POST" else 200
@@ -210,7 +210,7 @@ def revoke_lease(request: ConsoleRequest, lease: str) -> HttpResponse:
 
 
 def _revoke(request: ConsoleRequest, found: LeaseTime) -> HttpResponse:
-    command = etcdctl_for(request.cluster).lease("revoke", found.id)
+    command = etcdctl_for(request.cluster).line("lease revoke", found.id)
     with recorded(request, "revoke lease", found.id_hex, command=command) as row:
         row.detail = f"with {len(found.keys)} keys"
         row.revision_after = request.gateway.revoke_lease(found.id)

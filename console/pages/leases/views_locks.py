@@ -23,7 +23,7 @@ def locks(request: ConsoleRequest) -> HttpResponse:
         "title": "Locks and elections",
         "rail_current": "leases",
         "crumbs": [("Leases", "leases"), ("Locks and elections", None)],
-        "command": etcdctl_for(request.cluster).line("lease", "list"),
+        "command": etcdctl_for(request.cluster).line("lease list"),
         "prefix": request.GET.get("prefix", ""),
     }
     try:

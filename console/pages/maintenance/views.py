@@ -33,7 +33,7 @@ def frame(title: str) -> dict[str, Any]:
 
 @allow(Role.OPERATOR)
 def maintenance(request: ConsoleRequest) -> HttpResponse:
-    command = etcdctl_for(request.cluster).line("endpoint", "status", "--cluster", "-w", "table")
+    command = etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table")
     context = frame("Maintenance") | live_context(request) | {"command": command}
     return render(request, "maintenance/page.html", context)
 

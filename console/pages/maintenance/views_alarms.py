@@ -53,7 +53,7 @@ def disarm(request: ConsoleRequest) -> HttpResponse:
         "others": [a for a in health.alarms if a != alarm],
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
-        "command": etcdctl_for(request.cluster).line("alarm", "disarm"),
+        "command": etcdctl_for(request.cluster).line("alarm disarm"),
     }
     return render(request, "maintenance/disarm.html", context, status=422 if errors else 200)
 
@@ -67,7 +67,7 @@ def _checks(request: ConsoleRequest, alarm: Alarm, health: Health) -> list[Check
 
 def _disarm(request: ConsoleRequest, alarm: Alarm, checks: list[Check]) -> HttpResponse:
     what = f"{alarm.kind} on {alarm.member}"
-    command = etcdctl_for(request.cluster).line("alarm", "disarm")
+    command = etcdctl_for(request.cluster).line("alarm disarm")
     try:
         with recorded(request, "disarm alarm", what, command=command) as row:
             was_raised = maintenance.disarm(request.gateway, alarm.kind, alarm.member_id)

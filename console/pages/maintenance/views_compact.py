@@ -152,8 +152,7 @@ def _here(request: ConsoleRequest, revision: int, is_physical: bool, **more: str
 
 
 def _command(request: ConsoleRequest, revision: int, is_physical: bool) -> str:
-    words = ["compaction", *(["--physical"] if is_physical else []), str(revision)]
-    return etcdctl_for(request.cluster).line(*words)
+    return etcdctl_for(request.cluster).line("compaction", str(revision), physical=is_physical)
 
 
 def _compact(

@@ -81,9 +81,9 @@ def _choices(request: ConsoleRequest, newest: int, compacted: int) -> list[Choic
 
 def _commands(request: ConsoleRequest, revision: int) -> str:
     etcdctl = etcdctl_for(request.cluster)
-    lines = [etcdctl.line("defrag", "--cluster"), etcdctl.line("alarm", "disarm")]
+    lines = [etcdctl.line("defrag", cluster=True), etcdctl.line("alarm disarm")]
     if revision:
-        lines.insert(0, etcdctl.line("compaction", "--physical", str(revision)))
+        lines.insert(0, etcdctl.line("compaction", str(revision), physical=True))
     return "\n".join(lines)
 
 

@@ -28,7 +28,7 @@ def hashes(request: ConsoleRequest) -> HttpResponse:
         "revision": revision,
         "level": level,
         "sentence": sentence,
-        "command": etcdctl_for(request.cluster).line("endpoint", "hashkv", "--cluster"),
+        "command": etcdctl_for(request.cluster).line("endpoint hashkv", cluster=True),
     }
     return render(request, "maintenance/hashes.html", context)
 

@@ -53,7 +53,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
     context = frame("Why is my database big") | {
         "running": running if running and not worker.is_silent(running) else None,
         "scan": shown,
-        "command": etcdctl_for(request.cluster).line("endpoint", "status", "--cluster"),
+        "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True),
     }
     if shown:
         context |= _report(request, shown)

@@ -9,8 +9,6 @@ from typing import Any
 from django.http import HttpResponse
 from django.urls import reverse
 
-from console.audit_log import etcdctl_for
-from console.commands.equivalent import Command
 from console.domain.cluster.health import Health, Member, Row
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
@@ -79,7 +77,3 @@ def next_in(request: ConsoleRequest) -> str:
 
 def back(request: ConsoleRequest) -> str:
     return next_in(request) or reverse("members", args=[request.cluster.slug])
-
-
-def command(request: ConsoleRequest, *words: str) -> Command:
-    return etcdctl_for(request.cluster).line("member", *words)

@@ -8,6 +8,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 from django.urls import reverse
 
+from console.audit_log import etcdctl_for
 from console.domain.cluster.health import Health, Member, Row
 from console.domain.cluster.membership_plan import quorum_of, start_flags
 from console.domain.cluster.replacement import follow
@@ -23,7 +24,7 @@ PROGRAMS = (("Keydeck", "python -m kvserver"), ("etcd", "etcd"))
 @allow(Role.VIEWER)
 def members(request: ConsoleRequest) -> HttpResponse:
     context = forms.frame("Members") | live_context(request)
-    context["command"] = forms.command(request, "list", "-w", "table")
+    context["command"] = etcdctl_for(request.cluster).line("member list", w="table")
     context["may_list_clients"] = request.role >= Role.OPERATOR
     return render(request, "members/page.html", context)
 

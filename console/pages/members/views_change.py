@@ -52,7 +52,6 @@ def add_member(request: ConsoleRequest) -> HttpResponse:
         errors["peer_urls"] = why
     plan = plan_add(health, forms.members_of(health), urls, as_voter=as_voter)
     kind = "voter" if as_voter else "learner"
-    words = ["add", name or "NAME", f"--peer-urls={','.join(urls) or 'http://HOST:2380'}"]
     page = Page(
         request,
         health,
@@ -61,7 +60,12 @@ def add_member(request: ConsoleRequest) -> HttpResponse:
         title="Add a member",
         heading=f"Add {name or 'a member'} to {request.cluster.name}?",
         verb=f"Add as a {kind}",
-        command=forms.command(request, *words, *([] if as_voter else ["--learner"])),
+        command=etcdctl_for(request.cluster).line(
+            "member add",
+            name or "NAME",
+            peer_urls=list(urls) or ["http://HOST:2380"],
+            learner=not as_voter,
+        ),
         fields={
             "name": name,
             "peer_urls": "\n".join(urls),
@@ -94,7 +98,7 @@ def promote_member(request: ConsoleRequest, health: Health, row: Row) -> HttpRes
         title=f"Promote {member.label}",
         heading=f"Promote {member.label} to a voter?",
         verb=f"Promote {member.label}",
-        command=forms.command(request, "promote", member.hex_id),
+        command=etcdctl_for(request.cluster).line("member promote", member.id),
     )
 
     def act() -> HttpResponse:
@@ -120,7 +124,7 @@ def update_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResp
         title=f"Change {member.label}",
         heading=f"Change the peer addresses of {member.label}?",
         verb=f"Change {member.label}",
-        command=forms.command(request, "update", member.hex_id, f"--peer-urls={','.join(urls)}"),
+        command=etcdctl_for(request.cluster).line("member update", member.id, peer_urls=list(urls)),
         fields={"peer_urls": "\n".join(urls)},
         errors=errors,
     )
@@ -146,7 +150,7 @@ def remove_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResp
         title=f"Remove {member.label}",
         heading=f"Remove {member.label} from {request.cluster.name}?",
         verb=f"Remove {member.label}",
-        command=forms.command(request, "remove", member.hex_id),
+        command=etcdctl_for(request.cluster).line("member remove", member.id),
         wants_reason=True,
     )
 
@@ -181,7 +185,7 @@ def move_leader(request: ConsoleRequest, health: Health, row: Row) -> HttpRespon
         title=f"Move the leadership to {member.label}",
         heading=f"Make {member.label} the leader?",
         verb=f"Make {member.label} the leader",
-        command=at_leader.line("move-leader", member.hex_id),
+        command=at_leader.line("move-leader", member.id),
     )
 
     def act() -> HttpResponse:

@@ -38,16 +38,19 @@ def _frame(title: str, command: str) -> dict[str, Any]:
     }
 
 
-def _kvctl(request: ConsoleRequest, *words: str) -> str:
+def _kvctl(request: ConsoleRequest, name: str, *operands: str, **flags: Any) -> str:
     """The clients are listed by Keydeck's own service, so etcdctl has no such command."""
-    return etcdctl_for(request.cluster).line(*words).replace("etcdctl", "kvctl", 1)
+    return (
+        etcdctl_for(request.cluster).line(name, *operands, **flags).replace("etcdctl", "kvctl", 1)
+    )
 
 
 @allow(Role.OPERATOR)
 def connected(request: ConsoleRequest) -> HttpResponse:
     address = request.GET.get("address", "")
-    words = ["clients", "list", *([address] if address else [])]
-    frame = _frame(address or "Clients", _kvctl(request, *words)) | {"address": address}
+    frame = _frame(
+        address or "Clients", _kvctl(request, "clients list", *filter(None, [address]))
+    ) | {"address": address}
     try:
         found = connected_clients(request.cluster, address)
     except ClusterError as error:
@@ -70,7 +73,7 @@ def _range_words(key: bytes, end: bytes) -> str:
 @allow(Role.OPERATOR)
 def busiest_keys(request: ConsoleRequest) -> HttpResponse:
     """The page appears at once and then asks for itself with `count`, which takes a while."""
-    command = _kvctl(request, "top", f"--interval={COUNT_SECONDS}")
+    command = _kvctl(request, "top", interval=str(COUNT_SECONDS))
     frame = _frame("Busiest keys", command) | {"seconds": COUNT_SECONDS}
     if "count" not in request.GET:
         return render(request, "members/busiest_keys.html", frame)
@@ -99,8 +102,8 @@ def end_client(request: ConsoleRequest) -> HttpResponse:
     stream_id, _, watch_id = watch.partition("/")
     if not address or (watch and not (stream_id.isdecimal() and watch_id.isdecimal())):
         return plain(request, "This address names no client", "Choose one from the list.", 400)
-    words = ("cancel-watch", address, watch) if watch else ("disconnect", address)
-    command = _kvctl(request, "clients", *words)
+    words = ("clients cancel-watch", address, watch) if watch else ("clients disconnect", address)
+    command = _kvctl(request, *words)
     frame = _frame("Cancel watch" if watch else "Disconnect client", command)
     page = reverse("connected", args=[request.cluster.slug])
     if request.method != "POST":

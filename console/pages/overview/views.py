@@ -24,7 +24,7 @@ def overview(request: ConsoleRequest) -> HttpResponse:
     context = {"is_pending": True, "skeleton_cards": CARDS}
     if snapshot:
         context = live_context(cluster, snapshot)
-    command = etcdctl_for(cluster).line("endpoint", "status", "--cluster", "-w", "table")
+    command = etcdctl_for(cluster).line("endpoint status", cluster=True, w="table")
     return render(
         request,
         "overview/page.html",

@@ -12,7 +12,7 @@ from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
 
 from console.cluster_api import ClusterError, Key, Reader
-from console.commands.equivalent import Command
+from console.commands.command import Command
 from console.domain.roles import Role
 from console.domain.transfer.plan import Plan
 from console.domain.transfer.rewind import Rewind

@@ -16,6 +16,7 @@ from django.urls import reverse
 
 from console.audit_log import Outcome, recorded
 from console.cluster_api import ClusterError
+from console.commands.users import PASSWORD
 from console.domain.byte_text import show
 from console.pages.users.forms import ctl, frame, new_name, refusal, url
 from console.web.access import ConsoleRequest
@@ -53,7 +54,9 @@ def create(
     context = frame(request, kind.part, title, title) | {
         "errors": {},
         "name_text": request.POST.get("name", request.GET.get("name", "")),
-        "command": ctl(request).line(kind.noun, "add", "NAME"),
+        "command": ctl(request).line(
+            f"{kind.noun} add", "NAME", body=PASSWORD if kind is USER else None
+        ),
         **(more or {}),
     }
     if request.method != "POST":

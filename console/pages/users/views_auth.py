@@ -105,7 +105,7 @@ def _ritual(
         "reason": reason,
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
-        "command": ctl(request).line("auth", verb),
+        "command": ctl(request).line(f"auth {verb}"),
         **more,
     }
     return render(request, "users/auth.html", context, status=422 if errors else 200)
@@ -129,7 +129,7 @@ def _switch(request: ConsoleRequest, verb: str, reason: str) -> HttpResponse:
     cluster = request.cluster
     if verb == "enable" and "set_password" in request.POST and cluster.user_name:
         _set_own_password(request)
-    command = ctl(request).line("auth", verb)
+    command = ctl(request).line(f"auth {verb}")
     with recorded(request, f"{verb} authentication", cluster.name, command=command) as row:
         row.detail = f"reason: {reason}"
         (auth.enable if verb == "enable" else auth.disable)(request.gateway)
@@ -145,7 +145,7 @@ def _set_own_password(request: ConsoleRequest) -> None:
     """No password can be tried while authentication is off; one that is set is known to work."""
     cluster = request.cluster
     name = cluster.user_name
-    command = commands.user(ctl(request), "passwd", name)
+    command = commands.change_password(ctl(request), name)
     with recorded(request, "set etcd password", name, command=command) as row:
         auth.change_password(request.gateway, name, password_of(cluster))
         row.outcome = Outcome.DONE

@@ -8,7 +8,6 @@ from django.shortcuts import render
 
 from console.cluster_api import Denied
 from console.cluster_api.own_access import own_access as access_of
-from console.commands import users as commands
 from console.domain.roles import Role
 from console.domain.users.directory import readable, touch
 from console.domain.users.spans import span_of
@@ -24,7 +23,7 @@ from console.web.key_urls import key_of
 @named
 def own_access(request: ConsoleRequest) -> HttpResponse:
     found = access_of(request.gateway)
-    line = commands.user(ctl(request), "get", found.name or "USER", flags=("--detail",))
+    line = ctl(request).line("user get", found.name or "USER", detail=True)
     context = frame(request, "own_access", "My access") | {
         "access": found,
         "reach": reach(list(found.roles)),
@@ -49,7 +48,7 @@ def key_access(request: ConsoleRequest) -> HttpResponse:
         "mine": touch(found.name, found.roles, span),
         "span": span,
         "is_enabled": found.is_enabled,
-        "command": ctl(request).line("user", "list"),
+        "command": ctl(request).line("user list"),
     }
     if request.role >= Role.OPERATOR:
         try:

@@ -57,7 +57,7 @@ def roles(request: ConsoleRequest) -> HttpResponse:
     shown = [read[name] for name in page if name in read]
     asked = {"q": words} if words else {}
     context = frame(request, "roles", "Roles") | {
-        "command": ctl(request).line("role", "list"),
+        "command": ctl(request).line("role list"),
         "rows": [(one, directory.holders_of(one.name)) for one in shown],
         "directory": directory,
         "q": words,
@@ -103,7 +103,7 @@ def role(request: ConsoleRequest) -> HttpResponse:
         "kinds": KINDS,
         "shape": "prefix",
         "kind": "read",
-        "command": commands.role(ctl(request), "get", name),
+        "command": ctl(request).line("role get", name),
     }
     return render(request, "users/role.html", context)
 
@@ -112,7 +112,7 @@ def role(request: ConsoleRequest) -> HttpResponse:
 @named
 def new_role(request: ConsoleRequest) -> HttpResponse:
     def plan(name: str, errors: dict[str, str]) -> tuple[str, Callable[[], None]]:
-        command = commands.role(ctl(request), "add", name)
+        command = ctl(request).line("role add", name)
         return command, lambda: auth.add_role(request.gateway, name)
 
     return by_name.create(request, ROLE, plan)
@@ -128,7 +128,7 @@ def delete_role(request: ConsoleRequest) -> HttpResponse:
         request,
         ROLE,
         name,
-        command=commands.role(ctl(request), "delete", name),
+        command=ctl(request).line("role delete", name),
         detail=f"with {'; '.join(granted) or 'no permissions'}",
         carry_out=lambda: auth.delete_role(request.gateway, name),
         more={"etcd_role": found, **_all_holders(request, name)},
@@ -147,7 +147,7 @@ def grant_permission(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
     asked = request.GET
     permission = permission_of(asked, errors) if "shape" in asked else None
-    line = ctl(request).line("role", "grant-permission", "ROLE", "KIND", "KEY")
+    line = commands.grant_permission(ctl(request), "ROLE", Permission("KIND", b"KEY", b""))
     context = frame(request, "roles", "Grant permission", show(name.encode()), "Grant") | {
         "etcd_role": found,
         "shapes": SHAPES,

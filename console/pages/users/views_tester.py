@@ -15,7 +15,7 @@ from django.shortcuts import render
 from console.audit_log import Outcome, recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.identity import own_name
-from console.commands import users as commands
+from console.commands.etcdctl import Unquoted
 from console.domain.roles import Role
 from console.domain.users.directory import EtcdRole, EtcdUser, principals_with_access
 from console.domain.users.lint import LEVELS, lint
@@ -135,7 +135,7 @@ def _frame(request: ConsoleRequest, tab: str, who: str, errors: dict[str, str]) 
         "names": names,
         "who": who,
         "errors": errors,
-        "command": commands.user(ctl(request), "get", who or "USER", flags=("--detail",)),
+        "command": ctl(request).line("user get", who or "USER", detail=True),
     }
 
 
@@ -183,7 +183,7 @@ def who_tester(request: ConsoleRequest) -> HttpResponse:
         "shape": asked.get("shape", "key"),
         "key_text": asked.get("key", ""),
         "end_text": asked.get("end", ""),
-        "command": ctl(request).line("user", "list"),
+        "command": ctl(request).line("user list"),
     }
     wire = range_of(asked, errors) if "shape" in asked else None
     if wire:
@@ -221,7 +221,7 @@ def _findings(request: ConsoleRequest) -> dict[str, Any]:
         "directory": directory,
         "is_enabled": is_enabled,
         "tried_max": PASSWORDS_TRIED_MAX,
-        "command": ctl(request).line("role", "list"),
+        "command": ctl(request).line("role list"),
     }
 
 
@@ -232,7 +232,7 @@ def try_passwords(request: ConsoleRequest) -> HttpResponse:
     works, so it is no page that opens by itself."""
     context = _findings(request)
     users: tuple[EtcdUser, ...] = context["directory"].users[:PASSWORDS_TRIED_MAX]
-    command = ctl(request).line("endpoint", "health", "# with --user=NAME: for each of them")
+    command = ctl(request).line("endpoint health", Unquoted("# with --user=NAME: for each of them"))
     with recorded(request, "try empty passwords", f"{len(users)} users", command=command) as row:
         said = {user.name: auth.try_empty_password(request.gateway, user.name) for user in users}
         found = {way: [n for n, one in said.items() if one == way] for way in ("open", "none")}

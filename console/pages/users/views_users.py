@@ -48,7 +48,7 @@ def users(request: ConsoleRequest) -> HttpResponse:
     following = skip + PAGE_USERS
     asked = {k: v for k, v in (("q", words), ("role", role_words)) if v}
     context = frame(request, "users", "Users") | {
-        "command": ctl(request).line("user", "list"),
+        "command": ctl(request).line("user list"),
         "is_enabled": auth.is_enabled(request.gateway),
         "columns": columns,
         "columns_left_out": left_out,
@@ -89,7 +89,7 @@ def user(request: ConsoleRequest) -> HttpResponse:
         "etcd_roles": roles,
         "reach": reach(roles),
         "grantable": _grantable(request, found),
-        "command": commands.user(ctl(request), "get", name, flags=("--detail",)),
+        "command": ctl(request).line("user get", name, detail=True),
     }
     return render(request, "users/user.html", context)
 
@@ -132,7 +132,7 @@ def delete_user(request: ConsoleRequest) -> HttpResponse:
         request,
         USER,
         name,
-        command=commands.user(ctl(request), "delete", name),
+        command=ctl(request).line("user delete", name),
         detail=f"held {', '.join(found.roles) or 'no role'}",
         carry_out=lambda: auth.delete_user(request.gateway, name),
         more={"etcd_user": found},
@@ -144,7 +144,7 @@ def delete_user(request: ConsoleRequest) -> HttpResponse:
 def user_password(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
     found = auth.user(request.gateway, name)
-    command = commands.user(ctl(request), "passwd", name)
+    command = commands.change_password(ctl(request), name)
     is_own = name == request.cluster.user_name
     errors: dict[str, str] = {}
     if request.method == "POST":
@@ -190,7 +190,7 @@ def user_role(request: ConsoleRequest) -> HttpResponse:
     name, role = name_of(request, "user"), name_of(request, "role")
     found = auth.user(request.gateway, name)
     verb = "revoke" if role in found.roles else "grant"
-    command = commands.user(ctl(request), f"{verb}-role", name, role)
+    command = ctl(request).line(f"user {verb}-role", name, role)
     if request.method == "POST" and request.POST.get("do") == verb:
         return _grant_or_revoke(request, verb, found, role, command)
     [etcd_role] = auth.roles(request.gateway, [role]) or [EtcdRole(role)]

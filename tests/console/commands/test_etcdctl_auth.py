@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from console.commands import users as commands
-from console.commands.etcdctl import Etcdctl
+from console.commands.etcdctl import NO_SHELL_WORD, Etcdctl
 from console.domain.users.directory import Permission
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.shell import run
@@ -67,7 +67,7 @@ def test_permission_commands_are_correct(tool, hands, permission: Permission) ->
 
 def test_bounds_that_a_shell_cannot_pass_are_reported(tool) -> None:
     for permission in (Permission("read", b"a\x00b", b""), Permission("read", b"a", b"b\x00")):
-        assert commands.grant_permission(tool, "r", permission) == commands.NO_SHELL_WORD
+        assert commands.grant_permission(tool, "r", permission) == NO_SHELL_WORD
 
 
 @pytest.mark.parametrize("name", ["amy", "-dash", "it's $me", "größe"])
@@ -81,15 +81,15 @@ def test_user_and_role_commands_are_correct(tool, hands, name: str) -> None:
         return list(hands.client.read(lambda s: s.auth.UserGet, request, 5).roles)
 
     run(commands.add_user(tool, name, has_password=False))
-    run(commands.role(tool, "add", name))
+    run(tool.line("role add", name))
     assert users() == [name]
-    run(commands.user(tool, "grant-role", name, name))
+    run(tool.line("user grant-role", name, name))
     assert roles_of() == [name]
-    assert name in run(commands.user(tool, "get", name, flags=("--detail",)))
-    run(commands.user(tool, "revoke-role", name, name))
+    assert name in run(tool.line("user get", name, detail=True))
+    run(tool.line("user revoke-role", name, name))
     assert roles_of() == []
-    run(commands.role(tool, "delete", name))
-    run(commands.user(tool, "delete", name))
+    run(tool.line("role delete", name))
+    run(tool.line("user delete", name))
     assert users() == []
 
 

@@ -9,9 +9,11 @@ import sys
 
 import pytest
 
-from console.commands.equivalent import Command, calls_of
+from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
+from console.commands.users import add_user, grant_permission, revoke_permission
 from console.domain.keys.txn import danger, none_newer
+from console.domain.users.directory import Permission
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Delete, Get, Guard, Put, Txn, unchanged
 from tests.console.support.store import Store
@@ -97,36 +99,45 @@ def test_all_operations_and_compares_have_equivalent_calls(
 
 
 @pytest.mark.parametrize(
-    "words",
-    [
-        ["lease", "list"],
-        ["lease", "grant", "60"],
-        ["endpoint", "status", "--cluster", "-w", "table"],
-        ["endpoint", "hashkv", "--cluster"],
-        ["member", "list"],
-        ["alarm", "list"],
-        ["user", "list"],
-        ["role", "list"],
-        ["role", "add", "'it'\\''s'"],
-    ],
-    ids=" ".join,
+    "name",
+    ["lease list", "endpoint status", "endpoint hashkv", "member list", "user list", "role list"],
 )
-def test_simple_commands_have_equivalent_gateway_calls(tool, words) -> None:
-    command = tool.line(*words)
-    assert command.calls
-    [answer] = by_curl(command)
-    assert "error" not in answer
-    assert "header" in answer or words == ["alarm", "list"]  # spec/kv.md H2: none from an old etcd
-    if words[1] == "add":
-        by_curl(tool.line("role", "delete", words[2]))
+def test_commands_without_operands_have_equivalent_gateway_calls(tool, name) -> None:
+    [answer] = by_curl(tool.line(name))
+    assert "header" in answer
+
+
+def test_operands_become_fields_of_the_gateway_call(tool) -> None:
+    assert by_curl(tool.line("lease grant", "60"))[0]["TTL"] == "60"
+
+
+@pytest.mark.parametrize("name", ["it's", "-dash"])
+@pytest.mark.parametrize("key", [b"-dash", b"\xfe"])
+def test_permission_call_has_the_range_of_the_command(tool, name, key) -> None:
+    permission = Permission("read", key, b"\xff\xff")
+    by_curl(tool.line("role add", name))
+    by_curl(grant_permission(tool, name, permission))
+    [found] = by_curl(tool.line("role get", name))[0]["perm"]
+    assert [base64.b64decode(found[field]) for field in ("key", "range_end")] == [key, b"\xff\xff"]
+    by_curl(revoke_permission(tool, name, permission))
+    assert "perm" not in by_curl(tool.line("role get", name))[0]
+    assert "header" in by_curl(tool.line("role delete", name))[0]
+
+
+def test_operands_and_flags_are_quoted_for_the_shell() -> None:
+    command = Etcdctl(("http://h:1",)).line(
+        "member add", "a;b", peer_urls=["http://[::1]:2"], learner=True
+    )
+    assert command.endswith(" member add 'a;b' --peer-urls='http://[::1]:2' --learner")
+    assert command.calls[0].body == {"peerURLs": ["http://[::1]:2"], "isLearner": True}
 
 
 def test_lease_ids_are_decimal_in_json(tool, store: Store, prefix) -> None:
     lease = store.grant_lease(3600, 0x7FFF_FFFF_FFFF_FF01)  # trap 3: every digit
-    [answer] = by_curl(tool.lease("timetolive", lease, "--keys"))
+    [answer] = by_curl(tool.line("lease timetolive", lease, keys=True))
     assert answer["ID"] == str(lease)
-    by_python(tool.lease("revoke", lease))
-    assert by_curl(tool.lease("timetolive", lease))[0]["TTL"] == "-1"
+    by_python(tool.line("lease revoke", lease))
+    assert by_curl(tool.line("lease timetolive", lease))[0]["TTL"] == "-1"
 
 
 def test_equivalent_command_contains_no_secret_or_long_value() -> None:
@@ -136,14 +147,12 @@ def test_equivalent_command_contains_no_secret_or_long_value() -> None:
         assert len(text) < 2000
     assert "$ETCD_TOKEN" in command.curl
     assert 'os.environ["ETCD_TOKEN"]' in command.python
-    add = tool.line("user", "add", "bob")
+    add = add_user(tool, "bob", has_password=True)
     assert '"password": "..."' in add.curl
 
 
 def test_commands_without_a_gateway_call_have_no_equivalent() -> None:
-    assert calls_of(["snapshot", "save", "f"]) == ()
-    assert calls_of(["member", "remove", "not-hex"]) == ()
-    assert calls_of(["user", "add", '--new-user-password="$PASSWORD"', "x"]) == ()
+    assert Etcdctl(("http://h:1",)).line("snapshot save", "f").calls == ()
 
 
 def test_danger_level_is_that_of_the_worst_operation() -> None:

@@ -1,0 +1,176 @@
+"""A command that does the same as a page, as text for etcdctl, Python and curl.
+
+The Python and curl texts are calls of the JSON gateway. Secrets are replaced by names.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from kvserver.client.key_ranges import KeyRange, after
+from kvserver.client.txn import COMPARE_FIELDS, Delete, Get, Guard, Operation, Put, Txn
+
+VALUE_BYTES_MAX = 4096
+"""Longer values are replaced by their size."""
+
+Body = dict[str, Any]
+"""The content of a request. Bytes are bytes; 64-bit numbers are strings, as in the JSON gateway."""
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    path: str
+    body: Body
+    is_stream: bool = False
+
+
+class Command(str):
+    """The text for etcdctl, and the equivalent calls of the JSON gateway, if there are any."""
+
+    calls: tuple[Call, ...]
+    endpoint: str
+    user: str
+    without_values: str
+    """The text with sizes in place of values, for records that outlive the value itself."""
+
+    def __new__(
+        cls,
+        text: str,
+        calls: Sequence[Call] = (),
+        endpoint: str = "",
+        user: str = "",
+        without_values: str = "",
+    ) -> Command:
+        made = super().__new__(cls, text)
+        made.without_values = without_values or text
+        made.calls, made.endpoint, made.user = tuple(calls), endpoint, user
+        return made
+
+    def under(self, comment: str) -> Command:
+        """The same with a line of comment before it."""
+        texts = (f"# {comment}\n{text}" for text in (self, self.without_values))
+        text, without_values = texts
+        return Command(text, self.calls, self.endpoint, self.user, without_values)
+
+    @property
+    def curl(self) -> str:
+        comment = f"# ETCD_TOKEN: what /v3/auth/authenticate answers the user {self.user}"
+        return "\n".join([comment] * bool(self.user) + [self._curl_call(c) for c in self.calls])
+
+    def _curl_call(self, call: Call) -> str:
+        body = json.dumps(_jsonable(call.body)).replace("'", "\\u0027")
+        token = ' -H "Authorization: $ETCD_TOKEN"' if self.user else ""
+        return (
+            f"curl -sS{'N' if call.is_stream else ''}{token} {self.endpoint}{call.path} -d '{body}'"
+        )
+
+    @property
+    def python(self) -> str:
+        token = ', "Authorization": os.environ["ETCD_TOKEN"]' if self.user else ""
+        lines = [
+            f"import base64, json, {'os, ' if self.user else ''}urllib.request",
+            "",
+            "def b64(data):",
+            "    return base64.b64encode(data).decode()",
+            "",
+            "def call(path, body):",
+            f'    request = urllib.request.Request("{self.endpoint}" + path,',
+            "        json.dumps(body).encode(),",
+            f'        {{"Content-Type": "application/json"{token}}})',
+            "    with urllib.request.urlopen(request) as answer:",
+            "        for line in answer:",
+            "            print(json.loads(line))",
+            "",
+        ]
+        lines += [f"call({json.dumps(c.path)}, {_python(c.body)})" for c in self.calls]
+        return "\n".join(lines)
+
+
+def _jsonable(value: Any) -> Any:
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    if isinstance(value, dict):
+        return {name: _jsonable(item) for name, item in value.items()}
+    return [_jsonable(item) for item in value] if isinstance(value, list) else value
+
+
+def _python(value: Any) -> str:
+    if isinstance(value, bytes):
+        return f"b64({value!r})"
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{n!r}: {_python(v)}" for n, v in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(_python, value)) + "]"
+    return repr(value)
+
+
+def range_call(
+    key: bytes,
+    end: bytes = b"",
+    *,
+    limit: int = 0,
+    revision: int = 0,
+    is_serializable: bool = False,
+) -> Call:
+    body: Body = {"key": key}
+    if end:
+        body["range_end"] = end
+    if limit:
+        body["limit"] = str(limit)
+    if revision:
+        body["revision"] = str(revision)
+    if is_serializable:
+        body["serializable"] = True
+    return Call("/v3/kv/range", body)
+
+
+def watch_call(keys: KeyRange, revision: int) -> Call:
+    body: Body = {"key": keys.start, "prev_kv": True}
+    if not (keys.has_end and keys.end == after(keys.start)):
+        body["range_end"] = keys.end
+    if revision:
+        body["start_revision"] = str(revision)
+    return Call("/v3/watch", {"create_request": body}, is_stream=True)
+
+
+def txn_call(txn: Txn) -> Call:
+    body: Body = {"compare": [_compare(guard) for guard in txn.guards]} if txn.guards else {}
+    body["success"] = [_operation(one) for one in txn.then]
+    if txn.otherwise:
+        body["failure"] = [_operation(one) for one in txn.otherwise]
+    return Call("/v3/kv/txn", body)
+
+
+SIGNS = {"=": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
+
+
+def _compare(guard: Guard) -> Body:
+    field = COMPARE_FIELDS.get(guard.target, guard.target)
+    given = guard.given if isinstance(guard.given, bytes) else str(guard.given)
+    body: Body = {"key": guard.key, "target": guard.target.upper(), "result": SIGNS[guard.sign]}
+    body[field] = given
+    return body | ({"range_end": guard.end} if guard.end else {})
+
+
+def _operation(one: Operation) -> Body:
+    if isinstance(one, Put):
+        body: Body = {"key": one.key, "value": shown_value(one.value)}
+        body |= {"lease": str(one.lease)} if one.lease else {}
+        return {"request_put": body | ({"ignore_lease": True} if one.keeps_lease else {})}
+    body = {"key": one.key}
+    body |= {"range_end": one.end} if one.end else {}
+    if isinstance(one, Delete):
+        return {"request_delete_range": body}
+    assert isinstance(one, Get)
+    body |= {"limit": str(one.limit)} if one.limit else {}
+    return {"request_range": body | ({"keys_only": True} if one.keys_only else {})}
+
+
+def shown_value(value: bytes) -> bytes | str:
+    if len(value) <= VALUE_BYTES_MAX:
+        return value
+    return f"... {len(value)} bytes in base64 ..."
