@@ -24,10 +24,9 @@ from kvserver.membership.legacy_requests import apply_legacy
 from kvserver.membership.membership import Membership
 from kvserver.proto import internal_pb2, legacy_pb2, membership_pb2, rpc_pb2
 from kvserver.storage.mvcc.compaction import CompactionJob
-from kvserver.storage.mvcc.store import Store
+from kvserver.storage.mvcc.store import Result, Store
+from kvserver.storage.mvcc.txn import run_txn
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
-
-Result = tuple[int, bytes]
 
 TIGHT_BYTES: Final = 512 * 1024 * 1024
 """If less space than this is left, the cost of every request is computed. No more than this can be
@@ -180,11 +179,11 @@ class Applier:
 
     def _txn(self, request: rpc_pb2.TxnRequest | PlainTxn, now: float) -> Result:
         if not self.is_near_quota and not self.alarms.has_nospace:
-            return self.store.txn(request)
+            return run_txn(self.store, request)
         cost = txn_cost(request)
         if cost > 0:
             self._refuse_when_alarmed()
-        return self._apply_within_quota(cost, lambda: self.store.txn(request))
+        return self._apply_within_quota(cost, lambda: run_txn(self.store, request))
 
     def _compact(self, request: rpc_pb2.CompactionRequest, now: float) -> Result:
         self._on_compaction(self.store.compact(request.revision))

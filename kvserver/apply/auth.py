@@ -18,7 +18,7 @@ from kvserver.apply.command import Kind
 from kvserver.auth import AuthStore, Checker, Identity
 from kvserver.auth.passwords import PasswordTooLong
 from kvserver.proto import internal_pb2, rpc_pb2
-from kvserver.wire.key_value import length_delimited
+from kvserver.wire.responses import names_response
 
 ADMIN_KINDS: Final = frozenset(
     {
@@ -128,10 +128,10 @@ class AuthApplier:
         return b""
 
     def _user_get(self, request: rpc_pb2.AuthUserGetRequest) -> bytes:
-        return _names(self.store.roles_of(request.name))
+        return names_response(self.store.roles_of(request.name))
 
     def _user_list(self, request: rpc_pb2.AuthUserListRequest) -> bytes:
-        return _names(self.store.user_names())
+        return names_response(self.store.user_names())
 
     def _user_change_password(self, request: rpc_pb2.AuthUserChangePasswordRequest) -> bytes:
         hashed = self._hash(request.password, request.hashedPassword)
@@ -172,7 +172,7 @@ class AuthApplier:
         return rpc_pb2.AuthRoleGetResponse(perm=granted).SerializeToString()
 
     def _role_list(self, request: rpc_pb2.AuthRoleListRequest) -> bytes:
-        return _names(self.store.role_names())
+        return names_response(self.store.role_names())
 
     def _role_grant_permission(self, request: rpc_pb2.AuthRoleGrantPermissionRequest) -> bytes:
         given = request.perm if request.HasField("perm") else None
@@ -182,9 +182,3 @@ class AuthApplier:
     def _role_revoke_permission(self, request: rpc_pb2.AuthRoleRevokePermissionRequest) -> bytes:
         self.store.revoke_permission(request.role, request.key, request.range_end)
         return b""
-
-
-def _names(names: list[str]) -> bytes:
-    """Field 2 of a response. Protobuf would reject names that aren't UTF-8."""
-    encoded = [name.encode("utf-8", "surrogateescape") for name in names]
-    return b"".join([length_delimited(b"\x12", name) for name in encoded])

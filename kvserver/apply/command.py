@@ -14,11 +14,15 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvserver.auth.identity import NOBODY, Identity
-from kvserver.errors import FatalError, PermissionDenied
-from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
+from kvserver.errors import FatalError
+from kvserver.proto import legacy_pb2, rpc_pb2
 from kvserver.wire.decoding import decode_trusted
-from kvserver.wire.plain_requests import PlainPut, PlainTxn, extent, plain_put, plain_txn
-from kvserver.wire.varint import VARINT_BYTES_MAX, low_bits, varint
+from kvserver.wire.internal_request import (
+    decode_internal_request,
+    encode_internal_request,
+    plain_operation,
+)
+from kvserver.wire.plain_requests import PlainPut, PlainTxn, plain_put, plain_txn
 
 
 class Kind(IntEnum):
@@ -59,58 +63,9 @@ class Kind(IntEnum):
 
 OPERATIONS: Final = {kind: "".join(map(str.capitalize, kind.name.split("_"))) for kind in Kind}
 """etcd's names of the operations, as its metrics have them."""
-HEADER_FIELD: Final = 100
-_ID_TAG: Final = 0x08
-"""Of the field `ID` in the header and in a legacy request, which begins with it."""
+_PUT: Final = int(Kind.PUT)
+_TXN: Final = int(Kind.TXN)
 _USERNAME: Final = "etcdserverpb.RequestHeader.username"
-IDENTITIES_CACHED_MAX: Final = 1000
-
-
-_TAGS: Final = {kind: varint(kind << 3 | 2) for kind in Kind}
-_PUT_TAG: Final = Kind.PUT << 3 | 2
-_TXN_TAG: Final = Kind.TXN << 3 | 2
-_HEADER_TAG: Final = varint(HEADER_FIELD << 3 | 2)
-
-
-class HeaderEncoder:
-    """Encodes request headers; the upper 50 bits of an id change only every 16 384 requests."""
-
-    __slots__ = ("_high", "_identities", "_tail")
-
-    def __init__(self) -> None:
-        self._high = -1
-        self._tail = b""
-        self._identities: dict[Identity, bytes] = {}
-
-    def encode(self, request_id: int) -> bytes:
-        """`header {ID: request_id}` with its tag. Ids are at least 2**14 (they carry the time)."""
-        high = request_id >> 14
-        if high != self._high:
-            self._high = high
-            self._tail = varint(high)
-        body = low_bits(request_id) + self._tail
-        return b"%b%b\x08%b" % (_HEADER_TAG, varint(len(body) + 1), body)
-
-    def encode_with(self, request_id: int, identity: Identity) -> bytes:
-        """The same with `username` and `auth_revision`: who proposes it (spec/auth.md §2)."""
-        if not identity.username:
-            return self.encode(request_id)
-        who = self._identities.get(identity)
-        if who is None:
-            try:
-                name = identity.username.encode()
-            except UnicodeEncodeError:  # a user of etcd 3.6 or older; 3.7 can't parse the name
-                raise PermissionDenied from None
-            who = b"\x12" + varint(len(name)) + name + b"\x18" + varint(identity.revision)
-            if len(self._identities) >= IDENTITIES_CACHED_MAX:
-                self._identities.clear()
-            self._identities[identity] = who
-        high = request_id >> 14
-        if high != self._high:
-            self._high = high
-            self._tail = varint(high)
-        body = b"\x08%b%b%b" % (low_bits(request_id), self._tail, who)
-        return b"%b%b%b" % (_HEADER_TAG, varint(len(body)), body)
 
 
 def encode_command(kind: Kind, request: Any, header: bytes) -> bytes:
@@ -121,42 +76,7 @@ def encode_command(kind: Kind, request: Any, header: bytes) -> bytes:
         body = request.encoded
     else:
         body = request.SerializeToString()
-    length = varint(len(body))
-    if kind < HEADER_FIELD:
-        return b"%b%b%b%b" % (_TAGS[kind], length, body, header)
-    return b"%b%b%b%b" % (header, _TAGS[kind], length, body)
-
-
-def _decode_write(data: bytes) -> tuple[Kind, Any] | None:
-    """Kind and request if `data` is a put or a transaction without a user's name, as etcd and we
-    encode them. Hot: most entries that a follower or a starting member applies."""
-    size = len(data)
-    if size < 3 or data[0] not in (_PUT_TAG, _TXN_TAG):
-        return None
-    start, end = extent(data, 1)
-    # The header follows: its tag (two bytes), its length, and the ID as its only field.
-    id_start = end + 4
-    if not start or not id_start < size <= id_start + VARINT_BYTES_MAX:
-        return None
-    if data[end : end + 2] != _HEADER_TAG or data[end + 2] != size - end - 3:
-        return None
-    if data[end + 3] != _ID_TAG or data[size - 1] > 0x7F:
-        return None
-    for position in range(id_start, size - 1):
-        if data[position] < 0x80:
-            return None  # another field follows the ID
-    body = data[start:end]
-    if data[0] == _PUT_TAG:
-        return Kind.PUT, plain_put(body) or decode_trusted(rpc_pb2.PutRequest, body)[0]
-    return Kind.TXN, plain_txn(body) or decode_trusted(rpc_pb2.TxnRequest, body)[0]
-
-
-def decode_envelope(data: bytes) -> tuple[internal_pb2.InternalRaftRequest, dict[str, str]]:
-    """See `decode_trusted`. Also raises `DecodeError` for a legacy request (releases up to 3.5),
-    whose second field is text (spec/raft-wire.md W7)."""
-    if data and data[0] == _ID_TAG:
-        return internal_pb2.InternalRaftRequest.FromString(data), {}
-    return decode_trusted(internal_pb2.InternalRaftRequest, data)
+    return encode_internal_request(kind, body, header)
 
 
 def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
@@ -166,10 +86,12 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     others' (spec/raft-wire.md W2).
     """
     try:
-        write = _decode_write(data)
-        if write is not None:
-            return *write, NOBODY
-        envelope, invalid_strings = decode_envelope(data)
+        number, body = plain_operation(data)  # hot on a follower and at a start
+        if number == _PUT:
+            return Kind.PUT, plain_put(body) or decode_trusted(rpc_pb2.PutRequest, body)[0], NOBODY
+        if number == _TXN:
+            return Kind.TXN, plain_txn(body) or decode_trusted(rpc_pb2.TxnRequest, body)[0], NOBODY
+        envelope, invalid_strings = decode_internal_request(data)
     except DecodeError:
         return Kind.LEGACY, _decode_legacy(data, index), NOBODY
     if envelope.HasField("v2"):

@@ -28,6 +28,7 @@ from kvserver.observability.logs import Logger
 from kvserver.observability.metrics import CONTENT_TYPE, Registry
 from kvserver.platform.compiled import is_compiled
 from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.range_cursor import read_range
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
@@ -236,7 +237,7 @@ class HttpApp:
             raise errors.RequestError("alarm activated: CORRUPT")
 
     async def _check_serializable(self) -> None:
-        self._member.store.range_(rpc_pb2.RangeRequest(key=b"\0", limit=1, keys_only=True))
+        read_range(self._member.store, rpc_pb2.RangeRequest(key=b"\0", limit=1, keys_only=True))
 
     async def _check_learner(self) -> None:
         if self._member.is_learner:

@@ -15,13 +15,14 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
 from kvserver import errors
-from kvserver.apply.command import OPERATIONS, HeaderEncoder, Kind, encode_command
+from kvserver.apply.command import OPERATIONS, Kind, encode_command
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.runtime import Runtime
 from kvserver.membership.ids import RequestIds
 from kvserver.raft import ConfChange, ConfChangeType, ProposalDropped, RawNode
 from kvserver.raft.errors import DropReason
+from kvserver.wire.internal_request import RequestHeaderEncoder
 
 LAST_UNVERSIONED: Final = int(Kind.LEASE_REVOKE)
 """All releases know the operations up to this one, with all their fields."""
@@ -114,7 +115,7 @@ class ProposalQueue:
         self._counters = runtime.counters
         self._request_times = runtime.request_times
         self._request_bytes_max = runtime.config.max_request_bytes
-        self._header_encoder = HeaderEncoder()
+        self._header_encoder = RequestHeaderEncoder()
         self._wakeup = runtime.wakeup
 
     def __len__(self) -> int:
@@ -142,10 +143,8 @@ class ProposalQueue:
         if kind is Kind.LEGACY:
             request.ID = request_id
             data = request.SerializeToString()
-        elif identity is NOBODY:
-            data = encode_command(kind, request, self._header_encoder.encode(request_id))
         else:
-            header = self._header_encoder.encode_with(request_id, identity)
+            header = self._header_encoder.encode(request_id, identity.username, identity.revision)
             data = encode_command(kind, request, header)
         if len(data) > self._request_bytes_max:
             raise errors.RequestTooLarge
@@ -155,7 +154,8 @@ class ProposalQueue:
 
     def check_size(self, kind: Kind, request: Any, identity: Identity) -> None:
         """Raise `RequestTooLarge` if `propose` would."""
-        header = self._header_encoder.encode_with(self._request_ids.next(), identity)
+        request_id = self._request_ids.next()
+        header = self._header_encoder.encode(request_id, identity.username, identity.revision)
         if len(encode_command(kind, request, header)) > self._request_bytes_max:
             raise errors.RequestTooLarge
 

@@ -10,7 +10,7 @@ from kvserver.lease import Lessor
 from kvserver.membership import Membership
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.mvcc.compaction import CompactionJob
-from kvserver.storage.mvcc.restore import IndexBuilder
+from kvserver.storage.mvcc.index_builder import IndexBuilder
 from kvserver.storage.mvcc.store import Store
 
 

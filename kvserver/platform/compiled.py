@@ -50,8 +50,8 @@ MODULES = {
     "storage": "author_log",
     "storage/backend": "flush lmdb write_buffer",
     "storage/mvcc": """
-        compaction compare event index key_history key_tree long_delete range
-        range_slices restore revision store txn txn_check
+        compaction compare deletion_history event index index_builder key_history key_tree
+        long_delete range_cursor range_query range_slices revision store txn validation
     """,
     "storage/wal": "encoder payload wal writer",
     "transport": """
@@ -65,11 +65,12 @@ MODULES = {
         timed_call unary_call
     """,
     "watch": """
-        encoded held_output history_batch hub interval_tree long_revision stream synced_watchers
-        unsynced_watchers watcher
+        deletion_sender delivery encoded_events history_batch hub interval_tree long_revision stream
+        synced_watchers unsynced_watchers watcher
     """,
     "wire": """
-        decoding key_value plain_requests response_header varint wal_frame watch_response
+        decoding internal_request key_value plain_requests raftpb response_header responses varint
+        wal_frame watch_response
     """,
 }
 """Names of the modules to compile, by package. Exceptions are not defined in them: a compiled class

@@ -18,9 +18,9 @@ from typing import ClassVar, Final
 from kvserver.limits import PEER_FRAME_BYTES_MAX
 from kvserver.raft import Entry, Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
-from kvserver.raft.codec import encode_entries as encode_entries_anew
 from kvserver.raft.errors import MalformedMessage
 from kvserver.rafthttp.fast_decode import AppendResponseFastPath, EntryFastPath
+from kvserver.wire.raftpb import encode_entries as encode_entries_anew
 
 LENGTH: Final = Struct(">Q")
 ENTRY_BYTES_MIN: Final = 8
@@ -72,7 +72,7 @@ class EntryCache:
 class MessageWriter:
     """Frames of a `message` stream."""
 
-    heartbeat: ClassVar[bytes] = LENGTH.pack(2) + b"\x08\x08"
+    heartbeat: ClassVar[bytes] = LENGTH.pack(2) + encode_message(Message(MessageType.HEARTBEAT))
     """A heartbeat without sender and receiver keeps the connection alive."""
 
     def __init__(self, cache: EntryCache) -> None:

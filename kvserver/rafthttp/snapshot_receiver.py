@@ -38,7 +38,7 @@ from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.filesystem import FileSystem
-from kvserver.storage.mvcc.restore import IndexBuilder, ReceivedIndex
+from kvserver.storage.mvcc.index_builder import IndexBuilder, ReceivedIndex
 from kvserver.transport import HttpRequest, HttpResponse
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from kvserver.auth.required_permissions import LeaseKeys
 from kvserver.proto import rpc_pb2
 from kvserver.rules import RULES_PREFIX
 from kvserver.storage.mvcc.index import Index
-from kvserver.storage.mvcc.range import interval_end
+from kvserver.storage.mvcc.range_query import interval_end
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 if TYPE_CHECKING:

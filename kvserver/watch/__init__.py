@@ -5,9 +5,10 @@ unsynced one reads the store from its position until it has caught up. Events ar
 watcher: if a stream is blocked, its watchers become unsynced. So memory is bounded by the streams'
 queues, and no event can be lost, repeated or reordered.
 
-`hub` changes the watchers' phases, `stream` handles requests, `synced` finds the watchers of a key,
-`unsynced` sends history in slices (`slice`), `encoded` and `messages` create the responses.
-`long_revision` encodes very large revisions in steps; `held_output` queues later responses.
+`stream` handles requests and `hub` changes the watchers' phases. `synced_watchers` finds the
+watchers of a key; `unsynced_watchers` sends past events, which it reads as a `history_batch`.
+`encoded_events` and `delivery` create and send the responses. A revision with very many events is
+encoded in steps (`long_revision`); `deletion_sender` does so for synced watchers.
 """
 
 from kvserver.watch.hub import WatchHub

@@ -7,18 +7,19 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvserver.limits import WATCH_CATCH_UP_REVISIONS_MAX
-from kvserver.watch.encoded import CachedResponse, EncodedEvents, History
+from kvserver.storage.mvcc.event import Event
+from kvserver.watch.delivery import CachedResponse
+from kvserver.watch.encoded_events import EncodedEvents, History
 from kvserver.watch.watcher import NUL, Watcher
-from kvserver.wire.watch_response import Event
 
-SLICE_EVENTS_MAX: Final = 10_000
+BATCH_EVENTS_MAX: Final = 10_000
 """Its keys are sorted at once."""
-SLICE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""A slice ends early when its records are long."""
+BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
+"""A batch ends early when its records are long."""
 REVISION_EVENTS_MAX = 500  # not Final: the simulator changes it
-"""A slice ends before a revision of which it has read more, because it encodes each at once."""
+"""A batch ends before a revision of which it has read more, because it encodes each at once."""
 READ_EVENTS_MAX: Final = 250
-"""Events asked of the store at a time: a part of a slice, for a millisecond or less."""
+"""Events asked of the store at a time: a part of a batch, for a millisecond or less."""
 READ_EVENTS_FIRST = 8  # not Final: the simulator changes it
 """Asked first, to learn how long the records are."""
 READ_BYTES: Final = 192 * 1024
@@ -26,7 +27,7 @@ READ_BYTES: Final = 192 * 1024
 
 
 class HistoryBatch:
-    """Whole revisions from `first` to `last`, in order. Grows by `read` until `is_whole`.
+    """Whole revisions from `first` to `last`, in order. Grows by `read` until `is_complete`.
 
     If not all of them fit, `last` is lowered: below `first` if that is a `LongRevision`.
     """
@@ -36,7 +37,7 @@ class HistoryBatch:
         self.last = last
         self.compact_revision = history.compact_revision
         """As it was at the beginning: after another compaction the rest cannot be read."""
-        self.is_whole = False
+        self.is_complete = False
         self._history = history
         self._bytes = 0
         self._next_read = READ_EVENTS_FIRST
@@ -58,8 +59,8 @@ class HistoryBatch:
         if len(events) < self._next_read:
             self._complete(self.last)  # nothing more up to `last`
         elif (
-            self._bytes >= SLICE_BYTES_MAX
-            or len(self._events) >= SLICE_EVENTS_MAX
+            self._bytes >= BATCH_BYTES_MAX
+            or len(self._events) >= BATCH_EVENTS_MAX
             or events[-1].sub >= REVISION_EVENTS_MAX
         ):
             self._complete(events[-1].main - 1)  # the newest revision may have more events
@@ -77,11 +78,11 @@ class HistoryBatch:
 
     def _complete(self, last: int) -> None:
         self.last = last
-        self.is_whole = True
+        self.is_complete = True
         self._keys = sorted(self._positions)
 
     def can_serve(self, watcher: Watcher) -> bool:
-        return self.is_whole and self.first <= watcher.next_revision <= self.last
+        return self.is_complete and self.first <= watcher.next_revision <= self.last
 
     def response(self, watcher: Watcher) -> CachedResponse:
         """The watcher's next response.
@@ -103,7 +104,9 @@ class HistoryBatch:
                     if count > WATCH_CATCH_UP_REVISIONS_MAX:
                         stop, next_revision = index, main
                         break
-        return CachedResponse(self._encoded.select(found[begin:stop], watcher.kind), next_revision)
+        return CachedResponse(
+            self._encoded.select(found[begin:stop], watcher.options), next_revision
+        )
 
     def _positions_of(self, key: bytes, end: bytes) -> list[int]:
         """Positions of the events of an interval, in their order."""

@@ -12,30 +12,25 @@ Owner: the event loop. Without clock or I/O.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final
 
 from kvserver.errors import FatalError
-from kvserver.limits import GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX
-from kvserver.watch.encoded import EncodedEvents, History, deliver, is_filtered, prev_kv_of
-from kvserver.watch.held_output import Reservation
-from kvserver.watch.long_revision import LongRevision
-from kvserver.watch.stream import Authorize, ResumeLater, WatchStream, allow_all, no_delay
+from kvserver.observability.watch_times import WatchTimes
+from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.event import Event
+from kvserver.watch.deletion_sender import DeletionSender
+from kvserver.watch.delivery import deliver
+from kvserver.watch.encoded_events import EncodedEvents, History, entry_of, is_filtered, prev_kv_of
 from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.unsynced_watchers import READ_WORK, SERVE_WORK, STEP_WORK_MAX, UnsyncedWatchers
-from kvserver.watch.watcher import NO_DELETE, PREV_KV, NoTimer, Phase, Sink, Timer, Watcher
-from kvserver.wire import watch_response
-from kvserver.wire.watch_response import Event, event_entry
+from kvserver.watch.watcher import NO_DELETE, PREV_KV, Phase, StreamState, Watcher
 
+FAILED: Final = "keydeck: the events of this watch can't be read; see the member's log"
 EXTRA_STEPS_MAX: Final = 10
 """How much longer a step may be under heavy writes."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
-
-
-def _raise(error: Exception) -> None:
-    raise error
 
 
 class WatchHub:
@@ -50,84 +45,65 @@ class WatchHub:
         self,
         history: History,
         header: Callable[[int], bytes],
-        fragment_bytes: int = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES,
-        timer: Timer = NoTimer(),
-        report: Callable[[Exception], None] = _raise,
+        fragment_bytes: int,
+        timer: WatchTimes,
+        report: Callable[[Exception], None],
     ) -> None:
         self._report = report
         self.timer = timer
         self.revision = history.revision
         """The last revision that the hub has received; synced watchers have everything up to it."""
         self.events_sent = 0
-        self.streams: dict[WatchStream, None] = {}
+        self.streams: dict[StreamState, None] = {}
         """A dict as an ordered set, so that replays send in the same order."""
         self._history = history
-        self._header = header
+        self.header = header
         self._fragment_bytes = fragment_bytes
-        self._live = SyncedWatchers()
-        self._catch_up = UnsyncedWatchers(history, fragment_bytes, self._served)
+        self._synced = SyncedWatchers()
+        self._unsynced = UnsyncedWatchers(history, fragment_bytes, self._advance)
         self._future: list[tuple[int, int, Watcher]] = []
         self._sequence = 0
-        self._lagging = 0
+        self._unsynced_count = 0
         self._events_since_step = 0
-        self._deletions: deque[LongRevision] = deque()
-        """Long deletions whose responses are being encoded."""
-        self._failed: list[Watcher] = []
+        self._deletions = DeletionSender(fragment_bytes, self._fail)
+        self._failed: list[tuple[list[Watcher], Exception]] = []
         """Synced watchers to cancel when the current revision has been sent to the others."""
-        self._releasing: deque[WatchStream] = deque()
-        """Streams that may be able to send responses which they hold."""
 
-    # -- what the runtime calls
-
-    def open_stream(
-        self,
-        sink: Sink,
-        authorize: Authorize = allow_all,
-        resume_later: ResumeLater = no_delay,
-    ) -> WatchStream:
-        stream = WatchStream(self, sink, authorize, resume_later)
-        self.streams[stream] = None
-        return stream
+    # -- called by the member
 
     def notify(self, revision: int, events: Sequence[Event]) -> None:
         """One revision was applied. Must be called for every revision, in order."""
         assert revision == self.revision + 1, "the hub is told every revision once, in order"
         self.revision = revision
-        if self._lagging or self._deletions:
+        if self._unsynced_count or self._deletions.encoding:
             self._events_since_step += len(events)
         if self._future:
             for _, watcher in self._take_due():
-                self._go_live(watcher)
-        if self._live.size:
-            slow = self._show_one(events[0]) if len(events) == 1 else self._show_many(events)
-            for watcher in slow:
-                self._park(watcher, revision)
-            if self._failed:
-                failed, self._failed = self._failed, []
-                self._fail(failed)
+                self._mark_synced(watcher)
+        if self._synced.size:
+            blocked = self._send_event(events[0]) if len(events) == 1 else self._send_events(events)
+            for watcher in blocked:
+                self._block(watcher, revision)
+            while self._failed:
+                watchers, error = self._failed.pop(0)
+                self._fail(watchers, error)
 
     def notify_deletion(self, keys: list[bytes], deletion: History) -> None:
         """Instead of `notify`, for a revision that has deleted very many keys, given in ascending
         order. `step` reads the events from `deletion`, whatever is compacted meanwhile. The
-        watchers stay synced, and their streams hold later responses back."""
+        watchers stay synced, and their streams queue later responses."""
         revision = deletion.revision
         self.notify(revision, ())
         watchers = []
-        for watcher in self._live.watching_any(keys):
-            if watcher.kind & NO_DELETE:
+        for watcher in self._synced.watching_any(keys):
+            if watcher.options & NO_DELETE:
                 continue
-            held = watcher.stream.held
-            if watcher.sink.writable and (held is None or held.sink.writable):
+            if watcher.stream.sink.writable and watcher.stream.output.writable:
                 watchers.append(watcher)
             else:
-                self._park(watcher, revision)
+                self._block(watcher, revision)
         if watchers:
-            encoder = LongRevision(deletion, revision, watchers, self._fragment_bytes)
-            self._deletions.append(encoder)
-            header = self._header(revision)
-            for watcher in watchers:
-                output = watcher.stream.hold(self._fragment_bytes)
-                output.reserve(Reservation(watcher, header, encoder.response(watcher)))
+            self._deletions.add(deletion, watchers, self.header(revision))
 
     def step(self) -> bool:
         """Do a slice of catching up; True when more can be done at once. The slice is longer after
@@ -135,31 +111,32 @@ class WatchHub:
         extra = min(2 * READ_WORK * self._events_since_step, EXTRA_STEPS_MAX * STEP_WORK_MAX)
         work_max, self._events_since_step = STEP_WORK_MAX + extra, 0
         work = 0
-        while (self._releasing or self._deletions) and work < work_max / 2:
-            work += self._send_held() if self._releasing else self._encode_deletion()
+        deletions = self._deletions
+        while (deletions.ready or deletions.encoding) and work < work_max / 2:
+            work += self._send_queued() if deletions.ready else deletions.encode()
         while work < work_max:
-            watcher = self._catch_up.next_served()
+            watcher = self._unsynced.next_served()
             if watcher is not None:
                 work += self._serve(watcher)
-            elif self._settle_head():
+            elif self._finish_oldest():
                 work += 1
-            elif self._catch_up.ready:
+            elif self._unsynced.ready:
                 work += self._read_history()
             else:
-                if not self._lagging:
-                    self._catch_up.forget_slice()
+                if not self._unsynced_count:
+                    self._unsynced.drop_batch()
                 break
         return self.has_work
 
     @property
     def has_work(self) -> bool:
         """Whether `step` has work to do."""
-        return bool(self._catch_up.ready or self._deletions or self._releasing)
+        return bool(self._unsynced.ready or self._deletions.encoding or self._deletions.ready)
 
     @property
     def deletion_count(self) -> int:
         """Number of long deletions that `step` still has to encode."""
-        return len(self._deletions)
+        return len(self._deletions.encoding)
 
     def history_replaced(self) -> None:
         """The store was replaced by a snapshot of a later state (M4): no watcher is synced any
@@ -175,14 +152,14 @@ class WatchHub:
                 "hashes; after a restart, this member continues with the leader's data"
             )
         self.revision = self._history.revision
-        self._catch_up.forget_slice()
+        self._unsynced.drop_batch()
         for stream in self.streams:
             for watcher in stream.watchers.values():
-                if watcher.phase is Phase.LIVE:
-                    self._live.remove(watcher)
-                    self._fall_behind(watcher, next_revision)
+                if watcher.phase is Phase.SYNCED:
+                    self._synced.remove(watcher)
+                    self._mark_unsynced(watcher, next_revision)
         for start, watcher in self._take_due():
-            self._fall_behind(watcher, start)
+            self._mark_unsynced(watcher, start)
 
     @property
     def watcher_count(self) -> int:
@@ -202,16 +179,13 @@ class WatchHub:
             for watcher in stream.blocked
         )
 
-    # -- what streams call
-
-    def header(self, revision: int) -> bytes:
-        return self._header(revision)
+    # -- called by streams
 
     def start(self, watcher: Watcher, start_revision: int) -> None:
         """Put a new watcher into its first phase, depending on its start_revision; 0 means from now
         on (W5)."""
         if start_revision == 0:
-            self._go_live(watcher)
+            self._mark_synced(watcher)
         elif start_revision > self.revision:
             self._enter(watcher, Phase.FUTURE)
             self._sequence += 1  # breaks ties, so that watchers are never compared
@@ -219,25 +193,39 @@ class WatchHub:
         elif start_revision < self._history.compact_revision:
             self._cancel_compacted(watcher)
         else:
-            self._fall_behind(watcher, start_revision)
+            self._mark_unsynced(watcher, start_revision)
 
-    def stop(self, watcher: Watcher) -> None:
-        """The watcher has ended: its client has cancelled it, or its stream was closed."""
-        if watcher.phase is Phase.LIVE:
-            self._live.remove(watcher)
-        elif watcher.phase is Phase.UNSYNCED:
-            self._catch_up.ready.pop(watcher, None)
-            watcher.stream.blocked.pop(watcher, None)
-        self._enter(watcher, Phase.CANCELED)  # by which the heap of future watchers skips it
+    def cancel(self, stream: StreamState, watch_id: int) -> None:
+        """End a watcher and free its id. An unknown id is ignored."""
+        watcher = stream.watchers.pop(watch_id, None)
+        if watcher is not None:
+            self._stop(watcher)
+            response = rpc_pb2.WatchResponse(watch_id=watch_id, canceled=True)
+            stream.sink.send(self.header(self.revision) + response.SerializeToString())
 
-    def resume(self, stream: WatchStream, watchers: Sequence[Watcher]) -> None:
-        """The stream, which has blocked these watchers, accepts responses again."""
-        if stream.held is not None:
-            self._releasing.append(stream)
-        for watcher in watchers:
-            self._catch_up.ready[watcher] = None
+    def close(self, stream: StreamState) -> None:
+        for watcher in stream.watchers.values():
+            self._stop(watcher)
+        stream.watchers.clear()
+        self._deletions.remove_queue(stream)
+        self.streams.pop(stream, None)
+
+    def resume(self, stream: StreamState) -> None:
+        """Continue the blocked watchers of a stream that accepts responses again."""
+        if stream in self._deletions.queues:
+            self._deletions.ready.append(stream)
+        for watcher in stream.unblock():
+            self._unsynced.ready[watcher] = None
 
     # -- phases
+
+    def _stop(self, watcher: Watcher) -> None:
+        if watcher.phase is Phase.SYNCED:
+            self._synced.remove(watcher)
+        elif watcher.phase is Phase.UNSYNCED:
+            self._unsynced.ready.pop(watcher, None)
+            watcher.stream.blocked.pop(watcher, None)
+        self._enter(watcher, Phase.CANCELED)  # by which the heap of future watchers skips it
 
     def _enter(self, watcher: Watcher, phase: Phase) -> None:
         """Changes the phase of a watcher. Only this function does that, because it also counts the
@@ -245,22 +233,22 @@ class WatchHub:
         stream, former = watcher.stream, watcher.phase
         stream.behind += (phase in _BEHIND) - (former in _BEHIND)
         stream.active += (former is Phase.CANCELED) - (phase is Phase.CANCELED)
-        self._lagging += (phase is Phase.UNSYNCED) - (former is Phase.UNSYNCED)
+        self._unsynced_count += (phase is Phase.UNSYNCED) - (former is Phase.UNSYNCED)
         watcher.phase = phase
 
-    def _go_live(self, watcher: Watcher) -> None:
-        self._enter(watcher, Phase.LIVE)
-        self._live.add(watcher)
+    def _mark_synced(self, watcher: Watcher) -> None:
+        self._enter(watcher, Phase.SYNCED)
+        self._synced.add(watcher)
 
-    def _fall_behind(self, watcher: Watcher, next_revision: int) -> None:
+    def _mark_unsynced(self, watcher: Watcher, next_revision: int) -> None:
         self._enter(watcher, Phase.UNSYNCED)
         watcher.next_revision = next_revision
-        self._catch_up.ready[watcher] = None
+        self._unsynced.ready[watcher] = None
 
-    def _park(self, watcher: Watcher, revision: int) -> None:
+    def _block(self, watcher: Watcher, revision: int) -> None:
         """The output of a synced watcher is full (D1): it will read the events from `revision` on
         from the store."""
-        self._live.remove(watcher)
+        self._synced.remove(watcher)
         self._enter(watcher, Phase.UNSYNCED)
         watcher.next_revision = revision
         watcher.stream.blocked[watcher] = None
@@ -273,150 +261,126 @@ class WatchHub:
             if watcher.phase is Phase.FUTURE:
                 yield start, watcher
 
-    def _served(self, watcher: Watcher, next_revision: int) -> None:
+    def _advance(self, watcher: Watcher, next_revision: int) -> None:
         """An unsynced watcher has received everything before `next_revision`."""
         watcher.next_revision = next_revision
         if next_revision > self.revision:
-            self._go_live(watcher)
+            self._mark_synced(watcher)
         else:
-            self._catch_up.ready[watcher] = None
+            self._unsynced.ready[watcher] = None
 
     def _cancel_compacted(self, watcher: Watcher) -> None:
         """D3. The id stays taken until the client cancels it (W10)."""
         self._enter(watcher, Phase.CANCELED)
-        compact_revision = self._history.compact_revision
-        watcher.sink.send(watch_response.compacted(self._header(0), watcher.id, compact_revision))
+        response = rpc_pb2.WatchResponse(
+            watch_id=watcher.id, canceled=True, compact_revision=self._history.compact_revision
+        )
+        watcher.stream.sink.send(self.header(0) + response.SerializeToString())
 
-    def _fail(self, watchers: Iterable[Watcher]) -> None:
+    def _fail(self, watchers: Iterable[Watcher], error: Exception) -> None:
         """Cancel watchers whose events can't be read. Their ids stay taken, as in W10."""
+        self._report(error)
         for watcher in watchers:
             if watcher.phase is not Phase.CANCELED:
-                self.stop(watcher)
-                watcher.sink.send(watch_response.failed(self._header(0), watcher.id))
+                self._stop(watcher)
+                response = rpc_pb2.WatchResponse(
+                    watch_id=watcher.id, canceled=True, cancel_reason=FAILED
+                )
+                watcher.stream.sink.send(self.header(0) + response.SerializeToString())
 
     # -- details of notify and step
 
-    def _show_one(self, event: Event) -> list[Watcher]:
+    def _send_event(self, event: Event) -> list[Watcher]:
         """A revision of one event, as most are; returns watchers whose sink is full.
 
-        Hot path: `_show_many` would do, but takes three times as long for one event.
+        Hot path: `_send_events` would do, but takes three times as long for one event.
         """
-        slow: list[Watcher] = []
-        groups = self._live.find(event.key)
+        blocked: list[Watcher] = []
+        groups = self._synced.find(event.key)
         if not groups:
-            return slow
+            return blocked
         began, sent_before = self.timer.now(), self.events_sent
-        header = self._header(event.main)
+        header = self.header(event.main)
         plain = with_prev = None
         for group in groups:
-            for kind, watchers in group.by_kind.items():
-                if kind & ~PREV_KV and is_filtered(event, kind):
+            for options, watchers in group.by_options.items():
+                if options & ~PREV_KV and is_filtered(event, options):
                     continue
-                if not kind & PREV_KV:
-                    entry = plain = plain or event_entry(event, None)
+                if not options & PREV_KV:
+                    entry = plain = plain or entry_of(event, None)
                 else:
                     try:
-                        entry = with_prev = with_prev or event_entry(
+                        entry = with_prev = with_prev or entry_of(
                             event, prev_kv_of(event, self._history)
                         )
                     except Exception as error:
-                        self._report(error)
-                        self._failed.extend(watchers)
+                        self._failed.append((list(watchers), error))
                         continue
                 self.events_sent += len(watchers)
-                full = deliver(watchers, (entry,), header, self._fragment_bytes, {})
-                if full:
-                    slow += full
+                blocked += deliver(watchers, (entry,), header, self._fragment_bytes, {})
         sent = self.events_sent - sent_before
         self.timer.sent(began, sent, sent)
-        return slow
+        return blocked
 
-    def _show_many(self, events: Sequence[Event]) -> list[Watcher]:
+    def _send_events(self, events: Sequence[Event]) -> list[Watcher]:
         """A revision of several events: each watcher gets all it wants in one response (V4)."""
-        slow: list[Watcher] = []
-        wanted = self._live.match(events)
+        blocked: list[Watcher] = []
+        wanted = self._synced.match(events)
         if not wanted:
-            return slow
+            return blocked
         began, sent_before, responses = self.timer.now(), self.events_sent, 0
-        header = self._header(self.revision)
+        header = self.header(self.revision)
         encoded = EncodedEvents(events, self._history)
         for group, positions in wanted.items():
-            for kind, watchers in group.by_kind.items():
+            for options, watchers in group.by_options.items():
                 try:
-                    entries = encoded.select(positions, kind)
+                    entries = encoded.select(positions, options)
                 except Exception as error:
-                    self._report(error)
-                    self._failed.extend(watchers)
+                    self._failed.append((list(watchers), error))
                     continue
                 if entries:
                     responses += len(watchers)
                     self.events_sent += len(entries) * len(watchers)
-                    slow += deliver(watchers, entries, header, self._fragment_bytes, {}) or ()
+                    blocked += deliver(watchers, entries, header, self._fragment_bytes, {})
         self.timer.sent(began, responses, self.events_sent - sent_before)
-        return slow
+        return blocked
 
-    def _encode_deletion(self) -> int:
-        deletion, count = self._deletions[0], 0
-        try:
-            count = deletion.read()
-            is_done = deletion.is_whole
-        except Exception as error:
-            self._report(error)
-            for watcher in deletion.watchers:
-                if watcher.stream.held is not None:
-                    watcher.stream.held.drop_events(watcher)
-            self._fail(deletion.watchers)
-            is_done = True
-        if is_done:
-            self._deletions.popleft()
-            self._releasing.extend(stream for stream in self.streams if stream.held is not None)
-        else:
-            self._deletions.rotate(-1)  # a short one doesn't wait for a long one
-        return READ_WORK * count
-
-    def _send_held(self) -> int:
-        """Send one response that a stream holds. Returns the work."""
-        stream = self._releasing.popleft()
-        held = stream.held
-        if held is None:
-            return SERVE_WORK
-        events = held.send_next()
+    def _send_queued(self) -> int:
+        """Send one response that waits behind a long deletion. Returns the work."""
+        stream = self._deletions.ready.popleft()
+        events = self._deletions.send_next(stream)
         if events is None:
             return SERVE_WORK
         self.events_sent += events
-        if held.queue:
-            self._releasing.append(stream)
-        else:
-            stream.release()
-            stream.resume()
+        if stream.sink is stream.output:
+            self.resume(stream)
         return SERVE_WORK + events
 
     def _read_history(self) -> int:
         """Read for the watcher that has waited longest. Returns the work."""
         try:
-            return self._catch_up.read(self.revision)
+            return self._unsynced.read(self.revision)
         except Exception as error:
-            self._report(error)
-            self._catch_up.forget_slice()
-            self._fail([next(iter(self._catch_up.ready))])
+            self._unsynced.drop_batch()
+            self._fail([next(iter(self._unsynced.ready))], error)
             return STEP_WORK_MAX
 
-    def _settle_head(self) -> bool:
+    def _finish_oldest(self) -> bool:
         """Remove the watcher that has waited longest if it doesn't need to read the history."""
-        ready = self._catch_up.ready
+        ready = self._unsynced.ready
         if not ready:
             return False
         watcher = next(iter(ready))
         if watcher.next_revision > self.revision:
             del ready[watcher]
-            self._go_live(watcher)
+            self._mark_synced(watcher)
             return True
         return self._ended_by_compaction(watcher)
 
     def _ended_by_compaction(self, watcher: Watcher) -> bool:
         if watcher.next_revision >= self._history.compact_revision:
             return False
-        del self._catch_up.ready[watcher]
+        del self._unsynced.ready[watcher]
         self._cancel_compacted(watcher)
         return True
 
@@ -425,17 +389,16 @@ class WatchHub:
             return 1
         began = self.timer.now()
         try:
-            work, is_sent, events = self._catch_up.serve(
-                watcher, lambda: self._header(self.revision)
+            work, is_sent, events = self._unsynced.serve(
+                watcher, lambda: self.header(self.revision)
             )
         except Exception as error:
-            self._report(error)
-            self._fail([watcher])
+            self._fail([watcher], error)
             return STEP_WORK_MAX
         if events:
             self.events_sent += events
             self.timer.sent(began, 1, events)
         if not is_sent:
-            del self._catch_up.ready[watcher]
+            del self._unsynced.ready[watcher]
             watcher.stream.blocked[watcher] = None
         return work

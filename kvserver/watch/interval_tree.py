@@ -59,7 +59,7 @@ class IntervalTree(Generic[Value]):
         self._root = _remove(self._root, _order(start, end))
         self.size -= 1
 
-    def holding(self, key: bytes) -> Iterator[Value]:
+    def containing(self, key: bytes) -> Iterator[Value]:
         """Values of all ranges with start <= key < end, by ascending (start, end)."""
         pending: list[_Node[Value]] = []
         node = self._root

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvserver.watch.encoded import CachedResponse, EncodedEvents, History
+from kvserver.watch.delivery import CachedResponse
+from kvserver.watch.encoded_events import EncodedEvents, History
 from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.watcher import Watcher
 
@@ -18,7 +19,7 @@ class LongRevision:
         self, history: History, revision: int, watchers: Iterable[Watcher], fragment_bytes: int
     ) -> None:
         self.compact_revision = history.compact_revision
-        self.is_whole = False
+        self.is_complete = False
         self.watchers = list(watchers)
         self._history = history
         self._revision = revision
@@ -27,12 +28,12 @@ class LongRevision:
         """A fragment can't end within joined entries."""
         self._watchers = SyncedWatchers()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
-        """By the interval and kind of watchers."""
+        """By the interval and options of watchers."""
         for watcher in self.watchers:
             self._watchers.add(watcher)
             response = CachedResponse([], revision + 1)
             response.is_complete = False
-            self._responses[watcher.key, watcher.end, watcher.kind] = response
+            self._responses[watcher.key, watcher.end, watcher.options] = response
 
     def read(self) -> int:
         """Read and encode some more events. Returns their number plus that of new entries."""
@@ -42,16 +43,16 @@ class LongRevision:
         count = len(events)
         joined: dict[bytes, bytes] = {}
         for group, positions in self._watchers.match(events).items():
-            for kind in group.by_kind:
-                entries = encoded.select(positions, kind)
-                response = self._responses[group.key, group.end, kind]
+            for options in group.by_options:
+                entries = encoded.select(positions, options)
+                response = self._responses[group.key, group.end, options]
                 response.event_count += len(entries)
                 response.entries += self._join(entries, joined)
                 count += len(positions)
         if events:
             self._next_sub = events[-1].sub + 1
         else:
-            self.is_whole = True
+            self.is_complete = True
             for response in self._responses.values():
                 response.is_complete = True
         return count
@@ -66,10 +67,10 @@ class LongRevision:
 
     def can_serve(self, watcher: Watcher) -> bool:
         return (
-            self.is_whole
+            self.is_complete
             and watcher.next_revision == self._revision
-            and (watcher.key, watcher.end, watcher.kind) in self._responses
+            and (watcher.key, watcher.end, watcher.options) in self._responses
         )
 
     def response(self, watcher: Watcher) -> CachedResponse:
-        return self._responses[watcher.key, watcher.end, watcher.kind]
+        return self._responses[watcher.key, watcher.end, watcher.options]

@@ -11,23 +11,23 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final
 
+from kvserver.storage.mvcc.event import Event
 from kvserver.watch.interval_tree import IntervalTree
 from kvserver.watch.watcher import NUL, Watcher
-from kvserver.wire.watch_response import Event
 
 PREFIX_LENGTHS_MAX: Final = 32
 """Look-ups per event among prefixes; ranges of further lengths go to the tree."""
 
 
-class Group:
-    """The live watchers of one interval, by kind; dicts are used as ordered sets."""
+class WatcherGroup:
+    """The synced watchers of one interval, by options; dicts are used as ordered sets."""
 
-    __slots__ = ("by_kind", "end", "key")
+    __slots__ = ("by_options", "end", "key")
 
     def __init__(self, key: bytes, end: bytes) -> None:
         self.key = key
         self.end = end
-        self.by_kind: dict[int, dict[Watcher, None]] = {}
+        self.by_options: dict[int, dict[Watcher, None]] = {}
 
 
 class SyncedWatchers:
@@ -37,35 +37,35 @@ class SyncedWatchers:
 
     def __init__(self) -> None:
         self.size = 0
-        self._keys: dict[bytes, Group] = {}
-        self._ranges: dict[tuple[bytes, bytes], Group] = {}
-        self._prefixes: dict[bytes, Group] = {}
+        self._keys: dict[bytes, WatcherGroup] = {}
+        self._ranges: dict[tuple[bytes, bytes], WatcherGroup] = {}
+        self._prefixes: dict[bytes, WatcherGroup] = {}
         self._length_counts: dict[int, int] = {}
         self._lengths: tuple[int, ...] = ()
-        self._trees: IntervalTree[Group] = IntervalTree()
+        self._trees: IntervalTree[WatcherGroup] = IntervalTree()
 
     def add(self, watcher: Watcher) -> None:
         key, end = watcher.key, watcher.end
         group = self._ranges.get((key, end)) if end else self._keys.get(key)
         if group is None:
-            group = Group(key, end)
+            group = WatcherGroup(key, end)
             if end:
                 self._add_range(group)
             else:
                 self._keys[key] = group
-        group.by_kind.setdefault(watcher.kind, {})[watcher] = None
+        group.by_options.setdefault(watcher.options, {})[watcher] = None
         self.size += 1
 
     def remove(self, watcher: Watcher) -> None:
         key, end = watcher.key, watcher.end
         group = self._ranges[key, end] if end else self._keys[key]
-        watchers = group.by_kind[watcher.kind]
+        watchers = group.by_options[watcher.options]
         del watchers[watcher]
         self.size -= 1
         if watchers:
             return
-        del group.by_kind[watcher.kind]
-        if group.by_kind:
+        del group.by_options[watcher.options]
+        if group.by_options:
             return
         if end:
             self._remove_range(group)
@@ -78,19 +78,19 @@ class SyncedWatchers:
         for group in [*self._keys.values(), *self._ranges.values()]:
             at = bisect_left(keys, group.key)
             if at < len(keys) and (group.end == NUL or keys[at] < (group.end or group.key + NUL)):
-                for watchers in group.by_kind.values():
+                for watchers in group.by_options.values():
                     found += watchers
         return found
 
-    def match(self, events: Sequence[Event]) -> dict[Group, list[int]]:
+    def match(self, events: Sequence[Event]) -> dict[WatcherGroup, list[int]]:
         """The groups that watch some of the events, each with the positions of those."""
-        matched: dict[Group, list[int]] = {}
+        matched: dict[WatcherGroup, list[int]] = {}
         for position, event in enumerate(events):
             for group in self.find(event.key):
                 matched.setdefault(group, []).append(position)
         return matched
 
-    def find(self, key: bytes) -> list[Group]:
+    def find(self, key: bytes) -> list[WatcherGroup]:
         """Groups whose interval holds the key. Hot path: once per event."""
         group = self._keys.get(key)
         found = [] if group is None else [group]
@@ -100,10 +100,10 @@ class SyncedWatchers:
             if group is not None and len(group.key) == length:
                 found.append(group)
         if self._trees.size:
-            found.extend(self._trees.holding(key))
+            found.extend(self._trees.containing(key))
         return found
 
-    def _add_range(self, group: Group) -> None:
+    def _add_range(self, group: WatcherGroup) -> None:
         self._ranges[group.key, group.end] = group
         length = len(group.key)
         if not is_prefix_range(group.key, group.end) or (
@@ -115,7 +115,7 @@ class SyncedWatchers:
         self._length_counts[length] = self._length_counts.get(length, 0) + 1
         self._lengths = tuple(self._length_counts)
 
-    def _remove_range(self, group: Group) -> None:
+    def _remove_range(self, group: WatcherGroup) -> None:
         del self._ranges[group.key, group.end]
         if self._prefixes.get(group.key) is not group:
             self._trees.remove(group.key, None if group.end == NUL else group.end)

@@ -1,7 +1,7 @@
 """Sends past events to unsynced watchers: those with a past start revision, and those whose stream
 was blocked.
 
-One slice of history serves all watchers whose next revision is in it. The next slice begins where
+One batch of history serves all watchers whose next revision is in it. The next batch begins where
 the watcher is that has waited longest, so none starves. A step is limited by the amount of work,
 because this package has no clock.
 """
@@ -13,7 +13,8 @@ from collections.abc import Callable
 from typing import Final
 
 from kvserver.platform import failpoints
-from kvserver.watch.encoded import CachedResponse, History
+from kvserver.watch.delivery import CachedResponse
+from kvserver.watch.encoded_events import History
 from kvserver.watch.history_batch import HistoryBatch
 from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.watcher import Watcher
@@ -21,32 +22,32 @@ from kvserver.watch.watcher import Watcher
 STEP_WORK_MAX: Final = 1500
 """Units per step, each about a microsecond, so a step stays below limits.SLICE_SECONDS_MAX."""
 READ_WORK: Final = 4
-"""Units for one event: the store makes it, the slice files it."""
+"""Units for reading one event and adding it to the batch."""
 SERVE_WORK: Final = 3
 """Units for one watcher, besides one for each event it gets."""
 
 
 class UnsyncedWatchers:
-    """The lagging watchers that may go on, and the slice they share. Owner: the loop."""
+    """The unsynced watchers that are not blocked, and the batch they share. Owner: the loop."""
 
     def __init__(
-        self, history: History, fragment_bytes: int, served: Callable[[Watcher, int], None]
+        self, history: History, fragment_bytes: int, advance: Callable[[Watcher, int], None]
     ) -> None:
-        """`served(watcher, next_revision)` reports the progress of a watcher."""
+        """`advance(watcher, next_revision)` reports the progress of a watcher."""
         self.ready: OrderedDict[Watcher, None] = OrderedDict()
         """An ordered set: the longest waiting first. A plain dict walks over every entry that was
         removed before its first one."""
         self._history = history
         self._fragment_bytes = fragment_bytes
-        self._served = served
-        self._slice: HistoryBatch | LongRevision | None = None
+        self._advance = advance
+        self._batch: HistoryBatch | LongRevision | None = None
         self._pending: deque[Watcher] = deque()
         self._responses: dict[tuple[bytes, bytes, int, int], CachedResponse] = {}
 
-    def forget_slice(self) -> None:
+    def drop_batch(self) -> None:
         """Drop the cached history, because the store was replaced (M4) or no watcher is
         unsynced."""
-        self._slice = None
+        self._batch = None
         self._pending.clear()
         self._responses.clear()
 
@@ -56,27 +57,27 @@ class UnsyncedWatchers:
         Needs at least one ready watcher, whose cursor is neither compacted nor past `revision`.
         """
         head = next(iter(self.ready))
-        current = self._slice
+        current = self._batch
         if current is None or current.compact_revision != self._history.compact_revision:
             current = None  # after a compaction what is left to read may be gone
-        elif current.is_whole and not current.can_serve(head):
+        elif current.is_complete and not current.can_serve(head):
             current = None
         if current is None:
-            current = self._slice = HistoryBatch(self._history, head.next_revision, revision)
+            current = self._batch = HistoryBatch(self._history, head.next_revision, revision)
         count = 0
-        if not current.is_whole:
+        if not current.is_complete:
             failpoints.hit("beforeSyncWatchers")
             count = current.read()
         if isinstance(current, HistoryBatch) and current.last < current.first:
             waiting = [each for each in self.ready if each.next_revision == current.first]
-            self._slice = LongRevision(self._history, current.first, waiting, self._fragment_bytes)
-        elif current.is_whole:
+            self._batch = LongRevision(self._history, current.first, waiting, self._fragment_bytes)
+        elif current.is_complete:
             self._pending.extend(self.ready)
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
 
     def next_served(self) -> Watcher | None:
-        """The next watcher that can be served from the current slice, if the slice is complete."""
-        current = self._slice
+        """The next watcher that can be served from the current batch, if the batch is complete."""
+        current = self._batch
         while self._pending:
             watcher = self._pending.popleft()
             if current is not None and watcher in self.ready and current.can_serve(watcher):
@@ -87,20 +88,20 @@ class UnsyncedWatchers:
     def serve(self, watcher: Watcher, header: Callable[[], bytes]) -> tuple[int, bool, int]:
         """Send a watcher its next response; returns the work, whether the sink took it, and the
         number of events in it."""
-        current = self._slice
+        current = self._batch
         assert current is not None and current.can_serve(watcher)
         response = self._response(watcher, current)
         work = SERVE_WORK + response.event_count
         if response.entries and not response.send(watcher, header(), self._fragment_bytes):
             return work, False, 0
         del self.ready[watcher]
-        self._served(watcher, response.next_revision)
+        self._advance(watcher, response.next_revision)
         if watcher in self.ready and current.can_serve(watcher):
             self._pending.append(watcher)
         return work, True, response.event_count
 
     def _response(self, watcher: Watcher, current: HistoryBatch | LongRevision) -> CachedResponse:
-        shared_by = watcher.key, watcher.end, watcher.kind, watcher.next_revision
+        shared_by = watcher.key, watcher.end, watcher.options, watcher.next_revision
         if shared_by not in self._responses:
             self._responses[shared_by] = current.response(watcher)
         return self._responses[shared_by]

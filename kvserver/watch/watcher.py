@@ -1,46 +1,21 @@
-"""A watcher: its next revision, the events it wants, and its state."""
+"""The state of a watcher and of its stream."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
+from kvserver.platform import failpoints
 from kvserver.wire.watch_response import watch_id_field
-
-if TYPE_CHECKING:
-    from kvserver.watch.stream import WatchStream
 
 PREV_KV: Final = 1
 NO_PUT: Final = 2
 NO_DELETE: Final = 4
-"""Bits of `Watcher.kind`: which form of which events it wants. Equal kinds share their bytes."""
+"""Bits of `Watcher.options`: the events that it wants, and their form."""
 
 NUL: Final = b"\x00"
-
-
-class Timer(Protocol):
-    """Notes how long sending takes."""
-
-    def now(self) -> float: ...
-
-    def sent(self, began: float, responses: int, events: int) -> None: ...
-
-    def answered(self, began: float) -> None: ...
-
-    def progressed(self, began: float) -> None: ...
-
-
-class NoTimer:
-    """For hubs whose times are of no interest."""
-
-    def now(self) -> float:
-        return 0.0
-
-    def sent(self, began: float, responses: int, events: int) -> None: ...
-
-    def answered(self, began: float) -> None: ...
-
-    def progressed(self, began: float) -> None: ...
+BEFORE_SEND: Final = "beforeSendWatchResponse"
 
 
 class Sink(Protocol):
@@ -61,7 +36,7 @@ class Sink(Protocol):
 class Phase(IntEnum):
     """The phase of a watcher. Only the hub changes it."""
 
-    LIVE = 0  # everything up to the hub's revision was sent; gets each revision as it comes
+    SYNCED = 0  # has everything up to the hub's revision; gets each revision when it is applied
     UNSYNCED = 1  # reads the store from `next_revision`, or waits for its sink to take more
     FUTURE = 2  # its start_revision lies ahead (spec/watch.md W5)
     CANCELED = 3  # over; after a compaction the id stays taken until the client cancels it (W10)
@@ -70,8 +45,8 @@ class Phase(IntEnum):
 class Watcher:
     """One watch of one stream. Owner: the loop, through the hub.
 
-    `next_revision` is the first revision not yet dealt with. It is kept only while the watcher
-    is not live: a live watcher's is the hub's revision + 1, which spares an update per event.
+    `next_revision` is the first revision not yet sent. It is kept only while the watcher
+    is not synced: a synced one's is the hub's revision + 1, which saves an update per event.
     """
 
     __slots__ = (
@@ -80,25 +55,63 @@ class Watcher:
         "id",
         "id_field",
         "key",
-        "kind",
         "next_revision",
+        "options",
         "phase",
-        "sink",
         "stream",
         "wants_fragments",
         "wants_progress",
     )
 
-    def __init__(self, stream: WatchStream, watch_id: int, key: bytes, end: bytes) -> None:
+    def __init__(self, stream: StreamState, watch_id: int, key: bytes, end: bytes) -> None:
         self.stream = stream
-        self.sink = stream.sink  # one look-up less per delivery
         self.id = watch_id
         self.id_field = watch_id_field(watch_id)
         self.key = key
         self.end = end
-        self.kind = 0
+        self.options = 0
         self.wants_fragments = False
         self.wants_progress = False
         self.had_events = False
         self.phase = Phase.CANCELED
         self.next_revision = 0
+
+
+class StreamState:
+    """The watchers and the output of one stream. Owner: the loop, through the hub.
+
+    `resume_later(seconds)` resumes the stream after the delay of a failpoint.
+    """
+
+    def __init__(self, output: Sink, resume_later: Callable[[float], None] | None) -> None:
+        self.output = output
+        self.sink = output
+        """Receives the responses: `output`, or a queue in front of it during a long deletion."""
+        self.watchers: dict[int, Watcher] = {}
+        self.blocked: dict[Watcher, None] = {}
+        """Unsynced watchers that wait for the sink; a dict as an ordered set."""
+        self.behind = 0
+        """Number of watchers that are unsynced or wait for a future revision."""
+        self.active = 0
+        """Number of watchers that are not cancelled."""
+        self._resume_later = resume_later
+        self._is_delayed = self._is_past_delay = False
+
+    def must_delay(self) -> bool:
+        """Whether the armed failpoint delays the next response. The watchers are blocked
+        meanwhile."""
+        if self._is_past_delay:
+            self._is_past_delay = False
+            return False
+        seconds = 0.0 if self._is_delayed else failpoints.pause(BEFORE_SEND)
+        if seconds:
+            self._is_delayed = True
+            if self._resume_later is not None:
+                self._resume_later(seconds)
+        return self._is_delayed
+
+    def unblock(self) -> list[Watcher]:
+        """End a delay. Returns the watchers that were blocked."""
+        self._is_past_delay, self._is_delayed = self._is_delayed, False
+        blocked, self.blocked = self.blocked, {}
+        return list(blocked)

@@ -1,4 +1,4 @@
-"""Encoded `mvccpb.KeyValue`s and the few fields of responses, written by hand.
+"""Encodes and reads records: `mvccpb.KeyValue` messages as the backend stores them.
 
 Records are canonical: fields in number order, defaults left out (spec/kv.md X1), so that HashKV
 equals etcd's. Joining bytes here takes 0.2 us for a record where a message object takes 1.2 us, and
@@ -11,14 +11,11 @@ revisions writes an empty one (spec/bbolt.md R5).
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from typing import Final
 
 from kvserver.proto import kv_pb2
-from kvserver.wire.varint import SHORT_VARINTS, varint
+from kvserver.wire.varint import read_varint, varint
 
-_KVS_TAG: Final = [b"\x12" + length for length in SHORT_VARINTS]
-"""Field 2 and a length: `RangeResponse.kvs`."""
 _BETWEEN_KEY_AND_VALUE: Final = re.compile(
     rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"
 )
@@ -27,21 +24,17 @@ as long."""
 
 
 def encode_kv(
-    key: bytes,
-    create_revision: bytes,
-    mod_revision: bytes,
-    version: bytes,
-    value: bytes,
-    lease: int,
+    key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int
 ) -> bytes:
-    """A record. The revisions and the version come as varints: most often they are at hand."""
+    """The record of a put. The revisions and the version are positive."""
+    modified = varint(mod_revision)
     size = len(value)
     record = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b%b" % (
         varint(len(key)),
         key,
-        create_revision,
-        mod_revision,
-        version,
+        modified if create_revision == mod_revision else varint(create_revision),
+        modified,
+        varint(version),
         b"\x2a" if size else b"",
         varint(size) if size else b"",
         value,
@@ -61,22 +54,6 @@ def tombstone_event_kv(tombstone: bytes, main: int) -> bytes:
 
 def decode_kv(record: bytes) -> kv_pb2.KeyValue:
     return kv_pb2.KeyValue.FromString(record)
-
-
-def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number at the position `at`, and the position after it."""
-    byte = data[at]
-    if byte < 0x80:
-        return byte, at + 1
-    number = byte & 0x7F
-    shift = 7
-    while True:
-        at += 1
-        byte = data[at]
-        number |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return number, at + 1
-        shift += 7
 
 
 def key_of(record: bytes) -> bytes:
@@ -139,29 +116,3 @@ def without_value(record: bytes, keeps_lease: bool) -> bytes:
         size, at = read_varint(record, at + 1)
         at += size
     return head + record[at:]
-
-
-def range_kvs(records: list[bytes]) -> bytes:
-    """`RangeResponse.kvs`: field 2, repeated."""
-    return b"".join(range_kvs_parts(records))
-
-
-def range_kvs_parts(records: list[bytes]) -> list[bytes]:
-    """The same in parts, so that a large response is copied only once."""
-    # Hot: no Python per record, which is a third of the time of formatting each of them.
-    parts = records * 2
-    try:
-        parts[::2] = map(_KVS_TAG.__getitem__, map(len, records))
-    except IndexError:  # a long record
-        parts[::2] = [b"\x12" + varint(len(record)) for record in records]
-    parts[1::2] = records
-    return parts
-
-
-def length_delimited(tag: bytes, body: bytes) -> bytes:
-    return tag + varint(len(body)) + body
-
-
-def prev_kvs(records: Iterable[bytes]) -> bytes:
-    """`DeleteRangeResponse.prev_kvs`: field 3, repeated."""
-    return b"".join([length_delimited(b"\x1a", record) for record in records])

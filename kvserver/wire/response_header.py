@@ -6,7 +6,7 @@ The IDs never change and the term rarely does, so usually only the revision has 
 
 from __future__ import annotations
 
-from kvserver.wire.varint import varint
+from kvserver.wire.varint import number_field, varint
 
 
 class ResponseHeaderEncoder:
@@ -32,8 +32,7 @@ class ResponseHeaderEncoder:
     def __call__(self, revision: int) -> bytes:
         if revision == self._revision:
             return self._encoded
-        number = b"\x18" + varint(revision) if revision else b""
-        body = b"%b%b%b" % (self._head, number, self._tail)
+        body = b"%b%b%b" % (self._head, number_field(b"\x18", revision), self._tail)
         self._revision = revision
         self._encoded = encoded = b"\x0a%b%b" % (varint(len(body)), body)
         return encoded

@@ -25,11 +25,11 @@ def varint(number: int) -> bytes:
     if number < 0x20_0000:
         return low_bits(number) + _LAST[number >> 14]
     if number < 0x1000_0000:
-        return (spread(number) | 0x80_8080).to_bytes(4, "little")
-    return (spread(number) | 0x8080_8080).to_bytes(4, "little") + varint(number >> 28)
+        return (_spread(number) | 0x80_8080).to_bytes(4, "little")
+    return (_spread(number) | 0x8080_8080).to_bytes(4, "little") + varint(number >> 28)
 
 
-def spread(number: int) -> int:
+def _spread(number: int) -> int:
     """The lowest 28 bits, seven in each byte."""
     return (
         number & 0x7F
@@ -42,3 +42,28 @@ def spread(number: int) -> int:
 def low_bits(number: int) -> bytes:
     """The lowest 14 bits: the first two bytes of a longer varint."""
     return _MORE[number & 0x7F] + _MORE[number >> 7 & 0x7F]
+
+
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """The number at the position `at`, and the position after it."""
+    byte = data[at]
+    if byte < 0x80:
+        return byte, at + 1
+    number = byte & 0x7F
+    shift = 7
+    while True:
+        at += 1
+        byte = data[at]
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return number, at + 1
+        shift += 7
+
+
+def length_delimited(tag: bytes, body: bytes) -> bytes:
+    return tag + varint(len(body)) + body
+
+
+def number_field(tag: bytes, number: int) -> bytes:
+    """A field with a number. Zero is the default, and is left out."""
+    return tag + varint(number) if number else b""

@@ -7,11 +7,12 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.apply.command import HeaderEncoder, Kind, decode_command, encode_command
+from kvserver.apply.command import Kind, decode_command, encode_command
 from kvserver.auth import NOBODY, Identity
 from kvserver.errors import FatalError
 from kvserver.proto import internal_pb2, legacy_pb2, rpc_pb2
 from kvserver.proto.membership_pb2 import ClusterVersionSetRequest
+from kvserver.wire.internal_request import RequestHeaderEncoder
 from kvserver.wire.plain_requests import PlainPut
 from kvserver.wire.varint import varint
 
@@ -45,7 +46,7 @@ def test_live_entries_decode(data: str, kind: Kind) -> None:
 
 def test_put_is_encoded_like_an_entry_of_etcd() -> None:
     request = rpc_pb2.PutRequest(key=b"foo", value=b"bar")
-    data = encode_command(Kind.PUT, request, HeaderEncoder().encode(PUT_ID))
+    data = encode_command(Kind.PUT, request, RequestHeaderEncoder().encode(PUT_ID))
     assert data.hex() == LIVE[0][0]
 
 
@@ -56,22 +57,22 @@ def test_user_name_is_in_the_header_of_the_entry() -> None:
     _, _, identity = decode_command(bytes.fromhex(live), 3)
     assert identity == Identity("u1", 7)
     request_id = internal_pb2.InternalRaftRequest.FromString(bytes.fromhex(live)).header.ID
-    header = HeaderEncoder().encode_with(request_id, identity)
+    header = RequestHeaderEncoder().encode(request_id, *identity)
     assert encode_command(Kind.PUT, request, header).hex() == live
 
 
 def test_header_can_have_a_long_name_or_none() -> None:
-    encoder = HeaderEncoder()
+    encoder = RequestHeaderEncoder()
     long = Identity("n" * 300, 2**64 - 1)
     for identity in (long, long, NOBODY):
-        data = encode_command(Kind.PUT, rpc_pb2.PutRequest(), encoder.encode_with(PUT_ID, identity))
+        data = encode_command(Kind.PUT, rpc_pb2.PutRequest(), encoder.encode(PUT_ID, *identity))
         assert decode_command(data, 1)[2] == identity
         assert internal_pb2.InternalRaftRequest.FromString(data).header.ID == PUT_ID
 
 
 def test_operations_above_the_header_come_after_it() -> None:
     body = bytes.fromhex("0a05332e362e30")
-    header = HeaderEncoder().encode(0x4FCBA207F5E96A02)
+    header = RequestHeaderEncoder().encode(0x4FCBA207F5E96A02)
     data = encode_command(Kind.CLUSTER_VERSION_SET, ClusterVersionSetRequest(ver="3.6.0"), header)
     assert data.startswith(bytes.fromhex("a206")) and data.endswith(body)
     assert decode_command(data, 1)[0] is Kind.CLUSTER_VERSION_SET
@@ -80,7 +81,7 @@ def test_operations_above_the_header_come_after_it() -> None:
 @given(st.integers(2**14, 2**64 - 1), st.binary(max_size=20_000), st.integers(0, 1))
 def test_any_id_and_body_round_trip(request_id: int, value: bytes, lease: int) -> None:
     request = rpc_pb2.PutRequest(key=b"k", value=value, lease=lease)
-    header = HeaderEncoder().encode(request_id)
+    header = RequestHeaderEncoder().encode(request_id)
     data = encode_command(Kind.PUT, request, header)
     kind, decoded, identity = decode_command(data, 1)
     if isinstance(decoded, PlainPut):
@@ -91,7 +92,7 @@ def test_any_id_and_body_round_trip(request_id: int, value: bytes, lease: int) -
 
 
 def test_header_encoder_does_not_reuse_old_bytes() -> None:
-    encoder = HeaderEncoder()
+    encoder = RequestHeaderEncoder()
     for request_id in (PUT_ID, PUT_ID + 1, PUT_ID + 2**14, 2**63, PUT_ID):
         header = internal_pb2.InternalRaftRequest.FromString(encoder.encode(request_id)).header
         assert request_id == header.ID
@@ -110,7 +111,7 @@ def test_legacy_attributes_are_distinguished_from_commands() -> None:
 
 def test_unknown_operation_is_fatal_and_names_field_and_index() -> None:
     """spec/raft-wire.md W2, test case 8."""
-    data = varint(1400 << 3 | 2) + b"\x00" + HeaderEncoder().encode(PUT_ID)
+    data = varint(1400 << 3 | 2) + b"\x00" + RequestHeaderEncoder().encode(PUT_ID)
     with pytest.raises(FatalError, match="log entry 42"):
         decode_command(data, 42)
 

@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.apply.command import HeaderEncoder, Kind
+from kvserver.apply.command import Kind
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.raft.codec import encode_message
+from kvserver.wire.internal_request import RequestHeaderEncoder
 from tests.support.auth_session import Refusal
 from tests.support.clusters import SECONDS_MAX, cluster_of
 from tests.support.differential.cluster import Member, mixed_cluster
@@ -139,7 +140,12 @@ def test_leader_drops_forwarded_entries_that_it_cannot_decode(tmp_path: Path) ->
         entries = (
             Entry(0, 0, EntryType.NORMAL, b"\x22\x7f"),
             Entry(0, 0, EntryType.CONF_CHANGE, b"\x18\x05\x22\x01["),
-            Entry(0, 0, EntryType.NORMAL, delimited(Kind.PUT, PUT) + HeaderEncoder().encode(2**60)),
+            Entry(
+                0,
+                0,
+                EntryType.NORMAL,
+                delimited(Kind.PUT, PUT) + RequestHeaderEncoder().encode(2**60),
+            ),
         )
         message = Message(MessageType.PROPOSE, header.member_id, 5, entries=entries)
         headers = {"X-Etcd-Cluster-ID": f"{header.cluster_id:x}", "X-Server-From": "5"}

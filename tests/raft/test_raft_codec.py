@@ -17,13 +17,13 @@ from kvserver.raft import (
     ConfState,
     Entry,
     EntryType,
-    HardState,
     Message,
     MessageType,
     Snapshot,
     codec,
 )
 from kvserver.raft.types import ConfChangeTransition
+from kvserver.wire.raftpb import encode_entries
 
 A, B, C = 0x58D52BB3814A8973, 0xEC891ECED12E4FCB, 0xD795E9DD7CA37011
 
@@ -117,21 +117,28 @@ def test_short_form_is_that_of_3_7(name: str) -> None:
 
 def test_empty_snapshot_is_decoded_as_none() -> None:
     """Empty snapshot is decoded as none (spec/raft-wire.md §8.3)."""
-    assert codec.decode_snapshot(bytes.fromhex("12080a02280010001800")) is None
     body = bytes.fromhex("08074a0a12080a02280010001800")
     assert codec.decode_message(body).snapshot is None
 
 
+def encode_conf_state(state: ConfState) -> bytes:
+    return codec.conf_state_message(state).SerializeToString()
+
+
+def decode_conf_state(body: bytes) -> ConfState:
+    return codec.conf_state_value(raft_pb2.ConfState.FromString(body))
+
+
 def test_conf_state_packed_and_unpacked() -> None:
     """Both encodings of repeated fields are accepted (spec/raft-wire.md §8.4)."""
-    assert codec.decode_conf_state(bytes.fromhex("0801080210032800")) == CONF_STATE
-    assert codec.decode_conf_state(bytes.fromhex("0a0201021201032800")) == CONF_STATE
-    assert codec.encode_conf_state(CONF_STATE).hex() == "0801080210032800"
+    assert decode_conf_state(bytes.fromhex("0801080210032800")) == CONF_STATE
+    assert decode_conf_state(bytes.fromhex("0a0201021201032800")) == CONF_STATE
+    assert encode_conf_state(CONF_STATE).hex() == "0801080210032800"
 
 
 def test_conf_state_of_a_joint_configuration() -> None:
     state = ConfState((1, 2), (3,), (1, 4), (4,), True)
-    assert codec.decode_conf_state(codec.encode_conf_state(state)) == state
+    assert decode_conf_state(encode_conf_state(state)) == state
 
 
 def test_unknown_fields_are_skipped() -> None:
@@ -146,32 +153,14 @@ def test_unknown_message_type_is_ignored() -> None:
 
 def test_snapshot_vector() -> None:
     body = "0a0164120e0a08080108021003280010051802"
-    assert codec.encode_snapshot(SNAPSHOT).hex() == body
-    assert codec.decode_snapshot(bytes.fromhex(body)) == SNAPSHOT
-
-
-def test_hard_state_is_written_with_its_zeros() -> None:
-    assert codec.encode_hard_state(HardState(2, 1, 3)).hex() == "080210011803"
-    assert codec.encode_hard_state(HardState()).hex() == "080010001800"
-    assert codec.decode_hard_state(bytes.fromhex("080210011803")) == HardState(2, 1, 3)
-
-
-def test_varint_vectors() -> None:
-    assert [codec.varint(n).hex() for n in (0, 1, 127, 128, 300, 2**32, 2**64 - 1)] == [
-        "00",
-        "01",
-        "7f",
-        "8001",
-        "ac02",
-        "8080808010",
-        "ffffffffffffffffff01",
-    ]
+    assert codec.snapshot_message(SNAPSHOT).SerializeToString().hex() == body
+    assert codec.snapshot_value(raft_pb2.Snapshot.FromString(bytes.fromhex(body))) == SNAPSHOT
 
 
 def test_entry_of_a_new_leader() -> None:
     """§2: `10021804` from 3.7 on, with the type before."""
     entry = Entry(4, 2, EntryType.NORMAL, b"")
-    assert codec.encode_entry(entry).hex() == "10021804"
+    assert encode_entries([entry])[0].hex() == "10021804"
     assert codec.decode_entry(bytes.fromhex("080010021804")) == entry
 
 
@@ -181,7 +170,7 @@ def test_bootstrap_entry() -> None:
     change = ConfChange(0, ConfChangeType.ADD_NODE, A, context)
     entry = Entry(1, 1, EntryType.CONF_CHANGE, codec.encode_conf_change(change))
     # AddNode is 0, which the short form leaves out.
-    assert codec.encode_entry(entry).hex().startswith("080110011801225718f392aa8ab8f6caea58224b7b")
+    assert encode_entries([entry])[0].hex().startswith("080110011801225718f392aa8ab8f6caea58224b7b")
     assert codec.decode_conf_change(entry) == change
     long = bytes.fromhex("0800100018f392aa8ab8f6caea58224b") + context
     assert codec.decode_conf_change(entry._replace(data=long)) == change
@@ -219,9 +208,6 @@ def test_conf_change_v2() -> None:
     [
         codec.decode_message,
         codec.decode_entry,
-        codec.decode_hard_state,
-        codec.decode_snapshot,
-        codec.decode_conf_state,
     ],
 )
 @pytest.mark.parametrize("body", [b"\x08", b"\xff\xff\xff", b"\x0a\x7f\x01", b"\x3a\x05abc"])
@@ -239,7 +225,7 @@ def test_malformed_message_is_refused() -> None:
 
 def test_encoded_entries_can_be_used_twice() -> None:
     """Once for the write-ahead log, once for every follower."""
-    entries = codec.encode_entries(APPEND.entries)
+    entries = encode_entries(APPEND.entries)
     assert codec.encode_message(APPEND, entries) == codec.encode_message(APPEND)
 
 
@@ -271,22 +257,6 @@ messages = st.builds(
 @given(messages)
 def test_messages_survive_a_round_trip(message: Message) -> None:
     assert codec.decode_message(codec.encode_message(message)) == message
-
-
-@given(st.lists(entries, max_size=5))
-def test_encoded_entries_equal_protobufs(items: list[Entry]) -> None:
-    """The hand-written encoder against the library, in the short form."""
-    for entry, body in zip(items, codec.encode_entries(items), strict=True):
-        pb = raft_pb2.Entry()
-        if entry.index:
-            pb.Index = entry.index
-        if entry.type:
-            pb.Type = entry.type  # type: ignore[assignment]
-        if entry.term:
-            pb.Term = entry.term
-        if entry.data:
-            pb.Data = entry.data
-        assert pb.SerializeToString(deterministic=True) == body
 
 
 @given(st.binary(max_size=60))

@@ -10,8 +10,9 @@ import grpc
 import pytest
 
 from kvserver.proto import election_pb2, election_pb2_grpc, rpc_pb2
-from kvserver.storage.mvcc.hash import HashJob
-from kvserver.storage.mvcc.long_delete import LONG_KEYS, PreviousRecords
+from kvserver.storage.mvcc.deletion_history import PreviousRecords
+from kvserver.storage.mvcc.hash_job import HashJob
+from kvserver.storage.mvcc.long_delete import LONG_KEYS
 from kvserver.storage.mvcc.store import Store
 from kvserver.tools.kvutl.main import run
 from tests.support.in_process import Member, running
@@ -114,7 +115,7 @@ async def test_unreadable_event_fails_the_observer_of_an_election(
 ) -> None:
     await put(member, b"e/1")
     monkeypatch.setattr(
-        "kvserver.watch.hub.WatchHub.start", lambda hub, w, _: hub._fall_behind(w, 1)
+        "kvserver.watch.hub.WatchHub.start", lambda hub, w, _: hub._mark_unsynced(w, 1)
     )
     monkeypatch.setattr(Store, "events_from", damaged)
     election = election_pb2_grpc.ElectionStub(member.channel)
@@ -147,7 +148,7 @@ async def test_error_in_a_read_that_has_waited_fails_only_its_call(
 ) -> None:
     never = property(lambda reads: False, lambda reads, value: None)
     monkeypatch.setattr("kvserver.member.reads.ReadIndexQueue.is_immediate", never, raising=False)
-    monkeypatch.setattr(Store, "range_", damaged)
+    monkeypatch.setattr(Store, "get", damaged)
     with pytest.raises(grpc.RpcError) as failure:
         await member.kv.Range(rpc_pb2.RangeRequest(key=b"k"), timeout=60)
     assert failure.value.code() == grpc.StatusCode.INTERNAL

@@ -17,7 +17,7 @@ from kvserver.proto.election_pb2 import ResignResponse
 from kvserver.proto.lock_pb2 import LockResponse, UnlockResponse
 from kvserver.rpc.concurrency.lock_queue import LockQueue
 from kvserver.watch import WatchHub
-from kvserver.watch.held_output import HeldOutput
+from kvserver.watch.deletion_sender import HeldOutput
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.hunt import explain, run_seed

@@ -20,8 +20,7 @@ from kvserver.membership.ids import RequestIds
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import error_status
 from kvserver.transport import Method, Server
-from kvserver.watch import WatchHub
-from tests.watch.fakes import FakeHistory, encode_header
+from tests.watch.fakes import FakeHistory, encode_header, new_hub
 
 WAIT_SECONDS = 60.0
 """Upper bound for a test that hangs."""
@@ -53,7 +52,7 @@ class FakeMember:
         self.proposals = self.reads = self
         self.store = FakeHistory()
         self.header = encode_header
-        self.hub = WatchHub(self.store, encode_header)
+        self.hub = new_hub(self.store)
         self.lessor = Lessor(ttl_min=2, checkpoints=checkpoints)
         self.lessor.promote(self.clock.now, 0.0)
         self.request_ids = RequestIds(9, 0)

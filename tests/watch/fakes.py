@@ -4,20 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import islice
-from typing import NamedTuple
 
+from kvserver.observability.watch_times import WatchTimes
 from kvserver.proto import kv_pb2, rpc_pb2
-from kvserver.watch import WatchHub
+from kvserver.storage.mvcc.event import Event
+from kvserver.watch import WatchHub, WatchStream
+from kvserver.watch.encoded_events import History
 from kvserver.wire.varint import varint
-
-
-class FakeEvent(NamedTuple):
-    key: bytes
-    kv: bytes
-    is_delete: bool
-    is_create: bool
-    main: int
-    sub: int
 
 
 class FakeHistory:
@@ -29,9 +22,9 @@ class FakeHistory:
         self.truth: dict[int, list[kv_pb2.Event]] = {}
         self.asked: list[int] = []
         self._states: list[dict[bytes, kv_pb2.KeyValue]] = [{}, {}]
-        self._events: dict[int, list[FakeEvent]] = {}
+        self._events: dict[int, list[Event]] = {}
 
-    def commit(self, *changes: tuple[bytes, bytes | None], lease: int = 0) -> list[FakeEvent]:
+    def commit(self, *changes: tuple[bytes, bytes | None], lease: int = 0) -> list[Event]:
         """One revision of puts (key, value) and deletes (key, None)."""
         before = self._states[self.revision]
         state = dict(before)
@@ -55,7 +48,7 @@ class FakeHistory:
                 event.prev_kv.CopyFrom(before[key])
             truth.append(event)
             raw = kv.SerializeToString(deterministic=True)
-            events.append(FakeEvent(key, raw, value is None, is_create, self.revision, sub))
+            events.append(Event(key, raw, value is None, is_create, self.revision, sub))
         self._states.append(state)
         self._events[self.revision] = events
         self.truth[self.revision] = truth
@@ -69,7 +62,7 @@ class FakeHistory:
         assert self.compact_revision < revision <= self.revision
         self.compact_revision = revision
 
-    def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[FakeEvent]:
+    def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
         assert main >= self.compact_revision, "compacted history is never asked for"
         assert last_revision <= self.revision
         self.asked.append(limit)
@@ -86,6 +79,15 @@ def encode_header(revision: int) -> bytes:
     """Field 1 of a response: cluster 7, member 9, the revision, term 3."""
     body = b"\x08\x07\x10\x09" + (b"\x18" + varint(revision) if revision else b"") + b"\x20\x03"
     return b"\x0a" + varint(len(body)) + body
+
+
+def new_hub(history: History, fragment_bytes: int = 2_097_152) -> WatchHub:
+    """A hub that raises the errors which it would log."""
+
+    def report(error: Exception) -> None:
+        raise error
+
+    return WatchHub(history, encode_header, fragment_bytes, WatchTimes(lambda: 0.0), report)
 
 
 class FakeSink:
@@ -122,9 +124,9 @@ class Bench:
 
     def __init__(self, fragment_bytes: int = 2_097_152) -> None:
         self.history = FakeHistory()
-        self.hub = WatchHub(self.history, encode_header, fragment_bytes)
+        self.hub = new_hub(self.history, fragment_bytes)
         self.sink = FakeSink()
-        self.stream = self.hub.open_stream(self.sink)
+        self.stream = WatchStream(self.hub, self.sink)
 
     def put(self, *keys: bytes, value: bytes = b"v", lease: int = 0) -> None:
         self.commit(*((key, value) for key in keys), lease=lease)

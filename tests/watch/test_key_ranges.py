@@ -31,7 +31,7 @@ def test_interval_tree_matches_a_scan(ranges: list[tuple[bytes, bytes | None]], 
     left = [r for r in ranges if r not in gone]
     assert tree.size == len(left)
     for key in data.draw(st.lists(KEYS, min_size=1, max_size=10)):
-        found = list(tree.holding(key))
+        found = list(tree.containing(key))
         expected = [(s, e) for s, e in left if s <= key and (e is None or key < e)]
         assert sorted(found, key=repr) == sorted(expected, key=repr)
         assert found == sorted(found, key=lambda r: (r[0], r[1] is None, r[1] or b""))
@@ -41,7 +41,7 @@ def test_tree_stays_shallow() -> None:
     tree: IntervalTree[int] = IntervalTree()
     for number in range(20_000):  # deep recursion would raise
         tree.insert(b"%08d" % number, b"%08d" % (number + 2), number)
-    assert list(tree.holding(b"00010000")) == [9999, 10_000]
+    assert list(tree.containing(b"00010000")) == [9999, 10_000]
     for number in range(20_000):
         tree.remove(b"%08d" % number, b"%08d" % (number + 2))
     assert tree.size == 0
@@ -73,7 +73,7 @@ def test_watcher_index_matches_a_scan(wanted: list[tuple[bytes, bytes]], data) -
     stream = Bench().stream
     watchers = [Watcher(stream, i, key, end) for i, (key, end) in enumerate(wanted)]
     for watcher in watchers:
-        watcher.kind = watcher.id % 3
+        watcher.options = watcher.id % 3
         index.add(watcher)
     gone = data.draw(st.sets(st.sampled_from(watchers))) if watchers else set()
     for watcher in gone:
@@ -81,7 +81,7 @@ def test_watcher_index_matches_a_scan(wanted: list[tuple[bytes, bytes]], data) -
     left = [w for w in watchers if w not in gone]
     assert index.size == len(left)
     for key in data.draw(st.lists(KEYS, min_size=1, max_size=10)):
-        found = [w.id for g in index.find(key) for ws in g.by_kind.values() for w in ws]
+        found = [w.id for g in index.find(key) for ws in g.by_options.values() for w in ws]
         expected = [w.id for w in left if holds(w, key)]
         assert sorted(found) == expected
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import weakref
 from copy import copy
 
 import pytest
 
 from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
-from kvserver.watch import history_batch, hub, unsynced_watchers
+from kvserver.watch import WatchStream, history_batch, hub, unsynced_watchers
 from tests.watch.fakes import Bench, FakeSink
 
 
@@ -58,7 +59,7 @@ def test_batches_count_the_revisions_of_the_interval(bench: Bench) -> None:  # V
 
 
 def test_history_longer_than_a_slice(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history_batch, "SLICE_EVENTS_MAX", 1500)
+    monkeypatch.setattr(history_batch, "BATCH_EVENTS_MAX", 1500)
     for _ in range(4000):
         bench.put(b"a")
     bench.create(b"a", start_revision=1)
@@ -68,7 +69,7 @@ def test_history_longer_than_a_slice(bench: Bench, monkeypatch: pytest.MonkeyPat
 
 
 def test_long_records_end_a_slice_early(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history_batch, "SLICE_BYTES_MAX", 25_000)
+    monkeypatch.setattr(history_batch, "BATCH_BYTES_MAX", 25_000)
     for _ in range(600):
         bench.put(b"a", value=b"x" * 100)
     bench.create(b"a", start_revision=1)
@@ -117,7 +118,7 @@ def test_compaction_after_a_long_deletion_cancels_no_watcher_of_a_full_stream(be
 def test_short_deletion_does_not_wait_for_that_of_another_stream(bench: Bench) -> None:
     many = [b"k%04d" % number for number in range(5000)]
     bench.put(b"a", *many)
-    other = bench.hub.open_stream(FakeSink())
+    other = WatchStream(bench.hub, FakeSink())
     other.request(rpc_pb2.WatchRequest(create_request={"key": b"k", "range_end": b"l"}))
     bench.create(b"a")
     for keys in (many, [b"a"]):
@@ -126,10 +127,10 @@ def test_short_deletion_does_not_wait_for_that_of_another_stream(bench: Bench) -
     for _ in range(5):
         bench.hub.step()
     assert revisions(bench.sink.read()) == [4]
-    held = other.held
-    assert held is not None
+    assert other.state.sink is not other.state.output
+    queue = weakref.ref(other.state.sink)
     other.close()
-    assert not held.queue
+    assert queue() is None
 
 
 def test_watcher_catches_up_under_heavy_writes(bench: Bench) -> None:
@@ -242,7 +243,7 @@ def test_slow_stream_falls_back_to_the_store(bench: Bench) -> None:  # D1
 def test_slow_stream_does_not_hold_up_others(bench: Bench) -> None:  # D2
     bench.create(b"a")
     fast = FakeSink()
-    other = bench.hub.open_stream(fast)
+    other = WatchStream(bench.hub, fast)
     request = rpc_pb2.WatchCreateRequest(key=b"a")
     other.request(rpc_pb2.WatchRequest(create_request=request))
     bench.sink.room = 0

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvserver.proto import rpc_pb2
-from kvserver.watch import WatchHub, held_output, history_batch, hub, long_revision
+from kvserver.watch import WatchStream, history_batch, hub, long_revision
+from kvserver.watch import deletion_sender as deletion_sender
 from tests.support.watch_checks import StreamLog
-from tests.watch.fakes import FakeHistory, FakeSink, encode_header
+from tests.watch.fakes import FakeHistory, FakeSink, new_hub
 
 KEYS = [b"a", b"ab", b"b", b"ba", b"c"]
 keys = st.sampled_from(KEYS)
@@ -28,7 +29,7 @@ def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history_batch, "READ_EVENTS_MAX", 5)
     monkeypatch.setattr(history_batch, "REVISION_EVENTS_MAX", 1)
     monkeypatch.setattr(long_revision, "STEP_EVENTS", 2)
-    monkeypatch.setattr(held_output, "HELD_BYTES_MAX", 300)
+    monkeypatch.setattr(deletion_sender, "QUEUED_BYTES_MAX", 300)
 
 
 class WatchMachine(RuleBasedStateMachine):
@@ -38,9 +39,9 @@ class WatchMachine(RuleBasedStateMachine):
     def begin(self, work: int, fragment_bytes: int) -> None:
         self.work = work
         self.history = FakeHistory()
-        self.hub = WatchHub(self.history, encode_header, fragment_bytes)
+        self.hub = new_hub(self.history, fragment_bytes)
         self.sinks = [FakeSink(room) for room in (2, 5, 1000)]
-        self.streams = [self.hub.open_stream(sink) for sink in self.sinks]
+        self.streams = [WatchStream(self.hub, sink) for sink in self.sinks]
         self.logs = [StreamLog() for _ in self.sinks]
         self.done: list[StreamLog] = []
 
@@ -145,13 +146,13 @@ class WatchMachine(RuleBasedStateMachine):
             self.logs[stream].add(response)
         self.done.append(self.logs[stream])
         self.logs[stream] = StreamLog()
-        self.streams[stream] = self.hub.open_stream(self.sinks[stream])
+        self.streams[stream] = WatchStream(self.hub, self.sinks[stream])
 
     @invariant()
     def queues_are_bounded(self) -> None:
         """Beside answers to requests and ticks, a full sink is sent nothing (D1)."""
         for stream in getattr(self, "streams", []):
-            assert stream.behind >= len(stream.blocked)
+            assert stream.state.behind >= len(stream.state.blocked)
 
     def teardown(self) -> None:
         if not hasattr(self, "hub"):

@@ -7,18 +7,19 @@ import pytest
 from kvserver.lease import Lessor
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.mvcc.store import Store
-from kvserver.watch import WatchHub
+from kvserver.storage.mvcc.txn import run_txn
+from kvserver.watch import WatchStream
 from tests.support.memory_backend import MemoryBackend
-from tests.watch.fakes import FakeSink, encode_header
+from tests.watch.fakes import FakeSink, new_hub
 
 
 class OnStore:
     def __init__(self) -> None:
         self.lessor = Lessor(ttl_min=2)
         self.store = Store(MemoryBackend(), self.lessor)
-        self.hub = WatchHub(self.store, encode_header)
+        self.hub = new_hub(self.store)
         self.sink = FakeSink()
-        self.stream = self.hub.open_stream(self.sink)
+        self.stream = WatchStream(self.hub, self.sink)
 
     def tell(self) -> None:
         events = self.store.take_events()
@@ -69,7 +70,7 @@ def test_replay_equals_the_events_of_synced_watchers(on: OnStore) -> None:  # V1
     for key in (b"f2", b"f1"):
         txn.success.add().request_put.key = key
     txn.success.add().request_delete_range.key = b"none"
-    on.store.txn(txn)
+    run_txn(on.store, txn)
     on.tell()
     live = on.events()
     assert [e.kv.mod_revision for e in live] == [2, 3, 4, 5, 5, 6, 6]
@@ -122,7 +123,7 @@ def test_key_changed_twice_in_one_revision(on: OnStore) -> None:  # case 37, N3
     inner.success.add().request_put.key = b"tmp"
     other = txn.success.add().request_txn
     other.success.add().request_delete_range.key = b"tmp"
-    on.store.txn(txn)
+    run_txn(on.store, txn)
     on.tell()
     events = on.events()
     assert [e.type for e in events] == [kv_pb2.Event.PUT, kv_pb2.Event.DELETE]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kvserver.proto import rpc_pb2
-from kvserver.watch import WatchHub
+from kvserver.watch import WatchStream
 from kvserver.watch.watcher import Sink
-from tests.watch.fakes import Bench, FakeHistory, FakeSink, encode_header
+from tests.watch.fakes import Bench, FakeHistory, FakeSink, new_hub
 
 EMPTY = "mvcc: watcher range is empty"
 DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -166,9 +166,9 @@ def test_checks_have_a_fixed_order() -> None:  # W2, §6
         asked.append((key, end))
         return "no"
 
-    hub = WatchHub(FakeHistory(), encode_header)
+    hub = new_hub(FakeHistory())
     sink = FakeSink()
-    stream = hub.open_stream(sink, authorize)
+    stream = WatchStream(hub, sink, authorize)
     for fields in (
         {"key": b"z", "range_end": b"a", "start_revision": -1},
         {"key": b"z", "range_end": b"a"},
@@ -182,7 +182,7 @@ def test_checks_have_a_fixed_order() -> None:  # W2, §6
 
 def test_streams_have_separate_ids_and_end_independently(bench: Bench) -> None:  # W3, W14
     sink = FakeSink()
-    other = bench.hub.open_stream(sink)
+    other = WatchStream(bench.hub, sink)
     request = rpc_pb2.WatchCreateRequest(key=b"a")
     other.request(rpc_pb2.WatchRequest(create_request=request))
     bench.create(b"a")

@@ -15,9 +15,9 @@ from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.services.watch import ProgressTicker, WatchService, progress_interval
-from kvserver.watch.watcher import NoTimer
 from tests.support.fake_member import WAIT_SECONDS, FakeMember, serving, until
 from tests.support.in_process import Lines
+from tests.watch.fakes import Bench
 
 
 class Served:
@@ -244,19 +244,17 @@ class FakeTimers:
         self.due.clear()
 
 
-async def test_progress_ticker_keeps_its_interval(served: Served) -> None:  # case 22, G1
-    client = served.open()
-    await client.create(b"a", progress_notify=True)
-    await client.read()
-    (watches,) = served.member.hub.streams
+def test_progress_ticker_keeps_its_interval(bench: Bench) -> None:  # case 22, G1
+    bench.create(b"a", progress_notify=True)
+    bench.take()
     timers = FakeTimers()
-    ticker = ProgressTicker(timers, watches, 7.5, NoTimer())  # type: ignore[arg-type]
+    ticker = ProgressTicker(timers, bench.stream, 7.5, bench.hub.timer)  # type: ignore[arg-type]
     for _ in range(2):
         ((delay, tick),) = timers.due
         timers.due.clear()
         assert delay == 7.5
         tick()  # type: ignore[operator]
-        assert (await client.read()).header.revision == 1
+        assert bench.taken() == [(0, 1, [])]
     ticker.cancel()
     assert timers.due == []
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver import errors
-from kvserver.apply.command import HeaderEncoder, Kind, decode_command, encode_command
+from kvserver.apply.command import Kind, decode_command, encode_command
 from kvserver.apply.quota import txn_cost
 from kvserver.apply.redacted import redacted
 from kvserver.auth import Identity
@@ -17,10 +17,11 @@ from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.tools.kvutl.message_text import message_text
 from kvserver.wire.decoding import decode_request, decode_trusted
+from kvserver.wire.internal_request import RequestHeaderEncoder
 from tests.support.wire import OVERFLOWING, delimited, groups, nested, nested_put
 
 PUT = b"\x0a\x01k\x12\x01v"
-HEADER = HeaderEncoder().encode(2**60)
+HEADER = RequestHeaderEncoder().encode(2**60)
 ONLY_BEFORE_3_7 = [
     b"\x78" + OVERFLOWING,
     b"\x7b\x74",  # the end of another group
@@ -100,7 +101,7 @@ def test_both_ways_of_reading_agree(data: st.DataObject) -> None:
     assert decode_request(rpc_pb2.TxnRequest, body + groups(101)) == expected
 
 
-@pytest.mark.parametrize("header", [HEADER, HeaderEncoder().encode_with(2**60, Identity("u", 2))])
+@pytest.mark.parametrize("header", [HEADER, RequestHeaderEncoder().encode(2**60, "u", 2)])
 @pytest.mark.parametrize("unknown", [*EVERY_RELEASE, *ONLY_BEFORE_3_7], ids=len)
 def test_entry_with_unknown_fields_is_decoded(unknown: bytes, header: bytes) -> None:
     kind, request, _ = decode_command(delimited(Kind.PUT, PUT + unknown) + header, 1)
@@ -127,7 +128,7 @@ def test_entry_keeps_names_that_are_not_utf8() -> None:
 
 def test_user_name_that_is_not_utf8_is_never_proposed() -> None:
     with pytest.raises(errors.PermissionDenied):
-        HeaderEncoder().encode_with(2**60, Identity("\udcfe", 2))
+        RequestHeaderEncoder().encode(2**60, "\udcfe", 2)
 
 
 def test_truncated_message_is_not_trusted() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto import kv_pb2
 from kvserver.storage.mvcc.revision import (
     bound_after,
     is_tombstone,
@@ -16,7 +16,7 @@ from kvserver.storage.mvcc.revision import (
     tombstone_key,
 )
 from kvserver.wire import key_value
-from kvserver.wire.varint import varint
+from kvserver.wire.varint import read_varint, varint
 
 numbers = st.one_of(
     st.integers(1, 300), st.integers(1, 2**63 - 1), st.sampled_from([2**k for k in range(63)])
@@ -45,9 +45,9 @@ ci = settings(derandomize=True, deadline=None, max_examples=200)
 def test_records(kv: kv_pb2.KeyValue) -> None:
     record = key_value.encode_kv(
         kv.key,
-        varint(kv.create_revision),
-        varint(kv.mod_revision),
-        varint(kv.version),
+        kv.create_revision,
+        kv.mod_revision,
+        kv.version,
         kv.value,
         kv.lease,
     )
@@ -76,15 +76,9 @@ def test_tombstones(key: bytes, main: int) -> None:
     assert key_value.tombstone_event_kv(record, main) == shown
 
 
-@ci
-@given(st.lists(kvs, max_size=5))
-def test_repeated_fields(records: list[kv_pb2.KeyValue]) -> None:
-    encoded = [kv.SerializeToString() for kv in records]
-    assert key_value.range_kvs(encoded) == rpc_pb2.RangeResponse(kvs=records).SerializeToString()
-    assert (
-        key_value.prev_kvs(encoded)
-        == rpc_pb2.DeleteRangeResponse(prev_kvs=records).SerializeToString()
-    )
+def test_varint_vectors() -> None:
+    encoded = [varint(number).hex() for number in (0, 1, 127, 128, 300, 2**32, 2**64 - 1)]
+    assert encoded == ["00", "01", "7f", "8001", "ac02", "8080808010", "ffffffffffffffffff01"]
 
 
 @ci
@@ -92,7 +86,7 @@ def test_repeated_fields(records: list[kv_pb2.KeyValue]) -> None:
 def test_varints(number: int) -> None:
     encoded = kv_pb2.KeyValue(lease=number).SerializeToString()
     assert encoded == (b"\x30" + varint(number) if number else b"")
-    assert key_value.read_varint(varint(number), 0) == (number % 2**64, len(varint(number)))
+    assert read_varint(varint(number), 0) == (number % 2**64, len(varint(number)))
 
 
 @ci

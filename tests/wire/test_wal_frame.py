@@ -8,26 +8,25 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.proto import raft_pb2, record_pb2
-from kvserver.raft.codec import encode_hard_state
-from kvserver.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
+from kvserver.raft.types import Entry, EntryType, HardState
 from kvserver.storage.wal import WalError
 from kvserver.storage.wal.payload import (
     SnapshotRecord,
     WalMetadata,
-    decode_entry,
     decode_hard_state,
     decode_metadata,
-    decode_snapshot,
     decode_snapshot_record,
     encode_metadata,
-    encode_snapshot,
     encode_snapshot_record,
+    entry_value,
 )
+from kvserver.wire.raftpb import encode_hard_state
 from kvserver.wire.wal_frame import (
     RecordType,
     encode_entries,
     encode_record,
     frame_length,
+    intact_frame_end,
     split_length,
 )
 
@@ -112,7 +111,7 @@ def test_metadata_vector() -> None:
 
 def test_hard_state_vector() -> None:
     """The encoding of a hard state (spec/raft-wire.md §2)."""
-    assert encode_hard_state(HardState(2, 1, 3)).hex() == "080210011803"
+    assert encode_hard_state(2, 1, 3).hex() == "080210011803"
     assert decode_hard_state(b"") == HardState()
     assert decode_hard_state(bytes.fromhex("080210011803")) == HardState(2, 1, 3)
 
@@ -131,12 +130,8 @@ def test_snapshot_record_vector() -> None:
     assert decode_snapshot_record(b"") == SnapshotRecord(0, 0, None)
 
 
-def test_snapshot_vector() -> None:
-    """spec/raft-wire.md §2: data "d", voters 1 and 2, learner 3, index 5, term 2."""
-    snapshot = Snapshot(5, 2, ConfState(voters=(1, 2), learners=(3,)), b"d")
-    data = bytes.fromhex("0a0164120e0a08080108021003280010051802")
-    assert encode_snapshot(snapshot) == data
-    assert decode_snapshot(data) == snapshot
+def decode_entry(data: bytes) -> Entry:
+    return entry_value(raft_pb2.Entry.FromString(data), data)
 
 
 def test_empty_entry_of_a_new_leader_is_encoded() -> None:
@@ -156,3 +151,15 @@ def test_unknown_entry_type_is_rejected() -> None:
 def test_unreadable_metadata_is_a_wal_error() -> None:
     with pytest.raises(WalError, match="unreadable metadata"):
         decode_metadata(b"\xff")
+
+
+@given(st.sampled_from(RecordType), st.binary(min_size=1, max_size=300), st.integers(0, 2**32 - 1))
+def test_frame_end_is_found_only_for_an_intact_record(
+    kind: RecordType, data: bytes, crc: int
+) -> None:
+    frame, after = encode_record(kind, data, crc)
+    record = record_pb2.Record(type=kind, crc=after, data=data).SerializeToString()
+    assert frame[8:].startswith(record)
+    assert intact_frame_end(frame, 8, crc) == len(frame)
+    assert intact_frame_end(frame, 8, crc ^ 1) is None
+    assert intact_frame_end(frame[: 8 + len(record) - 1], 8, crc) is None

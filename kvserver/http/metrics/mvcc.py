@@ -86,7 +86,7 @@ def register_mvcc(registry: Registry, member: MemberLoop, storage: MemberStorage
         ),
         "etcd_debugging_mvcc_db_compaction_keys_total": (
             "Total number of db keys compacted.",
-            lambda: store.counters.compacted,
+            lambda: store.compactions.removed_records,
         ),
     }
     for name, (help_text, read) in counters.items():

@@ -24,7 +24,8 @@ from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import Background, Caller
 from kvserver.platform import failpoints
 from kvserver.raft import Entry, EntryType, RawNode
-from kvserver.storage.mvcc.long_delete import DeletionHistory, LongDelete, PreviousRecords
+from kvserver.storage.mvcc.deletion_history import DeletionHistory, PreviousRecords
+from kvserver.storage.mvcc.long_delete import LongDelete
 from kvserver.transport.http2.unary_call import reply_or_join
 from kvserver.watch import WatchHub
 from kvserver.wire.plain_requests import PlainTxn

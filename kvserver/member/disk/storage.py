@@ -34,7 +34,7 @@ from kvserver.platform import failpoints
 from kvserver.raft import ConfState, Entry, HardState, MemoryStorage, RawNode, Snapshot
 from kvserver.storage.backend.api import Job
 from kvserver.storage.backend.api import Snapshot as BackendSnapshot
-from kvserver.storage.mvcc.restore import ReceivedIndex
+from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
 INSTALL_RETRY_SECONDS: Final = 0.005
 DEFRAGMENT_RETRY_SECONDS: Final = 0.01

@@ -20,7 +20,7 @@ from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import AnyCall, AnyStream, CleanUpCall, Handler, LocalCall, LocalStream
 from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
-from kvserver.watch import WatchHub
+from kvserver.watch import WatchHub, WatchStream
 
 Caller = AnyCall | AnyStream
 
@@ -105,7 +105,7 @@ class InnerWatch:
         self._responses: deque[bytes] = deque()
         self._arrived = asyncio.Event()
         self._is_full = False
-        self._watches = member.hub.open_stream(self)
+        self._watches = WatchStream(member.hub, self)
         self._watches.request(rpc_pb2.WatchRequest(create_request=request))
         self._run_hub()
 

@@ -25,7 +25,7 @@ from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.peers.peer_hashes import PeerHashes, hash_here
-from kvserver.storage.mvcc.hash import KVHash
+from kvserver.storage.mvcc.hash_scan import KVHash
 
 
 class CorruptionChecks:

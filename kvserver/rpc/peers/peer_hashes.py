@@ -17,14 +17,15 @@ from kvserver.membership.member import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.json_object import JsonObject
 from kvserver.rafthttp.network import PeerNetwork
-from kvserver.storage.mvcc.hash import KVHash
+from kvserver.storage.mvcc.hash_job import HashJob
+from kvserver.storage.mvcc.hash_scan import KVHash
 
 
 async def hash_here(member: MemberLoop, background: Background, revision: int) -> KVHash:
     """The hash of this member's store at a revision; 0 is the current one. Raises `RequestError`,
     also if the store has been replaced meanwhile."""
     history = background.history
-    job = member.store.hash_kv(revision)
+    job = HashJob(member.store, revision)
     while not job.step():
         await asyncio.sleep(0)
         if background.history != history:

@@ -23,7 +23,8 @@ from kvserver.transport import Method, Stream
 from kvserver.transport.http2.connection import Http2Connection
 from kvserver.transport.http2.grpc_call import GrpcStream
 from kvserver.transport.traffic import Traffic
-from kvserver.watch import WatchHub, WatchStream
+from kvserver.watch import WatchHub
+from kvserver.watch.watcher import StreamState
 
 PREFIX: Final = "/keydeckpb.Clients/"
 KEEP_ALIVE: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
@@ -119,7 +120,7 @@ class ClientsService:
         request = parse(clients_pb2.CancelWatchRequest, body)
         for stream, watches in self._watch_streams()[self._connection(request.address)]:
             if stream.stream_id == request.stream_id and request.watch_id in watches.watchers:
-                watches.cancel(request.watch_id)
+                self._hub.cancel(watches, request.watch_id)
                 self._log.warn(
                     "cancelled a watch on request",
                     remote=request.address,
@@ -143,16 +144,16 @@ class ClientsService:
             f"keydeck: no client is connected from {address!r}", errors.Code.NOT_FOUND
         )
 
-    def _watch_streams(self) -> defaultdict[object, list[tuple[Stream, WatchStream]]]:
+    def _watch_streams(self) -> defaultdict[object, list[tuple[Stream, StreamState]]]:
         """The watch streams by connection."""
-        found: defaultdict[object, list[tuple[Stream, WatchStream]]] = defaultdict(list)
+        found: defaultdict[object, list[tuple[Stream, StreamState]]] = defaultdict(list)
         for watches in self._hub.streams:
-            if isinstance(watches.sink, Stream):  # or one of the JSON gateway
-                found[watches.sink.connection].append((watches.sink, watches))
+            if isinstance(watches.output, Stream):  # or one of the JSON gateway
+                found[watches.output.connection].append((watches.output, watches))
         return found
 
     def _describe(
-        self, connection: Http2Connection, watches: list[tuple[Stream, WatchStream]]
+        self, connection: Http2Connection, watches: list[tuple[Stream, StreamState]]
     ) -> clients_pb2.ConnectedClient:
         paths = Counter(
             stream.method.path
@@ -181,7 +182,7 @@ class ClientsService:
 
 
 def _open_watches(
-    streams: list[tuple[Stream, WatchStream]],
+    streams: list[tuple[Stream, StreamState]],
 ) -> Iterator[clients_pb2.OpenWatch]:
     for stream, watches in streams:
         for watcher in watches.watchers.values():

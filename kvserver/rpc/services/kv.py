@@ -26,12 +26,14 @@ from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.rpc.prefix_rules import PrefixRules
-from kvserver.storage.mvcc.range import check_range
-from kvserver.storage.mvcc.range_stream import check_range_stream
-from kvserver.storage.mvcc.txn import check_revision
-from kvserver.storage.mvcc.txn_check import (
+from kvserver.storage.mvcc.range_cursor import is_long_range, open_range, read_range
+from kvserver.storage.mvcc.range_stream import range_stream
+from kvserver.storage.mvcc.txn import check_revision, run_txn
+from kvserver.storage.mvcc.validation import (
     check_delete,
     check_put,
+    check_range,
+    check_range_stream,
     check_txn,
     txn_is_serializable,
 )
@@ -148,7 +150,7 @@ class KVService:
     def _read_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest, arrived: float) -> bytes | None:
         try:
             self._permit_read(call, request)
-            revision, body = self._member.store.txn(request)
+            revision, body = run_txn(self._member.store, request)
         except errors.RequestError as error:
             self._times.note_failure(request, arrived, error)
             raise
@@ -212,18 +214,18 @@ class KVService:
         try:
             self._permit_read(call, request, is_new)
             if not request.range_end and not self._read_ahead.is_active:  # needs no cursor
-                revision, found = member.store.range_(request)
+                revision, found = read_range(member.store, request)
                 reply = member.header(revision) + found
                 times.note_range(request, arrived, began, reply)
                 return reply
-            if self._background.is_full and member.store.is_long_range(request):
+            if self._background.is_full and is_long_range(member.store, request):
                 self._background.when_free(
                     lambda: answer_late(
                         call, lambda: self._read_range(call, request, arrived, False)
                     )
                 )
                 return None
-            cursor = member.store.range_cursor(request)
+            cursor = open_range(member.store, request)
         except errors.RequestError as error:
             times.note_failure(request, arrived, error)
             raise
@@ -239,7 +241,7 @@ class KVService:
         self._turns.look()  # such a read may have taken as long as a hundred others
         if is_complete:
             return answer()
-        is_long = member.store.is_long_range(request)
+        is_long = is_long_range(member.store, request)
         self._background.run(cursor, call, answer, is_long=is_long)
         return None
 
@@ -266,7 +268,7 @@ class KVService:
             await self._access.settle(stream)
             self._permit_read(stream, request)
             auth_revision = self._auth.revision
-            for chunk in self._member.store.range_stream(request, self._member.header):
+            for chunk in range_stream(self._member.store, request, self._member.header):
                 self._check_revision(auth_revision)
                 await failpoints.wait("beforeRangeStreamChunk")
                 if isinstance(chunk, list):

@@ -26,7 +26,7 @@ from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.transport import Method, Stream
 from kvserver.wire.plain_requests import plain_keep_alive
-from kvserver.wire.varint import varint
+from kvserver.wire.responses import keep_alive_response
 
 PREFIX: Final = "/etcdserverpb.Lease/"
 APPLIED_WAIT_SECONDS_MAX: Final = 1.0
@@ -180,7 +180,8 @@ class LeaseService:
                     lease_id = parse(rpc_pb2.LeaseKeepAliveRequest, body).ID
                     header = member.header(member.store.revision)  # before the renewal (K5)
                     ttl = await self._renew(stream, lease_id)
-                    stream.send(header + _keep_alive_answer(lease_id, ttl))
+                    response = rpc_pb2.LeaseKeepAliveResponse(ID=lease_id, TTL=ttl)
+                    stream.send(header + response.SerializeToString())
                 if not stream.writable:
                     await stream.drain()
         finally:
@@ -209,7 +210,7 @@ class LeaseService:
             ttl = member.lessor.renew(lease_id, now) if lease_id else None
             if not ttl:
                 break
-            answers.append(b"%b\x10%b\x18%b" % (header, body[1:], varint(ttl)))
+            answers.append(keep_alive_response(header, body, ttl))
         if answers:
             stream.send_many(answers)
         return bodies[len(answers) :]
@@ -305,12 +306,6 @@ class LeaseService:
     def _permit(self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]) -> None:
         if self._authorize is not None:
             self._authorize(call, access, keys)
-
-
-def _keep_alive_answer(lease_id: int, ttl_seconds: int) -> bytes:
-    """`LeaseKeepAliveResponse` without its header. By hand: a third of the message's own cost."""
-    ttl = b"\x18" + varint(ttl_seconds) if ttl_seconds else b""
-    return b"\x10" + varint(lease_id) + ttl if lease_id else ttl
 
 
 def _settle(future: asyncio.Future[None]) -> None:

@@ -22,6 +22,7 @@ from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall
 from kvserver.rpc.services.health import Health
 from kvserver.storage.mvcc.backend_hash import BackendHash
+from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.transport import Method
 from kvserver.version import SERVER_VERSION
 
@@ -161,7 +162,7 @@ class MaintenanceService:
     def hash_kv(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.HashKVRequest, body)
         member = self._member
-        job = member.store.hash_kv(request.revision)
+        job = HashJob(member.store, request.revision)
         started, stats = self._background.now(), self._background.stats
 
         def reply() -> bytes:

@@ -14,13 +14,13 @@ from typing import Final, Protocol
 from kvserver.errors import RequestError
 from kvserver.limits import WATCH_PROGRESS_INTERVAL_SECONDS, WATCH_PROGRESS_INTERVAL_SECONDS_MIN
 from kvserver.observability.logs import Logger
+from kvserver.observability.watch_times import WatchTimes
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.local_call import AnyStream
 from kvserver.transport import Method
 from kvserver.watch import WatchHub, WatchStream
-from kvserver.watch.watcher import Timer
 
 PATH: Final = "/etcdserverpb.Watch/Watch"
 PROGRESS_JITTER: Final = 0.1
@@ -84,7 +84,7 @@ class WatchService:
         def resume_later(seconds: float) -> None:
             loop.call_later(seconds, resume)
 
-        watches = self._member.hub.open_stream(stream, self._refusals(stream), resume_later)
+        watches = WatchStream(self._member.hub, stream, self._refusals(stream), resume_later)
         stream.on_writable = resume
         interval = self._progress_interval_seconds * (1 + PROGRESS_JITTER * self._random())
         ticker = ProgressTicker(loop, watches, interval, self._member.hub.timer)
@@ -158,7 +158,7 @@ class ProgressTicker:
         loop: asyncio.AbstractEventLoop,
         watches: WatchStream,
         interval_seconds: float,
-        timer: Timer,
+        timer: WatchTimes,
     ) -> None:
         self._timer = timer
         self._loop = loop

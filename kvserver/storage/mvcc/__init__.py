@@ -1,18 +1,20 @@
 """The multi-version store: the key index in memory, the records in the backend.
 
-    store.py         reads and writes; the interface for other packages
-    revision.py      encoded revisions
-    kv_codec.py      encoded KeyValues and response fields
-    event.py         a change, for watchers
-    key_history.py   the revisions of one key
-    key_tree.py      keys in order, each with its newest revision and its history
-    index.py         all keys: live ones, deleted ones, counting
-    range.py         Range; range_slices.py does the work, range_stream.py is RangeStream
-    txn.py           transactions; compare.py their compares, txn_check.py checks before proposing
-    long_delete.py   deletions of very many keys, which update the index afterwards
-    compaction.py    removes superseded records; open_reads.py the reads that delay it
-    hash.py          HashKV
-    restore.py       builds the index at start
+    store.py             the state, writes, and reads of one key; the next four build on it
+    txn.py               transactions; compare.py evaluates their conditions
+    range_cursor.py      Range, in the steps of range_slices.py; range_stream.py is RangeStream
+    hash_job.py          HashKV; backend_hash.py is Hash
+    deletion_history.py  events and previous values of a long deletion
+
+The parts of the store, which don't know it:
+
+    index.py             all keys; key_tree.py orders them, key_history.py has their revisions
+    index_builder.py     builds the index at a start
+    long_delete.py       deletions of very many keys, which update the index afterwards
+    compaction.py        removes superseded records, after the reads in open_reads.py
+    hash_scan.py         the checksum of the records
+    validation.py        checks of requests that don't depend on the state
+    range_query.py, revision.py, event.py    values
 
 A Put: `Store.put` -> `Index.put` (its revision and generation) -> `encode_kv` -> `Backend.append`
 -> an Event. A Range: `RangeQuery` -> positions in the ordered live keys -> their revisions ->

@@ -14,25 +14,24 @@ its revision.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvserver.limits import COMPACTION_BATCH_REVISIONS
 from kvserver.platform import failpoints
-from kvserver.storage.backend.api import Pair, Span
+from kvserver.storage.backend.api import Backend, Pair, Span
 from kvserver.storage.backend.tables import (
     FINISHED_COMPACT_REVISION,
     META,
     SCHEDULED_COMPACT_REVISION,
 )
 from kvserver.storage.mvcc import key_history
-from kvserver.storage.mvcc.hash import HashScan, KVHash
+from kvserver.storage.mvcc.hash_scan import HashScan, KVHash
+from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.open_reads import OpenReads
-from kvserver.storage.mvcc.revision import RevisionKey, bound_after, revision_key
+from kvserver.storage.mvcc.revision import RevisionKey, bound_after, main_of, revision_key
 
-if TYPE_CHECKING:
-    from kvserver.storage.mvcc.store import Store
-
+NEVER_COMPACTED: Final = -1
 HASHES_MAX: Final = 10
 """Compaction hashes that are remembered (X5)."""
 STEP_RECORDS: Final = 1000
@@ -71,52 +70,47 @@ class _RevisionSet:
 class Compactions:
     """The compactions of a store that are not finished, and the hashes of those that are."""
 
-    __slots__ = (
-        "_store",
-        "batch_revisions",
-        "finished_revision",
-        "hashes",
-        "jobs",
-        "open_reads",
-    )
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self, backend: Backend, index: Index) -> None:
+        self.backend = backend
+        self.index = index
         self.batch_revisions = COMPACTION_BATCH_REVISIONS
         """Records removed per pause; `--compaction-batch-limit`."""
         self.jobs: deque[CompactionJob] = deque()
-        self.finished_revision = store.compact_revision
+        self.finished_revision = NEVER_COMPACTED
+        self.removed_records = 0
         self.hashes: deque[KVHash] = deque(maxlen=HASHES_MAX)
         self.open_reads = OpenReads()
         """Ranges and hashes that are being read."""
 
-    def schedule(self, revision: int) -> CompactionJob:
-        store = self._store
-        previous = store.compact_revision
+    def schedule(self, revision: int, previous: int) -> CompactionJob:
+        """Record a compaction. `previous` is the compact revision before it."""
         # A hash is only worth keeping if everything up to the previous one is gone (X5).
-        job = CompactionJob(store, revision, previous, hashes=previous == self.finished_revision)
-        store.compact_revision = revision
+        job = CompactionJob(self, revision, previous, hashes=previous == self.finished_revision)
         failpoints.hit("compactBeforeCommitScheduledCompact")
-        store.backend.put(META, SCHEDULED_COMPACT_REVISION, revision_key(revision, 0))
+        self.backend.put(META, SCHEDULED_COMPACT_REVISION, revision_key(revision, 0))
         failpoints.hit("compactAfterCommitScheduledCompact")
         self.jobs.append(job)
         return job
 
-    def resume(self, revision: int) -> CompactionJob:
-        """Repeat an interrupted compaction. Some records may be removed already, so its hash
-        couldn't be compared with that of other members (X5)."""
-        job = CompactionJob(self._store, revision, self._store.compact_revision, hashes=False)
-        self._store.compact_revision = revision
-        self.jobs.append(job)
-        return job
-
-    def restart(self, finished: int) -> None:
-        """The store has been replaced: jobs of the old store are dropped."""
+    def restore(self, index: Index) -> CompactionJob | None:
+        """Continue with a rebuilt index; jobs of the old one are dropped. Returns the job that
+        repeats an interrupted compaction (Z5)."""
         for job in self.jobs:
             job.is_finished = True
         self.jobs.clear()
         self.hashes.clear()
-        self.finished_revision = finished
+        self.index = index
+        self.finished_revision = self._stored_revision(FINISHED_COMPACT_REVISION)
+        scheduled = self._stored_revision(SCHEDULED_COMPACT_REVISION)
+        if scheduled <= self.finished_revision:
+            return None
+        # Some records may be removed already, so the hash would differ from other members' (X5).
+        self.jobs.append(CompactionJob(self, scheduled, self.finished_revision, hashes=False))
+        return self.jobs[0]
+
+    def _stored_revision(self, key: bytes) -> int:
+        stored = self.backend.get_from(META, key)
+        return NEVER_COMPACTED if stored is None else main_of(stored)
 
     def finish(self, job: CompactionJob, found: KVHash | None) -> None:
         self.jobs.popleft()
@@ -124,7 +118,7 @@ class Compactions:
             self.hashes.append(found)
         self.finished_revision = job.revision
         failpoints.hit("compactBeforeSetFinishedCompact")
-        self._store.backend.put(META, FINISHED_COMPACT_REVISION, revision_key(job.revision, 0))
+        self.backend.put(META, FINISHED_COMPACT_REVISION, revision_key(job.revision, 0))
         failpoints.hit("compactAfterSetFinishedCompact")
 
 
@@ -151,22 +145,24 @@ class CompactionJob:
 
     __slots__ = (
         "_bound",
+        "_compactions",
         "_hashes",
         "_next_key",
         "_oldest",
         "_removable",
         "_scan",
-        "_store",
         "is_finished",
         "last_step",
         "revision",
     )
 
-    def __init__(self, store: Store, revision: int, previous: int, hashes: bool) -> None:
+    def __init__(
+        self, compactions: Compactions, revision: int, previous: int, hashes: bool
+    ) -> None:
         self.revision = revision
         self.is_finished = False
         self.last_step = Step()
-        self._store = store
+        self._compactions = compactions
         self._hashes = hashes
         self._bound = bound_after(revision)
         self._next_key: bytes | None = b""
@@ -175,16 +171,16 @@ class CompactionJob:
         """Removed from the index, but not yet from the backend."""
         self._oldest = self._bound
         """The oldest removable revision. Without a hash, the second pass begins there."""
-        step_records = min(STEP_RECORDS, max(store.compactions.batch_revisions, 1))
+        step_records = min(STEP_RECORDS, max(compactions.batch_revisions, 1))
         self._scan = HashScan(
-            store.backend, revision, previous, self._removable.others, step_records
+            compactions.backend, revision, previous, self._removable.others, step_records
         )
 
     def step(self) -> bool:
         """Go on for at most limits.SLICE_SECONDS_MAX; True when the compaction is finished."""
         if self.is_finished:
             return True
-        compactions, index = self._store.compactions, self._store.index
+        compactions, index = self._compactions, self._compactions.index
         self.last_step = Step()
         if compactions.jobs[0] is not self:
             compactions.jobs[0].step()
@@ -208,7 +204,7 @@ class CompactionJob:
         keys = histories = 0
         room = STEP_RECORDS
         while self._next_key is not None and keys < STEP_KEYS:
-            page, self._next_key = self._store.index.compactable(self._next_key, PAGE_KEYS)
+            page, self._next_key = self._compactions.index.compactable(self._next_key, PAGE_KEYS)
             keys += PAGE_KEYS
             for key, history in page:
                 count = key_history.removable(history, self.revision, self._bound)
@@ -227,25 +223,25 @@ class CompactionJob:
             for revision in key_history.revisions(history, 0, count):
                 self._removable.shard(revision).add(revision)
                 removed.append(revision)
-            self._store.index.remove_oldest(key, history, count)
+            self._compactions.index.remove_oldest(key, history, count)
         if not self._hashes:
             self._oldest = min([self._oldest, *removed])
             self._scan.skip_to(self._oldest)
 
     def _remove_from_backend(self) -> None:
-        store = self._store
+        compactions = self._compactions
         failpoints.hit("compactAfterAcquiredBatchTxLock")
         self.is_finished = self._scan.step()
         revisions = self._removable.take(self._scan.last_read)
         if revisions:
             failpoints.hit("compactBeforeCommitBatch")
-            store.backend.remove_revisions(revisions)
+            compactions.backend.remove_revisions(revisions)
             failpoints.hit("compactAfterCommitBatch")
-            store.counters.compacted += len(revisions)
+            compactions.removed_records += len(revisions)
             read_bytes = sum([len(key) + len(record) for key, record in self._scan.last_read])
             self.last_step = Step(
-                len(revisions) / max(store.compactions.batch_revisions, 1),
+                len(revisions) / max(compactions.batch_revisions, 1),
                 min(read_bytes, len(revisions) * BACKEND_PAGE_BYTES),
             )
         if self.is_finished:
-            store.compactions.finish(self, self._scan.result() if self._hashes else None)
+            compactions.finish(self, self._scan.result() if self._hashes else None)

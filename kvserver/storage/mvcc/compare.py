@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.range import interval_end
+from kvserver.storage.mvcc.range_query import interval_end
+from kvserver.storage.mvcc.store import Store
 from kvserver.wire.key_value import decode_kv
-
-if TYPE_CHECKING:
-    from kvserver.storage.mvcc.store import Store
 
 _VERSION: Final[int] = rpc_pb2.Compare.VERSION
 _CREATE: Final[int] = rpc_pb2.Compare.CREATE

@@ -1,4 +1,4 @@
-"""The key index: which revisions every key has (design D5). Everything here is in memory.
+"""The key index: which revisions every key has. Everything here is in memory.
 
 Invariants
 - `live` has the keys that exist now, each with the revision of its newest put, and the pending keys

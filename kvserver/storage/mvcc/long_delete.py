@@ -9,17 +9,13 @@ Reads of intervals leave pending keys out (index.py). No response depends on how
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import compress, count, repeat
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvserver.storage.backend.api import Pair
-from kvserver.storage.mvcc.event import Event, event_of
-from kvserver.storage.mvcc.revision import RevisionKey, bound_after, tombstone_key
-from kvserver.wire.key_value import encode_tombstone, prev_kvs
-
-if TYPE_CHECKING:
-    from kvserver.storage.mvcc.store import Store
+from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
+from kvserver.wire.key_value import encode_tombstone
 
 LONG_KEYS = 500  # not Final: the simulator changes it
 """Up to so many keys are removed from the index at once."""
@@ -54,12 +50,20 @@ class Tombstones(Sequence[Pair]):
 class LongDelete:
     """One deletion and its pending keys. Owner: the event loop."""
 
-    def __init__(self, store: Store, keys: list[bytes], main: int, *, is_revoke: bool) -> None:
+    def __init__(
+        self,
+        keys: list[bytes],
+        main: int,
+        remove: Callable[[bytes, RevisionKey], None],
+        *,
+        is_revoke: bool,
+    ) -> None:
+        """`remove(key, tombstone)` removes a key from the index and from its lease."""
         self.keys = keys
         """Ascending, and never changed. The position of a key is the sub of its tombstone."""
         self.main = main
         self.is_revoke = is_revoke
-        self._store = store
+        self._remove = remove
         self._is_pending = bytearray(b"\1") * len(keys)
         self._first = 0
         """No key before this position is pending."""
@@ -81,7 +85,7 @@ class LongDelete:
     def _remove_at(self, position: int) -> None:
         if self._is_pending[position]:
             self._is_pending[position] = False
-            self._store.remove_pending(self.keys[position], tombstone_key(self.main, position))
+            self._remove(self.keys[position], tombstone_key(self.main, position))
 
     def pending(self, key: bytes, end: bytes | None) -> Iterator[bytes]:
         """The pending keys of the interval."""
@@ -110,47 +114,3 @@ class LongDelete:
     def _span(self, key: bytes, end: bytes | None) -> slice:
         first = bisect_left(self.keys, key, self._first)
         return slice(first, None if end is None else bisect_left(self.keys, end, first))
-
-
-class PreviousRecords:
-    """Reads the `prev_kvs` of a long deletion in steps. Compactions wait while it is referenced."""
-
-    def __init__(self, store: Store, deletion: LongDelete) -> None:
-        self.parts: list[bytes] = []
-        """Field 3 of the DeleteRangeResponse, one part for each step."""
-        self._store = store
-        self._keys = deletion.keys
-        self._open_read = store.compactions.open_reads.begin(deletion.main - 1)
-
-    def upcoming(self) -> list[RevisionKey]:
-        """The records that the next step reads."""
-        index, bound = self._store.index, bound_after(self._open_read.revision)
-        first = len(self.parts) * STEP_KEYS
-        keys = self._keys[first : first + STEP_KEYS]
-        return [found for key in keys if (found := index.find(key, bound))]
-
-    def step(self) -> bool:
-        """True: all records have been read."""
-        self.parts.append(prev_kvs(self._store.records(self.upcoming())))
-        return len(self.parts) * STEP_KEYS >= len(self._keys)
-
-
-class DeletionHistory:
-    """The store as watchers of a long deletion read it (`watch.encoded.History`). Later compactions
-    don't show in it, and wait while it is referenced. Only a snapshot of the leader may lack
-    previous values (spec/watch.md N3)."""
-
-    def __init__(self, store: Store, deletion: LongDelete) -> None:
-        self.revision = deletion.main
-        self.compact_revision = store.compact_revision
-        self._store = store
-        self._keys = deletion.keys
-        self._open_read = store.compactions.open_reads.begin(deletion.main - 1)
-
-    def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
-        assert main == last_revision == self.revision
-        keys = enumerate(self._keys[sub : sub + limit], sub)
-        return [event_of(*tombstone_pair(key, main, position)) for position, key in keys]
-
-    def kv_at(self, key: bytes, revision: int) -> bytes | None:
-        return self._store.kv_at(key, revision)

@@ -8,25 +8,23 @@ when to pause.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.index import Page
+from kvserver.storage.mvcc.range_query import RangeQuery
 from kvserver.storage.mvcc.revision import (
     RevisionKey,
     bound_after,
     main_of,
 )
+from kvserver.storage.mvcc.store import Store
 from kvserver.wire.key_value import (
     create_revision_of,
     decode_kv,
-    range_kvs_parts,
     without_value,
 )
-
-if TYPE_CHECKING:
-    from kvserver.storage.mvcc.range import RangeQuery
-    from kvserver.storage.mvcc.store import Store
+from kvserver.wire.responses import range_kvs_parts
 
 PAGE_KEYS: Final = 2000
 """Keys looked at in one slice."""
@@ -111,7 +109,7 @@ def _collect(
     """Determines the count, and the revisions of as many keys as are needed, in key order."""
     index = store.index
     key, end = query.key, query.end
-    if query.count_only or not query.sees_now(store) or index.pending_count(key, end):
+    if query.count_only or not query.sees_now(store.revision) or index.pending_count(key, end):
         yield from _count(store, query, answer)
         if answer.count and not query.count_only:
             yield from _walk(store, query, query.key, revisions)
@@ -148,7 +146,7 @@ def _walk(
 
 def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
     """About `limit` keys from `key` on that exist at the query's revision."""
-    if query.sees_now(store):
+    if query.sees_now(store.revision):
         return store.index.page(key, query.end, limit)
     return store.index.page_at(key, query.end, limit, bound_after(query.revision))
 
@@ -157,7 +155,7 @@ def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
     """Count the keys of the interval (R4). Only those of an old revision are counted one by one:
     Kubernetes and the console ask for each page at the revision of their first one."""
     index = store.index
-    if query.sees_now(store):
+    if query.sees_now(store.revision):
         answer.count = index.count(query.key, query.end)
         return
     recent = index.count_at(query.revision, query.key, query.end)
@@ -181,7 +179,7 @@ def _fetch(store: Store, revisions: list[RevisionKey], answer: Answer) -> Iterat
         if backend.reads_ahead:
             answer.upcoming = revisions[at : at + size]
             yield []
-        records = store.records(revisions[at : at + size])
+        records = backend.get_many(revisions[at : at + size])
         yield records
         at += len(records)
         if at < total:

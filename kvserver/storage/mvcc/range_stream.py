@@ -13,19 +13,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvserver.errors import Code, Compacted, RequestError
+from kvserver.errors import Compacted
 from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.range import RangeQuery, check_range
+from kvserver.storage.mvcc.range_query import RangeQuery
 from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, SORT_FIELDS, count, page_of
 from kvserver.storage.mvcc.revision import RevisionKey
-from kvserver.wire.key_value import length_delimited, range_kvs, without_value
-from kvserver.wire.varint import varint
-
-if TYPE_CHECKING:
-    from kvserver.storage.mvcc.store import Store
+from kvserver.storage.mvcc.store import Store
+from kvserver.storage.mvcc.validation import check_range_stream
+from kvserver.wire.key_value import without_value
+from kvserver.wire.responses import range_kvs_parts, range_stream_response, range_summary
 
 FIRST_CHUNK_KEYS: Final = 10
 CHUNK_KEYS_MAX: Final = 4096
@@ -33,24 +32,9 @@ CHUNK_KEYS_MAX: Final = 4096
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE
-_IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, _KEY)
 
 
-def check_range_stream(request: rpc_pb2.RangeRequest) -> None:
-    """Reject options that RangeStream doesn't support (spec/kv.md S1)."""
-    check_range(request)
-    if request.sort_order and (request.sort_order, request.sort_target) != _IN_KEY_ORDER:
-        raise RequestError("RangeStream does not support custom sort orders", Code.UNIMPLEMENTED)
-    if (
-        request.min_mod_revision
-        or request.max_mod_revision
-        or request.min_create_revision
-        or request.max_create_revision
-    ):
-        raise RequestError("RangeStream does not support revision filters", Code.UNIMPLEMENTED)
-
-
-def chunks(
+def range_stream(
     store: Store, request: rpc_pb2.RangeRequest, header: Callable[[int], bytes]
 ) -> Iterator[bytes | list[RevisionKey]]:
     """Encoded RangeStreamResponses, and an empty piece for each slice of work without a message. A
@@ -92,24 +76,20 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
             keeps_lease = query.target == _VALUE  # R11
             records = [without_value(record, keeps_lease) for record in records]
         if pending:
-            yield length_delimited(b"\x0a", pending)
-        pending = range_kvs(records)
+            yield range_stream_response(pending)
+        pending = b"".join(range_kvs_parts(records))
         if len(pending) < REQUEST_BYTES_MAX // 2:
             size = min(size * 2, CHUNK_KEYS_MAX)
         elif len(pending) > REQUEST_BYTES_MAX * 2:
             size = max(size // 2, 1)
-    body = header + pending
-    if not query.count_only and query.limit and total > query.limit:
-        body += b"\x18\x01"
-    if total:
-        body += b"\x20" + varint(total)
-    yield length_delimited(b"\x0a", body)
+    more = not query.count_only and 0 < query.limit < total
+    yield range_stream_response(header + pending + range_summary(more, total))
 
 
 def _records(store: Store, query: RangeQuery, revisions: list[RevisionKey]) -> list[bytes]:
     if query.revision < store.compact_revision:
         raise Compacted
-    return store.records(revisions)
+    return store.backend.get_many(revisions)
 
 
 def _sort(store: Store, query: RangeQuery, found: list[RevisionKey]) -> Iterator[None]:

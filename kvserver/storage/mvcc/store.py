@@ -1,4 +1,4 @@
-"""The store: applies writes to the index and the backend, and answers reads (design §3).
+"""The store: applies writes to the index and the backend, and reads single keys.
 
 Owner: the loop. A write changes memory only: the index, and the backend's active buffer, which the
 flush thread brings to disk together with the consistent index. It either raises a `RequestError`
@@ -9,42 +9,39 @@ Results are `(revision for the header, response body without its header)`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final, Protocol
 
 from kvserver.errors import Compacted, FatalError, FutureRev, KeyNotFound, LeaseNotFound
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Backend
-from kvserver.storage.mvcc import compaction, hash, range_stream, restore
+from kvserver.storage.mvcc.compaction import NEVER_COMPACTED, CompactionJob, Compactions
 from kvserver.storage.mvcc.event import Event, event_of
 from kvserver.storage.mvcc.index import Index
+from kvserver.storage.mvcc.index_builder import IndexBuilder
 from kvserver.storage.mvcc.long_delete import LONG_KEYS, LongDelete, Tombstones
-from kvserver.storage.mvcc.range import RangeCursor, RangeQuery, interval_end
-from kvserver.storage.mvcc.range_slices import PAGE_KEYS
+from kvserver.storage.mvcc.range_query import interval_end
 from kvserver.storage.mvcc.revision import (
     SUB_ZERO,
     RevisionKey,
     bound_after,
+    main_of,
     revision_key,
     tombstone_key,
 )
-from kvserver.storage.mvcc.txn import run_plain_txn, run_txn
 from kvserver.wire.key_value import (
     decode_kv,
     encode_kv,
     encode_tombstone,
-    length_delimited,
-    prev_kvs,
     tombstone_event_kv,
 )
-from kvserver.wire.plain_requests import PlainPut, PlainTxn
-from kvserver.wire.varint import varint
+from kvserver.wire.plain_requests import PlainPut
+from kvserver.wire.responses import delete_response, get_response, prev_kvs, put_response
 
 Result = tuple[int, bytes]
 
 FIRST_REVISION: Final = 1
 """The revision of an empty store (M2)."""
-NEVER_COMPACTED: Final = -1
 
 
 class LeaseBinder(Protocol):
@@ -60,7 +57,7 @@ class LeaseBinder(Protocol):
 class Counters:
     """Plain numbers for the metrics page."""
 
-    __slots__ = ("compacted", "deletes", "put_bytes", "puts", "ranges", "txns")
+    __slots__ = ("deletes", "put_bytes", "puts", "ranges", "txns")
 
     def __init__(self) -> None:
         self.ranges = 0
@@ -69,7 +66,6 @@ class Counters:
         """The size of the encoded records."""
         self.deletes = 0
         self.txns = 0
-        self.compacted = 0
 
 
 class Store:
@@ -85,20 +81,30 @@ class Store:
         """The lease of each live or pending key that has one."""
         self.revision = FIRST_REVISION
         self.compact_revision = NEVER_COMPACTED
-        self.compactions = compaction.Compactions(self)
+        self.compactions = Compactions(backend, self.index)
         self._events: list[Event] = []
         self._long_delete: LongDelete | None = None
 
-    def restore(self, built: restore.IndexBuilder | None = None) -> compaction.CompactionJob | None:
-        """Rebuild everything from the backend, `built` being its index if that is at hand. The
-        compaction that was under way, if one was."""
+    def restore(self, built: IndexBuilder | None = None) -> CompactionJob | None:
+        """Rebuild the state from the backend; `built` is its index, if that exists already.
+        Returns the job that repeats an interrupted compaction."""
         self._events = []
         self._long_delete = None
         self.index.deletions.clear()
-        builder = built or restore.rebuild(self.backend)
-        self.index, self.leases = builder.index, builder.leases
-        restore.attach(self.leases, self.lessor)
-        return restore.restore_revisions(self, builder.newest_revision)
+        if built is None:
+            built = IndexBuilder()
+            for pairs in self.backend.scan_all():
+                built.add(pairs)
+        self.index, self.leases = built.index, built.leases
+        for key, lease in self.leases.items():  # spec/lease.md M2
+            if self.lessor.exists(lease):
+                self.lessor.attach(lease, key)
+        job = self.compactions.restore(self.index)
+        self.compact_revision = self.compactions.finished_revision if job is None else job.revision
+        # The revision never goes back (Z5), although the newest records may be compacted.
+        self.revision = max(main_of(built.newest_revision), self.compact_revision, FIRST_REVISION)
+        self.index.changes_floor = self.revision
+        return job
 
     @property
     def live_keys(self) -> int:
@@ -145,7 +151,7 @@ class Store:
         if request.range_end and self.index.count(key, end) > LONG_KEYS:
             keys = self.index.keys(key, end)
             self._begin_long_delete(keys, is_revoke=False)
-            return self.revision, b"\x10" + varint(len(keys))
+            return self.revision, delete_response(len(keys))
         main = self.revision + 1
         deleted, body = self.delete_op(request, main, 0)
         if deleted:
@@ -157,17 +163,8 @@ class Store:
         if not self.index.is_live(key):
             return b""
         self.revision += 1
-        self.write_delete(key, self.revision, 0)
-        return b"\x10\x01"
-
-    def txn(self, request: rpc_pb2.TxnRequest | PlainTxn) -> Result:
-        """Read-only transactions too: they change nothing and so take no revision (M8)."""
-        self.counters.txns += 1
-        if isinstance(request, PlainTxn):
-            body = run_plain_txn(self, request)
-        else:
-            body = run_txn(self, request)
-        return self.revision, body
+        self._write_delete(key, self.revision, 0)
+        return delete_response(1)
 
     def lease_revoke_keys(self, keys: list[bytes]) -> int:
         """Delete the keys of a revoked lease, given in ascending order, at one revision."""
@@ -179,23 +176,26 @@ class Store:
             self._write_deletes(live, self.revision, 0)
         return self.revision
 
-    def compact(self, revision: int) -> compaction.CompactionJob:
+    def compact(self, revision: int) -> CompactionJob:
         """Reads below `revision` fail from now on (Z1, Z2). The returned job removes the records
         that only they needed."""
         if revision <= self.compact_revision:
             raise Compacted
         if revision > self.revision:
             raise FutureRev
-        return self.compactions.schedule(revision)
+        previous, self.compact_revision = self.compact_revision, revision
+        return self.compactions.schedule(revision, previous)
 
     def _begin_long_delete(self, keys: list[bytes], *, is_revoke: bool) -> None:
         self.revision += 1
-        self._long_delete = LongDelete(self, keys, self.revision, is_revoke=is_revoke)
+        self._long_delete = LongDelete(
+            keys, self.revision, self._remove_pending, is_revoke=is_revoke
+        )
         self.index.begin_deletion(self._long_delete)
         self.backend.append_tombstones(Tombstones(keys, self.revision))
         self.counters.deletes += len(keys)
 
-    # Ops: what a request and a transaction's op have in common
+    # Shared by requests and the operations of transactions
 
     def check_put_against_state(self, request: rpc_pb2.PutRequest) -> None:
         """Checks that depend on the state (P2, P3). A missing lease is reported first (P4)."""
@@ -219,7 +219,7 @@ class Store:
         if request.ignore_lease:
             lease = self.lease_of(key)
         self.write_put(key, value, lease, main, sub)
-        return length_delimited(b"\x12", previous) if previous and request.prev_kv else b""
+        return put_response(previous) if request.prev_kv else b""
 
     def delete_op(
         self, request: rpc_pb2.DeleteRangeRequest, main: int, sub: int
@@ -233,22 +233,21 @@ class Store:
             keys = index.keys(key, interval_end(key, request.range_end))
         if not keys:
             return 0, b""
-        body = b"\x10" + varint(len(keys))
+        body = delete_response(len(keys))
         if request.prev_kv:
-            body += prev_kvs(self.newest_records(keys))
+            revisions = [found for each in keys if (found := index.revision(each))]
+            body += prev_kvs(self.backend.get_many(revisions))
         self._write_deletes(keys, main, sub)
         return len(keys), body
 
-    # The two changes there are
+    # Changes of single keys
 
     def write_put(self, key: bytes, value: bytes, lease: int, main: int, sub: int) -> None:
         # Hot: every put ends here; a budget of 5 us with everything it calls.
         revision = revision_key(main, sub) if sub else main.to_bytes(8, "big") + SUB_ZERO
         created, version = self.index.put(key, revision, main)
         is_create = created == main
-        mod_revision = varint(main)
-        create_revision = mod_revision if is_create else varint(created)
-        record = encode_kv(key, create_revision, mod_revision, varint(version), value, lease)
+        record = encode_kv(key, created, main, version, value, lease)
         if lease or self.leases:
             self._bind_lease(key, lease)
         self.backend.append(revision, record)
@@ -258,7 +257,7 @@ class Store:
         # tuple.__new__ saves the generated constructor's argument handling, a tenth of a put.
         self._events.append(_new_event(Event, (key, record, False, is_create, main, sub)))
 
-    def write_delete(self, key: bytes, main: int, sub: int) -> None:
+    def _write_delete(self, key: bytes, main: int, sub: int) -> None:
         """Write the deletion of a live key."""
         tombstone = tombstone_key(main, sub)
         record = encode_tombstone(key)
@@ -267,15 +266,15 @@ class Store:
             self._bind_lease(key, 0)
         self.counters.deletes += 1
         self.backend.append(tombstone, record)
-        shown = tombstone_event_kv(record, main)
-        self._events.append(_new_event(Event, (key, shown, True, False, main, sub)))
+        event_kv = tombstone_event_kv(record, main)
+        self._events.append(_new_event(Event, (key, event_kv, True, False, main, sub)))
 
     def _write_deletes(self, keys: list[bytes], main: int, sub: int) -> None:
         """Write the deletion of live keys, given in ascending order."""
         for position, key in enumerate(keys):
-            self.write_delete(key, main, sub + position)
+            self._write_delete(key, main, sub + position)
 
-    def remove_pending(self, key: bytes, tombstone: RevisionKey) -> None:
+    def _remove_pending(self, key: bytes, tombstone: RevisionKey) -> None:
         """Remove a key of a long deletion from the index and from its lease."""
         self.index.add_tombstone(key, tombstone)
         if self.leases:
@@ -302,47 +301,7 @@ class Store:
         revision = self.index.revision(key)
         if revision is None:
             return self.revision, b""
-        record = self.backend.get(revision)
-        if record is None:
-            raise _missing(revision)
-        return self.revision, b"\x12%b%b\x20\x01" % (varint(len(record)), record)
-
-    def range_(self, request: rpc_pb2.RangeRequest) -> Result:
-        """Answer a Range at once: for one key, or if no other request waits."""
-        if not request.range_end and not (
-            request.revision > 0
-            or request.keys_only
-            or request.count_only
-            or request.min_mod_revision
-            or request.max_mod_revision
-            or request.min_create_revision
-            or request.max_create_revision
-        ):
-            return self.get(request.key)
-        cursor = self.range_cursor(request)
-        while not cursor.step():
-            pass
-        return cursor.result()
-
-    def is_long_range(self, request: rpc_pb2.RangeRequest) -> bool:
-        """Whether the Range is answered in slices."""
-        if request.count_only or 0 < request.limit <= PAGE_KEYS:
-            return False
-        end = interval_end(request.key, request.range_end)
-        return self.index.count(request.key, end) > PAGE_KEYS
-
-    def range_cursor(self, request: rpc_pb2.RangeRequest) -> RangeCursor:
-        """A Range to be answered in slices, pinned at the revision it names or at the current one.
-        Nothing is removed that it still has to read, as long as the cursor is referenced."""
-        query = RangeQuery(request, self.readable_revision(request.revision))
-        self.counters.ranges += 1
-        return RangeCursor(self, query)
-
-    def range_stream(
-        self, request: rpc_pb2.RangeRequest, header: Callable[[int], bytes]
-    ) -> Iterator[bytes | list[RevisionKey]]:
-        """The pieces of a RangeStream (§14); `header` encodes the field for the last one."""
-        return range_stream.chunks(self, request, header)
+        return self.revision, get_response(self.record(revision))
 
     def readable_revision(self, revision: int) -> int:
         """The revision to read; 0 stands for the current one. Raises an error for a compacted or a
@@ -368,16 +327,11 @@ class Store:
         """The record with this key, which exists because the index contains the key."""
         record = self.backend.get(revision)
         if record is None:
-            raise _missing(revision)
+            raise FatalError(
+                f"record {revision.hex()} is in the index but not in the backend; restore this "
+                "member from its peers or a snapshot"
+            )
         return record
-
-    def records(self, revisions: Sequence[RevisionKey]) -> list[bytes]:
-        """The records of these revisions, which exist because the index contains them."""
-        return self.backend.get_many(revisions)
-
-    def newest_records(self, keys: list[bytes]) -> list[bytes]:
-        """The records of live keys."""
-        return self.records([found for key in keys if (found := self.index.revision(key))])
 
     def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
         """At most `limit` stored events, from the change (main, sub) to the end of `last_revision`,
@@ -385,16 +339,5 @@ class Store:
         pairs = self.backend.scan(revision_key(main, sub), bound_after(last_revision), limit)
         return [event_of(revision, record) for revision, record in pairs]
 
-    def hash_kv(self, revision: int) -> hash.HashJob:
-        """The hash of the store as of a revision, 0 meaning the current one (X1 to X5)."""
-        return hash.hash_kv(self, revision)
-
 
 _new_event: Final = tuple.__new__
-
-
-def _missing(revision: RevisionKey) -> FatalError:
-    return FatalError(
-        f"record {revision.hex()} is in the index but not in the backend; restore this member "
-        "from its peers or a snapshot"
-    )

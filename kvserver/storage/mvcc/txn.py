@@ -8,18 +8,23 @@ then the ops in list order at one revision (T11).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.compare import compare_holds
-from kvserver.storage.mvcc.range import NEWEST, RangeQuery, range_body
-from kvserver.wire.key_value import length_delimited
+from kvserver.storage.mvcc.range_cursor import RangeCursor
+from kvserver.storage.mvcc.range_query import NEWEST, RangeQuery
+from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.plain_requests import PlainTxn
-from kvserver.wire.varint import varint
-
-if TYPE_CHECKING:
-    from kvserver.storage.mvcc.store import Store
+from kvserver.wire.responses import (
+    DELETE_OP,
+    PUT_OP,
+    RANGE_OP,
+    TXN_SUCCEEDED,
+    nested_txn_prefix,
+    op_response,
+)
 
 PUT: Final = "request_put"
 RANGE: Final = "request_range"
@@ -33,37 +38,33 @@ Path = list[tuple[str, Any]]
 between `(TXN, whether its compares hold)` and `(END, None)`. The list is flat, because etcd
 proposes deeper transactions than Python's stack holds."""
 
-SUCCEEDED: Final = b"\x10\x01"
-EMPTY_HEADER: Final = b"\x0a\x00"
-"""Present but empty, as in every nested transaction's response (H3)."""
+
+def run_txn(store: Store, request: rpc_pb2.TxnRequest | PlainTxn) -> Result:
+    """Run a transaction. The store's revision moves only if something changes (M8)."""
+    store.counters.txns += 1
+    if isinstance(request, PlainTxn):
+        body = _run_plain(store, request)
+    else:
+        path = _choose(store, request)
+        _check(store, path)
+        body = _execute(store, path)
+    return store.revision, body
 
 
-def run_txn(store: Store, request: rpc_pb2.TxnRequest) -> bytes:
-    """Apply a transaction; returns its body. The store's revision moves if anything changed."""
-    path = choose(store, request)
-    check(store, path)
-    run = _Run(store)
-    body = run.body(path)
-    if run.sub:
-        store.revision = run.main
-    return body
-
-
-def run_plain_txn(store: Store, request: PlainTxn) -> bytes:
-    """The same for a plain transaction."""
+def _run_plain(store: Store, request: PlainTxn) -> bytes:
     if store.index.mod_revision(request.compared) == request.mod_revision:
         if request.put is not None:
             revision, _ = store.put(request.put)
-            return SUCCEEDED + _op_response(b"\x12", _header(revision))
+            return TXN_SUCCEEDED + op_response(PUT_OP, revision, b"")
         deleted = store.delete(request.deleted)
-        return SUCCEEDED + _op_response(b"\x1a", _header(store.revision) + deleted)
+        return TXN_SUCCEEDED + op_response(DELETE_OP, store.revision, deleted)
     if not request.otherwise_get:
         return b""
     revision, found = store.get(request.otherwise_get)
-    return _op_response(b"\x0a", _header(revision) + found)
+    return op_response(RANGE_OP, revision, found)
 
 
-def choose(store: Store, request: rpc_pb2.TxnRequest) -> Path:
+def _choose(store: Store, request: rpc_pb2.TxnRequest) -> Path:
     """T9. The lists are read before anything changes, so no compare sees this transaction."""
     path: Path = []
     pending: Path = [(TXN, request)]  # the next one is the last
@@ -87,7 +88,7 @@ def choose(store: Store, request: rpc_pb2.TxnRequest) -> Path:
     return path
 
 
-def check(store: Store, path: Path) -> None:
+def _check(store: Store, path: Path) -> None:
     """T10: the first failure in op order is the transaction's."""
     for kind, request in path:
         if kind == PUT:
@@ -104,73 +105,36 @@ def check_revision(store: Store, revision: int) -> None:
         raise Compacted
 
 
-class _Run:
-    """The third pass. `sub` counts the changes so far."""
-
-    __slots__ = ("_store", "main", "sub")
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self.main = store.revision + 1
-        self.sub = 0
-
-    def body(self, path: Path) -> bytes:
-        """A TxnResponse without its header. Each response is wrapped as a ResponseOp."""
-        parts: list[bytes] = []
-        size = 0
-        begun: list[tuple[int, int]] = []  # of each open transaction: its first part, and `size`
-        for kind, request in path:
-            if kind == PUT:
-                part = _op_response(b"\x12", self._put(request))
-            elif kind == RANGE:
-                part = _op_response(b"\x0a", self._range(request))
-            elif kind == DELETE:
-                part = _op_response(b"\x1a", self._delete(request))
-            elif kind == TXN:
-                begun.append((len(parts), size))
-                part = SUCCEEDED if request else b""
-            else:
-                first, size_before = begun.pop()
-                if begun:
-                    prefix = _nested_prefix(size - size_before)
-                    parts[first] = prefix + parts[first]
-                    size += len(prefix)
-                continue
-            parts.append(part)
-            size += len(part)
-        return b"".join(parts)
-
-    def _seen_revision(self) -> int:
-        return self.main if self.sub else self.main - 1
-
-    def _put(self, request: rpc_pb2.PutRequest) -> bytes:
-        response = self._store.put_op(request, self.main, self.sub)
-        self.sub += 1
-        return _header(self.main) + response
-
-    def _range(self, request: rpc_pb2.RangeRequest) -> bytes:
-        revision = request.revision
-        query = RangeQuery(request, revision if revision > 0 else NEWEST, is_past=self.sub > 0)
-        self._store.counters.ranges += 1
-        return _header(self._seen_revision()) + range_body(self._store, query)
-
-    def _delete(self, request: rpc_pb2.DeleteRangeRequest) -> bytes:
-        deleted, response = self._store.delete_op(request, self.main, self.sub)
-        self.sub += deleted
-        return _header(self._seen_revision()) + response
-
-
-def _header(revision: int) -> bytes:
-    """H3: a sub-response's header holds only the revision."""
-    return length_delimited(b"\x0a", b"\x18" + varint(revision))
-
-
-def _op_response(tag: bytes, response: bytes) -> bytes:
-    """One of the `responses` of a TxnResponse; `tag` is of its field in ResponseOp."""
-    return length_delimited(b"\x1a", length_delimited(tag, response))
-
-
-def _nested_prefix(body_bytes: int) -> bytes:
-    """What precedes the body of a nested transaction's response."""
-    inner = b"\x22" + varint(len(EMPTY_HEADER) + body_bytes) + EMPTY_HEADER
-    return b"\x1a" + varint(len(inner) + body_bytes) + inner
+def _execute(store: Store, path: Path) -> bytes:
+    """Execute the operations (T11). Returns a TxnResponse without its header."""
+    main, sub = store.revision + 1, 0  # of the next change
+    parts: list[bytes] = []
+    size = 0
+    begun: list[tuple[int, int]] = []  # of each open transaction: its first part, and `size`
+    for kind, request in path:
+        if kind == PUT:
+            part = op_response(PUT_OP, main, store.put_op(request, main, sub))
+            sub += 1
+        elif kind == RANGE:
+            revision = request.revision if request.revision > 0 else NEWEST
+            _, found = RangeCursor(store, RangeQuery(request, revision, is_past=sub > 0)).result()
+            part = op_response(RANGE_OP, main if sub else main - 1, found)
+        elif kind == DELETE:
+            deleted, response = store.delete_op(request, main, sub)
+            sub += deleted
+            part = op_response(DELETE_OP, main if sub else main - 1, response)
+        elif kind == TXN:
+            begun.append((len(parts), size))
+            part = TXN_SUCCEEDED if request else b""
+        else:
+            first, size_before = begun.pop()
+            if begun:
+                prefix = nested_txn_prefix(size - size_before)
+                parts[first] = prefix + parts[first]
+                size += len(prefix)
+            continue
+        parts.append(part)
+        size += len(part)
+    if sub:
+        store.revision = main
+    return b"".join(parts)

@@ -13,10 +13,10 @@ from google_crc32c import extend as extend_crc
 
 from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.platform import failpoints
-from kvserver.proto import record_pb2
+from kvserver.proto import raft_pb2, record_pb2
+from kvserver.raft.codec import snapshot_message, snapshot_value
 from kvserver.raft.types import Snapshot
 from kvserver.storage.filesystem import FileSystem
-from kvserver.storage.wal.payload import decode_snapshot, encode_snapshot
 
 _SNAP = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
 _SNAP_DB = re.compile(r"([0-9a-f]{16})\.snap\.db")
@@ -41,7 +41,7 @@ def snapshot_db_name(index: int) -> str:
 
 
 def encode_file(snapshot: Snapshot) -> bytes:
-    data = encode_snapshot(snapshot)
+    data = snapshot_message(snapshot).SerializeToString()
     return record_pb2.SnapshotFile(crc=extend_crc(0, data), data=data).SerializeToString()
 
 
@@ -53,7 +53,7 @@ def decode_file(content: bytes) -> Snapshot:
             raise ValueError("snap: empty snapshot")
         if extend_crc(0, message.data) != message.crc:
             raise ValueError("snap: crc mismatch")
-        return decode_snapshot(message.data)
+        return snapshot_value(raft_pb2.Snapshot.FromString(message.data))
     except DecodeError as error:
         raise ValueError(f"snap: unreadable snapshot ({error})") from None
 

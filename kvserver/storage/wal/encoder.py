@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvserver.raft.codec import encode_hard_state
 from kvserver.raft.types import ConfState, Entry, HardState
 from kvserver.storage.wal.payload import SnapshotRecord, encode_snapshot_record
 from kvserver.storage.wal.segment import SegmentName
+from kvserver.wire.raftpb import encode_hard_state
 from kvserver.wire.wal_frame import RecordType, encode_entries, encode_record
 
 _NO_STATE: Final = HardState()
@@ -72,7 +72,7 @@ class WalEncoder:
         if hard_state is not None and hard_state != _NO_STATE:
             self._hard_state = hard_state
             frame, self._crc = encode_record(
-                RecordType.STATE, encode_hard_state(hard_state), self._crc
+                RecordType.STATE, encode_hard_state(*hard_state), self._crc
             )
             out.append(frame)
         data = b"".join(out)
@@ -102,7 +102,7 @@ class WalEncoder:
         head, self._crc = segment_head(self._crc, self._metadata)
         if self._hard_state != _NO_STATE:
             frame, self._crc = encode_record(
-                RecordType.STATE, encode_hard_state(self._hard_state), self._crc
+                RecordType.STATE, encode_hard_state(*self._hard_state), self._crc
             )
             head += frame
         self._offset = len(head)

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from google_crc32c import extend as extend_crc
 
 from kvserver.limits import SECTOR_BYTES
-from kvserver.proto import record_pb2
+from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.types import Entry, HardState
 from kvserver.storage.wal.errors import (
     RESTORE_ADVICE,
@@ -31,11 +31,11 @@ from kvserver.storage.wal.payload import (
     decode_hard_state,
     decode_snapshot_record,
     entry_value,
-    parse_entry,
 )
-from kvserver.wire.wal_frame import FRAME_LENGTH_BYTES, RecordType, split_length
+from kvserver.wire.wal_frame import FRAME_LENGTH_BYTES, RecordType, intact_frame_end, split_length
 
 _LENGTH = Struct("<Q")
+_decode_entry = raft_pb2.Entry.FromString
 _decode_record = record_pb2.Record.FromString
 
 
@@ -92,7 +92,7 @@ class SegmentReader:
         """A length beyond the end: the file was cut short, unless the record proves the length
         wrong by being whole and having successors, which no crash can leave."""
         what = "wal: max entry size limit exceeded"
-        end = _whole_record_end(self._image, start, self.crc)
+        end = intact_frame_end(self._image, start, self.crc)
         following = self._image[end : end + FRAME_LENGTH_BYTES] if end is not None else b""
         if following.strip(b"\0"):
             return WalCorrupt(what, self.path, self.offset)
@@ -115,28 +115,6 @@ class SegmentReader:
                 return True
             start = border
         return False
-
-
-def _whole_record_end(image: bytes, start: int, crc: int) -> int | None:
-    """The end of the frame at `start` according to its length, if its CRC is correct."""
-    position = start
-    values = []
-    for tag in (0x08, 0x10, 0x1A):  # type, crc, length of data
-        if image[position : position + 1] != bytes((tag,)):
-            return None
-        position += 1
-        value = shift = 0
-        while (byte := image[position : position + 1]) and shift < 64:
-            value |= (byte[0] & 0x7F) << shift
-            shift += 7
-            position += 1
-            if byte[0] < 0x80:
-                break
-        values.append(value)
-    end = position + values[2]
-    if end > len(image) or extend_crc(crc, image[position:end]) != values[1]:
-        return None
-    return end + (-(end - start) & 7)
 
 
 @dataclass(slots=True)
@@ -180,7 +158,7 @@ class LogReader:
 
     def _entry(self, data: bytes, segment: SegmentReader) -> None:
         try:
-            message = parse_entry(data)
+            message = _decode_entry(data)
             index = self.last_index = message.Index
             place = index - self._at_index - 1
             if place < 0:

@@ -13,7 +13,6 @@ import click
 from google.protobuf.message import DecodeError
 from google_crc32c import extend as extend_crc
 
-from kvserver.apply.command import decode_envelope
 from kvserver.proto import auth_pb2, internal_pb2, kv_pb2, lease_pb2, raft_pb2
 from kvserver.raft.types import Entry, EntryType
 from kvserver.storage.backend.tables import (
@@ -44,6 +43,7 @@ from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvutl.database import Database, open_database
 from kvserver.tools.kvutl.message_text import message_text
 from kvserver.tools.kvutl.read_log import LogFiles, read_log
+from kvserver.wire.internal_request import decode_internal_request
 
 # -- dump-db
 
@@ -280,7 +280,7 @@ def _request(entry: Entry) -> internal_pb2.InternalRaftRequest | None:
     if entry.type != EntryType.NORMAL:
         return None
     try:
-        return decode_envelope(entry.data)[0]
+        return decode_internal_request(entry.data)[0]
     except DecodeError:
         return None
 

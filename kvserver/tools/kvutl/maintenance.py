@@ -23,7 +23,7 @@ from kvserver.storage.datadir import (
     replacing_database,
 )
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.storage.mvcc.hash import STEP_RECORDS, HashScan, KVHash
+from kvserver.storage.mvcc.hash_scan import STEP_RECORDS, HashScan, KVHash
 from kvserver.storage.mvcc.revision import bound_after, is_tombstone, main_of
 from kvserver.tools.cli.arguments import INTEGER, Command, CommandFailed
 from kvserver.tools.cli.output import Output

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from kvserver.storage.backend import tables
+from kvserver.storage.mvcc.range_cursor import read_range
 from tests.fuzz import api
 from tests.fuzz.choices import Choices
 from tests.fuzz.member import Member, running
@@ -43,4 +44,4 @@ def state(member: Member) -> dict[str, Any]:
     store, backend = member.core.state.store, member.core.storage.backend
     everything = api.rpc.RangeRequest(**api.EVERYTHING)
     rows = {table: list(backend.items(table)) for table in COMPARED}
-    return {"revision": store.revision, "keys": store.range_(everything), **rows}
+    return {"revision": store.revision, "keys": read_range(store, everything), **rows}

@@ -8,8 +8,8 @@ import pytest
 
 from kvserver.rpc.concurrency import lock_queue
 from kvserver.storage.mvcc import event
-from kvserver.watch.held_output import HeldOutput
-from kvserver.wire.key_value import read_varint
+from kvserver.watch.deletion_sender import ResponseQueue
+from kvserver.wire.varint import read_varint
 from tests.sim.mutants.plant import Mutant, by_name
 from tests.support.sim import machine
 
@@ -38,7 +38,7 @@ def waits_only_for_the_direct_predecessor(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def sends_later_events_before_those_of_a_long_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(HeldOutput, "send", lambda self, body: self.sink.send(body))
+    monkeypatch.setattr(ResponseQueue, "send", lambda self, body: self._output.send(body))
 
 
 def assumes_that_every_record_has_a_key(monkeypatch: pytest.MonkeyPatch) -> None:

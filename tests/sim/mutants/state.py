@@ -10,11 +10,11 @@ from kvserver.member.applying.snapshot_installer import SnapshotInstaller
 from kvserver.member.loop import MemberLoop
 from kvserver.member.periodic_tasks import PeriodicTasks
 from kvserver.member.proposals import ProposalQueue
+from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Job
 from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
-from kvserver.watch.stream import WatchStream
-from kvserver.wire import watch_response
+from kvserver.watch.stream import BROADCAST_ID, WatchStream
 from tests.sim import schedules
 from tests.sim.mutants.plant import Mutant, by_name
 from tests.support.memory_backend import MemoryBackend
@@ -79,8 +79,7 @@ def sends_progress_before_earlier_events(monkeypatch: pytest.MonkeyPatch) -> Non
     """A progress response for the whole stream although some of its watchers lag."""
 
     def progress(self: WatchStream) -> None:
-        header = self._hub.header(self._hub.revision)
-        self.sink.send(watch_response.progress(header, watch_response.BROADCAST_ID))
+        self._respond(rpc_pb2.WatchResponse(watch_id=BROADCAST_ID))
 
     monkeypatch.setattr(WatchStream, "_progress", progress)
 

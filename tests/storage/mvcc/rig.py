@@ -8,8 +8,11 @@ from typing import Any
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import NO_GRANT
 from kvserver.storage.mvcc.compaction import CompactionJob
-from kvserver.storage.mvcc.hash import KVHash
+from kvserver.storage.mvcc.hash_job import HashJob
+from kvserver.storage.mvcc.hash_scan import KVHash
+from kvserver.storage.mvcc.range_cursor import read_range
 from kvserver.storage.mvcc.store import Store
+from kvserver.storage.mvcc.txn import run_txn
 from tests.support.memory_backend import MemoryBackend
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -58,14 +61,14 @@ class Rig:
         return _with_revision(rpc_pb2.DeleteRangeResponse.FromString(body), revision)
 
     def range(self, key: bytes, range_end: bytes = b"", **fields: Any) -> rpc_pb2.RangeResponse:
-        revision, body = self.store.range_(Range(key=key, range_end=range_end, **fields))
+        revision, body = read_range(self.store, Range(key=key, range_end=range_end, **fields))
         return _with_revision(rpc_pb2.RangeResponse.FromString(body), revision)
 
     def all(self, **fields: Any) -> rpc_pb2.RangeResponse:
         return self.range(**ALL, **fields)
 
     def txn(self, *success: AnyRequest, **fields: Any) -> rpc_pb2.TxnResponse:
-        revision, body = self.store.txn(txn(*success, **fields))
+        revision, body = run_txn(self.store, txn(*success, **fields))
         return _with_revision(rpc_pb2.TxnResponse.FromString(body), revision)
 
     def compact(self, revision: int) -> CompactionJob:
@@ -73,7 +76,7 @@ class Rig:
         return finish(self.store.compact(revision))
 
     def hash_kv(self, revision: int = 0) -> KVHash:
-        job = self.store.hash_kv(revision)
+        job = HashJob(self.store, revision)
         finish(job)
         assert job.hash is not None
         return job.hash

@@ -6,8 +6,10 @@ import pytest
 
 from kvserver.errors import Compacted, FutureRev
 from kvserver.storage.mvcc import compaction
-from kvserver.storage.mvcc.hash import STEP_BYTES
+from kvserver.storage.mvcc.hash_job import HashJob
+from kvserver.storage.mvcc.hash_scan import STEP_BYTES
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
+from kvserver.storage.mvcc.txn import run_txn
 from tests.storage.mvcc.rig import ALL, Delete, Put, Range, Rig, Txn, finish, flush, keys, txn
 
 
@@ -69,7 +71,7 @@ def test_reads_around_the_compact_revision(rig: Rig) -> None:
                 rig.all(revision=revision)
         assert keys(rig.all(revision=-3)) == [b"b", b"c"]
         with pytest.raises(Compacted):
-            rig.store.txn(txn(Range(**ALL, revision=-3)))
+            run_txn(rig.store, txn(Range(**ALL, revision=-3)))
         finish(job)
 
 
@@ -116,8 +118,8 @@ def test_generations_before_the_compact_revision_are_removed(rig: Rig) -> None:
 
 
 def test_key_put_and_deleted_in_one_revision_is_removed(rig: Rig) -> None:
-    rig.store.txn(txn(txn(Put(key=b"x")), txn(*[])))
-    rig.store.txn(_put_then_delete(b"x"))
+    run_txn(rig.store, txn(txn(Put(key=b"x")), txn(*[])))
+    run_txn(rig.store, _put_then_delete(b"x"))
     rig.compact(9)
     assert mains(rig) == ["6", "7", "9t"]
     rig.put(b"y")
@@ -160,7 +162,7 @@ def test_compaction_lost_in_a_crash_is_forgotten(rig: Rig) -> None:
     flush(rig.backend)
     rig.store.compact(6)
     rig.backend = rig.backend.after_crash()
-    rig.store.backend = rig.backend
+    rig.store.backend = rig.store.compactions.backend = rig.backend
     assert rig.store.restore() is None
     assert rig.store.compact_revision == -1
     assert mains(rig) == ["2", "3", "4t", "5", "6", "7"]
@@ -200,7 +202,7 @@ def test_records_are_removed_in_batches() -> None:
         left.append(len(rig.records()))
     assert set(left) == {4500, 3500, 2500, 1500}
     assert len(rig.records()) == 1500
-    assert rig.store.counters.compacted == 3000
+    assert rig.store.compactions.removed_records == 3000
     assert rig.all().count == 1500
 
 
@@ -282,7 +284,7 @@ def test_records_are_removed_in_the_order_of_the_file() -> None:
 
 def test_compaction_waits_for_a_hash_of_a_later_revision(rig: Rig) -> None:
     expected = rig.hash_kv()
-    hashing = rig.store.hash_kv(0)
+    hashing = HashJob(rig.store, 0)
     job = rig.store.compact(6)
     for _ in range(10):
         job.step()

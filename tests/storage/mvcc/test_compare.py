@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvserver.storage.mvcc.txn import run_txn
 from tests.storage.mvcc.rig import ALL, Compare, Put, Rig, txn
 
 EQUAL, GREATER, LESS, NOT_EQUAL = 0, 1, 2, 3
@@ -130,6 +131,6 @@ def test_deleted_key_is_missing_and_a_recreated_one_is_new(rig: Rig) -> None:
     rig.delete(b"a")
     assert holds(rig, key=b"a", target=CREATE, result=EQUAL, create_revision=0)
     assert holds(rig, key=b"a", target=LEASE, result=EQUAL, lease=0)
-    rig.store.txn(txn(Put(key=b"a")))
+    run_txn(rig.store, txn(Put(key=b"a")))
     assert holds(rig, key=b"a", target=CREATE, result=EQUAL, create_revision=6)
     assert holds(rig, key=b"a", target=VERSION, result=EQUAL, version=1)

@@ -7,9 +7,10 @@ from google_crc32c import extend as extend_crc
 
 from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc import compaction
-from kvserver.storage.mvcc import hash as hash_module
-from kvserver.storage.mvcc.hash import KVHash
+from kvserver.storage.mvcc import compaction, hash_job
+from kvserver.storage.mvcc.hash_job import HashJob
+from kvserver.storage.mvcc.hash_scan import KVHash
+from kvserver.storage.mvcc.txn import run_txn
 from tests.storage.mvcc.rig import ALL, Delete, Put, Rig, finish, flush, txn
 
 LEASE = 0x1234
@@ -20,12 +21,12 @@ BARE = 1084519789
 @pytest.fixture(params=[1, 2, 1000], ids=lambda n: f"steps-of-{n}")
 def rig(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Rig:
     """The history of case 40."""
-    monkeypatch.setattr(hash_module, "STEP_RECORDS", request.param)
+    monkeypatch.setattr(hash_job, "STEP_RECORDS", request.param)
     monkeypatch.setattr(compaction, "STEP_RECORDS", request.param)
     rig = Rig(LEASE)
     rig.put(b"a", b"1")
     rig.put(b"a", b"2", lease=LEASE)
-    rig.store.txn(txn(Put(key=b"b", value=b"x"), Put(key=b"c"), Delete(key=b"a")))
+    run_txn(rig.store, txn(Put(key=b"b", value=b"x"), Put(key=b"c"), Delete(key=b"a")))
     rig.put(b"a", b"3")
     rig.delete(b"b")
     return rig
@@ -72,9 +73,9 @@ def test_revisions_that_cannot_be_hashed(rig: Rig) -> None:
     """Revisions that cannot be hashed (spec/kv.md X3)."""
     rig.compact(4)
     with pytest.raises(FutureRev):
-        rig.store.hash_kv(7)
+        HashJob(rig.store, 7)
     with pytest.raises(Compacted):
-        rig.store.hash_kv(3)
+        HashJob(rig.store, 3)
     assert rig.hash_kv(-5).hash == BARE == extend_crc(0, b"key")
 
 
@@ -147,7 +148,7 @@ def test_hash_without_live_keys_does_not_depend_on_the_progress_of_removals(rig:
 def test_hash_under_way_delays_removals(rig: Rig) -> None:
     """Writes and compactions in between do not show (design D6)."""
     expected = rig.hash_kv(6)
-    job = rig.store.hash_kv(0)
+    job = HashJob(rig.store, 0)
     is_finished = job.step()
     rig.delete(**ALL)
     compaction = rig.store.compact(7)
@@ -160,12 +161,12 @@ def test_hash_under_way_delays_removals(rig: Rig) -> None:
 def test_hash_response_is_encoded(rig: Rig) -> None:
     """Hash response is encoded (spec/kv.md X4)."""
     rig.compact(4)
-    revision, body = finish(rig.store.hash_kv(5)).result()
+    revision, body = finish(HashJob(rig.store, 5)).result()
     assert (revision, rpc_pb2.HashKVResponse.FromString(body)) == (
         6,
         rpc_pb2.HashKVResponse(hash=1510754281, compact_revision=4, hash_revision=5),
     )
-    _, body = finish(Rig().store.hash_kv(0)).result()
+    _, body = finish(HashJob(Rig().store, 0)).result()
     assert rpc_pb2.HashKVResponse.FromString(body) == rpc_pb2.HashKVResponse(
         hash=BARE, compact_revision=-1, hash_revision=1
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.proto import kv_pb2
+from kvserver.storage.mvcc.txn import run_txn
 from tests.storage.mvcc.rig import ALL, Delete, Put, Rig, txn
 
 
@@ -14,7 +15,7 @@ def rig() -> Rig:
     rig = Rig(5)
     rig.put(b"a", b"1", lease=5)
     rig.put(b"a", b"2")
-    rig.store.txn(txn(Put(key=b"y"), Put(key=b"x"), Delete(key=b"a")))
+    run_txn(rig.store, txn(Put(key=b"y"), Put(key=b"x"), Delete(key=b"a")))
     rig.put(b"b")
     rig.delete(**ALL)
     return rig

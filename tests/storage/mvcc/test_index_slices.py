@@ -5,9 +5,8 @@ from __future__ import annotations
 import gc
 import random
 
-from kvserver.storage.mvcc import restore
+from kvserver.storage.mvcc.index_builder import IndexBuilder
 from kvserver.storage.mvcc.key_tree import KeyTree
-from kvserver.storage.mvcc.restore import IndexBuilder
 from kvserver.storage.mvcc.revision import tombstone_key
 from tests.storage.mvcc.rig import Rig
 
@@ -46,7 +45,9 @@ def test_sliced_build_equals_the_index_of_the_store() -> None:
 def test_store_adopts_a_prepared_index() -> None:
     rig = busy_store()
     before = (rig.store.revision, rig.all(), rig.hash_kv())
-    built = restore.rebuild(rig.backend)
+    built = IndexBuilder()
+    for pairs in rig.backend.scan_all():
+        built.add(pairs)
     rig.leases.keys[5] = set()
     rig.store.restore(built)
     assert rig.store.index is built.index

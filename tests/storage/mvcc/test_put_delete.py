@@ -9,7 +9,7 @@ import pytest
 from kvserver.errors import EmptyKey, KeyNotFound, LeaseNotFound, LeaseProvided, ValueProvided
 from kvserver.proto import kv_pb2
 from kvserver.storage.mvcc.event import Event
-from kvserver.storage.mvcc.txn_check import check_delete, check_put
+from kvserver.storage.mvcc.validation import check_delete, check_put
 from tests.storage.mvcc.rig import ALL, Delete, Put, Rig, keys
 
 

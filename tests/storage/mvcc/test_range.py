@@ -9,8 +9,10 @@ import pytest
 from kvserver.errors import Compacted, EmptyKey, FatalError, FutureRev, InvalidSortOption
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import range_slices
-from kvserver.storage.mvcc.range import check_range
+from kvserver.storage.mvcc.range_cursor import open_range
 from kvserver.storage.mvcc.revision import revision_key
+from kvserver.storage.mvcc.txn import run_txn
+from kvserver.storage.mvcc.validation import check_range
 from tests.storage.mvcc.rig import ALL, Put, Range, Rig, finish, keys, txn
 
 KEY, VERSION, CREATE, MOD, VALUE = range(5)
@@ -156,7 +158,7 @@ def test_sorting(rig: Rig, target: int, order: int, expected: bytes) -> None:
 def test_equal_sort_values_are_in_key_order() -> None:
     """R8, for MOD, where our order comes from revision keys that do differ."""
     rig = Rig()
-    rig.store.txn(txn(*(Put(key=key) for key in (b"c", b"a", b"b"))))
+    run_txn(rig.store, txn(*(Put(key=key) for key in (b"c", b"a", b"b"))))
     for order in (ASCEND, DESCEND):
         assert keys(rig.all(sort_target=MOD, sort_order=order)) == [b"a", b"b", b"c"]
 
@@ -247,7 +249,7 @@ def many() -> Rig:
 
 
 def test_long_range_takes_several_steps_at_one_revision(many: Rig) -> None:
-    cursor = many.store.range_cursor(Range(**ALL))
+    cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.delete(b"k", b"l")
     many.put(b"zz")
@@ -259,7 +261,7 @@ def test_long_range_takes_several_steps_at_one_revision(many: Rig) -> None:
 
 
 def test_removals_wait_for_reads_below_the_compact_revision(many: Rig) -> None:
-    cursor = many.store.range_cursor(Range(**ALL))
+    cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.delete(b"k", b"l")
     job = many.store.compact(many.store.revision)
@@ -272,7 +274,7 @@ def test_removals_wait_for_reads_below_the_compact_revision(many: Rig) -> None:
 
 
 def test_abandoned_read_does_not_delay_removals(many: Rig) -> None:
-    cursor = many.store.range_cursor(Range(**ALL))
+    cursor = open_range(many.store, Range(**ALL))
     assert not cursor.step()
     many.put(b"zz")
     job = many.store.compact(many.store.revision)
@@ -369,7 +371,7 @@ def test_large_response_is_never_joined_as_a_whole(count: int, value_bytes: int)
     rig = Rig()
     for number in range(count):
         rig.put(b"k%05d" % number, bytes(value_bytes))
-    cursor = rig.store.range_cursor(Range(key=b"k", range_end=b"l"))
+    cursor = open_range(rig.store, Range(key=b"k", range_end=b"l"))
     while not cursor.step():
         pass
     parts = cursor.response(lambda _: b"")

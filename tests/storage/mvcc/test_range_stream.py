@@ -8,7 +8,7 @@ import pytest
 
 from kvserver.errors import Code, Compacted, EmptyKey, FutureRev, RequestError
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc import range_stream
+from kvserver.storage.mvcc.range_stream import range_stream
 from tests.storage.mvcc.rig import ALL, Range, Rig
 
 TARGETS = (Range.VERSION, Range.CREATE, Range.MOD, Range.VALUE)
@@ -34,7 +34,7 @@ def stream(rig: Rig, **fields: Any) -> list[rpc_pb2.RangeResponse]:
     request = Range(**{**ALL, **fields})
     return [
         rpc_pb2.RangeStreamResponse.FromString(body).range_response
-        for body in rig.store.range_stream(request, header)
+        for body in range_stream(rig.store, request, header)
         if body
     ]
 
@@ -103,7 +103,7 @@ def test_count_only_stream_is_one_message(rig: Rig) -> None:
 def test_all_chunks_show_the_first_revision(rig: Rig) -> None:
     """All chunks show the first revision (spec/kv.md S2)."""
     began_at = rig.store.revision
-    chunks = rig.store.range_stream(Range(**ALL), header)
+    chunks = range_stream(rig.store, Range(**ALL), header)
     seen = [next(chunks)]
     rig.delete(b"k050", b"\0")
     rig.put(b"k000")
@@ -116,7 +116,7 @@ def test_all_chunks_show_the_first_revision(rig: Rig) -> None:
 
 def test_stream_ends_when_its_revision_is_compacted(rig: Rig) -> None:
     """A slow client holds no compaction up."""
-    chunks = rig.store.range_stream(Range(**ALL), header)
+    chunks = range_stream(rig.store, Range(**ALL), header)
     next(chunks)
     rig.put(b"z")
     rig.compact(rig.store.revision)
@@ -154,7 +154,7 @@ def test_stream_follows_the_rules_of_range(rig: Rig) -> None:
 
 
 def test_chunks_stay_below_a_slice(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(range_stream, "CHUNK_KEYS_MAX", 30)
+    monkeypatch.setattr("kvserver.storage.mvcc.range_stream.CHUNK_KEYS_MAX", 30)
     assert [len(chunk.kvs) for chunk in stream(rig)] == [10, 20, 30, 30, 10]
 
 

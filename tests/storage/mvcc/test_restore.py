@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvserver.storage.mvcc.txn import run_txn
 from tests.storage.mvcc.rig import ALL, Put, Rig, finish, keys, txn
 
 
@@ -44,7 +45,7 @@ def test_restored_store_is_equal() -> None:
     rig.put(b"again", b"x" * 300, lease=5)
     rig.put(b"freed", lease=5)
     rig.put(b"freed")
-    rig.store.txn(txn(*(Put(key=b"t%d" % number) for number in range(3))))
+    run_txn(rig.store, txn(*(Put(key=b"t%d" % number) for number in range(3))))
     rig.store.take_events()
     before = everything(rig)
     assert rig.reopen() is None

@@ -16,18 +16,21 @@ from kvserver.errors import DuplicateKey, RequestError
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import (
     compaction,
+    deletion_history,
+    hash_job,
     index,
     key_tree,
     long_delete,
-    range,
+    range_cursor,
     range_slices,
     store,
 )
-from kvserver.storage.mvcc import hash as hash_module
 from kvserver.storage.mvcc.compaction import CompactionJob
-from kvserver.storage.mvcc.range import RangeCursor
+from kvserver.storage.mvcc.hash_job import HashJob
+from kvserver.storage.mvcc.range_cursor import RangeCursor, open_range, read_range
 from kvserver.storage.mvcc.store import Store
-from kvserver.storage.mvcc.txn_check import check_txn
+from kvserver.storage.mvcc.txn import run_txn
+from kvserver.storage.mvcc.validation import check_txn
 from tests.storage.mvcc.rig import Compare, Delete, Leases, Put, Range, finish, flush, txn
 from tests.support.memory_backend import MemoryBackend
 from tests.support.model import Model
@@ -116,13 +119,13 @@ txns = st.recursive(_txns(puts), _txns, max_leaves=3)
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Everything that is done in slices is done in many, and few births are remembered."""
-    monkeypatch.setattr(range, "STEP_COST", 1)
+    monkeypatch.setattr(range_cursor, "STEP_COST", 1)
     monkeypatch.setattr(range_slices, "PAGE_KEYS", 2)
     monkeypatch.setattr(range_slices, "PAGE_KEYS_MIN", 1)
     monkeypatch.setattr(range_slices, "FETCH_RECORDS_MIN", 1)
     monkeypatch.setattr(index, "SKIPPED_KEYS", 2)
     monkeypatch.setattr(index, "CHANGES_MAX", 6)
-    monkeypatch.setattr(hash_module, "STEP_RECORDS", 3)
+    monkeypatch.setattr(hash_job, "STEP_RECORDS", 3)
     monkeypatch.setattr(compaction, "STEP_RECORDS", 2)
     monkeypatch.setattr(compaction, "STEP_KEYS", 2)
     monkeypatch.setattr(compaction, "PAGE_KEYS", 1)
@@ -196,7 +199,7 @@ class StoreMachine(RuleBasedStateMachine):
         revision, body = self.store.delete_range(request)
         deletion = self.store.take_long_delete()
         if deletion is not None and request.prev_kv:
-            body += b"".join(finish(long_delete.PreviousRecords(self.store, deletion)).parts)
+            body += b"".join(finish(deletion_history.PreviousRecords(self.store, deletion)).parts)
         self.both(lambda: (revision, body), lambda: self.model.delete_range(request))
         self.check_events()
 
@@ -209,7 +212,7 @@ class StoreMachine(RuleBasedStateMachine):
             return
         if _keeps_a_deleted_key(request):
             return
-        self.both(lambda: self.store.txn(request), lambda: self.model.txn(request))
+        self.both(lambda: run_txn(self.store, request), lambda: self.model.txn(request))
         self.check_events()
 
     @rule(lease=st.sampled_from(LEASES))
@@ -237,7 +240,7 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(request=ranges, options=filters, back=st.integers(-1, 12))
     def range(self, request: Range, options: dict[str, int], back: int) -> None:
         request = self._at(request, options, back)
-        self.both(lambda: self.store.range_(request), lambda: self.model.range_(request))
+        self.both(lambda: read_range(self.store, request), lambda: self.model.range_(request))
 
     @rule(request=ranges, options=filters, back=st.integers(-1, 12))
     def begin_cursor(self, request: Range, options: dict[str, int], back: int) -> None:
@@ -246,7 +249,7 @@ class StoreMachine(RuleBasedStateMachine):
             expected = self.model.range_(request).SerializeToString()
         except RequestError:
             return
-        cursor = self.store.range_cursor(request)
+        cursor = open_range(self.store, request)
         self.cursors.append((cursor, self.model.revision, expected))
         self.step_cursor(0)
 
@@ -294,9 +297,9 @@ class StoreMachine(RuleBasedStateMachine):
             expected = self.model.hash_kv(revision)
         except RequestError as error:
             with pytest.raises(type(error)):
-                self.store.hash_kv(revision)
+                HashJob(self.store, revision)
             return
-        job = finish(self.store.hash_kv(revision))
+        job = finish(HashJob(self.store, revision))
         if not (self.jobs and self.model.nothing_lives_at(revision)):
             assert (job.hash.hash, job.hash.compact_revision) == expected
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from kvserver.errors import Compacted, FutureRev, KeyNotFound, LeaseNotFound
 from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.txn import run_txn
 from kvserver.wire.decoding import decode_trusted
 from kvserver.wire.plain_requests import plain_txn
 from tests.storage.mvcc.rig import ALL, Compare, Delete, Put, Range, Rig, keys, ops, txn
@@ -93,7 +94,7 @@ def test_nested_compare_sees_earlier_changes(rig: Rig) -> None:
 
 def test_transaction_deeper_than_the_stack_is_applied(rig: Rig) -> None:
     request, _ = decode_trusted(rpc_pb2.TxnRequest, nested_put(3000))
-    revision, body = rig.store.txn(request)
+    revision, body = run_txn(rig.store, request)
     response, _ = decode_trusted(rpc_pb2.TxnResponse, body)
     for _ in range(2999):
         assert response.succeeded
@@ -240,7 +241,7 @@ def test_transactions_of_kubernetes_work(rig: Rig) -> None:
 def test_ops_keep_their_order_in_the_response(rig: Rig) -> None:
     request = txn(*(Put(key=b"%d" % n) for n in range(9)))
     assert ops(*[]) == []
-    revision, body = rig.store.txn(request)
+    revision, body = run_txn(rig.store, request)
     assert (revision, body.count(b"\x12\x04\x0a\x02\x18\x02")) == (2, 9)
 
 
@@ -278,7 +279,7 @@ def test_plain_transactions_do_what_others_do(calls: list[tuple[bytes, int, Any,
 def outcome(rig: Rig, request: Any) -> Any:
     """The response or the error, and the events."""
     try:
-        response: Any = rig.store.txn(request)
+        response: Any = run_txn(rig.store, request)
     except LeaseNotFound:
         response = LeaseNotFound
     return response, list(rig.store.take_events())

@@ -14,18 +14,18 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.raft.codec import encode_hard_state
+from kvserver.raft.codec import decode_entry
 from kvserver.raft.types import EntryType
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap import Snapshotter, open_starting_point
 from kvserver.storage.wal import Wal, decode_metadata
 from kvserver.storage.wal.payload import (
-    decode_entry,
     decode_hard_state,
     decode_snapshot_record,
     encode_snapshot_record,
 )
 from kvserver.storage.wal.reader import SegmentReader
+from kvserver.wire.raftpb import encode_hard_state
 from kvserver.wire.wal_frame import RecordType, encode_entries, encode_record
 from tests.support.etcd_binaries import EtcdRelease, etcd_release
 from tests.support.servers import ServerProcess, etcd_server
@@ -92,7 +92,7 @@ def rebuilt(image: bytes) -> tuple[bytes, bytes]:
             crc = encode_entries([decode_entry(data)], crc, out)
             continue
         if kind == RecordType.STATE:
-            data = encode_hard_state(decode_hard_state(data))
+            data = encode_hard_state(*decode_hard_state(data))
         elif kind == RecordType.SNAPSHOT:
             data = encode_snapshot_record(decode_snapshot_record(data))
         frame, crc = encode_record(RecordType(kind), data, crc)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvserver.proto import raft_pb2
-from kvserver.raft.codec import encode_hard_state
 from kvserver.raft.types import EntryType, HardState
 from kvserver.storage.wal import WalCorrupt, WalError
 from kvserver.storage.wal.reader import LogReader, WalContents
+from kvserver.wire.raftpb import encode_hard_state
 from kvserver.wire.varint import varint
 from kvserver.wire.wal_frame import RecordType, encode_record, frame_length
 
@@ -78,7 +78,7 @@ def test_repeated_metadata_is_accepted() -> None:
 
 
 def test_last_hard_state_is_used() -> None:
-    states = [(RecordType.STATE, encode_hard_state(HardState(t, 1, t))) for t in (1, 2, 3)]
+    states = [(RecordType.STATE, encode_hard_state(t, 1, t)) for t in (1, 2, 3)]
     assert read(image(*HEAD, ROOT, *states)).hard_state == HardState(3, 1, 3)
 
 

@@ -19,6 +19,7 @@ from kvserver.raft import Entry, EntryType, HardState, Message, MessageType, Raw
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import LEASE
 from kvserver.storage.mvcc.event import Event, event_of
+from kvserver.storage.mvcc.hash_job import HashJob
 from tests.support.raft_checker import Checker, SafetyViolation
 from tests.support.sim.auth_invariants import AuthInvariants
 from tests.support.sim.transfer_invariants import TransferInvariants
@@ -339,7 +340,7 @@ class Invariants:
     def check_hash(self, process: Process) -> tuple[int, int]:
         """HashKV is equal at equal revisions; returns this member's revisions."""
         store = process.core.state.store
-        job = store.hash_kv(0)
+        job = HashJob(store, 0)
         while not job.step():
             continue
         assert job.hash is not None

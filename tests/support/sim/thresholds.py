@@ -13,7 +13,7 @@ CHOICES = {
     "watch.long_revision.STEP_EVENTS": (1, 1, 2),
     "watch.history_batch.READ_EVENTS_FIRST": (1, 2, 8),
     "watch.history_batch.REVISION_EVENTS_MAX": (1, 2, 500),
-    "watch.held_output.RESERVED_REVISIONS_MAX": (1, 3, 128),
+    "watch.deletion_sender.QUEUED_DELETIONS_MAX": (1, 3, 128),
     "member.applying.apply_loop.LONG_DELETES_MAX": (1, 3, 64),
     "member.applying.apply_loop.DELETION_PAUSE_SECONDS": (0.001, 0.05, 0.5),
 }

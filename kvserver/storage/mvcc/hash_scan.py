@@ -11,19 +11,12 @@ from bisect import bisect_left
 from collections.abc import Callable
 from itertools import chain
 from operator import itemgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from google_crc32c import extend as extend_crc
 
-from kvserver.errors import Compacted, FutureRev
 from kvserver.storage.backend.api import Backend, Pair, Span
-from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.revision import FIRST, bound_after, is_tombstone
-from kvserver.wire.key_value import key_of
-from kvserver.wire.varint import varint
-
-if TYPE_CHECKING:
-    from kvserver.storage.mvcc.store import Store
 
 SEED = extend_crc(0, b"key")
 """The hash begins with the name of the table."""
@@ -139,66 +132,6 @@ class HashScan:
             return pairs
         at = self._compact_revision.to_bytes(8)
         return [pair for pair in pairs if not (is_tombstone(pair[0]) and pair[0][:8] == at)]
-
-
-class HashJob:
-    """A HashKV request being answered. `step` until it is True, then `result` or `hash`."""
-
-    __slots__ = ("_open_read", "_scan", "_store", "hash", "revision")
-
-    def __init__(self, store: Store, revision: int, known: KVHash | None = None) -> None:
-        self.revision = revision
-        self.hash = known
-        self._store = store
-        compact_revision = store.compact_revision
-        # All records after the compact revision count, so every later compaction has to wait.
-        open_reads = store.compactions.open_reads
-        self._open_read = open_reads.begin(compact_revision) if known is None else None
-        kept = _live_at(store.index, bound_after(revision))
-        survives = _live_at(store.index, bound_after(compact_revision))
-        self._scan = HashScan(
-            store.backend, revision, compact_revision, kept, STEP_RECORDS, survives
-        )
-
-    def step(self) -> bool:
-        if self.hash is None and self._scan.step():
-            self.hash = self._scan.result()
-        return self.hash is not None
-
-    def upcoming(self) -> Span | None:
-        return self._scan.upcoming() if self.hash is None else None
-
-    def result(self) -> tuple[int, bytes]:
-        """The current revision for the header, and the body of a HashKVResponse (X4)."""
-        assert self.hash is not None
-        value, compact_revision, revision = self.hash
-        body = b"".join(
-            tag + varint(number)
-            for tag, number in ((b"\x10", value), (b"\x18", compact_revision), (b"\x20", revision))
-            if number
-        )
-        return self._store.revision, body
-
-
-def hash_kv(store: Store, revision: int) -> HashJob:
-    """X3, X5: a compaction's own hash is found by its exact revision only."""
-    for known in store.compactions.hashes:
-        if known.revision == revision:
-            return HashJob(store, revision, known)
-    if revision > store.revision:
-        raise FutureRev
-    if 0 < revision < store.compact_revision:
-        raise Compacted
-    return HashJob(store, revision or store.revision)
-
-
-def _live_at(index: Index, bound: bytes) -> Kept:
-    """The puts in force below `bound`."""
-
-    def kept(pairs: list[Pair]) -> list[Pair]:
-        return [pair for pair in pairs if index.find(key_of(pair[1]), bound) == pair[0]]
-
-    return kept
 
 
 def _crc(pairs: list[Pair], value: int) -> int:

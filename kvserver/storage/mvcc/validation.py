@@ -1,4 +1,4 @@
-"""Checks of requests before they are proposed (spec/kv.md P1, K5, §8.1).
+"""Checks of requests before they are proposed or read (spec/kv.md P1, K5, R1, §8.1).
 
 They don't depend on the store, so all members and all branches get the same result (T5).
 """
@@ -10,24 +10,48 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvserver.errors import (
+    Code,
     DuplicateKey,
     EmptyKey,
+    InvalidSortOption,
     KeyNotFound,
     LeaseProvided,
+    RequestError,
     TooManyOps,
     ValueProvided,
 )
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.range import check_range
+from kvserver.storage.mvcc.range_query import has_filters
 
 Ops = Iterable[rpc_pb2.RequestOp]
 Interval = tuple[bytes, bytes]
 """[first, end) of a delete."""
 
+_DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
+_VALUE: Final = rpc_pb2.RangeRequest.VALUE
+_IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
+
 NESTED_OPS_FACTOR: Final = 16
 """Limit for the operations of all levels together, as a multiple of the limit for one level. etcd
 only limits each path from the outermost level, so a request of 1.5 MB may have 200 000 operations,
 which would keep every member busy for seconds."""
+
+
+def check_range(request: rpc_pb2.RangeRequest) -> None:
+    """Reject an empty key and unknown sort options (spec/kv.md R1)."""
+    if not request.key:
+        raise EmptyKey
+    if not 0 <= request.sort_order <= _DESCEND or not 0 <= request.sort_target <= _VALUE:
+        raise InvalidSortOption
+
+
+def check_range_stream(request: rpc_pb2.RangeRequest) -> None:
+    """Reject options that RangeStream doesn't support (spec/kv.md S1)."""
+    check_range(request)
+    if request.sort_order and (request.sort_order, request.sort_target) != _IN_KEY_ORDER:
+        raise RequestError("RangeStream does not support custom sort orders", Code.UNIMPLEMENTED)
+    if has_filters(request):
+        raise RequestError("RangeStream does not support revision filters", Code.UNIMPLEMENTED)
 
 
 def check_put(request: rpc_pb2.PutRequest) -> None:
@@ -164,12 +188,12 @@ def _changes(ops: Ops) -> tuple[set[bytes], _DeletedKeys]:
         success_put, success_deleted = _changes(child.success)
         failure_put, failure_deleted = _changes(child.failure)
         child_put = success_put | failure_put
-        _refuse_duplicates(child_put, put, deleted)
+        _reject_duplicates(child_put, put, deleted)
         put |= child_put
         for interval in (*success_deleted, *failure_deleted):
             deleted.add(*interval)
     for key in own_puts:
-        _refuse_duplicates((key,), put, deleted)
+        _reject_duplicates((key,), put, deleted)
         put.add(key)
     return put, deleted
 
@@ -180,7 +204,7 @@ def _deleted_by(request: rpc_pb2.DeleteRangeRequest) -> Interval:
     return key, request.range_end or key + b"\0"
 
 
-def _refuse_duplicates(keys: Iterable[bytes], put: set[bytes], deleted: _DeletedKeys) -> None:
+def _reject_duplicates(keys: Iterable[bytes], put: set[bytes], deleted: _DeletedKeys) -> None:
     for key in keys:
         if key in put or key in deleted:
             raise DuplicateKey

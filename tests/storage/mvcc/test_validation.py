@@ -17,7 +17,7 @@ from kvserver.errors import (
     TooManyOps,
     ValueProvided,
 )
-from kvserver.storage.mvcc.txn_check import check_txn, txn_is_serializable
+from kvserver.storage.mvcc.validation import check_txn, txn_is_serializable
 from tests.storage.mvcc.rig import Compare, Delete, Op, Put, Range, Txn, txn
 
 MAX = 128

@@ -6,21 +6,10 @@ at a time.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from kvserver.storage.backend.api import Backend, Pair
-from kvserver.storage.backend.tables import (
-    FINISHED_COMPACT_REVISION,
-    META,
-    SCHEDULED_COMPACT_REVISION,
-)
+from kvserver.storage.backend.api import Pair
 from kvserver.storage.mvcc.index import Index
-from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone, main_of
+from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone
 from kvserver.wire.key_value import key_of, numbers_of
-
-if TYPE_CHECKING:
-    from kvserver.storage.mvcc.compaction import CompactionJob
-    from kvserver.storage.mvcc.store import LeaseBinder, Store
 
 
 class IndexBuilder:
@@ -74,35 +63,3 @@ class ReceivedIndex:
         """Free this index, unless it was taken or replaced."""
         if self._builder is builder:
             self._builder = None
-
-
-def rebuild(backend: Backend) -> IndexBuilder:
-    """The index of everything the backend holds."""
-    builder = IndexBuilder()
-    for pairs in backend.scan_all():
-        builder.add(pairs)
-    return builder
-
-
-def attach(leases: dict[bytes, int], lessor: LeaseBinder) -> None:
-    """Give the leases their keys again (spec/lease.md M2)."""
-    for key, lease in leases.items():
-        if lessor.exists(lease):
-            lessor.attach(lease, key)
-
-
-def restore_revisions(store: Store, newest_revision: RevisionKey) -> CompactionJob | None:
-    """Z5: the revision never goes back, and an unfinished compaction is done again."""
-    finished = _stored_revision(store.backend, FINISHED_COMPACT_REVISION)
-    scheduled = _stored_revision(store.backend, SCHEDULED_COMPACT_REVISION)
-    newest = main_of(newest_revision) if newest_revision else 0
-    store.revision = max(newest, finished, scheduled, 1)
-    store.compact_revision = finished
-    store.index.changes_floor = store.revision
-    store.compactions.restart(finished)
-    return store.compactions.resume(scheduled) if scheduled > finished else None
-
-
-def _stored_revision(backend: Backend, key: bytes) -> int:
-    stored = backend.get_from(META, key)
-    return -1 if stored is None else main_of(stored)

@@ -1,0 +1,62 @@
+"""Answers HashKV requests in steps (spec/kv.md X3 to X5)."""
+
+from __future__ import annotations
+
+from kvserver.errors import Compacted, FutureRev
+from kvserver.proto import rpc_pb2
+from kvserver.storage.backend.api import Pair, Span
+from kvserver.storage.mvcc.hash_scan import STEP_RECORDS, HashScan, Kept
+from kvserver.storage.mvcc.index import Index
+from kvserver.storage.mvcc.revision import bound_after
+from kvserver.storage.mvcc.store import Result, Store
+from kvserver.wire.key_value import key_of
+
+
+class HashJob:
+    """The hash of the store as of a revision; 0 is the current one. Call `step` until it returns
+    True, then `result` or `hash`."""
+
+    __slots__ = ("_open_read", "_scan", "_store", "hash")
+
+    def __init__(self, store: Store, revision: int) -> None:
+        self._store = store
+        compactions, compact_revision = store.compactions, store.compact_revision
+        # The hash of a compaction is found by its exact revision only.
+        self.hash = next((each for each in compactions.hashes if each.revision == revision), None)
+        if self.hash is None:
+            if revision > store.revision:
+                raise FutureRev
+            if 0 < revision < compact_revision:
+                raise Compacted
+            # All records after the compact revision count, so every later compaction has to wait.
+            self._open_read = compactions.open_reads.begin(compact_revision)
+        revision = revision or store.revision
+        kept = _live_at(store.index, bound_after(revision))
+        survives = _live_at(store.index, bound_after(compact_revision))
+        self._scan = HashScan(
+            store.backend, revision, compact_revision, kept, STEP_RECORDS, survives
+        )
+
+    def step(self) -> bool:
+        if self.hash is None and self._scan.step():
+            self.hash = self._scan.result()
+        return self.hash is not None
+
+    def upcoming(self) -> Span | None:
+        return self._scan.upcoming() if self.hash is None else None
+
+    def result(self) -> Result:
+        """The current revision for the header, and the body of a HashKVResponse (X4)."""
+        assert self.hash is not None
+        value, compacted, hashed = self.hash
+        body = rpc_pb2.HashKVResponse(hash=value, compact_revision=compacted, hash_revision=hashed)
+        return self._store.revision, body.SerializeToString()
+
+
+def _live_at(index: Index, bound: bytes) -> Kept:
+    """The puts in force below `bound`."""
+
+    def kept(pairs: list[Pair]) -> list[Pair]:
+        return [pair for pair in pairs if index.find(key_of(pair[1]), bound) == pair[0]]
+
+    return kept

@@ -1,0 +1,106 @@
+"""Answers Range requests, in steps if they are long.
+
+A cursor reads one revision. The store may change between its steps, but the content of a revision
+doesn't, and a compaction waits for cursors below it. So the steps give one consistent response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvserver.limits import SLICE_SECONDS_MAX
+from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.open_reads import OpenRead
+from kvserver.storage.mvcc.range_query import RangeQuery, has_filters, interval_end
+from kvserver.storage.mvcc.range_slices import PAGE_KEYS, Answer, slices
+from kvserver.storage.mvcc.revision import RevisionKey
+from kvserver.storage.mvcc.store import Result, Store
+from kvserver.wire.responses import range_summary
+
+STEP_COST: Final = int(SLICE_SECONDS_MAX * 1_000_000 / 2)
+"""Work of one step in units of about a microsecond; half, because machines differ."""
+
+LARGE_BYTES: Final = 512 * 1024
+"""A response of this size, or one with already joined slices, is sent in parts."""
+
+
+class RangeCursor:
+    """A Range in progress. Call `step` until it returns True, then `response`."""
+
+    __slots__ = ("_answer", "_header_revision", "_open_read", "_open_reads", "_slices", "revision")
+
+    def __init__(self, store: Store, query: RangeQuery) -> None:
+        store.counters.ranges += 1
+        self.revision = query.revision
+        self._header_revision = store.revision
+        self._open_reads = store.compactions.open_reads
+        self._open_read: OpenRead | None = None
+        self._answer = Answer()
+        self._slices = slices(store, query, self._answer)
+
+    def step(self) -> bool:
+        """Go on for at most limits.SLICE_SECONDS_MAX; True when the answer is complete. The first
+        step belongs to the loop turn that made the cursor."""
+        spent = 0
+        answer = self._answer
+        answer.upcoming = []
+        for cost in self._slices:
+            spent += cost
+            if spent >= STEP_COST or answer.upcoming:
+                if self._open_read is None:
+                    self._open_read = self._open_reads.begin(self.revision)
+                return False
+        self._open_read = None
+        return True
+
+    def upcoming(self) -> list[RevisionKey]:
+        """Records that the next step reads from the disk."""
+        return self._answer.upcoming
+
+    @property
+    def kv_count(self) -> int:
+        """Key-value pairs in the response."""
+        return self._answer.kv_count
+
+    def result(self) -> Result:
+        """Run the remaining steps. Returns the revision for the header (H2) and the body."""
+        while not self.step():
+            pass
+        return self._header_revision, b"".join(self._parts(b""))
+
+    def response(self, header: Callable[[int], bytes]) -> list[bytes]:
+        """The complete response, in parts if it is large. `header` encodes one for a revision."""
+        parts = self._parts(header(self._header_revision))
+        if self._answer.final_parts or sum(map(len, parts)) >= LARGE_BYTES:
+            return parts
+        return [b"".join(parts)]
+
+    def _parts(self, header: bytes) -> list[bytes]:
+        answer = self._answer
+        return [header, *answer.parts, range_summary(answer.more, answer.count)]
+
+
+def open_range(store: Store, request: rpc_pb2.RangeRequest) -> RangeCursor:
+    """A cursor at the request's revision, or at the current one."""
+    return RangeCursor(store, RangeQuery(request, store.readable_revision(request.revision)))
+
+
+def read_range(store: Store, request: rpc_pb2.RangeRequest) -> Result:
+    """Answer a Range without a pause."""
+    if (
+        request.range_end
+        or request.revision > 0
+        or request.keys_only
+        or request.count_only
+        or has_filters(request)
+    ):
+        return open_range(store, request).result()
+    return store.get(request.key)
+
+
+def is_long_range(store: Store, request: rpc_pb2.RangeRequest) -> bool:
+    """Whether the Range takes several steps."""
+    if request.count_only or 0 < request.limit <= PAGE_KEYS:
+        return False
+    return store.index.count(request.key, interval_end(request.key, request.range_end)) > PAGE_KEYS

@@ -1,0 +1,112 @@
+"""A parsed Range request."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.revision import RevisionKey, main_of
+from kvserver.wire.key_value import create_revision_of
+
+NEWEST: Final = -1
+"""A query for the current state, including changes of the running transaction."""
+
+_NONE: Final = rpc_pb2.RangeRequest.NONE
+_DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
+_KEY: Final = rpc_pb2.RangeRequest.KEY
+
+
+def interval_end(key: bytes, range_end: bytes) -> bytes | None:
+    """The exclusive end of an interval, None meaning no end (K1, K2)."""
+    if not range_end:
+        return key + b"\0"
+    return None if range_end == b"\0" else range_end
+
+
+def has_filters(request: rpc_pb2.RangeRequest) -> bool:
+    return bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
+class RangeQuery:
+    """A parsed Range request, for a revision that can be read."""
+
+    __slots__ = (
+        "count_only",
+        "descends",
+        "end",
+        "filters",
+        "is_past",
+        "key",
+        "keys_only",
+        "limit",
+        "revision",
+        "target",
+        "wanted",
+        "wants_last",
+    )
+
+    def __init__(
+        self, request: rpc_pb2.RangeRequest, revision: int, *, is_past: bool = False
+    ) -> None:
+        """`is_past`: a running transaction has left `revision` behind, the store's own number for
+        the current one notwithstanding."""
+        self.revision = revision
+        self.is_past = is_past
+        self.key: bytes = request.key
+        self.end = interval_end(self.key, request.range_end)
+        self.limit = max(request.limit, 0)
+        self.count_only = request.count_only
+        self.keys_only = request.keys_only
+        self.target = request.sort_target
+        self.descends = request.sort_order == _DESCEND
+        self.filters = Filters(request) if has_filters(request) else None
+        # R10: without order and filters only the first limit + 1 keys are looked at, even if they
+        # are sorted afterwards. Ascending keys are in their order already.
+        is_cut_first = self.filters is None and (
+            request.sort_order == _NONE or (self.target == _KEY and not self.descends)
+        )
+        self.wanted: int | None = self.limit + 1 if self.limit and is_cut_first else None
+        """Number of keys after which the query can stop; None: all are needed."""
+        self.wants_last = bool(
+            self.limit and self.filters is None and self.target == _KEY and self.descends
+        )
+        """The last limit + 1 keys are enough."""
+
+    def sees_now(self, store_revision: int) -> bool:
+        """Whether the query reads the newest revision of every key."""
+        if self.revision == NEWEST:
+            return True
+        return self.revision == store_revision and not self.is_past
+
+
+class Filters:
+    """Limits for revisions (spec/kv.md R6). Zero means no limit."""
+
+    __slots__ = ("max_create", "max_mod", "min_create", "min_mod")
+
+    def __init__(self, request: rpc_pb2.RangeRequest) -> None:
+        self.min_mod = request.min_mod_revision
+        self.max_mod = request.max_mod_revision
+        self.min_create = request.min_create_revision
+        self.max_create = request.max_create_revision
+
+    def pass_revision(self, revision: RevisionKey) -> bool:
+        main = main_of(revision)
+        return (not self.min_mod or main >= self.min_mod) and (
+            not self.max_mod or main <= self.max_mod
+        )
+
+    @property
+    def need_record(self) -> bool:
+        return bool(self.min_create or self.max_create)
+
+    def pass_record(self, record: bytes) -> bool:
+        created = create_revision_of(record)
+        return (not self.min_create or created >= self.min_create) and (
+            not self.max_create or created <= self.max_create
+        )

@@ -1,0 +1,163 @@
+"""Sends the events of long deletions to synced watchers, without blocking the event loop.
+
+The events are encoded in steps (`LongRevision`). Meanwhile each affected stream has a queue in
+front of its output, in which later responses wait behind those of the deletion.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from kvserver.proto import rpc_pb2
+from kvserver.watch.delivery import CachedResponse, send_large
+from kvserver.watch.encoded_events import History
+from kvserver.watch.long_revision import LongRevision
+from kvserver.watch.unsynced_watchers import READ_WORK
+from kvserver.watch.watcher import Sink, StreamState, Watcher
+
+QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
+QUEUED_DELETIONS_MAX = 128  # not Final: the simulator changes it
+"""Above either limit, watchers become unsynced as with any full stream."""
+
+
+class DeletionResponse(NamedTuple):
+    """The response to one watcher, whose events may still be incomplete."""
+
+    watcher: Watcher
+    header: bytes
+    events: CachedResponse
+
+
+class ResponseQueue:
+    """A `Sink` that queues responses for a stream's output."""
+
+    def __init__(self, output: Sink, fragment_bytes: int) -> None:
+        self._output = output
+        self.responses: deque[bytes | DeletionResponse] = deque()
+        self._fragment_bytes = fragment_bytes
+        self._bytes = 0
+        self._revisions: set[int] = set()
+
+    @property
+    def writable(self) -> bool:
+        return self._bytes < QUEUED_BYTES_MAX and len(self._revisions) < QUEUED_DELETIONS_MAX
+
+    def send(self, body: bytes) -> None:
+        """Also passes on two older responses if possible, so the queue shrinks under any load."""
+        for _ in range(min(2, len(self.responses))):
+            if isinstance(self.responses[0], bytes):
+                self.send_next()
+        self.responses.append(body)
+        self._bytes += len(body)
+
+    def send_parts(self, parts: list[bytes]) -> None:
+        self.send(b"".join(parts))
+
+    def send_many(self, bodies: list[bytes]) -> None:
+        for body in bodies:
+            self.send(body)
+
+    def add_deletion(self, response: DeletionResponse) -> None:
+        self.responses.append(response)
+        self._revisions.add(response.events.next_revision)
+
+    def drop_events(self, watcher: Watcher) -> None:
+        """Drop the events and the progress of a watcher that has failed, or it would get those
+        after a gap."""
+        owns_id = watcher.stream.watchers.get(watcher.id) is watcher
+        queued, self.responses = self.responses, deque()
+        self._bytes = 0
+        self._revisions.clear()
+        for each in queued:
+            if not isinstance(each, bytes):
+                if each.watcher is not watcher:
+                    self.add_deletion(each)
+                continue
+            response = rpc_pb2.WatchResponse.FromString(each)
+            is_for_watcher = owns_id and response.watch_id == watcher.id
+            if not is_for_watcher or response.created or response.canceled:
+                self.responses.append(each)
+                self._bytes += len(each)
+
+    def send_next(self) -> int | None:
+        """Pass on the oldest response. Returns the number of its events, 0 unless it is of a
+        deletion. None: it has to wait for the output, or is incomplete."""
+        oldest = self.responses[0]
+        if not self._output.writable:
+            return None
+        if isinstance(oldest, bytes):
+            self.responses.popleft()
+            self._bytes -= len(oldest)
+            self._output.send(oldest)
+            return 0
+        watcher, header, events = oldest
+        if not events.is_complete:
+            return None
+        self.responses.popleft()
+        self._revisions.discard(events.next_revision)
+        send_large(self._output, watcher, events.entries, header, self._fragment_bytes)
+        return events.event_count
+
+
+class DeletionSender:
+    """The long deletions that are being encoded, and the queues of their streams. Owner: the hub.
+
+    `fail(watchers, error)` cancels watchers whose events can't be read.
+    """
+
+    def __init__(
+        self, fragment_bytes: int, fail: Callable[[Iterable[Watcher], Exception], None]
+    ) -> None:
+        self.encoding: deque[LongRevision] = deque()
+        self.queues: dict[StreamState, ResponseQueue] = {}
+        self.ready: deque[StreamState] = deque()
+        """Streams that may be able to send a queued response."""
+        self._fragment_bytes = fragment_bytes
+        self._fail = fail
+
+    def add(self, deletion: History, watchers: list[Watcher], header: bytes) -> None:
+        """Queue a response for each watcher. `encode` adds the events."""
+        encoder = LongRevision(deletion, deletion.revision, watchers, self._fragment_bytes)
+        self.encoding.append(encoder)
+        for watcher in watchers:
+            stream = watcher.stream
+            if stream not in self.queues:
+                stream.sink = self.queues[stream] = ResponseQueue(
+                    stream.output, self._fragment_bytes
+                )
+            response = DeletionResponse(watcher, header, encoder.response(watcher))
+            self.queues[stream].add_deletion(response)
+
+    def encode(self) -> int:
+        """Encode some events of one deletion. Returns the work."""
+        deletion, count = self.encoding.popleft(), 0
+        try:
+            count = deletion.read()
+            if not deletion.is_complete:
+                self.encoding.append(deletion)  # a short one doesn't wait for a long one
+                return READ_WORK * count
+        except Exception as error:
+            for watcher in deletion.watchers:
+                if watcher.stream in self.queues:
+                    self.queues[watcher.stream].drop_events(watcher)
+            self._fail(deletion.watchers, error)
+        self.ready.extend(self.queues)
+        return READ_WORK * count
+
+    def send_next(self, stream: StreamState) -> int | None:
+        """Send the oldest queued response of a stream, if possible; see `ResponseQueue`."""
+        queue = self.queues.get(stream)
+        events = None if queue is None else queue.send_next()
+        if queue is not None and events is not None:
+            if queue.responses:
+                self.ready.append(stream)
+            else:
+                self.remove_queue(stream)
+        return events
+
+    def remove_queue(self, stream: StreamState) -> None:
+        """Send the stream's responses directly again. Those in its queue are dropped."""
+        self.queues.pop(stream, None)
+        stream.sink = stream.output

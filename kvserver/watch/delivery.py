@@ -1,0 +1,108 @@
+"""Sends encoded events to watchers. Equal responses share their bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from kvserver.platform import failpoints
+from kvserver.watch.watcher import BEFORE_SEND, Sink, Watcher
+from kvserver.wire.watch_response import fragments
+
+GROUP_BYTES_MAX: Final = 8 * 1024
+"""Size of the responses for one stream that are sent together: they fit a frame."""
+_ID_BYTES_MAX: Final = 11
+BODIES_MAX: Final = 16
+"""Responses kept for watchers of the same id: enough for many streams of one watcher each."""
+
+
+def deliver(
+    watchers: Collection[Watcher],
+    entries: Sequence[bytes],
+    header: bytes,
+    limit_bytes: int,
+    bodies: dict[int, bytes],
+) -> list[Watcher]:
+    """Send the same entries to every watcher whose sink takes them; returns the others.
+
+    Hot path: once per watcher and revision. Watchers with the same id (each the first of its
+    stream, say) share one bytes object; `bodies` are the responses made from these entries and
+    this header so far.
+    """
+    blocked: list[Watcher] = []
+    if failpoints.is_armed(BEFORE_SEND):
+        blocked = [watcher for watcher in watchers if watcher.stream.must_delay()]
+        watchers = [watcher for watcher in watchers if watcher not in blocked]
+    events = entries[0] if len(entries) == 1 else b"".join(entries)
+    response_bytes = len(header) + _ID_BYTES_MAX + len(events)
+    if len(entries) > 1 and response_bytes >= limit_bytes:
+        for watcher in watchers:
+            if watcher.stream.sink.writable:
+                send_large(watcher.stream.sink, watcher, entries, header, limit_bytes)
+            else:
+                blocked.append(watcher)
+        return blocked
+    # Watchers of one stream are often created one after the other; their responses form a group.
+    group: list[bytes] = []
+    group_sink: Sink | None = None
+    group_max = 1 + GROUP_BYTES_MAX // response_bytes
+    for watcher in watchers:
+        sink = watcher.stream.sink
+        if sink is not group_sink or len(group) >= group_max:
+            if group_sink is not None:
+                _send(group_sink, group)
+                group = []
+            group_sink = sink if sink.writable else None
+        if group_sink is None:
+            blocked.append(watcher)
+            continue
+        body = bodies.get(watcher.id)
+        if body is None:
+            body = bodies[watcher.id] = header + watcher.id_field + events
+        watcher.had_events = True
+        group.append(body)
+    if group_sink is not None:
+        _send(group_sink, group)
+    return blocked
+
+
+def _send(sink: Sink, bodies: list[bytes]) -> None:
+    if len(bodies) == 1:
+        sink.send(bodies[0])
+    else:
+        sink.send_many(bodies)
+
+
+def send_large(
+    sink: Sink, watcher: Watcher, entries: Sequence[bytes], header: bytes, limit_bytes: int
+) -> None:
+    """Send a response that may reach the fragment limit F (D6, D7)."""
+    watcher.had_events = True
+    prefix = header + watcher.id_field
+    if watcher.wants_fragments and len(prefix) + sum(map(len, entries)) >= limit_bytes:
+        for parts in fragments(prefix, entries, limit_bytes):
+            sink.send_parts(parts)
+    else:
+        sink.send_parts([prefix, *entries])
+
+
+class CachedResponse:
+    """A response for all watchers of one interval, options and cursor."""
+
+    __slots__ = ("bodies", "entries", "event_count", "header", "is_complete", "next_revision")
+
+    def __init__(self, entries: list[bytes], next_revision: int) -> None:
+        self.entries = entries
+        self.event_count = len(entries)
+        self.is_complete = True
+        """False while a `LongRevision` adds entries, each of which may be several events."""
+        self.next_revision = next_revision
+        self.header = b""
+        self.bodies: dict[int, bytes] = {}
+
+    def send(self, watcher: Watcher, header: bytes, limit_bytes: int) -> bool:
+        """Whether the watcher's stream accepted it."""
+        if header != self.header or len(self.bodies) >= BODIES_MAX:
+            self.header = header
+            self.bodies = {}
+        return not deliver((watcher,), self.entries, header, limit_bytes, self.bodies)

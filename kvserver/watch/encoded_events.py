@@ -1,0 +1,83 @@
+"""Encodes each event once for all watchers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Protocol
+
+from kvserver.storage.mvcc.event import Event
+from kvserver.watch.watcher import NO_DELETE, NO_PUT, PREV_KV
+from kvserver.wire.watch_response import event_entry
+
+
+class History(Protocol):
+    """The part of the store that the hub uses."""
+
+    @property
+    def revision(self) -> int: ...
+
+    @property
+    def compact_revision(self) -> int: ...
+
+    def events_from(
+        self, main: int, sub: int, last_revision: int, limit: int
+    ) -> Sequence[Event]: ...
+
+    def kv_at(self, key: bytes, revision: int) -> bytes | None: ...
+
+
+class EncodedEvents:
+    """Events and their `WatchResponse.events` entries, made when first wanted.
+
+    Both forms are kept, with and without prev_kv, because watchers of both kinds are common and
+    a previous value costs a read of the store.
+    """
+
+    __slots__ = ("_history", "_plain", "_with_prev", "events")
+
+    def __init__(self, events: Sequence[Event], history: History) -> None:
+        self.events = events
+        self._history = history
+        self._plain: dict[int, bytes] = {}
+        self._with_prev: dict[int, bytes] = {}
+
+    def select(self, positions: Iterable[int], options: int) -> list[bytes]:
+        """Entries of the events at these positions that a watcher with these options wants (W7)."""
+        make = self._entry_with_prev if options & PREV_KV else self._entry
+        if not options & (NO_PUT | NO_DELETE):
+            return [make(position) for position in positions]
+        events = self.events
+        return [
+            make(position) for position in positions if not is_filtered(events[position], options)
+        ]
+
+    def _entry(self, position: int) -> bytes:
+        entry = self._plain.get(position)
+        if entry is None:
+            entry = self._plain[position] = entry_of(self.events[position], None)
+        return entry
+
+    def _entry_with_prev(self, position: int) -> bytes:
+        entry = self._with_prev.get(position)
+        if entry is None:
+            event = self.events[position]
+            prev_kv = prev_kv_of(event, self._history)
+            entry = self._entry(position) if prev_kv is None else entry_of(event, prev_kv)
+            self._with_prev[position] = entry
+        return entry
+
+
+def entry_of(event: Event, prev_kv: bytes | None) -> bytes:
+    return event_entry(event.is_delete, event.kv, prev_kv)
+
+
+def is_filtered(event: Event, options: int) -> bool:
+    """Whether a watcher with these options filters out the event."""
+    return bool(options & (NO_DELETE if event.is_delete else NO_PUT))
+
+
+def prev_kv_of(event: Event, history: History) -> bytes | None:
+    """The key one revision earlier; none for creations or when compacted (N1-N3)."""
+    if event.is_create or event.main - 1 < history.compact_revision:
+        return None
+    return history.kv_at(event.key, event.main - 1)

@@ -1,0 +1,83 @@
+"""Encodes and decodes `InternalRaftRequest`, the data of a log entry (spec/raft-wire.md §3).
+
+It consists of a header and one operation, which is identified by its field number.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvserver.errors import PermissionDenied
+from kvserver.proto import internal_pb2
+from kvserver.wire.decoding import LENGTH_DELIMITED, decode_trusted
+from kvserver.wire.plain_requests import extent
+from kvserver.wire.varint import VARINT_BYTES_MAX, low_bits, varint
+
+_HEADER_FIELD: Final = 100
+_HEADER_TAG: Final = varint(_HEADER_FIELD << 3 | LENGTH_DELIMITED)
+_ID_TAG: Final = 0x08
+"""Of the field `ID` in the header and in a legacy request, which begins with it."""
+
+
+class RequestHeaderEncoder:
+    """Encodes request headers. The upper 50 bits of an ID change only every 16,384 requests."""
+
+    __slots__ = ("_high", "_tail")
+
+    def __init__(self) -> None:
+        self._high = -1
+        self._tail = b""
+
+    def encode(self, request_id: int, username: str = "", auth_revision: int = 0) -> bytes:
+        """The header with its tag (spec/auth.md §2). IDs contain the time, so are at least 2^14."""
+        high = request_id >> 14
+        if high != self._high:
+            self._high = high
+            self._tail = varint(high)
+        body = low_bits(request_id) + self._tail
+        if username:
+            try:
+                name = username.encode()
+            except UnicodeEncodeError:  # a user of etcd 3.6 or older; 3.7 can't parse the name
+                raise PermissionDenied from None
+            body = b"%b\x12%b%b\x18%b" % (body, varint(len(name)), name, varint(auth_revision))
+        return b"%b%b\x08%b" % (_HEADER_TAG, varint(len(body) + 1), body)
+
+
+def encode_internal_request(field: int, operation: bytes, header: bytes) -> bytes:
+    """Join an encoded operation and its header in the order of their fields."""
+    tag, length = varint(field << 3 | LENGTH_DELIMITED), varint(len(operation))
+    if field < _HEADER_FIELD:
+        return b"%b%b%b%b" % (tag, length, operation, header)
+    return b"%b%b%b%b" % (header, tag, length, operation)
+
+
+def plain_operation(data: bytes) -> tuple[int, bytes]:
+    """The field number and the bytes of the operation, if a header with only an ID follows it.
+    The number is 0 for every other encoding."""
+    size = len(data)
+    if size < 3 or data[0] & 0x87 != LENGTH_DELIMITED:
+        return 0, b""
+    start, end = extent(data, 1)
+    id_start = end + 4  # after the header's tag (two bytes), its length, and the tag of the ID
+    if (
+        not start
+        or not id_start < size <= id_start + VARINT_BYTES_MAX
+        or data[end : end + 2] != _HEADER_TAG
+        or data[end + 2] != size - end - 3
+        or data[end + 3] != _ID_TAG
+        or data[size - 1] > 0x7F
+    ):
+        return 0, b""
+    for position in range(id_start, size - 1):
+        if data[position] < 0x80:
+            return 0, b""  # another field follows the ID
+    return data[0] >> 3, data[start:end]
+
+
+def decode_internal_request(data: bytes) -> tuple[internal_pb2.InternalRaftRequest, dict[str, str]]:
+    """See `decode_trusted`. Also raises `DecodeError` for a legacy request (releases up to 3.5),
+    whose second field is text (spec/raft-wire.md W7)."""
+    if data and data[0] == _ID_TAG:
+        return internal_pb2.InternalRaftRequest.FromString(data), {}
+    return decode_trusted(internal_pb2.InternalRaftRequest, data)
