@@ -65,7 +65,7 @@ from kvserver.rpc.services.watch import WatchService, progress_interval
 from kvserver.storage.datadir import DataDir
 from kvserver.transport import Method, TransportLimits
 from kvserver.transport import Server as Transport
-from kvserver.transport.slow_calls import CompletedCall, SlowCall, Tell, watch_every_end
+from kvserver.transport.slow_calls import CallReporter, CompletedCall, SlowCall, report_all_calls
 from kvserver.transport.traffic import Traffic
 from kvserver.transport.turns import Turns
 
@@ -87,16 +87,18 @@ def client_traffic(
     )
 
 
-def call_reporter(config: Config, clock: Clock, log: Logger, recent: deque[SlowCall]) -> Tell:
+def call_reporter(
+    config: Config, clock: Clock, log: Logger, recent: deque[SlowCall]
+) -> CallReporter:
     """Logs completed calls: those that took long, or all with `--log-level=debug`. The slow ones
     also go to `recent`."""
     slow_seconds = config.warning_unary_request_duration
-    stats = RequestStats(clock, log, slow_seconds, recent, tells_all=config.log_level == "debug")
+    stats = RequestStats(clock, log, slow_seconds, recent, logs_all=config.log_level == "debug")
     traces = RequestTraces(clock, log)
 
     def report(call: CompletedCall) -> None:
-        stats.tell(call)
-        traces.tell(call)
+        stats.report(call)
+        traces.report(call)
 
     return report
 
@@ -130,13 +132,13 @@ class Serving:
         self._hashing = PasswordHasher(loop)
         self._turns = Turns(loop, clock.monotonic, member.run_before_clients)
         access = Access(member.applier.auth.checker, member, config.client_cert_auth, log)
-        gate = Interceptor(member, access)
+        interceptor = Interceptor(member, access)
         self._busy_keys = BusyKeys(loop)
         self._snapshots = SnapshotService(
             loop,
             recovered.backend.open_snapshot,
             layout.snap,
-            gate,
+            interceptor,
             log,
             member.background.stats.backup_seconds,
         )
@@ -156,7 +158,7 @@ class Serving:
             sending_threads=min(SENDING_THREADS_MAX, available_cores() - 1),
         )
         self._tracing = Tracing(config, log) if config.enable_distributed_tracing else None
-        methods = list(self._methods(gate, access))
+        methods = list(self._methods(interceptor, access))
         self.clients = self._client_transport(methods, access, app, limits)
         raft = RaftHttp(network, self._received, clock)
         side = PeerApi(member, member.background, network.identity, self._changes, self._leases)
@@ -183,7 +185,7 @@ class Serving:
             member=member,
             storage=storage,
             periodic=core.periodic,
-            gate=gate,
+            interceptor=interceptor,
             changes=self._changes,
             network=network,
             received=self._received,
@@ -209,7 +211,7 @@ class Serving:
             self._tracing.wrap(methods)
         if config.log_level == "debug":
             recent = self._traffic.recent_slow_calls
-            watch_every_end(methods, call_reporter(config, self._clock, self._log, recent))
+            report_all_calls(methods, call_reporter(config, self._clock, self._log, recent))
         gateway = Gateway(methods, self._transport_log) if config.enable_grpc_gateway else None
         client_app = ClientApp(
             HttpAccessControl(access, config.cors, config.host_whitelist), gateway, app
@@ -226,7 +228,7 @@ class Serving:
             turns=self._turns,
         )
 
-    def _methods(self, gate: Interceptor, access: Access) -> Iterator[Method]:
+    def _methods(self, interceptor: Interceptor, access: Access) -> Iterator[Method]:
         config, member = self._config, self._member
         size = config.max_request_bytes + GRPC_OVERHEAD_BYTES
         background = member.background
@@ -239,14 +241,21 @@ class Serving:
         )
         self.rules = PrefixRules(member, self._log)
         kv = KVService(
-            member, background, gate, access, config.max_txn_ops, times, self._turns, self.rules
+            member,
+            background,
+            interceptor,
+            access,
+            config.max_txn_ops,
+            times,
+            self._turns,
+            self.rules,
         )
         yield from kv.methods(size)
         guard = LeaderGuard(member, self._loop, config.election_timeout / 1000)
         interval = progress_interval(config.watch_progress_notify_interval, self._log)
         yield from WatchService(
             member,
-            gate,
+            interceptor,
             guard,
             random.random,
             interval,
@@ -254,37 +263,45 @@ class Serving:
             self._tracing.watch_created if self._tracing else None,
         ).methods(size)
         forwarded = LeaseForwarder(member, self._network, self._shares.forwarded)
-        lease = LeaseService(member, gate, guard, forwarded, access.permit_lease_keys, self.rules)
+        lease = LeaseService(
+            member, interceptor, guard, forwarded, access.permit_lease_keys, self.rules
+        )
         self._leases = lease
         yield from lease.methods(size)
         queues = LockQueue(LocalClient(member, kv, lease, access))
-        yield from LockService(queues, gate).methods(size)
-        yield from ElectionService(queues, gate, guard).methods(size)
+        yield from LockService(queues, interceptor).methods(size)
+        yield from ElectionService(queues, interceptor, guard).methods(size)
         self._changes = MemberChanges(
             member, self._network, self._clock, config.strict_reconfig_check
         )
-        yield from ClusterService(member, gate, self._changes).methods(size)
+        yield from ClusterService(member, interceptor, self._changes).methods(size)
         health = Health()
         stops_on_defragment = config.has_feature("StopGRPCServiceOnDefrag")
         yield from MaintenanceService(
             member,
             self._storage,
             background,
-            gate,
+            interceptor,
             access,
             health if stops_on_defragment else None,
         ).methods(size)
-        yield from DowngradeService(member, gate).methods(size)
+        yield from DowngradeService(member, interceptor).methods(size)
         yield from self._snapshots.methods(size)
-        yield from ChangesService(self._storage.authors, gate, self._loop).methods(size)
+        yield from ChangesService(self._storage.authors, interceptor, self._loop).methods(size)
         yield from ClientsService(
-            self._traffic, self._busy_keys, member.member_id, member.hub, gate, access, self._log
+            self._traffic,
+            self._busy_keys,
+            member.member_id,
+            member.hub,
+            interceptor,
+            access,
+            self._log,
         ).methods(size)
         yield from AuthService(
             member,
             member.applier.auth,
             access,
-            gate,
+            interceptor,
             self._hashing,
             self._bcrypt_cost,
             secrets.choice,

@@ -29,7 +29,7 @@ LAST_UNVERSIONED: Final = int(Kind.LEASE_REVOKE)
 
 
 class Waiter(Protocol):
-    """Receives the outcome of a request, exactly once. `transport.Call` is one."""
+    """Receives the outcome of a request, exactly once. `transport.UnaryCall` is one."""
 
     def reply(self, body: bytes) -> None: ...
 

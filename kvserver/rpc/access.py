@@ -33,7 +33,9 @@ from kvserver.transport import Method
 BEARER: Final = "Bearer "
 UNKNOWN_CALLER_BYTES_MAX: Final = 64 * 1024
 """A longer request is not even parsed for a caller without a name while auth is enabled."""
-ASKED_LATER: Final = frozenset({MethodAccess.REQUEST, MethodAccess.APPLY, MethodAccess.INNER})
+CHECKED_BY_HANDLER: Final = frozenset(
+    {MethodAccess.REQUEST, MethodAccess.APPLY, MethodAccess.INNER}
+)
 """Rules that ask nothing before the handler."""
 GATEWAY_REFUSAL: Final = (
     "CommonName of client sending a request against gateway will be ignored and not used as "
@@ -81,7 +83,7 @@ class Access:
         if token is not None:
             return self._resolve(str(token).removeprefix(BEARER))
         if self._client_cert_auth and "grpcgateway-accept" not in metadata:
-            name = call.peer.common_name
+            name = call.remote.common_name
             if name:
                 return Identity(name, self.store.revision)
         return NOBODY
@@ -125,7 +127,7 @@ class Access:
         if method is None:
             return
         rule = METHOD_ACCESS.get(method.path)
-        if rule in ASKED_LATER:  # hot
+        if rule in CHECKED_BY_HANDLER:  # hot
             return
         if rule is MethodAccess.USER:
             self.checker.permit_user(self.identity(call))

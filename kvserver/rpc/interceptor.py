@@ -12,7 +12,7 @@ from kvserver import errors
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import AnyCall, AnyStream
-from kvserver.transport import Call
+from kvserver.transport import UnaryCall
 from kvserver.wire.decoding import decode_request
 
 UnaryHandler = Callable[[AnyCall, bytes], Any]
@@ -63,7 +63,7 @@ class Interceptor:
         """Without `access` there is no authentication: for tests of single services."""
         self._member = member
         self._access = access
-        self._conclusions: dict[tuple[str, str, bool], RequestMetadata] = {}
+        self._parsed: dict[tuple[str, str, bool], RequestMetadata] = {}
 
     def unary(self, handler: UnaryHandler, *, learner_ok: bool = False) -> UnaryHandler:
         """Wraps a handler: first checks the metadata and whether this member can serve the
@@ -74,15 +74,15 @@ class Interceptor:
 
         def guarded(call: AnyCall, body: bytes) -> Any:
             # Hot: what the metadata means is worked out once per distinct list of header fields.
-            conclusion = call.head.note if isinstance(call, Call) else None
-            if conclusion is None:
-                conclusion = self._parse_metadata("unary", call.metadata)
-                if isinstance(call, Call):
-                    call.head.note = conclusion
-            conclusion.requests += 1
+            metadata = call.head.parsed_metadata if isinstance(call, UnaryCall) else None
+            if metadata is None:
+                metadata = self._parse_metadata("unary", call.metadata)
+                if isinstance(call, UnaryCall):
+                    call.head.parsed_metadata = metadata
+            metadata.requests += 1
             if member.is_learner and not learner_ok:
                 raise errors.NotSupportedForLearner
-            if conclusion.needs_leader and not member.has_leader:
+            if metadata.needs_leader and not member.has_leader:
                 raise errors.NoLeader
             if auth.is_enabled:
                 assert access is not None
@@ -93,11 +93,11 @@ class Interceptor:
 
     def open_stream(self, stream: AnyStream, *, learner_ok: bool = False) -> None:
         """The same checks at the opening of a stream."""
-        conclusion = self._parse_metadata("stream", stream.metadata)
-        conclusion.requests += 1
+        metadata = self._parse_metadata("stream", stream.metadata)
+        metadata.requests += 1
         if self._member.is_learner and not learner_ok:
             raise errors.NotSupportedForLearner
-        if conclusion.needs_leader and not self._member.has_leader:
+        if metadata.needs_leader and not self._member.has_leader:
             raise errors.NoLeader
         if self._access is not None and self._access.store.is_enabled:
             self._access.admit(stream)
@@ -112,15 +112,15 @@ class Interceptor:
         if version not in API_VERSIONS:
             version = UNKNOWN
         needs_leader = metadata.get("hasleader") == "true"
-        found = self._conclusions.get((kind, version, needs_leader))
+        found = self._parsed.get((kind, version, needs_leader))
         if found is None:
-            found = self._conclusions[kind, version, needs_leader] = RequestMetadata(needs_leader)
+            found = self._parsed[kind, version, needs_leader] = RequestMetadata(needs_leader)
         return found
 
     def client_requests(self) -> Iterator[tuple[str, str, int]]:
         """(kind, client API version, requests), for the metrics."""
-        for kind, version in sorted({key[:2] for key in self._conclusions}):
-            both = (self._conclusions.get((kind, version, needs)) for needs in (False, True))
+        for kind, version in sorted({key[:2] for key in self._parsed}):
+            both = (self._parsed.get((kind, version, needs)) for needs in (False, True))
             yield kind, version, sum(found.requests for found in both if found is not None)
 
     @property

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from kvserver import errors
 
-LEADERLESS_LOOKS_MAX = 3
+LEADERLESS_CHECKS_MAX = 3
 
 
 class LeaderState(Protocol):
@@ -21,7 +21,7 @@ class LeaderState(Protocol):
     def has_leader(self) -> bool: ...
 
 
-class Ending(Protocol):
+class GuardedStream(Protocol):
     """The part of a stream that the guard uses."""
 
     def fail(self, code: int, message: str) -> None: ...
@@ -36,27 +36,27 @@ class LeaderGuard:
         self._member = member
         self._loop = loop
         self._seconds = election_timeout_seconds
-        self._streams: dict[Ending, Callable[[], None]] = {}
+        self._streams: dict[GuardedStream, Callable[[], None]] = {}
         self._leaderless = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, stream: Ending, ended: Callable[[], None] = lambda: None) -> None:
+    def add(self, stream: GuardedStream, ended: Callable[[], None] = lambda: None) -> None:
         """Watch over a stream; `ended` is called after the guard has ended it."""
         self._streams[stream] = ended
         if self._timer is None:
             self._leaderless = 0
             self._timer = self._loop.call_later(self._seconds, self._run)
 
-    def discard(self, stream: Ending) -> None:
+    def discard(self, stream: GuardedStream) -> None:
         self._streams.pop(stream, None)
         if not self._streams and self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Check once, and end the streams if there has been no leader for too long."""
         self._leaderless = 0 if self._member.has_leader else self._leaderless + 1
-        if self._leaderless < LEADERLESS_LOOKS_MAX:
+        if self._leaderless < LEADERLESS_CHECKS_MAX:
             return
         for stream, ended in list(self._streams.items()):
             self.discard(stream)
@@ -65,4 +65,4 @@ class LeaderGuard:
 
     def _run(self) -> None:
         self._timer = self._loop.call_later(self._seconds, self._run)
-        self.look()
+        self.check()

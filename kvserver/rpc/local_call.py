@@ -1,4 +1,4 @@
-"""Internal calls to handlers that expect the transport's `Call` and `Stream`.
+"""Internal calls to handlers that expect the transport's `UnaryCall` and `StreamingCall`.
 
 The JSON gateway and the Lock and Election services call the same handlers as gRPC clients do,
 without a socket, so validation, authentication and metrics are the same. These classes have the
@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any
 
 from kvserver.errors import Code, RequestError
-from kvserver.transport import Call, Method, MethodCounters, Peer, RpcError, Stream
+from kvserver.transport import Method, MethodCounters, Remote, RpcError, StreamingCall, UnaryCall
 
 Metadata = Mapping[str, str | bytes]
 Handler = Callable[[Any, bytes], Any]
@@ -30,11 +30,11 @@ class LocalCall:
     """A unary call whose response is awaited. `method` is None if the handler itself checks
     permissions."""
 
-    __slots__ = ("cancelled", "deadline", "future", "metadata", "method", "on_cancel", "peer")
+    __slots__ = ("cancelled", "deadline", "future", "metadata", "method", "on_cancel", "remote")
 
-    def __init__(self, metadata: Metadata, peer: Peer, method: Method | None = None) -> None:
+    def __init__(self, metadata: Metadata, remote: Remote, method: Method | None = None) -> None:
         self.metadata = metadata
-        self.peer = peer
+        self.remote = remote
         self.method = method
         self.deadline: float | None = None
         self.cancelled = False
@@ -116,12 +116,12 @@ class LocalStream:
     def __init__(
         self,
         metadata: Metadata,
-        peer: Peer,
+        remote: Remote,
         requests: AsyncIterator[bytes],
         method: Method | None = None,
     ) -> None:
         self.metadata = metadata
-        self.peer = peer
+        self.remote = remote
         self.method = method
         self.deadline: float | None = None
         self.cancelled = False
@@ -214,7 +214,7 @@ class LocalStream:
             self._is_full = False
             self._drained.set()
             if self.on_writable is not None:
-                self._loop.call_soon(self._tell_writable)
+                self._loop.call_soon(self._notify_writable)
         return body
 
     def close(self) -> None:
@@ -235,7 +235,7 @@ class LocalStream:
         if on_cancel is not None:
             on_cancel()
 
-    def _tell_writable(self) -> None:
+    def _notify_writable(self) -> None:
         if self.on_writable is not None:
             self.on_writable()
 
@@ -283,7 +283,7 @@ def status_of(error: BaseException, path: str, log: Log) -> tuple[int, str]:
     return int(Code.INTERNAL), "internal error"
 
 
-AnyCall = Call | LocalCall
-AnyStream = Stream | LocalStream
+AnyCall = UnaryCall | LocalCall
+AnyStream = StreamingCall | LocalStream
 """What handlers accept. Compiled modules check the types of arguments at run time, so a handler for
-a mere `Call` would refuse internal calls."""
+a mere `UnaryCall` would refuse internal calls."""

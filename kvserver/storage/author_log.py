@@ -112,22 +112,22 @@ class AuthorLog:
 
     # Writing
 
-    def note(self, revision: int, peer: Any, user: str, kind: int, is_late: bool = False) -> None:
-        """Hot path. `peer` is None if the client isn't known. A revision that is known stays as it
-        is: after a crash its entry is applied again, without its client."""
+    def note(self, revision: int, remote: Any, user: str, kind: int, is_late: bool = False) -> None:
+        """Hot path. `remote` is None if the client isn't known. A revision that is known stays as
+        it is: after a crash its entry is applied again, without its client."""
         if not self._entries or revision != self._last + 1:
             if revision <= self._last:
                 return
             self._begin_batch()
         self._last = revision
-        known: KnownAuthor | None = self._known_without_peer if peer is None else peer.author
+        known: KnownAuthor | None = self._known_without_peer if remote is None else remote.author
         if (
             known is None
             or known.batch is not self._batch
             or known.kind != kind
             or known.user != user
         ):
-            known = self._known(peer, user, kind)
+            known = self._known(remote, user, kind)
         self._entries.append(known.entry | LATE if is_late else known.entry)
 
     def _begin_batch(self) -> None:
@@ -138,18 +138,18 @@ class AuthorLog:
         self._seconds = int(now)
         self._call_later(self._seconds + 1 - now, self.flush)
 
-    def _known(self, peer: Any, user: str, kind: int) -> KnownAuthor:
-        author = ("" if peer is None else peer.address, user, self._requests[kind])
+    def _known(self, remote: Any, user: str, kind: int) -> KnownAuthor:
+        author = ("" if remote is None else remote.address, user, self._requests[kind])
         number = self._numbers.get(author)
         if number is None:
             number = self._numbers[author] = len(self._numbers)
             self._new_authors.append(author)
         entry = self._seconds << AUTHOR_BITS | number
         known = KnownAuthor(self._batch, kind, user, entry)
-        if peer is None:
+        if remote is None:
             self._known_without_peer = known
         else:
-            peer.author = known
+            remote.author = known
         return known
 
     def flush(self) -> None:

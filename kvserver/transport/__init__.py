@@ -8,31 +8,31 @@ input, `output.py` for output, `call.py` and `stream.py` for the interface of ha
 from kvserver.transport.counters import Counters, MethodCounters
 from kvserver.transport.errors import RpcError
 from kvserver.transport.grpc.method import Method
-from kvserver.transport.http2.streaming_call import Stream
-from kvserver.transport.http2.unary_call import Call
+from kvserver.transport.http2.streaming_call import StreamingCall
+from kvserver.transport.http2.unary_call import UnaryCall
 from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.remote import Peer, host_and_port
+from kvserver.transport.remote import Remote, host_and_port
 from kvserver.transport.server import ALPN_PROTOCOLS, Server
 from kvserver.transport.sockets import address_to_listen_at
 from kvserver.transport.tls import TlsRefused, TlsSource
 
 __all__ = [
     "ALPN_PROTOCOLS",
-    "Call",
     "Counters",
     "HttpError",
     "HttpRequest",
     "HttpResponse",
     "Method",
     "MethodCounters",
-    "Peer",
+    "Remote",
     "RpcError",
     "Server",
-    "Stream",
+    "StreamingCall",
     "TlsRefused",
     "TlsSource",
     "TransportLimits",
+    "UnaryCall",
     "address_to_listen_at",
     "host_and_port",
 ]

@@ -22,7 +22,7 @@ from kvserver.transport.endpoint import Connection, Endpoint
 from kvserver.transport.http1.connection import Http1Connection
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.connection import Http2Connection
-from kvserver.transport.remote import address_of, host_of, peer_of
+from kvserver.transport.remote import address_of, host_of, remote_of
 from kvserver.transport.tls import TlsRefused, TlsSource, server_name_of, start_tls
 from kvserver.transport.turns import Turns
 
@@ -220,7 +220,7 @@ class ProtocolDetector(asyncio.Protocol):
         if not self._endpoint.serve_grpc and self._endpoint is self._acceptor.plain:
             transport.abort()
             return
-        connection = Http2Connection(self._endpoint, transport, peer_of(self._address, self._tls))
+        connection = Http2Connection(self._endpoint, transport, remote_of(self._address, self._tls))
         transport.set_protocol(connection)
         self._await_request(connection)
         connection.start()
@@ -233,7 +233,7 @@ class ProtocolDetector(asyncio.Protocol):
         if self._data[:1] == bytes((_TLS_HANDSHAKE,)) or self._endpoint.http_handler is None:
             transport.abort()
             return
-        connection = Http1Connection(self._endpoint, transport, peer_of(self._address, self._tls))
+        connection = Http1Connection(self._endpoint, transport, remote_of(self._address, self._tls))
         transport.set_protocol(connection)
         self._await_request(connection)
         connection.start()

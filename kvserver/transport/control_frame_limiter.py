@@ -29,16 +29,16 @@ class ControlFrameLimiter:
         self._spent = 0.0
         """The part of the connection's credit that has been used."""
 
-    def near(self, cost: int = 1) -> bool:
+    def add(self, cost: int = 1) -> bool:
         """Adds `cost`; whether the debt has to be looked at with `exceeded`."""
         self._debt += cost
         return self._debt > self._burst
 
     def exceeded(
-        self, now: float, bytes_sent: int, calls_ended: int, messages_moved: int = 0
+        self, now: float, bytes_sent: int, calls_ended: int, stream_messages: int = 0
     ) -> bool:
         """Reduce the debt by what the connection has earned since it began, then by time."""
-        earned = bytes_sent / BYTES_PER_FRAME + calls_ended + messages_moved * FRAMES_PER_MESSAGE
+        earned = bytes_sent / BYTES_PER_FRAME + calls_ended + stream_messages * FRAMES_PER_MESSAGE
         paid = min(self._debt, earned - self._spent)
         self._spent += paid
         self._debt -= paid

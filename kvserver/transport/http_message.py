@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvserver.transport.remote import Peer
+from kvserver.transport.remote import Remote
 
 
 class HttpError(Exception):
@@ -26,7 +26,7 @@ class HttpRequest(NamedTuple):
     headers: Mapping[str, str]
     """Lower-case names; the values of a repeated name joined with a comma."""
     body: bytes
-    peer: Peer
+    remote: Remote
     chunks: AsyncIterator[bytes] | None = None
     """The body as it arrives, where the server was asked to stream it; `body` is empty then."""
 

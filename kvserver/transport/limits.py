@@ -33,7 +33,7 @@ class TransportLimits:
 
     # Sending
     stream_high_water_bytes: int = 256 * 1024
-    """Queued bytes at which `Stream.writable` turns false."""
+    """Queued bytes at which `StreamingCall.writable` turns false."""
     stream_low_water_bytes: int = 64 * 1024
     unsent_bytes_max: int = 64 * 1024 * 1024
     """Replies of one connection that wait for flow control; new streams beyond are refused."""
@@ -64,8 +64,8 @@ class TransportLimits:
     keepalive_timeout_seconds: float = 20.0
 
     # Abuse: frames that cost us work and move no request forward
-    nuisance_frames_burst: int = 2000
-    nuisance_frames_per_second: float = 200.0
+    control_frames_burst: int = 2000
+    control_frames_per_second: float = 200.0
 
     # HTTP/1.1, and plain HTTP over HTTP/2
     http_body_bytes_max: int = 64 * 1024 * 1024
@@ -82,4 +82,4 @@ class TransportLimits:
         assert self.header_list_bytes_max <= self.header_block_bytes_max
         assert 0 <= self.stream_low_water_bytes < self.stream_high_water_bytes
         assert 0 < self.concurrent_streams_max < 2**32
-        assert self.nuisance_frames_burst > 0
+        assert self.control_frames_burst > 0

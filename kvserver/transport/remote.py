@@ -11,7 +11,7 @@ _IPV4_IN_IPV6 = "::ffff:"
 
 
 @dataclass(slots=True)
-class Peer:
+class Remote:
     """`common_name` is that of a client certificate this connection's own handshake verified."""
 
     address: str
@@ -55,8 +55,8 @@ def common_name_of(certificate: Any) -> str | None:
     return str(names[-1]) if names else None
 
 
-def peer_of(address: str, tls: ssl.SSLObject | None) -> Peer:
+def remote_of(address: str, tls: ssl.SSLObject | None) -> Remote:
     if tls is None:
-        return Peer(address)
+        return Remote(address)
     certificate = tls.getpeercert() or None
-    return Peer(address, True, common_name_of(certificate), certificate)
+    return Remote(address, True, common_name_of(certificate), certificate)

@@ -16,21 +16,21 @@ from kvserver.transport.endpoint import Endpoint
 from kvserver.transport.grpc.method import Handler, Method
 from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.http2.stream_manager import StreamManager
-from kvserver.transport.http2.unary_call import Call
+from kvserver.transport.http2.unary_call import UnaryCall
 
-LOOKS_PER_THRESHOLD = 2
-"""With a threshold of 100 ms and a thousand open calls the looks take half a hundredth of the
+CHECKS_PER_THRESHOLD = 2
+"""With a threshold of 100 ms and a thousand open calls the checks take half a hundredth of the
 loop's time; five times as many would be felt."""
 INTERVAL_SECONDS_MIN = 0.01
-STREAMS_LOOKED_AT_MAX = 10_000
-"""In one look, which takes a millisecond or so then. Of more, some slow calls are not reported."""
+STREAMS_CHECKED_MAX = 10_000
+"""In one check, which takes a millisecond or so then. Of more, some slow calls are not reported."""
 
 
 class CompletedCall(NamedTuple):
     """A unary call that has ended."""
 
     path: str
-    peer: str
+    remote: str
     took_seconds: float
     request: bytes
     code: int
@@ -56,12 +56,12 @@ class SlowCall(NamedTuple):
 
     began: float
     path: str
-    peer: str
+    remote: str
     took_seconds: float
     content: str
 
 
-Tell = Callable[[CompletedCall], None]
+CallReporter = Callable[[CompletedCall], None]
 
 
 class SlowCallMonitor:
@@ -72,15 +72,15 @@ class SlowCallMonitor:
         loop: asyncio.AbstractEventLoop,
         endpoints: Callable[[], Iterable[Endpoint]],
         threshold_seconds: float,
-        tell: Tell,
+        report: CallReporter,
     ) -> None:
         self._loop = loop
         self._endpoints = endpoints
         self._threshold_seconds = threshold_seconds
-        self._interval_seconds = max(threshold_seconds / LOOKS_PER_THRESHOLD, INTERVAL_SECONDS_MIN)
-        self._tell = tell
-        self._seen: dict[Call, float] = {}
-        """Open calls and when each was seen first; those that are watched have left."""
+        self._interval_seconds = max(threshold_seconds / CHECKS_PER_THRESHOLD, INTERVAL_SECONDS_MIN)
+        self._report = report
+        self._seen: dict[UnaryCall, float] = {}
+        """Open calls and when each was seen first; those that are reporting have left."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -99,13 +99,13 @@ class SlowCallMonitor:
             since = before.get(call, now)
             if now - since >= self._threshold_seconds:
                 call.is_monitored = True
-                observe_completion(call, since, self._tell)
+                observe_completion(call, since, self._report)
             else:
                 self._seen[call] = since
 
-    def _open_calls(self) -> Iterable[Call]:
-        for stream in islice(self._streams(), STREAMS_LOOKED_AT_MAX):
-            if isinstance(stream, Call) and not stream.done and not stream.is_monitored:
+    def _open_calls(self) -> Iterable[UnaryCall]:
+        for stream in islice(self._streams(), STREAMS_CHECKED_MAX):
+            if isinstance(stream, UnaryCall) and not stream.done and not stream.is_monitored:
                 yield stream
 
     def _streams(self) -> Iterable[Http2Stream]:
@@ -115,24 +115,24 @@ class SlowCallMonitor:
                     yield from connection.streams.values()
 
 
-def watch_every_end(methods: Iterable[Method], tell: Tell) -> None:
+def report_all_calls(methods: Iterable[Method], report: CallReporter) -> None:
     """Report the end of every unary call."""
 
-    def watched(handler: Handler) -> Handler:
-        def watch(call: Any, body: bytes) -> Any:
-            if isinstance(call, Call):  # those of the gateway are calls of another kind
+    def reporting(handler: Handler) -> Handler:
+        def observed(call: Any, body: bytes) -> Any:
+            if isinstance(call, UnaryCall):  # those of the gateway are calls of another kind
                 call.is_monitored = True
-                observe_completion(call, call.connection.endpoint.loop.time(), tell)
+                observe_completion(call, call.connection.endpoint.loop.time(), report)
             return handler(call, body)
 
-        return watch
+        return observed
 
     for method in methods:
         if method.is_unary:
-            method.handler = watched(method.handler)
+            method.handler = reporting(method.handler)
 
 
-def observe_completion(call: Call, since: float, tell: Tell) -> None:
+def observe_completion(call: UnaryCall, since: float, report: CallReporter) -> None:
     """Report the end of this call, also to earlier observers. `since` is loop time."""
     earlier = call.on_end
 
@@ -141,9 +141,11 @@ def observe_completion(call: Call, since: float, tell: Tell) -> None:
         if earlier is not None:
             earlier(code, parts)
         took = call.connection.endpoint.loop.time() - since
-        peer = call.peer.address if call.peer is not None else ""
-        tell(
-            CompletedCall(call.method.path, peer, took, call.request, code, parts, call.item_count)
+        remote = call.remote.address if call.remote is not None else ""
+        report(
+            CompletedCall(
+                call.method.path, remote, took, call.request, code, parts, call.item_count
+            )
         )
 
     call.on_end = ended

@@ -7,7 +7,7 @@ from collections import deque
 
 from kvserver.transport.endpoint import Endpoint
 from kvserver.transport.outbox import Outbox
-from kvserver.transport.slow_calls import SlowCall, SlowCallMonitor, Tell
+from kvserver.transport.slow_calls import CallReporter, SlowCall, SlowCallMonitor
 
 
 class Traffic:
@@ -18,7 +18,7 @@ class Traffic:
         self,
         loop: asyncio.AbstractEventLoop,
         slow_call_seconds: float = 0.0,
-        report_slow_call: Tell | None = None,
+        report_slow_call: CallReporter | None = None,
         recent_slow_calls: deque[SlowCall] | None = None,
     ) -> None:
         """`report_slow_call` is called for unary calls that took at least `slow_call_seconds`."""

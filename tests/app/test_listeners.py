@@ -118,7 +118,7 @@ async def test_ipv4_client_of_a_listener_for_both_families_has_an_ipv4_address()
     addresses: list[str] = []
 
     async def answer(request: HttpRequest) -> HttpResponse:
-        addresses.append(request.peer.address)
+        addresses.append(request.remote.address)
         return HttpResponse(200)
 
     server = Server((), answer)

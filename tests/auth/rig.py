@@ -11,7 +11,7 @@ from kvserver.auth import AuthStore, Checker, Identity, Tokens
 from kvserver.auth.tokens import SimpleTokens
 from kvserver.proto import auth_pb2
 from kvserver.rpc.access import Access
-from kvserver.transport import Peer
+from kvserver.transport import Remote
 
 
 class DictTables:
@@ -91,9 +91,9 @@ class FakeMember:
 
 
 class FakeCall:
-    def __init__(self, metadata: dict[str, str], peer: Peer, path: str) -> None:
+    def __init__(self, metadata: dict[str, str], remote: Remote, path: str) -> None:
         self.metadata = metadata
-        self.peer = peer
+        self.remote = remote
         self.method = SimpleNamespace(path=path, is_task=False)
         self.on_cancel = None
         self.answers: list[Any] = []
@@ -110,7 +110,7 @@ class FakeCall:
 
 def call_of(common_name: str | None = None, path: str = MEMBER_LIST, **metadata: str) -> Any:
     fields = {name.replace("_", "-"): value for name, value in metadata.items()}
-    return FakeCall(fields, Peer("127.0.0.1:1", True, common_name), path)
+    return FakeCall(fields, Remote("127.0.0.1:1", True, common_name), path)
 
 
 def make_access(

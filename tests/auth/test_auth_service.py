@@ -68,9 +68,11 @@ class Served:
         self.applier = AuthApplier(self.store, self.rig.checker)
         self.member: Any = FakeMember(self.applier)
         self.access = Access(self.rig.checker, self.member, False, None)
-        gate = Interceptor(self.member, self.access)
+        interceptor = Interceptor(self.member, self.access)
         self.hashing = PasswordHasher(self.member.loop)
-        self.service = AuthService(self.member, self.applier, self.access, gate, self.hashing, COST)
+        self.service = AuthService(
+            self.member, self.applier, self.access, interceptor, self.hashing, COST
+        )
         self.methods = {m.path.rpartition("/")[2]: m for m in self.service.methods(1 << 20)}
 
     def begin(self, name: str, request: Any, token: str = "") -> Any:

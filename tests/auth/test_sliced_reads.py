@@ -50,12 +50,12 @@ def begin(rig: Rig) -> Callable[[], bytes]:
         is_learner=False,
         reads=SimpleNamespace(is_immediate=True),
     )
-    gate: Any = None
+    interceptor: Any = None
     log: Any = None
     times = ReadTimes(SystemClock(), log, RequestTimes(), Counters(), 60.0)
     loop: Any = SimpleNamespace(call_soon=lambda run: None)
     turns = Turns(loop, SystemClock().monotonic)
-    service = KVService(member, background, gate, make_access(rig=rig), 128, times, turns)
+    service = KVService(member, background, interceptor, make_access(rig=rig), 128, times, turns)
     call = call_of(None, token=rig.store.tokens.assign("u", "x", 1))
     request = rpc_pb2.RangeRequest(key=b"a", range_end=b"b", serializable=True)
     assert service.range_(call, request.SerializeToString()) is None

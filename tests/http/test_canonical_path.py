@@ -6,7 +6,7 @@ import pytest
 
 from kvserver.http.canonical_path import canonical_path, redirect_to_canonical_path
 from kvserver.transport import HttpRequest
-from kvserver.transport.remote import Peer
+from kvserver.transport.remote import Remote
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_canonical_path(path: str, canonical: str) -> None:
 
 
 def location(path: str, query: str = "") -> str | None:
-    found = redirect_to_canonical_path(HttpRequest("POST", path, query, {}, b"", Peer("")))
+    found = redirect_to_canonical_path(HttpRequest("POST", path, query, {}, b"", Remote("")))
     if found is None:
         return None
     assert found.status == 307

@@ -9,7 +9,7 @@ import pytest
 from kvserver.http.endpoints import TEXT
 from kvserver.http.gateway import ClientApp, HttpAccessControl
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
-from kvserver.transport import HttpRequest, HttpResponse, Peer
+from kvserver.transport import HttpRequest, HttpResponse, Remote
 
 PAGE = {"origin": "https://evil.example", "host": "127.0.0.1:2379"}
 JSON = {"content-type": "application/json"}
@@ -50,9 +50,9 @@ async def ask(
     headers: dict[str, str] | None = None,
     path: str = "/v3/kv/put",
     method: str = "POST",
-    peer: Peer = Peer("127.0.0.1:4000"),
+    remote: Remote = Remote("127.0.0.1:4000"),
 ) -> HttpResponse:
-    return await subject(HttpRequest(method, path, "", headers or {}, b"", peer))
+    return await subject(HttpRequest(method, path, "", headers or {}, b"", remote))
 
 
 @pytest.mark.parametrize("headers", [{}, FORM, {"content-type": "text/plain"}])
@@ -131,15 +131,17 @@ async def test_host_names(host: str, status: int) -> None:
     subject = app(hosts=("good", "::1"))
     assert (await ask(subject, {"host": host})).status == status
     assert (await ask(subject, {"host": host}, "/version", "GET")).status in (status, 404)
-    assert (await ask(subject, {"host": host}, peer=Peer("1.2.3.4:5", is_tls=True))).status == 200
+    assert (
+        await ask(subject, {"host": host}, remote=Remote("1.2.3.4:5", is_tls=True))
+    ).status == 200
 
 
 async def test_client_certificate_with_a_user_name_is_rejected() -> None:
     """§4.5, only on the gateway's paths."""
-    subject, peer = app(refusal="no"), Peer("1.2.3.4:5", True, "alice")
-    refused = await ask(subject, peer=peer)
+    subject, remote = app(refusal="no"), Remote("1.2.3.4:5", True, "alice")
+    refused = await ask(subject, remote=remote)
     assert (refused.status, refused.body) == (400, b"no\n")
-    assert (await ask(subject, path="/health", method="GET", peer=peer)).body == b"plain"
+    assert (await ask(subject, path="/health", method="GET", remote=remote)).body == b"plain"
     assert (await ask(subject)).status == 200
 
 
@@ -158,7 +160,7 @@ async def test_old_prefix_works_and_disabled_gateway_is_not_found() -> None:
 
 def request(**headers: str) -> HttpRequest:
     fields = {name.replace("_", "-"): value for name, value in headers.items()}
-    return HttpRequest("POST", "/v3/kv/put", "", fields, b"", Peer("[::1]:4000"))
+    return HttpRequest("POST", "/v3/kv/put", "", fields, b"", Remote("[::1]:4000"))
 
 
 def test_metadata() -> None:

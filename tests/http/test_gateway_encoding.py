@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.errors import Code
-from kvserver.http.gateway.objects import ObjectCutter
+from kvserver.http.gateway.objects import JsonSplitter
 from kvserver.http.gateway.reading import VALUES_MAX, BadJson, decode
 from kvserver.http.gateway.writing import MESSAGES_PER_PAUSE, encode, encode_in_slices
 from kvserver.proto import auth_pb2, rpc_pb2
@@ -220,7 +220,7 @@ def test_body_can_be_split_anywhere(
         "utf-8", "surrogatepass"
     )
     places = sorted(cut for cut in cuts if cut < len(body))
-    cutter = ObjectCutter(10_000)
+    cutter = JsonSplitter(10_000)
     found = []
     for start, end in zip([0, *places], [*places, len(body)], strict=True):
         found += cutter.feed(body[start:end])
@@ -229,20 +229,20 @@ def test_body_can_be_split_anywhere(
 
 
 def test_incomplete_object_is_rejected() -> None:
-    cutter = ObjectCutter(100)
+    cutter = JsonSplitter(100)
     assert cutter.feed(b'{"a": "}') == []
     with pytest.raises(BadJson):
         cutter.end()
 
 
 def test_too_long_object_is_rejected() -> None:
-    cutter = ObjectCutter(100)
+    cutter = JsonSplitter(100)
     with pytest.raises(BadJson):
         cutter.feed(b'{"a": "' + b"x" * 100)
 
 
 def test_consecutive_long_objects_are_accepted() -> None:
-    assert len(ObjectCutter(10).feed(b'{"abcdefghijk": 1}' * 50)) == 50
+    assert len(JsonSplitter(10).feed(b'{"abcdefghijk": 1}' * 50)) == 50
 
 
 def test_json_with_more_values_than_any_request_has_is_rejected() -> None:

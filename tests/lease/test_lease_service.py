@@ -270,7 +270,7 @@ async def test_hasleader(served: Served) -> None:  # case 26, K8
     client = served.keep_alive(hasleader="true")
     assert await status(client.call.read()) == NO_LEADER
     for _ in range(3):
-        served.guard.look()
+        served.guard.check()
     assert await status(open_before.call.read()) == NO_LEADER
 
 

@@ -15,36 +15,36 @@ def member(*, has_leader: bool = True, is_learner: bool = False) -> Any:
     return SimpleNamespace(has_leader=has_leader, is_learner=is_learner)
 
 
-def answer(gate: Interceptor, *, learner_ok: bool = False, **metadata: str) -> bytes | None:
+def answer(interceptor: Interceptor, *, learner_ok: bool = False, **metadata: str) -> bytes | None:
     fields = {name.replace("_", "-"): value for name, value in metadata.items()}
     call: Any = SimpleNamespace(metadata=fields)
-    return gate.unary(lambda call, body: b"ok", learner_ok=learner_ok)(call, b"")
+    return interceptor.unary(lambda call, body: b"ok", learner_ok=learner_ok)(call, b"")
 
 
 def test_only_requests_that_require_a_leader_fail_without_one() -> None:
-    gate = Interceptor(member(has_leader=False))
+    interceptor = Interceptor(member(has_leader=False))
     with pytest.raises(errors.NoLeader):
-        answer(gate, hasleader="true")
+        answer(interceptor, hasleader="true")
     for value in ("True", "1", "false", ""):
-        assert answer(gate, hasleader=value) == b"ok"
+        assert answer(interceptor, hasleader=value) == b"ok"
     assert answer(Interceptor(member()), hasleader="true") == b"ok"
 
 
 def test_unknown_client_versions_are_accepted_and_share_one_count() -> None:
-    gate = Interceptor(member())
+    interceptor = Interceptor(member())
     for version in ("3.6", "3.6", *(f"9.{number}" for number in range(100)), "nonsense"):
-        assert answer(gate, client_api_version=version) == b"ok"
-    assert answer(gate) == b"ok"
-    assert set(gate.client_requests()) == {
+        assert answer(interceptor, client_api_version=version) == b"ok"
+    assert answer(interceptor) == b"ok"
+    assert set(interceptor.client_requests()) == {
         ("unary", "3.6", 2),
         ("unary", "unknown", 102),
     }
     with pytest.raises(errors.InvalidClientAPIVersion):
-        answer(gate, client_api_version="\udcff")  # as the transport keeps what is no UTF-8
+        answer(interceptor, client_api_version="\udcff")  # as the transport keeps what is no UTF-8
 
 
 def test_learner_answers_permitted_requests() -> None:
-    gate = Interceptor(member(is_learner=True))
+    interceptor = Interceptor(member(is_learner=True))
     with pytest.raises(errors.NotSupportedForLearner):
-        answer(gate)
-    assert answer(gate, learner_ok=True) == b"ok"
+        answer(interceptor)
+    assert answer(interceptor, learner_ok=True) == b"ok"

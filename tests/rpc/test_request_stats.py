@@ -143,8 +143,8 @@ def test_trace_has_etcds_fields(
     parts = [] if response is None else [response.SerializeToString()]
     asked = request_.SerializeToString()
     for path in (f"/etcdserverpb.KV/{method}", "/etcdserverpb.Maintenance/Defragment"):
-        told.tell(CompletedCall(path, "h:1", 0.5, asked, 0, parts))
-    told.tell(CompletedCall(f"/etcdserverpb.KV/{method}", "h:1", 0.05, asked, 0, parts))
+        told.report(CompletedCall(path, "h:1", 0.5, asked, 0, parts))
+    told.report(CompletedCall(f"/etcdserverpb.KV/{method}", "h:1", 0.05, asked, 0, parts))
     (line,) = lines.lines  # the others took no time, or are not the store's
     assert (line["msg"], line["detail"]) == (f"trace[1] {operation}", detail)
     assert line["duration"] == "500ms"
@@ -166,13 +166,13 @@ def test_number_of_log_lines_is_limited() -> None:
     clock, lines = Clock(), Lines()
     stats = RequestStats(clock, Logger((lines,)), 0.1, deque())  # type: ignore[arg-type]
     call = CompletedCall("/etcdserverpb.KV/Put", "h:1", 0.5, b"", 0, [b""])
-    stats.tell(call._replace(took_seconds=0.09))
+    stats.report(call._replace(took_seconds=0.09))
     for _ in range(LINES_PER_SECOND_MAX + 7):
-        stats.tell(call)
+        stats.report(call)
     assert len(lines.find("request stats")) == LINES_PER_SECOND_MAX
     clock.now += 1
-    stats.tell(call)
-    stats.tell(call)
+    stats.report(call)
+    stats.report(call)
     *_, first, second = lines.find("request stats")
     assert first["requests left out"] == 7 and "requests left out" not in second
 

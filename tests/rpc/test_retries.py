@@ -16,7 +16,7 @@ from kvserver.proto.lock_pb2 import LockRequest, UnlockRequest
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import LocalCall
 from kvserver.rpc.retries import REPEATED_TEXTS
-from kvserver.transport import Peer
+from kvserver.transport import Remote
 from tests.rpc.member import SECONDS_MAX, Asker, refusal
 from tests.support.servers import keydeck_server, running, wait_until
 from tests.transport.running import H2Client, message
@@ -33,7 +33,7 @@ async def test_timeout_of_a_write_that_waited_for_its_token_is_no_invalid_token(
 
     member: Any = SimpleNamespace(reads=SimpleNamespace(readable=readable))
     checker: Any = SimpleNamespace(store=None)
-    call = LocalCall({}, Peer("test"))
+    call = LocalCall({}, Remote("test"))
     await Access(checker, member, False, None)._answer_later(write, call, b"")
     assert str(call.future.exception()) == errors.Timeout.message
 

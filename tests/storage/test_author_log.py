@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.storage.author_log import ENTRY_BYTES, FILES, Author, AuthorLog
-from kvserver.transport import Peer
+from kvserver.transport import Remote
 
 
 class Time:
@@ -29,8 +29,8 @@ def time() -> Time:
     return Time()
 
 
-def peer(address: str) -> Peer | None:
-    return Peer(address) if address else None
+def peer(address: str) -> Remote | None:
+    return Remote(address) if address else None
 
 
 def opened(directory: Path, time: Time, entries: int = 1000, seconds_max: float = 0.0) -> AuthorLog:

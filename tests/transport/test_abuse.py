@@ -13,7 +13,7 @@ from kvserver.transport.http2 import frames, hpack_encoder
 from tests.transport.raw import RawClient, block, replaced, slow_socket
 from tests.transport.running import Running, message, running, wait_for
 
-SMALL = TransportLimits(nuisance_frames_burst=100, nuisance_frames_per_second=0.0)
+SMALL = TransportLimits(control_frames_burst=100, control_frames_per_second=0.0)
 
 
 @pytest.fixture

@@ -147,8 +147,8 @@ async def test_metadata(run: Running, channel: grpc.aio.Channel) -> None:
     assert call.metadata["key-bin"] == b"\x00\xff\x01"
     assert "grpc-timeout" not in call.metadata
     assert call.deadline is not None
-    assert call.peer.address.startswith("127.0.0.1:")
-    assert call.peer.common_name is None
+    assert call.remote.address.startswith("127.0.0.1:")
+    assert call.remote.common_name is None
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvserver.transport import TransportLimits
 from kvserver.transport.errors import REFUSED_STREAM, ConnectionFault
 from kvserver.transport.http2 import frames, hpack_encoder, huffman
-from kvserver.transport.http2.continued_block import OpenBlock
+from kvserver.transport.http2.continued_block import ContinuedBlock
 from tests.transport.raw import REQUEST, RawClient, replaced
 from tests.transport.running import WAIT_SECONDS, running
 
@@ -135,7 +135,7 @@ def test_block_in_fragments_has_the_same_fields(
     encoder = hpack.Encoder()
     encoder.header_table_size = 1000
     whole = encoder.encode(2 * fields, huffman=is_huffman)
-    block = OpenBlock(1, 0, TransportLimits())
+    block = ContinuedBlock(1, 0, TransportLimits())
     for start in range(0, len(whole), size):
         block.feed(whole[start : start + size])
     decoded = hpack.Decoder(2**30).decode(block.finish(), raw=True)
@@ -144,7 +144,7 @@ def test_block_in_fragments_has_the_same_fields(
 
 @pytest.mark.parametrize("data", [b"\xff", b"\x00", b"\x00\x01a\x05abc", b"\x01\x81\x00"])
 def test_block_that_is_cut_off_or_badly_padded_is_a_fault(data: bytes) -> None:
-    block = OpenBlock(1, 0, TransportLimits())
+    block = ContinuedBlock(1, 0, TransportLimits())
     with pytest.raises(ConnectionFault):
         block.feed(data)
         block.finish()

@@ -77,9 +77,9 @@ async def test_grpc_over_tls(certificates: Certificates) -> None:
         async with grpc.aio.secure_channel(f"localhost:{run.port}", credentials) as channel:
             body = b"s" * 300_000
             assert await channel.unary_unary("/pkg.Svc/Echo")(body, timeout=60) == body
-        peer = run.service.calls[0].peer
-        assert peer.is_tls
-        assert peer.common_name is None
+        remote = run.service.calls[0].remote
+        assert remote.is_tls
+        assert remote.common_name is None
 
 
 async def test_client_certificate_has_a_name(certificates: Certificates) -> None:
@@ -92,7 +92,7 @@ async def test_client_certificate_has_a_name(certificates: Certificates) -> None
         )
         async with grpc.aio.secure_channel(f"localhost:{run.port}", credentials) as channel:
             await channel.unary_unary("/pkg.Svc/Echo")(b"x", timeout=60)
-        assert run.service.calls[0].peer.common_name == "alice"
+        assert run.service.calls[0].remote.common_name == "alice"
 
 
 async def test_plain_http_over_http2(certificates: Certificates) -> None:
@@ -366,7 +366,7 @@ async def test_listener_that_accepts_plain_too_serves_grpc_and_http_both_ways(
             client = await H2Client.connect(run.port, context)
             call = client.request("/pkg.Svc/Echo", message(b"x"))
             assert (await client.answer(call))[0]["grpc-status"] == "0"
-            assert run.service.calls[-1].peer.is_tls is (context is not None)
+            assert run.service.calls[-1].remote.is_tls is (context is not None)
             await client.close()
         for context in (client_context(certificates, ["http/1.1"]), None):
             reader, writer = await asyncio.open_connection("127.0.0.1", run.port, ssl=context)

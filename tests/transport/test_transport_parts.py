@@ -174,13 +174,13 @@ def test_keepalive() -> None:
         lambda: seen.append("lost"),
     )
     loop.advance(7000)
-    keepalive.heard()
+    keepalive.on_read()
     loop.advance(7000)
     assert seen == []
     loop.advance(200)
     assert seen == ["ping"]
     loop.advance(10)
-    keepalive.heard()
+    keepalive.on_read()
     loop.advance(7199)
     assert seen == ["ping"]
     loop.advance(1)
@@ -196,15 +196,15 @@ def test_keepalive() -> None:
 def test_cost_of_control_frames_decreases_with_time_down_to_zero() -> None:
     budget = ControlFrameLimiter(10, 1.0, now=0.0)
     for _ in range(10):
-        assert not budget.near()
-    assert budget.near() and not budget.exceeded(1_000.0, 0, 0)
-    verdicts = [budget.near() and budget.exceeded(1_000.0, 0, 0) for _ in range(11)]
+        assert not budget.add()
+    assert budget.add() and not budget.exceeded(1_000.0, 0, 0)
+    verdicts = [budget.add() and budget.exceeded(1_000.0, 0, 0) for _ in range(11)]
     assert verdicts == [False] * 10 + [True]
 
 
 def test_finished_work_reduces_the_cost_of_control_frames_once() -> None:
     budget = ControlFrameLimiter(10, 0.0, now=0.0)
-    verdicts = [budget.near() and budget.exceeded(1.0, 64 * 20, 30) for _ in range(61)]
+    verdicts = [budget.add() and budget.exceeded(1.0, 64 * 20, 30) for _ in range(61)]
     assert verdicts == [False] * 60 + [True]
 
 

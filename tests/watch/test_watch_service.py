@@ -28,9 +28,9 @@ class Served:
         self.guard = LeaderGuard(self.member, self.member.loop, WAIT_SECONDS)
         self.refusal: errors.RequestError | None = None
         self.asked: list[tuple[bytes, bytes]] = []
-        gate = Interceptor(self.member)
+        interceptor = Interceptor(self.member)
         self.service = WatchService(
-            self.member, gate, self.guard, lambda: 0.5, authorize=self.authorize
+            self.member, interceptor, self.guard, lambda: 0.5, authorize=self.authorize
         )
         self.channel: grpc.aio.Channel
 
@@ -185,16 +185,16 @@ async def test_open_hasleader_stream_ends_after_three_looks(
     if half_closed:
         await wants.call.done_writing()
     served.member.has_leader = False
-    served.guard.look()
-    served.guard.look()
+    served.guard.check()
+    served.guard.check()
     served.member.has_leader = True
-    served.guard.look()
+    served.guard.check()
     served.member.has_leader = False
-    served.guard.look()
-    served.guard.look()
+    served.guard.check()
+    served.guard.check()
     served.member.commit((b"a", b"1"))
     assert len((await wants.read()).events) == 1, "two looks in a row are not enough"
-    served.guard.look()
+    served.guard.check()
     assert await wants.error() == (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
     assert len((await plain.read()).events) == 1
 

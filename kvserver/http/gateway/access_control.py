@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from kvserver.errors import Code
-from kvserver.http.gateway import responses as answers
+from kvserver.http.gateway import responses
 from kvserver.rpc.access import Access
 from kvserver.transport import HttpRequest, HttpResponse
 
@@ -30,7 +30,7 @@ class HttpAccessControl:
     def refuse_host(self, request: HttpRequest) -> HttpResponse | None:
         """Only without TLS: a page of another site could read responses if its host name were
         changed to point to this server."""
-        if self._hosts is None or request.peer.is_tls:
+        if self._hosts is None or request.remote.is_tls:
             return None
         host = _hostname(request.headers.get("host", ""))
         if host in self._hosts:
@@ -49,7 +49,7 @@ class HttpAccessControl:
     def refuse_caller(self, request: HttpRequest) -> HttpResponse | None:
         """For the gateway's paths: rejects a client certificate whose name would be ignored, and
         pages of other origins."""
-        text = self._access.gateway_refusal(request.peer.common_name)
+        text = self._access.gateway_refusal(request.remote.common_name)
         if text is not None:
             return HttpResponse(400, _TEXT, text.encode() + b"\n")
         headers = request.headers
@@ -59,11 +59,11 @@ class HttpAccessControl:
         is_own = origin is not None and origin.partition("://")[2] == headers.get("host")
         if not is_own and self._origins is not None and origin not in self._origins:
             text = f"origin {origin or 'unknown'} is not in --cors of this member"
-            return answers.refusal(Code.PERMISSION_DENIED, text)
+            return responses.refusal(Code.PERMISSION_DENIED, text)
         content_type = headers.get("content-type", "").partition(";")[0].strip().lower()
         if content_type != "application/json":
             text = "a web page must send content-type application/json"
-            return answers.refusal(Code.INVALID_ARGUMENT, text, status=415)
+            return responses.refusal(Code.INVALID_ARGUMENT, text, status=415)
         return None
 
 

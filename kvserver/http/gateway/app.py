@@ -22,11 +22,11 @@ class ClientApp:
 
     def __init__(
         self,
-        door: HttpAccessControl,
+        access_control: HttpAccessControl,
         gateway: Gateway | None,
         plain: Callable[[HttpRequest], Awaitable[HttpResponse]],
     ) -> None:
-        self._access_control = door
+        self._access_control = access_control
         self._gateway = gateway
         self._plain = plain
 

@@ -12,11 +12,11 @@ from collections.abc import AsyncIterator, Iterable
 from google.protobuf.message import Message
 
 from kvserver.errors import Code, RequestError
-from kvserver.http.gateway import responses as answers
+from kvserver.http.gateway import responses
 from kvserver.http.gateway.bindings import Binding, bindings
 from kvserver.http.gateway.lines import Lines
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
-from kvserver.http.gateway.objects import ObjectCutter
+from kvserver.http.gateway.objects import JsonSplitter
 from kvserver.http.gateway.reading import decode
 from kvserver.http.gateway.writing import encode_in_slices
 from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
@@ -47,32 +47,32 @@ class Gateway:
     async def answer(self, path: str, request: HttpRequest) -> HttpResponse:
         binding = self._bindings.get(path)
         if binding is None:
-            return answers.not_found()
+            return responses.not_found()
         if request.method != "POST":
-            return answers.not_allowed()
+            return responses.not_allowed()
         method = binding.method
         if method is None:
             service, _, name = binding.name.partition("/")
             text = f"unknown method {name} for service {service}"
-            return answers.refusal(Code.UNIMPLEMENTED, text)
+            return responses.refusal(Code.UNIMPLEMENTED, text)
         try:
             if binding.is_stream:
                 return await self._stream(binding, method, request)
             return await self._unary(binding, method, request)
         except Exception as error:
-            return answers.refusal(*status_of(error, method.path, self._log))
+            return responses.refusal(*status_of(error, method.path, self._log))
 
     # -- unary
 
     async def _unary(self, binding: Binding, method: Method, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
         body = _request(binding, method, request.body)
-        call = LocalCall(metadata_of(request), request.peer, method)
+        call = LocalCall(metadata_of(request), request.remote, method)
         if seconds is not None:
             call.deadline = asyncio.get_running_loop().time() + seconds
         reply = await call.run(body)
         json = await encode_in_slices(decode_trusted(binding.response, reply)[0])
-        return HttpResponse(200, answers.GOOD, json)
+        return HttpResponse(200, responses.OK_HEADERS, json)
 
     # -- streams
 
@@ -83,7 +83,7 @@ class Gateway:
         if first is None and not binding.takes_many:
             first = b""
         rest = requests if binding.takes_many else None
-        stream = LocalStream(metadata_of(request), request.peer, _chain(first, rest), method)
+        stream = LocalStream(metadata_of(request), request.remote, _chain(first, rest), method)
         lines = Lines(stream, binding.response, self._log)
         stream.start(method.handler(stream), seconds)
         try:
@@ -119,16 +119,16 @@ def _too_large(size: int, size_max: int) -> RequestError:
 async def _requests(binding: Binding, method: Method, request: HttpRequest) -> AsyncIterator[bytes]:
     """The requests in a body. An invalid first one is reported; a later one only ends the client's
     side, because the response has begun."""
-    cutter = ObjectCutter(method.request_bytes_max * JSON_BYTES_PER_BYTE)
+    splitter = JsonSplitter(method.request_bytes_max * JSON_BYTES_PER_BYTE)
     is_first = True
     try:
         async for piece in _pieces(request):
-            for number, json in enumerate(cutter.feed(piece), 1):
+            for number, json in enumerate(splitter.feed(piece), 1):
                 yield _request(binding, method, json)
                 is_first = False
                 if number % REQUESTS_PER_TURN == 0:
                     await asyncio.sleep(0)  # a piece may hold thousands
-        cutter.end()
+        splitter.end()
     except ConnectionResetError:
         return
     except RequestError:

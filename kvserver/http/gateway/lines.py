@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from google.protobuf.message import Message
 
-from kvserver.http.gateway import responses as answers
+from kvserver.http.gateway import responses
 from kvserver.http.gateway.writing import encode
 from kvserver.rpc.local_call import LocalStream, Log, status_of
 from kvserver.transport import HttpResponse
@@ -26,11 +26,11 @@ class Lines:
         try:
             body = await self._stream.take()
         except Exception as error:
-            return answers.refused_stream(*self._status(error))
+            return responses.refused_stream(*self._status(error))
         if body is None:
-            return HttpResponse(200, answers.JSON, b"")
+            return HttpResponse(200, responses.JSON, b"")
         self._first = self._line(body)
-        return HttpResponse(200, answers.GOOD, self)
+        return HttpResponse(200, responses.OK_HEADERS, self)
 
     def __aiter__(self) -> Lines:
         return self
@@ -46,7 +46,7 @@ class Lines:
             body = await self._stream.take()
         except Exception as error:
             self._is_over = True
-            return answers.stream_error(*self._status(error))
+            return responses.stream_error(*self._status(error))
         if body is None:
             raise StopAsyncIteration
         return self._line(body)

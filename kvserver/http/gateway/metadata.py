@@ -60,7 +60,7 @@ def metadata_of(request: HttpRequest) -> Mapping[str, str | bytes]:
         metadata["authorization"] = headers["authorization"]
     metadata["x-forwarded-host"] = headers.get("host", "")
     forwarded = headers.get("x-forwarded-for")
-    address = request.peer.address.rpartition(":")[0]
+    address = request.remote.address.rpartition(":")[0]
     metadata["x-forwarded-for"] = f"{forwarded}, {address}" if forwarded else address
     return metadata
 

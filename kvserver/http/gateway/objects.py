@@ -15,17 +15,17 @@ _INSIDE_STRINGS = re.compile(rb'["\\]')
 _SPACE = b" \t\r\n"
 
 
-class ObjectCutter:
+class JsonSplitter:
     """Holds at most `bytes_max` of an object that has not ended."""
 
-    __slots__ = ("_buffer", "_bytes_max", "_depth", "_in_string", "_looked")
+    __slots__ = ("_buffer", "_bytes_max", "_depth", "_in_string", "_scanned")
 
     def __init__(self, bytes_max: int) -> None:
         self._buffer = bytearray()
         self._bytes_max = bytes_max
         self._depth = 0
         self._in_string = False
-        self._looked = 0
+        self._scanned = 0
 
     def feed(self, data: bytes) -> list[bytes]:
         """The objects that `data` completes. Raises `BadJson`."""
@@ -34,7 +34,7 @@ class ObjectCutter:
         while (end := self._end_of_object()) is not None:
             found.append(bytes(self._buffer[:end]).strip(_SPACE))
             del self._buffer[:end]
-            self._looked = 0
+            self._scanned = 0
         if len(self._buffer) > self._bytes_max:
             raise BadJson(f"a request is longer than {self._bytes_max} bytes")
         return found
@@ -48,14 +48,14 @@ class ObjectCutter:
         buffer = self._buffer
         while True:
             pattern = _INSIDE_STRINGS if self._in_string else _OUTSIDE_STRINGS
-            match = pattern.search(buffer, self._looked)
+            match = pattern.search(buffer, self._scanned)
             if match is None:
-                self._looked = max(self._looked, len(buffer))
+                self._scanned = max(self._scanned, len(buffer))
                 return None
             character = match[0]
-            self._looked = match.end()
+            self._scanned = match.end()
             if character == b"\\":
-                self._looked += 1  # whatever it escapes ends no string
+                self._scanned += 1  # whatever it escapes ends no string
             elif character == b'"':
                 self._in_string = not self._in_string
             elif character in b"{[":

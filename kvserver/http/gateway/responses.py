@@ -10,7 +10,7 @@ from kvserver.errors import Code
 from kvserver.transport import HttpResponse
 
 JSON = {"Content-Type": "application/json"}
-GOOD = JSON | {"Grpc-Metadata-Content-Type": "application/grpc"}
+OK_HEADERS = JSON | {"Grpc-Metadata-Content-Type": "application/grpc"}
 
 HTTP_STATUS: dict[int, int] = {
     Code.CANCELLED: 499,

@@ -45,7 +45,7 @@ def register_metrics(
     member: MemberLoop,
     storage: MemberStorage,
     periodic: PeriodicTasks,
-    gate: Interceptor,
+    interceptor: Interceptor,
     changes: MemberChanges,
     network: PeerNetwork,
     received: SnapshotReceiver,
@@ -57,7 +57,7 @@ def register_metrics(
     is_extensive: bool,
 ) -> None:
     """Fill the registry; `features`: the gates; `is_extensive` is `--metrics=extensive`."""
-    register_server(registry, member, gate, health)
+    register_server(registry, member, interceptor, health)
     register_promotions(registry, changes)
     register_features(registry, features)
     register_request_times(registry, member.request_times)

@@ -25,7 +25,7 @@ Figure = tuple[str, Literal["counter", "gauge"], str, Callable[[], float]]
 
 
 def register_server(
-    registry: Registry, member: MemberLoop, gate: Interceptor, health: HealthCounters
+    registry: Registry, member: MemberLoop, interceptor: Interceptor, health: HealthCounters
 ) -> None:
     for figure in (
         *_standing(member),
@@ -38,7 +38,7 @@ def register_server(
         *_identities(member),
         _cluster_version(member),
         _alarms(member),
-        _client_requests(gate),
+        _client_requests(interceptor),
         *_healthchecks(health),
     ):
         registry.add(family)
@@ -279,9 +279,9 @@ def _alarms(member: MemberLoop) -> Family:
     )
 
 
-def _client_requests(gate: Interceptor) -> Family:
+def _client_requests(interceptor: Interceptor) -> Family:
     def samples() -> Samples:
-        for kind, version, count in gate.client_requests():
+        for kind, version, count in interceptor.client_requests():
             yield {"type": kind, "client_api_version": version}, count
 
     return Family(

@@ -11,7 +11,7 @@ from kvserver import errors
 from kvserver.proto import election_pb2, kv_pb2, rpc_pb2
 from kvserver.rpc.concurrency.lock_queue import (
     LockQueue,
-    LockWaiter,
+    Participant,
     Work,
     created_at,
     deletion,
@@ -39,10 +39,10 @@ _NO_DELETES = rpc_pb2.WatchCreateRequest.NODELETE
 class ElectionService:
     """Handlers of `v3electionpb.Election`."""
 
-    def __init__(self, queues: LockQueue, gate: Interceptor, guard: LeaderGuard) -> None:
+    def __init__(self, queues: LockQueue, interceptor: Interceptor, guard: LeaderGuard) -> None:
         self._queues = queues
         self._client = queues.client
-        self._gate = gate
+        self._interceptor = interceptor
         self._guard = guard
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
@@ -53,7 +53,7 @@ class ElectionService:
             "Resign": (election_pb2.ResignRequest, self.resign),
         }
         for name, (message, work) in unary.items():
-            yield method(PREFIX + name, self._gate, message, work, request_bytes_max)
+            yield method(PREFIX + name, self._interceptor, message, work, request_bytes_max)
         yield Method(PREFIX + "Observe", "stream", self.observe, request_bytes_max)
 
     async def campaign(
@@ -65,7 +65,7 @@ class ElectionService:
         key = participant_key(request.name, lease_id)
         taken = await self._queues.enter(
             call,
-            LockWaiter(prefix, key, 0),
+            Participant(prefix, key, 0),
             rpc_pb2.TxnRequest(
                 compare=[created_at(key, 0)],
                 success=[put(key, request.value, lease_id)],
@@ -79,9 +79,9 @@ class ElectionService:
         leader = election_pb2.LeaderKey(name=request.name, key=key, rev=revision, lease=lease_id)
         if not taken.succeeded and existing.value != request.value:
             await self._proclaim(call, leader, request.value)
-        ticket = LockWaiter(prefix, key, revision)
-        async with self._queues.queued(call, ticket, has_own_lease=bool(request.lease)):
-            await self._queues.wait(call, ticket)
+        participant = Participant(prefix, key, revision)
+        async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
+            await self._queues.wait(call, participant)
         return election_pb2.CampaignResponse(header=taken.header, leader=leader)
 
     async def proclaim(
@@ -117,8 +117,8 @@ class ElectionService:
     ) -> election_pb2.ResignResponse:
         """Resigning from what one does not hold changes nothing (E4)."""
         leader = await self._leader_of(call, request)
-        ticket = LockWaiter(b"", leader.key, leader.rev)
-        response = await self._client.txn(call, deletion(ticket))
+        participant = Participant(b"", leader.key, leader.rev)
+        response = await self._client.txn(call, deletion(participant))
         return election_pb2.ResignResponse(header=response.header)
 
     async def _leader_of(
@@ -135,7 +135,7 @@ class ElectionService:
     # A caller without read permission gets an error; etcd ends the stream without one.
 
     async def observe(self, stream: AnyStream) -> None:
-        self._gate.open_stream(stream)
+        self._interceptor.open_stream(stream)
         if stream.metadata.get("hasleader") == "true":
             task = asyncio.current_task()
             assert task is not None
@@ -163,7 +163,7 @@ class ElectionService:
                     continue
                 kv = found
                 header.revision = kv.mod_revision
-            await _show(stream, header, kv)
+            await _send_leader(stream, header, kv)
             await self._follow(stream, kv.key, header.revision)
 
     async def _first_put(
@@ -192,12 +192,14 @@ class ElectionService:
                 for event in response.events:
                     if event.type == kv_pb2.Event.DELETE:
                         return
-                    await _show(stream, response.header, event.kv)
+                    await _send_leader(stream, response.header, event.kv)
         finally:
             watch.close()
 
 
-async def _show(stream: AnyStream, header: rpc_pb2.ResponseHeader, kv: kv_pb2.KeyValue) -> None:
+async def _send_leader(
+    stream: AnyStream, header: rpc_pb2.ResponseHeader, kv: kv_pb2.KeyValue
+) -> None:
     stream.send(election_pb2.LeaderResponse(header=header, kv=kv).SerializeToString())
     if not stream.writable:
         await stream.drain()

@@ -46,47 +46,47 @@ class LocalClient:
         self._access = access
 
     async def txn(self, caller: Caller, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
-        reply = await self._ask(caller, self._kv.txn, request)
+        reply = await self._request(caller, self._kv.txn, request)
         return rpc_pb2.TxnResponse.FromString(reply)
 
     async def clean_up(self, caller: Caller, request: rpc_pb2.TxnRequest) -> None:
         """Like `txn`, but no rule for a prefix refuses it."""
-        await self._ask(caller, self._kv.txn, request, CleanUpCall)
+        await self._request(caller, self._kv.txn, request, CleanUpCall)
 
     def start_txn(self, caller: Caller, request: rpc_pb2.TxnRequest) -> asyncio.Task[Any]:
         """The same in its own task, which continues after the caller has ended."""
         return asyncio.ensure_future(self.txn(caller, request))
 
     async def range_(self, caller: Caller, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-        reply = await self._ask(caller, self._kv.range_, request)
+        reply = await self._request(caller, self._kv.range_, request)
         return rpc_pb2.RangeResponse.FromString(reply)
 
     async def delete(self, caller: Caller, key: bytes) -> rpc_pb2.DeleteRangeResponse:
         request = rpc_pb2.DeleteRangeRequest(key=key)
-        reply = await self._ask(caller, self._kv.delete_range, request)
+        reply = await self._request(caller, self._kv.delete_range, request)
         return rpc_pb2.DeleteRangeResponse.FromString(reply)
 
     async def grant(self, caller: Caller, ttl_seconds: int) -> int:
         request = rpc_pb2.LeaseGrantRequest(TTL=ttl_seconds)
-        reply = await self._ask(caller, self._lease.grant, request)
+        reply = await self._request(caller, self._lease.grant, request)
         return rpc_pb2.LeaseGrantResponse.FromString(reply).ID
 
     async def renew(self, caller: Caller, lease_id: int) -> None:
         """Renew a lease once. Whether the lease exists is checked when it is used."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        stream = LocalStream(caller.metadata, caller.peer, _once(request.SerializeToString()))
+        stream = LocalStream(caller.metadata, caller.remote, _once(request.SerializeToString()))
         with suppress(RequestError):
             await self._lease.keep_alive(stream)
 
-    def watch(self, caller: Caller, request: rpc_pb2.WatchCreateRequest) -> InnerWatch:
+    def watch(self, caller: Caller, request: rpc_pb2.WatchCreateRequest) -> LocalWatch:
         self._access.permit_watch(caller, request.key, request.range_end)  # type: ignore[arg-type]
-        return InnerWatch(self._member, request)
+        return LocalWatch(self._member, request)
 
-    async def _ask(
+    async def _request(
         self, caller: Caller, handler: Handler, request: Any, kind: type[LocalCall] = LocalCall
     ) -> bytes:
         await self._access.settle(caller)  # type: ignore[arg-type]
-        call = kind(caller.metadata, caller.peer)
+        call = kind(caller.metadata, caller.remote)
         return await call.ask(handler, request.SerializeToString())
 
 
@@ -94,7 +94,7 @@ async def _once(body: bytes) -> AsyncIterator[bytes]:
     yield body
 
 
-class InnerWatch:
+class LocalWatch:
     """One watcher; a sink of the hub and an iterator of its responses with events.
 
     Ends when a compaction has cancelled the watcher. Raises `RequestError` if it has failed.
@@ -129,7 +129,7 @@ class InnerWatch:
 
     # -- for the reader
 
-    def __aiter__(self) -> InnerWatch:
+    def __aiter__(self) -> LocalWatch:
         return self
 
     async def __anext__(self) -> rpc_pb2.WatchResponse:

@@ -8,7 +8,7 @@ from kvserver import errors
 from kvserver.proto import lock_pb2, rpc_pb2
 from kvserver.rpc.concurrency.lock_queue import (
     LockQueue,
-    LockWaiter,
+    Participant,
     created_at,
     first_of,
     method,
@@ -28,15 +28,15 @@ SESSION_EXPIRED = "mutex: session is expired"
 class LockService:
     """Handlers of `v3lockpb.Lock`."""
 
-    def __init__(self, queues: LockQueue, gate: Interceptor) -> None:
+    def __init__(self, queues: LockQueue, interceptor: Interceptor) -> None:
         self._queues = queues
         self._client = queues.client
-        self._gate = gate
+        self._interceptor = interceptor
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        gate, size = self._gate, request_bytes_max
-        yield method(PREFIX + "Lock", gate, lock_pb2.LockRequest, self.lock, size)
-        yield method(PREFIX + "Unlock", gate, lock_pb2.UnlockRequest, self.unlock, size)
+        interceptor, size = self._interceptor, request_bytes_max
+        yield method(PREFIX + "Lock", interceptor, lock_pb2.LockRequest, self.lock, size)
+        yield method(PREFIX + "Unlock", interceptor, lock_pb2.UnlockRequest, self.unlock, size)
 
     async def lock(self, call: AnyCall, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
         """Locking again with the lease that holds the lock changes nothing (L3)."""
@@ -46,19 +46,19 @@ class LockService:
         first = read(first_of(prefix))
         taken = await self._queues.enter(
             call,
-            LockWaiter(prefix, key, 0),
+            Participant(prefix, key, 0),
             rpc_pb2.TxnRequest(
                 compare=[created_at(key, 0)],
                 success=[put(key, b"", lease_id), first],
                 failure=[read(rpc_pb2.RangeRequest(key=key)), first],
             ),
         )
-        ticket = LockWaiter(prefix, key, _ticket_revision(taken))
+        participant = Participant(prefix, key, _create_revision(taken))
         holders = taken.responses[1].response_range.kvs
-        if not holders or holders[0].create_revision == ticket.revision:
+        if not holders or holders[0].create_revision == participant.revision:
             return lock_pb2.LockResponse(header=taken.header, key=key)
-        async with self._queues.queued(call, ticket, has_own_lease=bool(request.lease)):
-            await self._queues.wait(call, ticket, serializable=True)
+        async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
+            await self._queues.wait(call, participant, serializable=True)
             own = await self._client.range_(call, rpc_pb2.RangeRequest(key=key))
         if not own.kvs:  # the lease has ended while its owner waited (L4)
             raise errors.RequestError(SESSION_EXPIRED)
@@ -72,7 +72,7 @@ class LockService:
         return lock_pb2.UnlockResponse(header=deleted.header)
 
 
-def _ticket_revision(taken: rpc_pb2.TxnResponse) -> int:
+def _create_revision(taken: rpc_pb2.TxnResponse) -> int:
     if taken.succeeded:
         return taken.header.revision
     return taken.responses[0].response_range.kvs[0].create_revision

@@ -35,7 +35,7 @@ _Range = rpc_pb2.RangeRequest
 Work = Callable[[Any, Any], Coroutine[Any, Any, Message]]
 
 
-class LockWaiter(NamedTuple):
+class Participant(NamedTuple):
     """A participant's place in the queue."""
 
     prefix: bytes
@@ -86,11 +86,11 @@ def put(key: bytes, value: bytes, lease_id: int) -> rpc_pb2.RequestOp:
     return rpc_pb2.RequestOp(request_put=request)
 
 
-def deletion(ticket: LockWaiter) -> rpc_pb2.TxnRequest:
+def deletion(participant: Participant) -> rpc_pb2.TxnRequest:
     """Deletes the key, unless it has been deleted and created again meanwhile."""
-    request = rpc_pb2.DeleteRangeRequest(key=ticket.key)
+    request = rpc_pb2.DeleteRangeRequest(key=participant.key)
     return rpc_pb2.TxnRequest(
-        compare=[created_at(ticket.key, ticket.revision)],
+        compare=[created_at(participant.key, participant.revision)],
         success=[rpc_pb2.RequestOp(request_delete_range=request)],
     )
 
@@ -110,7 +110,7 @@ class LockQueue:
         return lease_id
 
     async def enter(
-        self, call: AnyCall, ticket: LockWaiter, request: rpc_pb2.TxnRequest
+        self, call: AnyCall, participant: Participant, request: rpc_pb2.TxnRequest
     ) -> rpc_pb2.TxnResponse:
         """Run the transaction that creates the participant's key. If the caller ends meanwhile, the
         key is deleted again."""
@@ -118,61 +118,63 @@ class LockQueue:
         try:
             return await asyncio.shield(entering)
         except asyncio.CancelledError:
-            entering.add_done_callback(lambda done: self._undo(call, ticket, done))
+            entering.add_done_callback(lambda done: self._undo(call, participant, done))
             raise
 
-    def _undo(self, call: AnyCall, ticket: LockWaiter, entering: asyncio.Task[Any]) -> None:
+    def _undo(self, call: AnyCall, participant: Participant, entering: asyncio.Task[Any]) -> None:
         if entering.cancelled() or entering.exception() is not None:
             return
         response = entering.result()
         if response.succeeded:
             revision = response.header.revision
-            self.leave(call, LockWaiter(ticket.prefix, ticket.key, revision))
+            self.leave(call, Participant(participant.prefix, participant.key, revision))
 
     @asynccontextmanager
     async def queued(
-        self, call: AnyCall, ticket: LockWaiter, *, has_own_lease: bool
+        self, call: AnyCall, participant: Participant, *, has_own_lease: bool
     ) -> AsyncIterator[None]:
         """Leave the queue if the block fails or is cancelled (B5)."""
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, errors.RequestError) and error.message in REPEATED_TEXTS:
-                await self._leave_before_retry(call, ticket, has_own_lease)
+                await self._leave_before_retry(call, participant, has_own_lease)
             else:
-                self.leave(call, ticket)
+                self.leave(call, participant)
             raise
 
     async def _leave_before_retry(
-        self, call: AnyCall, ticket: LockWaiter, has_own_lease: bool
+        self, call: AnyCall, participant: Participant, has_own_lease: bool
     ) -> None:
         """Raises an error that clients don't repeat, unless repeating the call is harmless: the key
         is gone, or it stays for certain and the same lease finds it again."""
         try:
-            await self.client.clean_up(call, deletion(ticket))
+            await self.client.clean_up(call, deletion(participant))
         except errors.RequestError as error:
             if not has_own_lease or error.message not in REPEATED_TEXTS:
                 text = f"keydeck: the key may still be in the queue: {error.message}"
                 raise errors.RequestError(text) from None
 
-    async def wait(self, call: AnyCall, ticket: LockWaiter, *, serializable: bool = False) -> None:
-        """Return when no participant is before `ticket`. Each waits for its direct predecessor
+    async def wait(
+        self, call: AnyCall, participant: Participant, *, serializable: bool = False
+    ) -> None:
+        """Return when no participant is before `participant`. Each waits for its direct predecessor
         only, and checks again when that one has left (B3).
 
         `serializable` saves the ReadIndex rounds for a caller that makes a linearizable read
-        afterwards. This member has applied the creation of `ticket`, so it knows all predecessors;
+        afterwards. This member has applied the creation of the key, so it knows all predecessors;
         if it lags, it only sees them leave later.
         """
         while True:
-            bound = ticket.revision - 1
-            request = _ranked(ticket.prefix, _Range.DESCEND, max_create_revision=bound)
+            bound = participant.revision - 1
+            request = _ranked(participant.prefix, _Range.DESCEND, max_create_revision=bound)
             request.serializable = serializable
             response = await self.client.range_(call, request)
             if not response.kvs:
                 return
-            await self._gone(call, response.kvs[0].key, response.header.revision)
+            await self._wait_for_deletion(call, response.kvs[0].key, response.header.revision)
 
-    async def _gone(self, call: AnyCall, key: bytes, revision: int) -> None:
+    async def _wait_for_deletion(self, call: AnyCall, key: bytes, revision: int) -> None:
         """Return when the key that existed at `revision` is deleted, or when a compaction makes
         that impossible to find out."""
         request = rpc_pb2.WatchCreateRequest(
@@ -185,27 +187,27 @@ class LockQueue:
         finally:
             watch.close()
 
-    def leave(self, call: AnyCall, ticket: LockWaiter) -> None:
+    def leave(self, call: AnyCall, participant: Participant) -> None:
         """Delete the key without waiting for it, even when the caller has gone."""
-        task = asyncio.ensure_future(self._leave(call, ticket))
+        task = asyncio.ensure_future(self._leave(call, participant))
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
 
-    async def _leave(self, call: AnyCall, ticket: LockWaiter) -> None:
+    async def _leave(self, call: AnyCall, participant: Participant) -> None:
         with suppress(errors.RequestError):  # then the lease's end removes it
-            await self.client.clean_up(call, deletion(ticket))
+            await self.client.clean_up(call, deletion(participant))
 
 
 def method(
-    path: str, gate: Interceptor, message: type[Message], work: Work, request_bytes_max: int
+    path: str, interceptor: Interceptor, message: type[Message], work: Work, request_bytes_max: int
 ) -> Method:
     """A unary method in a task. Every refusal of an inner call leaves as UNKNOWN with its text
-    (spec/wire-api.md §5.2); what the gate refuses keeps its code."""
+    (spec/wire-api.md §5.2); what the interceptor refuses keeps its code."""
 
     def begin(call: AnyCall, body: bytes) -> Any:
         return work(call, parse(message, body))
 
-    guarded: Callable[[AnyCall, bytes], Any] = gate.unary(begin)
+    guarded: Callable[[AnyCall, bytes], Any] = interceptor.unary(begin)
 
     async def handler(call: AnyCall, body: bytes) -> bytes:
         working = guarded(call, body)

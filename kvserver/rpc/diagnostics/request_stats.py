@@ -54,31 +54,31 @@ BUSY_KEYS: Final = "/keydeckpb.Clients/BusyKeys"
 """Takes as long as the client wants."""
 
 
-class LineBudget:
+class LogRateLimiter:
     """Limits the number of log lines, so that they don't make a slow server slower. Owner: the
     event loop."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._second = 0
-        self._told = 0
-        self._left_out = 0
+        self._lines = 0
+        self._dropped = 0
 
     def allows(self) -> bool:
         """Whether another line may be written in this second."""
         second = int(self._clock.monotonic())
         if second != self._second:
-            self._second, self._told = second, 0
-        self._told += 1
-        if self._told <= LINES_PER_SECOND_MAX:
+            self._second, self._lines = second, 0
+        self._lines += 1
+        if self._lines <= LINES_PER_SECOND_MAX:
             return True
-        self._left_out += 1
+        self._dropped += 1
         return False
 
-    def take_left_out(self) -> dict[str, int]:
+    def take_dropped(self) -> dict[str, int]:
         """A field about the lines that were not written since the last one."""
-        left_out, self._left_out = self._left_out, 0
-        return {"requests left out": left_out} if left_out else {}
+        dropped, self._dropped = self._dropped, 0
+        return {"requests left out": dropped} if dropped else {}
 
 
 class RequestStats:
@@ -92,19 +92,19 @@ class RequestStats:
         warning_seconds: float,
         recent: deque[SlowCall],
         *,
-        tells_all: bool = False,
+        logs_all: bool = False,
     ) -> None:
         """0 seconds: nothing warns. `recent` receives the calls that are warned of."""
         self._clock = clock
         self._log = log
         self._warning_seconds = warning_seconds
         self._recent = recent
-        self._tells_all = tells_all
-        self._budget = LineBudget(clock)
+        self._logs_all = logs_all
+        self._limiter = LogRateLimiter(clock)
 
-    def tell(self, call: CompletedCall) -> None:
+    def report(self, call: CompletedCall) -> None:
         is_slow = 0 < self._warning_seconds <= call.took_seconds and call.path != BUSY_KEYS
-        if not (self._budget.allows() if is_slow else self._tells_all):
+        if not (self._limiter.allows() if is_slow else self._logs_all):
             return
         request_count = response_count = UNKNOWN
         content = ""
@@ -118,21 +118,21 @@ class RequestStats:
         began = self._clock.wall() - call.took_seconds
         if is_slow:
             shown = content[:CONTENT_CHARS_KEPT]
-            self._recent.append(SlowCall(began, call.path, call.peer, call.took_seconds, shown))
+            self._recent.append(SlowCall(began, call.path, call.remote, call.took_seconds, shown))
         write = self._log.warn if is_slow else self._log.debug
         write(
             "request stats",
             **{
                 "start time": timestamp(began),
                 "time spent": call.took_seconds,
-                "remote": call.peer,
+                "remote": call.remote,
                 "response type": call.path,
                 "request count": request_count,
                 "request size": len(call.request),
                 "response count": response_count,
                 "response size": call.response_bytes if call.response_parts else UNKNOWN,
                 "request content": content,
-                **(self._budget.take_left_out() if is_slow else {}),
+                **(self._limiter.take_dropped() if is_slow else {}),
             },
         )
 

@@ -17,7 +17,7 @@ from kvserver.observability.logs import Logger, timestamp
 from kvserver.platform.clock import Clock
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.diagnostics.request_stats import KV, LineBudget, parsed
+from kvserver.rpc.diagnostics.request_stats import KV, LogRateLimiter, parsed
 from kvserver.transport.slow_calls import CompletedCall
 
 TRACE_SECONDS = 0.1
@@ -86,12 +86,12 @@ class RequestTraces:
     def __init__(self, clock: Clock, log: Logger) -> None:
         self._clock = clock
         self._log = log
-        self._budget = LineBudget(clock)
+        self._limiter = LogRateLimiter(clock)
         self._number = 0
 
-    def tell(self, call: CompletedCall) -> None:
+    def report(self, call: CompletedCall) -> None:
         traced = TRACED.get(call.path)
-        if traced is None or call.took_seconds < TRACE_SECONDS or not self._budget.allows():
+        if traced is None or call.took_seconds < TRACE_SECONDS or not self._limiter.allows():
             return
         operation, request_type, response_type, fields_of = traced
         fields = fields_of(
@@ -109,7 +109,7 @@ class RequestTraces:
             end=timestamp(end),
             steps=[],
             step__count=0,
-            **self._budget.take_left_out(),
+            **self._limiter.take_dropped(),
         )
 
 

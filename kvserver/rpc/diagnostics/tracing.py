@@ -21,7 +21,7 @@ from kvserver.errors import FatalError
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.local_call import AnyStream
-from kvserver.transport import Call, Method
+from kvserver.transport import Method, UnaryCall
 from kvserver.transport.slow_calls import CompletedCall, observe_completion
 
 PER_MILLION = 1_000_000
@@ -50,7 +50,7 @@ class Tracing:
                 "--enable-distributed-tracing needs the packages of the extra keydeck[tracing]: "
                 f"{error}"
             ) from None
-        _forward_complaints(log)
+        _forward_warnings(log)
         fields = {"service.name": config.distributed_tracing_service_name}
         if config.distributed_tracing_instance_id:
             fields["service.instance.id"] = config.distributed_tracing_instance_id
@@ -82,7 +82,7 @@ class Tracing:
         service, _, short = name.rpartition("/")
 
         def traced(call: Any, body: bytes) -> Any:
-            if isinstance(call, Call):  # calls of the gateway have no traceparent
+            if isinstance(call, UnaryCall):  # calls of the gateway have no traceparent
                 span = self._start(name, call.metadata)
                 if span.is_recording():
                     span.set_attributes(
@@ -90,7 +90,7 @@ class Tracing:
                             "rpc.system": "grpc",
                             "rpc.service": service,
                             "rpc.method": short,
-                            "network.peer.address": call.peer.address,
+                            "network.peer.address": call.remote.address,
                             "rpc.request.size": len(body),
                         }
                     )
@@ -152,7 +152,7 @@ class _Forward(logging.Handler):
         self._log.warn("tracing", error=record.getMessage())
 
 
-def _forward_complaints(log: Logger) -> None:
+def _forward_warnings(log: Logger) -> None:
     library = logging.getLogger("opentelemetry")
     library.handlers = [_Forward(log)]
     library.propagate = False

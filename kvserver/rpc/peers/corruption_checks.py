@@ -76,17 +76,17 @@ class CorruptionChecks:
         own_id = self._member.member_id
         self._log.info("starting initial corruption check", local_member_id=format_id(own_id))
         own = await self._hash_here(0)
-        told = await self._peers.ask_all(self._member.membership.members(), own.revision)
-        answered = {number: found for number, found in told.items() if found is not None}
-        wrong = mismatched_peers(_told(own), answered)
-        for number in wrong:
+        hashes = await self._peers.ask_all(self._member.membership.members(), own.revision)
+        answered = {member_id: found for member_id, found in hashes.items() if found is not None}
+        wrong = mismatched_peers(_as_peer_hash(own), answered)
+        for member_id in wrong:
             self._log.warn(
                 "found different hash values from remote peer",
                 local_member_id=format_id(own_id),
                 local_member_revision=own.revision,
                 local_member_hash=own.hash,
-                remote_peer_id=format_id(number),
-                remote_peer_hash=answered[number].hash,
+                remote_peer_id=format_id(member_id),
+                remote_peer_hash=answered[member_id].hash,
             )
         if wrong:
             raise FatalError(
@@ -103,12 +103,14 @@ class CorruptionChecks:
         """Compare the current data of all members at one revision."""
         member = self._member
         first = await self._hash_here(0)
-        told = await self._peers.ask_all(member.membership.members(), first.revision)
+        hashes = await self._peers.ask_all(member.membership.members(), first.revision)
         await member.reads.readable()
         second = await self._hash_here(0)
-        answered = {number: found for number, found in told.items() if found is not None}
-        culprit = find_corrupt_member(member.member_id, _told(first), _told(second), answered)
-        if culprit is None:
+        answered = {member_id: found for member_id, found in hashes.items() if found is not None}
+        corrupt_id = find_corrupt_member(
+            member.member_id, _as_peer_hash(first), _as_peer_hash(second), answered
+        )
+        if corrupt_id is None:
             self._log.info(
                 "finished periodic corruption check",
                 revision=first.revision,
@@ -116,7 +118,7 @@ class CorruptionChecks:
                 peers_compared=len(answered),
             )
         else:
-            self._accuse(culprit, first)
+            self._raise_alarm(corrupt_id, first)
 
     async def check_compactions(self) -> None:
         """C3: what compactions have hashed, newest first."""
@@ -124,38 +126,38 @@ class CorruptionChecks:
         for own in reversed(tuple(member.store.compactions.hashes)):
             if own.revision <= self._compaction_checked:
                 return
-            told = await self._peers.ask_all(member.membership.members(), own.revision)
-            if not told:
+            hashes = await self._peers.ask_all(member.membership.members(), own.revision)
+            if not hashes:
                 return
-            verdict = compare_compact_hashes(member.member_id, _told(own), told)
-            for number in verdict.accused:
-                self._accuse(number, own)
+            verdict = compare_compact_hashes(member.member_id, _as_peer_hash(own), hashes)
+            for member_id in verdict.accused:
+                self._raise_alarm(member_id, own)
             if not verdict.accused and verdict.is_whole:
                 self._compaction_checked = own.revision
                 self._log.info(
                     "successfully checked hash on whole cluster",
                     revision=own.revision,
                     hash=own.hash,
-                    peers_compared=len(told),
+                    peers_compared=len(hashes),
                 )
             if verdict.is_settled:
                 return
 
-    def _accuse(self, number: int, own: KVHash) -> None:
+    def _raise_alarm(self, member_id: int, own: KVHash) -> None:
         self._log.error(
             "found data inconsistency with peers",
-            corrupted_member_id=format_id(number),
+            corrupted_member_id=format_id(member_id),
             leader_revision=own.revision,
             leader_compact_revision=own.compact_revision,
             leader_hash=own.hash,
         )
         request = rpc_pb2.AlarmRequest(
-            action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=number, alarm=rpc_pb2.CORRUPT
+            action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc_pb2.CORRUPT
         )
-        waiter = CallbackWaiter(self._accused)
+        waiter = CallbackWaiter(self._on_alarm_raised)
         self._member.proposals.propose(Kind.ALARM, request, waiter)
 
-    def _accused(self, error: errors.RequestError | None) -> None:
+    def _on_alarm_raised(self, error: errors.RequestError | None) -> None:
         if error is not None:
             self._log.warn("failed to raise a CORRUPT alarm", error=error.message)
 
@@ -163,6 +165,6 @@ class CorruptionChecks:
         return await hash_here(self._member, self._background, revision)
 
 
-def _told(own: KVHash) -> PeerHash:
+def _as_peer_hash(own: KVHash) -> PeerHash:
     """The hash in the form in which other members report theirs."""
     return PeerHash(own.hash, own.compact_revision, own.revision)

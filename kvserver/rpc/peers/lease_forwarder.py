@@ -35,7 +35,7 @@ class LeaseForwarder:
 
     async def renew(self, lease_id: int) -> int | None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        answer = await self._ask(RENEW, request.SerializeToString())
+        answer = await self._request(RENEW, request.SerializeToString())
         if answer is None:
             return None
         if answer.status == 404:
@@ -46,14 +46,14 @@ class LeaseForwarder:
         self, request: rpc_pb2.LeaseTimeToLiveRequest
     ) -> rpc_pb2.LeaseTimeToLiveResponse | None:
         wrapped = lease_pb2.LeaseInternalRequest(LeaseTimeToLiveRequest=request)
-        answer = await self._ask("/leases/internal", wrapped.SerializeToString())
+        answer = await self._request("/leases/internal", wrapped.SerializeToString())
         if answer is None:
             return None
         if answer.status == 404:
             return rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         return _parsed(lease_pb2.LeaseInternalResponse, answer).LeaseTimeToLiveResponse
 
-    async def _ask(self, path: str, body: bytes) -> Answer | None:
+    async def _request(self, path: str, body: bytes) -> Answer | None:
         """The leader's response with status 200 or 404; None if this member is the leader now.
         Raises `NoLeader` or `Timeout`.
 
@@ -67,12 +67,12 @@ class LeaseForwarder:
             while (targets := self._targets(path)) != [member.member_id]:
                 if member.loop.time() > end:
                     raise errors.Timeout if member.leader else errors.NoLeader
-                for number in [number for number in attempts if number not in targets]:
-                    attempts.pop(number).cancel()
-                for number in targets:
-                    if number not in attempts:
-                        asking = self._ask_member(number, path, body)
-                        attempts[number] = member.loop.create_task(asking)
+                for member_id in [member_id for member_id in attempts if member_id not in targets]:
+                    attempts.pop(member_id).cancel()
+                for member_id in targets:
+                    if member_id not in attempts:
+                        request = self._request_from(member_id, path, body)
+                        attempts[member_id] = member.loop.create_task(request)
                 await asyncio.wait(
                     attempts.values(),
                     timeout=LEADER_ASK_SECONDS,
@@ -95,14 +95,14 @@ class LeaseForwarder:
             return [voter for voter in voters if voter != member.member_id] or [0]
         return [member.leader]
 
-    async def _ask_member(self, number: int, path: str, body: bytes) -> Answer:
+    async def _request_from(self, member_id: int, path: str, body: bytes) -> Answer:
         """Repeat the request until the member gives a final response."""
         client = self._network.client
         while True:
-            known = self._member.membership.get(number)
+            known = self._member.membership.get(member_id)
             for url in known.peer_urls if known else ():
                 try:
-                    async with self._slots[number]:
+                    async with self._slots[member_id]:
                         answer = await client.request(url, "POST", path, PROTOBUF, body)
                 except KeydeckError:
                     continue

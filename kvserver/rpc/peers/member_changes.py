@@ -87,7 +87,7 @@ class MemberChanges:
             if self._member.is_leader:
                 await self.promote_here(number)
                 return
-            if self._member.leader and await self._promote_there(number):
+            if self._member.leader and await self._ask_leader_to_promote(number):
                 return
             if self._member.loop.time() > end:
                 raise errors.Timeout
@@ -122,7 +122,7 @@ class MemberChanges:
         if ours is None or theirs is None or not is_in_sync(theirs.match, ours.match):
             raise errors.LearnerNotReady
 
-    async def _promote_there(self, number: int) -> bool:
+    async def _ask_leader_to_promote(self, number: int) -> bool:
         """Ask the leader; False if it didn't answer, or isn't the leader any more."""
         leader = self._membership.get(self._member.leader)
         for url in leader.peer_urls if leader else ():

@@ -45,8 +45,8 @@ class PeerHashes:
         """By member id; None for those who could not say. We ourselves are not asked."""
         own = self._network.identity.member_id
         asked = [member for member in members if member.id != own]
-        told = await asyncio.gather(*(self.ask(member, revision) for member in asked))
-        return {member.id: found for member, found in zip(asked, told, strict=True)}
+        hashes = await asyncio.gather(*(self.ask(member, revision) for member in asked))
+        return {member.id: found for member, found in zip(asked, hashes, strict=True)}
 
     async def ask(self, member: Member, revision: int) -> PeerHash | None:
         """The hash of another member. If there is none, the reason is only logged: a member that

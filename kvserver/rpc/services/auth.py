@@ -70,7 +70,7 @@ class AuthService:
         member: MemberLoop,
         applier: AuthApplier,
         access: Access,
-        gate: Interceptor,
+        interceptor: Interceptor,
         hashing: PasswordHasher,
         bcrypt_cost: int,
         choose: Callable[[str], str] = secrets.choice,
@@ -80,7 +80,7 @@ class AuthService:
         self._applier = applier
         self._store = applier.store
         self._access = access
-        self._gate = gate
+        self._interceptor = interceptor
         self._hashing = hashing
         self._bcrypt_cost = bcrypt_cost
         self._choose = choose
@@ -95,7 +95,9 @@ class AuthService:
         unary |= {name: self._write(*what) for name, what in WRITES.items()}
         unary |= {name: self._read(*what) for name, what in READS.items()}
         for name, handler in unary.items():
-            yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
+            yield Method(
+                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
+            )
 
     def _write(self, kind: Kind, message: type[Message]) -> Handler:
         def handler(call: AnyCall, body: bytes) -> None:

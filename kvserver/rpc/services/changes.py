@@ -25,15 +25,15 @@ class ChangesService:
     """Handlers of `keydeckpb.Changes`. Files are read in another thread."""
 
     def __init__(
-        self, authors: AuthorLog, gate: Interceptor, loop: asyncio.AbstractEventLoop
+        self, authors: AuthorLog, interceptor: Interceptor, loop: asyncio.AbstractEventLoop
     ) -> None:
         self._authors = authors
-        self._gate = gate
+        self._interceptor = interceptor
         self._loop = loop
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         for name, handler in (("Authors", self.authors), ("RevisionAt", self.revision_at)):
-            guarded = self._gate.unary(handler, learner_ok=True)
+            guarded = self._interceptor.unary(handler, learner_ok=True)
             yield Method(PREFIX + name, "unary", guarded, request_bytes_max)
 
     def authors(self, call: AnyCall, body: bytes) -> None:

@@ -19,9 +19,9 @@ from kvserver.rpc.access import Access
 from kvserver.rpc.diagnostics.busy_keys import BusyKeys, KeyUse
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall
-from kvserver.transport import Method, Stream
+from kvserver.transport import Method, StreamingCall
 from kvserver.transport.http2.connection import Http2Connection
-from kvserver.transport.http2.grpc_call import GrpcStream
+from kvserver.transport.http2.grpc_call import GrpcCall
 from kvserver.transport.traffic import Traffic
 from kvserver.watch import WatchHub
 from kvserver.watch.watcher import StreamState
@@ -43,7 +43,7 @@ class ClientsService:
         busy_keys: BusyKeys,
         member_id: int,
         hub: WatchHub,
-        gate: Interceptor,
+        interceptor: Interceptor,
         access: Access,
         log: Logger,
     ) -> None:
@@ -51,7 +51,7 @@ class ClientsService:
         self._busy_keys = busy_keys
         self._member_id = member_id
         self._hub = hub
-        self._gate = gate
+        self._interceptor = interceptor
         self._access = access
         self._log = log
 
@@ -62,7 +62,7 @@ class ClientsService:
             ("Disconnect", self.disconnect),
             ("CancelWatch", self.cancel_watch),
         ):
-            guarded = self._gate.unary(handler, learner_ok=True)
+            guarded = self._interceptor.unary(handler, learner_ok=True)
             yield Method(PREFIX + name, "unary", guarded, request_bytes_max)
 
     def list_clients(self, call: AnyCall, body: bytes) -> bytes:
@@ -78,7 +78,7 @@ class ClientsService:
         response.slow_calls.extend(
             clients_pb2.SlowCall(
                 time=int(slow.began),
-                address=slow.peer,
+                address=slow.remote,
                 method=slow.path,
                 seconds=slow.took_seconds,
                 content=slow.content,
@@ -107,7 +107,7 @@ class ClientsService:
         """The client may connect again; most do so by themselves."""
         address = parse(clients_pb2.DisconnectRequest, body).address
         connection = self._connection(address)
-        if call.peer is not None and call.peer.address == address:
+        if call.remote is not None and call.remote.address == address:
             raise errors.RequestError(
                 "keydeck: this is your own connection", errors.Code.INVALID_ARGUMENT
             )
@@ -138,38 +138,38 @@ class ClientsService:
 
     def _connection(self, address: str) -> Http2Connection:
         for connection in self._connections():
-            if address and connection.peer.address == address:
+            if address and connection.remote.address == address:
                 return connection
         raise errors.RequestError(
             f"keydeck: no client is connected from {address!r}", errors.Code.NOT_FOUND
         )
 
-    def _watch_streams(self) -> defaultdict[object, list[tuple[Stream, StreamState]]]:
+    def _watch_streams(self) -> defaultdict[object, list[tuple[StreamingCall, StreamState]]]:
         """The watch streams by connection."""
-        found: defaultdict[object, list[tuple[Stream, StreamState]]] = defaultdict(list)
+        found: defaultdict[object, list[tuple[StreamingCall, StreamState]]] = defaultdict(list)
         for watches in self._hub.streams:
-            if isinstance(watches.output, Stream):  # or one of the JSON gateway
+            if isinstance(watches.output, StreamingCall):  # or one of the JSON gateway
                 found[watches.output.connection].append((watches.output, watches))
         return found
 
     def _describe(
-        self, connection: Http2Connection, watches: list[tuple[Stream, StreamState]]
+        self, connection: Http2Connection, watches: list[tuple[StreamingCall, StreamState]]
     ) -> clients_pb2.ConnectedClient:
         paths = Counter(
             stream.method.path
             for stream in connection.streams.values()
-            if isinstance(stream, GrpcStream)
+            if isinstance(stream, GrpcCall)
         )
         head = connection.newest_head
         metadata = {} if head is None else head.metadata
-        name = connection.peer.common_name or ""
+        name = connection.remote.common_name or ""
         return clients_pb2.ConnectedClient(
-            address=connection.peer.address,
+            address=connection.remote.address,
             user=self._access.user_name(metadata, name),
             agent=str(metadata.get("user-agent", "")).encode(errors="replace").decode(),
             connected_seconds=int(connection.loop.time() - connection.opened_at),
             requests=connection.calls_ended,
-            messages=connection.messages_moved,
+            messages=connection.stream_messages,
             bytes_received=connection.bytes_received,
             bytes_sent=connection.bytes_sent,
             open_calls=paths.total(),
@@ -182,7 +182,7 @@ class ClientsService:
 
 
 def _open_watches(
-    streams: list[tuple[Stream, StreamState]],
+    streams: list[tuple[StreamingCall, StreamState]],
 ) -> Iterator[clients_pb2.OpenWatch]:
     for stream, watches in streams:
         for watcher in watches.watchers.values():

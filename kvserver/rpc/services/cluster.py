@@ -21,9 +21,11 @@ PREFIX = "/etcdserverpb.Cluster/"
 class ClusterService:
     """Handlers of `etcdserverpb.Cluster`."""
 
-    def __init__(self, member: MemberLoop, gate: Interceptor, changes: MemberChanges) -> None:
+    def __init__(
+        self, member: MemberLoop, interceptor: Interceptor, changes: MemberChanges
+    ) -> None:
         self._member = member
-        self._gate = gate
+        self._interceptor = interceptor
         self._changes = changes
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -36,7 +38,9 @@ class ClusterService:
             "MemberPromote": self.member_promote,
         }
         for name, handler in unary.items():
-            yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
+            yield Method(
+                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
+            )
 
     # -- the list
 
@@ -47,10 +51,10 @@ class ClusterService:
         return self._list()
 
     def _list(self) -> bytes:
-        return self._reply(rpc_pb2.MemberListResponse(members=self._shown()))
+        return self._reply(rpc_pb2.MemberListResponse(members=self._members()))
 
-    def _shown(self) -> list[rpc_pb2.Member]:
-        return [_shown(member) for member in self._member.membership.members()]
+    def _members(self) -> list[rpc_pb2.Member]:
+        return [_member_message(member) for member in self._member.membership.members()]
 
     # -- changes: answered once they are applied here
 
@@ -60,7 +64,7 @@ class ClusterService:
         async def change() -> bytes:
             added = await self._changes.add(request.peerURLs, request.isLearner)
             return self._reply(
-                rpc_pb2.MemberAddResponse(member=_shown(added), members=self._shown())
+                rpc_pb2.MemberAddResponse(member=_member_message(added), members=self._members())
             )
 
         self._run(call, change)
@@ -70,7 +74,7 @@ class ClusterService:
 
         async def change() -> bytes:
             await self._changes.remove(request.ID)
-            return self._reply(rpc_pb2.MemberRemoveResponse(members=self._shown()))
+            return self._reply(rpc_pb2.MemberRemoveResponse(members=self._members()))
 
         self._run(call, change)
 
@@ -79,7 +83,7 @@ class ClusterService:
 
         async def change() -> bytes:
             await self._changes.update(request.ID, request.peerURLs)
-            return self._reply(rpc_pb2.MemberUpdateResponse(members=self._shown()))
+            return self._reply(rpc_pb2.MemberUpdateResponse(members=self._members()))
 
         self._run(call, change)
 
@@ -88,7 +92,7 @@ class ClusterService:
 
         async def change() -> bytes:
             await self._changes.promote(request.ID)
-            return self._reply(rpc_pb2.MemberPromoteResponse(members=self._shown()))
+            return self._reply(rpc_pb2.MemberPromoteResponse(members=self._members()))
 
         self._run(call, change)
 
@@ -110,7 +114,7 @@ class ClusterService:
         return self._member.header(0) + response.SerializeToString()
 
 
-def _shown(member: Member) -> rpc_pb2.Member:
+def _member_message(member: Member) -> rpc_pb2.Member:
     return rpc_pb2.Member(
         ID=member.id,
         name=member.name,

@@ -33,14 +33,14 @@ class UnknownAction(errors.RequestError):
 class DowngradeService:
     """The handler of `Maintenance.Downgrade`. Owner: the loop."""
 
-    def __init__(self, member: MemberLoop, gate: Interceptor) -> None:
+    def __init__(self, member: MemberLoop, interceptor: Interceptor) -> None:
         self._member = member
-        self._gate = gate
+        self._interceptor = interceptor
         self._tasks: set[asyncio.Task[None]] = set()
         self._lock = asyncio.Lock()
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        handler = self._gate.unary(self.downgrade)
+        handler = self._interceptor.unary(self.downgrade)
         yield Method(PATH, "unary", handler, request_bytes_max)
 
     def downgrade(self, call: AnyCall, body: bytes) -> None:
@@ -64,15 +64,15 @@ class DowngradeService:
 
     async def _act(self, request: rpc_pb2.DowngradeRequest) -> None:
         if request.action == Action.VALIDATE:
-            await self._judged(request.version)
+            await self._validate(request.version)
         elif request.action == Action.ENABLE:
-            await self._propose(True, await self._judged(request.version))
+            await self._propose(True, await self._validate(request.version))
         elif request.action == Action.CANCEL:
             await self._propose(False, "")
         else:
             raise UnknownAction
 
-    async def _judged(self, text: str) -> str:
+    async def _validate(self, text: str) -> str:
         """The target version, such as "3.6.0", if a downgrade to it is possible (W2)."""
         match = VERSION.fullmatch(text)
         if match is None:

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 
 from kvserver.errors import Code
 from kvserver.proto import health_pb2
-from kvserver.transport import Call, Method, RpcError, Stream
+from kvserver.transport import Method, RpcError, StreamingCall, UnaryCall
 
 _REQUEST_BYTES_MAX = 64 * 1024
 _Status = health_pb2.HealthCheckResponse
@@ -50,12 +50,12 @@ class Health:
             self._changed.set()
             self._changed = asyncio.Event()
 
-    def check(self, call: Call, body: bytes) -> bytes:
+    def check(self, call: UnaryCall, body: bytes) -> bytes:
         if _service_of(body):
             raise RpcError(Code.NOT_FOUND, "unknown service")
         return self._answer()
 
-    async def watch(self, stream: Stream) -> None:
+    async def watch(self, stream: StreamingCall) -> None:
         """Sends the status now and after each change, until the client disconnects."""
         async for body in stream:
             known = not _service_of(body)

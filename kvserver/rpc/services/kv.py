@@ -1,6 +1,6 @@
 """The KV service: validation, then the log or a read (spec/kv.md).
 
-Checks come in the order of spec/kv.md §4. A plain `Put` costs no task and no future: its `Call`
+Checks come in the order of spec/kv.md §4. A plain `Put` costs no task and no future: its call
 waits in the member's table until the entry is applied.
 """
 
@@ -52,7 +52,7 @@ class KVService:
         self,
         member: MemberLoop,
         background: Background,
-        gate: Interceptor,
+        interceptor: Interceptor,
         access: Access,
         txn_ops_max: int,
         times: ReadTimes,
@@ -65,7 +65,7 @@ class KVService:
         self._applier = member.applier
         self._store = member.store
         self._background = background
-        self._gate = gate
+        self._interceptor = interceptor
         self._access = access
         self._auth = access.store
         self._txn_ops_max = txn_ops_max
@@ -84,8 +84,10 @@ class KVService:
             "Compact": self.compact,
         }
         for name, handler in unary.items():
-            yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
-        guarded = self._gate.unary(self.range_, learner_ok=True)
+            yield Method(
+                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
+            )
+        guarded = self._interceptor.unary(self.range_, learner_ok=True)
         yield Method(PREFIX + "Range", "unary", guarded, request_bytes_max)
         yield Method(PREFIX + "RangeStream", "stream", self.range_stream, request_bytes_max)
 
@@ -259,7 +261,7 @@ class KVService:
             raise errors.AuthOldRevision
 
     async def range_stream(self, stream: AnyStream) -> None:
-        self._gate.open_stream(stream)
+        self._interceptor.open_stream(stream)
         async for body in stream:
             request = parse(rpc_pb2.RangeRequest, body)
             check_range_stream(request)

@@ -24,7 +24,7 @@ from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.rpc.prefix_rules import PrefixRules
-from kvserver.transport import Method, Stream
+from kvserver.transport import Method, StreamingCall
 from kvserver.wire.plain_requests import plain_keep_alive
 from kvserver.wire.responses import keep_alive_response
 
@@ -59,7 +59,7 @@ class LeaseService:
     def __init__(
         self,
         member: MemberLoop,
-        gate: Interceptor,
+        interceptor: Interceptor,
         guard: LeaderGuard,
         leader: LeaderLeases | None = None,
         authorize: Authorize | None = None,
@@ -67,7 +67,7 @@ class LeaseService:
     ) -> None:
         self._writes: PrefixRules | ProposalQueue = member.proposals if rules is None else rules
         self._member = member
-        self._gate = gate
+        self._interceptor = interceptor
         self._guard = guard
         self._leader = leader
         self._authorize = authorize
@@ -81,7 +81,9 @@ class LeaseService:
             "LeaseLeases": self.leases,
         }
         for name, handler in unary.items():
-            yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
+            yield Method(
+                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
+            )
         yield Method(PREFIX + "LeaseKeepAlive", "stream", self.keep_alive, request_bytes_max)
 
     # -- through the log
@@ -94,12 +96,12 @@ class LeaseService:
         if request.ID == 0:  # picked here, so that it is the same on every member (G2)
             while request.ID == 0 or member.lessor.exists(request.ID):
                 request.ID = member.request_ids.next_lease_id()
-        member.proposals.propose(Kind.LEASE_GRANT, request, call, self._gate.identity(call))
+        member.proposals.propose(Kind.LEASE_GRANT, request, call, self._interceptor.identity(call))
 
     def revoke(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.LeaseRevokeRequest, body)
         self._permit(call, "write", ())
-        identity = self._gate.identity(call)
+        identity = self._interceptor.identity(call)
         self._writes.propose(Kind.LEASE_REVOKE, request, call, identity)
 
     # -- reads
@@ -166,15 +168,17 @@ class LeaseService:
     async def keep_alive(self, stream: AnyStream) -> None:
         """One answer per request, in order (K1); ends without an error after the client's
         half-close (K9)."""
-        gate = self._gate
-        gate.open_stream(stream)
+        interceptor = self._interceptor
+        interceptor.open_stream(stream)
         if stream.metadata.get("hasleader") == "true":
             self._guard.add(stream)
         member = self._member
         try:
             async for first in stream:
                 bodies = [first]
-                if isinstance(stream, Stream) and self._may_renew_at_once(member.clock.monotonic()):
+                if isinstance(stream, StreamingCall) and self._may_renew_at_once(
+                    member.clock.monotonic()
+                ):
                     bodies += stream.take_received(RENEWALS_PER_BATCH_MAX - 1)
                 for body in self._renew_at_once(stream, bodies):
                     lease_id = parse(rpc_pb2.LeaseKeepAliveRequest, body).ID
@@ -191,7 +195,7 @@ class LeaseService:
         """Whether a renewal needs neither a permission nor another member."""
         return (
             self._member.lessor.is_primary
-            and (self._authorize is None or self._gate.is_open)
+            and (self._authorize is None or self._interceptor.is_open)
             and self._member.is_active_leader(now)
             and not self._may_lack_commit()
             and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
@@ -220,7 +224,7 @@ class LeaseService:
         member = self._member
         lessor = member.lessor
         if self._authorize is not None:
-            await self._gate.settle(stream)
+            await self._interceptor.settle(stream)
             self._authorize(stream, "write", member.lease_keys(lease_id))
         while True:
             ttl = await self.renew_here(lease_id) if lessor.is_primary else None

@@ -37,7 +37,7 @@ class MaintenanceService:
         member: MemberLoop,
         storage: MemberStorage,
         background: Background,
-        gate: Interceptor,
+        interceptor: Interceptor,
         access: Access,
         health: Health | None = None,
     ) -> None:
@@ -46,7 +46,7 @@ class MaintenanceService:
         self._member = member
         self._storage = storage
         self._background = background
-        self._gate = gate
+        self._interceptor = interceptor
         self._access = access
         self._defragmenting: list[AnyCall] = []
         self._moving: asyncio.Task[None] | None = None
@@ -60,8 +60,10 @@ class MaintenanceService:
             "MoveLeader": self.move_leader,
         }
         for name, handler in unary.items():
-            yield Method(PREFIX + name, "unary", self._gate.unary(handler), request_bytes_max)
-        status = self._gate.unary(self.status, learner_ok=True)
+            yield Method(
+                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
+            )
+        status = self._interceptor.unary(self.status, learner_ok=True)
         yield Method(PREFIX + "Status", "unary", status, request_bytes_max)
 
     def alarm(self, call: AnyCall, body: bytes) -> None:

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from kvserver.errors import Code
 from kvserver.proto import reflection_pb2
-from kvserver.transport import Method, RpcError, Stream
+from kvserver.transport import Method, RpcError, StreamingCall
 
 _PACKAGES = ("grpc.reflection.v1", "grpc.reflection.v1alpha")
 _V1, _V1ALPHA = _PACKAGES
@@ -63,7 +63,7 @@ class Reflection:
         self._pool = descriptor_pool.Default()
         self._alpha = _alpha_descriptor()
 
-    async def info(self, stream: Stream) -> None:
+    async def info(self, stream: StreamingCall) -> None:
         async for body in stream:
             try:
                 request = reflection_pb2.ServerReflectionRequest.FromString(body)

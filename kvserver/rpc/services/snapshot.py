@@ -36,7 +36,7 @@ class SnapshotService:
         loop: asyncio.AbstractEventLoop,
         open_view: Callable[[], ClosableView],
         directory: str,
-        gate: Interceptor,
+        interceptor: Interceptor,
         log: Logger = NULL_LOGGER,
         durations: Histogram | None = None,
     ) -> None:
@@ -45,7 +45,7 @@ class SnapshotService:
         self._durations = durations
         self._open_view = open_view
         self._directory = directory
-        self._gate = gate
+        self._interceptor = interceptor
         self._log = log
         # One thread: the calls of one backup stay in order, its closing included.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
@@ -58,8 +58,8 @@ class SnapshotService:
         self._thread.shutdown(wait=False)
 
     async def snapshot(self, stream: AnyStream) -> None:
-        await self._gate.settle(stream)
-        self._gate.open_stream(stream, learner_ok=True)
+        await self._interceptor.settle(stream)
+        self._interceptor.open_stream(stream, learner_ok=True)
         async for body in stream:
             parse(rpc_pb2.SnapshotRequest, body)
             break

@@ -55,7 +55,7 @@ class WatchService:
     def __init__(
         self,
         member: WatchMember,
-        gate: Interceptor,
+        interceptor: Interceptor,
         guard: LeaderGuard,
         random: Callable[[], float],
         progress_interval_seconds: float = WATCH_PROGRESS_INTERVAL_SECONDS,
@@ -63,7 +63,7 @@ class WatchService:
         on_create: OnCreate | None = None,
     ) -> None:
         self._member = member
-        self._gate = gate
+        self._interceptor = interceptor
         self._guard = guard
         self._random = random
         self._progress_interval_seconds = progress_interval_seconds
@@ -74,7 +74,7 @@ class WatchService:
         yield Method(PATH, "stream", self.watch, request_bytes_max)
 
     async def watch(self, stream: AnyStream) -> None:
-        self._gate.open_stream(stream)
+        self._interceptor.open_stream(stream)
         loop = self._member.loop
 
         def resume() -> None:
@@ -105,7 +105,7 @@ class WatchService:
         timer = member.hub.timer
 
         async for body in stream:
-            await self._gate.settle(stream)
+            await self._interceptor.settle(stream)
             request = parse(rpc_pb2.WatchRequest, body)
             began = timer.now()
             watches.request(request)

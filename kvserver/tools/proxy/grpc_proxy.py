@@ -40,7 +40,7 @@ from kvserver.tools.proxy.upstream import (
     status_of,
 )
 from kvserver.tools.proxy.watches import PAUSE_SECONDS, WATCH, Watches
-from kvserver.transport import Call, HttpRequest, HttpResponse, Method, RpcError, Stream
+from kvserver.transport import HttpRequest, HttpResponse, Method, RpcError, StreamingCall, UnaryCall
 from kvserver.wire.decoding import decode_request, decode_trusted
 
 monotonic = SystemClock().monotonic
@@ -104,7 +104,7 @@ class GrpcProxy:
             yield Method(path, kind, handler, self._request_bytes_max)
         yield from Health().methods()
 
-    async def _unary(self, call: Call, body: bytes) -> bytes:
+    async def _unary(self, call: UnaryCall, body: bytes) -> bytes:
         """Forward a unary call that has no special handler."""
         method = METHODS[call.method.path]
         body = self._add_namespace(method, body)
@@ -116,11 +116,11 @@ class GrpcProxy:
             self._invalidate(method.name, body)
         return self._strip_namespace(method, reply)
 
-    async def _forward(self, call: Call, body: bytes, *, is_read: bool) -> bytes:
+    async def _forward(self, call: UnaryCall, body: bytes, *, is_read: bool) -> bytes:
         metadata = metadata_of(call.metadata)
         return await self._upstream.unary(call.method.path, body, metadata, is_repeatable=is_read)
 
-    async def _range(self, call: Call, body: bytes) -> bytes:
+    async def _range(self, call: UnaryCall, body: bytes) -> bytes:
         """Serializable reads may be answered from the cache."""
         request = rpc_pb2.RangeRequest.FromString(body)
         if self._namespace.prefix:
@@ -155,7 +155,7 @@ class GrpcProxy:
         elif name in ("Compact", "LeaseRevoke", "AuthEnable"):
             self._cache.clear()
 
-    async def _member_list(self, call: Call, body: bytes) -> bytes:
+    async def _member_list(self, call: UnaryCall, body: bytes) -> bytes:
         """The proxies in place of the members, so that clients that follow the list stay here."""
         if not self._advertised.url:
             return await self._forward(call, body, is_read=True)
@@ -164,7 +164,7 @@ class GrpcProxy:
         own = rpc_pb2.Member(name=platform.node(), clientURLs=[self._advertised.url])
         return rpc_pb2.MemberListResponse(members=members or [own]).SerializeToString()
 
-    async def _stream(self, stream: Stream) -> None:
+    async def _stream(self, stream: StreamingCall) -> None:
         """A stream of responses to one request. It fails over until the first response, because
         the parts of two members don't fit together."""
         method = METHODS[stream.method.path]
@@ -186,7 +186,7 @@ class GrpcProxy:
         finally:
             call.cancel()
 
-    async def _observe(self, stream: Stream) -> None:
+    async def _observe(self, stream: StreamingCall) -> None:
         """The method `Observe`. After a failover it continues with the current leader."""
         request = election_pb2.LeaderRequest.FromString(await anext(stream, b""))
         self._namespace.prefix_name(request)

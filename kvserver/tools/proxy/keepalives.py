@@ -6,7 +6,7 @@ import asyncio
 
 from kvserver.proto import rpc_pb2
 from kvserver.tools.proxy.upstream import Metadata, Upstream, has_credentials, metadata_of
-from kvserver.transport import Stream
+from kvserver.transport import StreamingCall
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 REUSE_SHARE = 0.1
@@ -23,7 +23,7 @@ class KeepAlives:
         self._upstream = upstream
         self._replies: dict[tuple[int, Metadata], asyncio.Future[bytes]] = {}
 
-    async def serve(self, stream: Stream) -> None:
+    async def serve(self, stream: StreamingCall) -> None:
         """The method `LeaseKeepAlive`."""
         metadata = metadata_of(stream.metadata)
         async for body in stream:

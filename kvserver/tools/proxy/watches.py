@@ -18,7 +18,7 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.proxy.namespace import Namespace
 from kvserver.tools.proxy.upstream import Member, Metadata, Upstream, metadata_of
-from kvserver.transport import RpcError, Stream
+from kvserver.transport import RpcError, StreamingCall
 
 WATCH = "/etcdserverpb.Watch/Watch"
 NO_WATCH = -1
@@ -43,7 +43,7 @@ class WatchRejected(Exception):
 class Subscriber:
     """One watch of a client. All events before `next_revision` have been sent to it."""
 
-    stream: Stream
+    stream: StreamingCall
     watch_id: int
     next_revision: int
     wants_progress: bool
@@ -72,7 +72,7 @@ class Watches:
         """Client watches that share one of a member with others, now."""
         self.combined_events = 0
 
-    async def serve(self, stream: Stream) -> None:
+    async def serve(self, stream: StreamingCall) -> None:
         """The method `Watch`."""
         own: dict[int, Subscriber] = {}
         free_ids = (n for n in itertools.count() if n not in own)
@@ -97,7 +97,7 @@ class Watches:
 
     async def _create(
         self,
-        stream: Stream,
+        stream: StreamingCall,
         own: dict[int, Subscriber],
         free_ids: Iterator[int],
         request: rpc_pb2.WatchCreateRequest,
@@ -130,7 +130,7 @@ class Watches:
         self.namespace.prefix_range(shared)
         return shared.SerializeToString(), metadata
 
-    async def _send_progress(self, stream: Stream, own: dict[int, Subscriber]) -> None:
+    async def _send_progress(self, stream: StreamingCall, own: dict[int, Subscriber]) -> None:
         """Respond when all watches of the stream have reported their progress."""
         watches = {subscriber.watch for subscriber in own.values()}
         try:
@@ -147,7 +147,7 @@ class Watches:
             stream.send(response.SerializeToString())
 
 
-def _reject(stream: Stream, response: rpc_pb2.WatchResponse) -> None:
+def _reject(stream: StreamingCall, response: rpc_pb2.WatchResponse) -> None:
     response.watch_id, response.created, response.canceled = NO_WATCH, True, True
     stream.send(response.SerializeToString())
 
@@ -327,7 +327,7 @@ class SharedWatch:
             alone._subscribers.append(subscriber)
             alone._task = asyncio.create_task(alone._run_after(subscriber.stream))
 
-    async def _run_after(self, stream: Stream) -> None:
+    async def _run_after(self, stream: StreamingCall) -> None:
         await stream.drain()
         await self._run()
 

@@ -28,7 +28,7 @@ from kvserver.transport.http_respond import (
     response_headers,
     text_response,
 )
-from kvserver.transport.remote import Peer
+from kvserver.transport.remote import Remote
 from kvserver.transport.turns import LOOK_BYTES
 
 WEBSOCKET = "kvserver.transport.http1.websocket"
@@ -39,10 +39,10 @@ Queued = tuple[HttpRequest | HttpResponse, bool]
 
 
 class Http1Connection(asyncio.Protocol):
-    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, peer: Peer) -> None:
+    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, remote: Remote) -> None:
         self.endpoint = endpoint
         self.transport = transport
-        self.peer = peer
+        self.remote = remote
         self._parser = httptools.HttpRequestParser(self)
         self._input = PacedInput(endpoint.turns, transport, self._parse, self._wanted)
         self._turns = HandlerTurns(endpoint.loop, endpoint.turns)
@@ -135,7 +135,8 @@ class Http1Connection(asyncio.Protocol):
         # A client may half-close and still wait for its answers, but most that close have gone:
         # an answer without an end stops at once, one that is long in coming does not come.
         self._draining = True
-        if self._is_streaming or not self.open_streams or self.peer.is_tls:  # TLS can't half-close
+        # TLS can't half-close.
+        if self._is_streaming or not self.open_streams or self.remote.is_tls:
             return False
         seconds = self.endpoint.limits.http_half_closed_seconds
         self._half_closed_timer = self.endpoint.loop.call_later(seconds, self.transport.close)
@@ -252,14 +253,14 @@ class Http1Connection(asyncio.Protocol):
         if self._stream is not None and (
             self._stream.held_bytes <= self.endpoint.limits.stream_window_bytes // 2
         ):
-            self._input.go_on()
+            self._input.resume()
 
     def _request(self, body: bytes, chunks: BodyStream | None) -> HttpRequest:
         path, _, query = self._url.decode("latin-1").partition("?")
         if not path.startswith("/") and "://" in path:  # absolute form, as proxies send it
             path = "/" + path.partition("://")[2].partition("/")[2]
         method = self._parser.get_method().decode("latin-1")
-        return HttpRequest(method, path, query, self._headers, body, self.peer, chunks)
+        return HttpRequest(method, path, query, self._headers, body, self.remote, chunks)
 
     def _upgrade(self, request: HttpRequest, rest: bytes) -> None:
         """From here on the connection is a WebSocket's, unless it is refused. The first one imports
@@ -330,7 +331,7 @@ class Http1Connection(asyncio.Protocol):
             while self._queue:
                 item, keep_alive = self._queue.popleft()
                 if not self._queue:
-                    self._input.go_on()
+                    self._input.resume()
                 await self._turns.begin()
                 if not await self._answer(item, keep_alive):
                     self._queue.clear()

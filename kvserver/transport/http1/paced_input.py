@@ -31,7 +31,7 @@ class PacedInput:
         handle: Callable[[bytes], None],
         wanted: Callable[[], int],
     ) -> None:
-        """`handle` is given at most `wanted()` bytes at a time; 0 stops until `go_on`."""
+        """`handle` is given at most `wanted()` bytes at a time; 0 stops until `resume`."""
         self._turns = turns
         self._transport = transport
         self._handle = handle
@@ -43,7 +43,7 @@ class PacedInput:
 
     def feed(self, data: bytes) -> None:
         self._held = self.take_rest() + data
-        self.go_on()
+        self.resume()
 
     def take_rest(self) -> bytes:
         """Returns the input that hasn't been processed, and removes it from here."""
@@ -55,7 +55,7 @@ class PacedInput:
         """Called by `handle` to return input that it couldn't process yet."""
         self._held = data + self.take_rest()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Process a slice, unless other connections come first."""
         if self._awaits_turn:
             return
@@ -75,7 +75,7 @@ class PacedInput:
 
     def _take_turn(self) -> None:
         self._awaits_turn = False
-        self.go_on()
+        self.resume()
 
     def _read(self, is_wanted: bool) -> None:
         if is_wanted is self._is_reading or self._transport.is_closing():

@@ -48,7 +48,7 @@ def as_post(request: HttpRequest) -> HttpRequest:
     token = _token(request)
     if token:
         headers["authorization"] = f"{BEARER} {token}"
-    return HttpRequest("POST", request.path, request.query, headers, b"", request.peer)
+    return HttpRequest("POST", request.path, request.query, headers, b"", request.remote)
 
 
 def handshake_fields(request: HttpRequest) -> dict[str, str]:
@@ -158,7 +158,7 @@ class WebSocketConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_paused = False
-        self._input.go_on()
+        self._input.resume()
         if self._writable is not None and not self._writable.done():
             self._writable.set_result(None)
 
@@ -184,11 +184,11 @@ class WebSocketConnection(asyncio.Protocol):
     def _is_flooded(self) -> bool:
         """Counts a frame without content; whether there are too many."""
         frames = self._control_frames
-        return frames.near() and frames.exceeded(self._endpoint.loop.time(), 0, 0)
+        return frames.add() and frames.exceeded(self._endpoint.loop.time(), 0, 0)
 
     def _taken(self, size: int) -> None:
         if self._body.held_bytes <= self._endpoint.limits.stream_window_bytes // 2:
-            self._input.go_on()
+            self._input.resume()
 
     # Out
 
@@ -214,7 +214,7 @@ class WebSocketConnection(asyncio.Protocol):
         is_stream = wants_stream is not None and wants_stream("POST", post.path)
         body = b"" if is_stream else await anext(self._body, b"")
         chunks = self._body if is_stream else None
-        return HttpRequest("POST", post.path, post.query, post.headers, body, post.peer, chunks)
+        return HttpRequest("POST", post.path, post.query, post.headers, body, post.remote, chunks)
 
     async def _send(self, response: HttpResponse) -> None:
         if isinstance(response.body, bytes):

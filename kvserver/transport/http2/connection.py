@@ -26,16 +26,16 @@ from kvserver.transport.errors import (
 from kvserver.transport.grpc.framing import message_length
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.connection_control import ConnectionControl
-from kvserver.transport.http2.unary_call import Call
-from kvserver.transport.remote import Peer
+from kvserver.transport.http2.unary_call import UnaryCall
+from kvserver.transport.remote import Remote
 from kvserver.transport.turns import LOOK_BYTES, SLICE_BYTES
 
 _ID: Final = frames.STREAM_ID_MAX  # without the reserved bit
 
 
 class Http2Connection(ConnectionControl, asyncio.Protocol):
-    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, peer: Peer) -> None:
-        super().__init__(endpoint, transport, peer)
+    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, remote: Remote) -> None:
+        super().__init__(endpoint, transport, remote)
         self._held = b""
         self._handled = 0
         """Number of bytes in `_held` that have been processed. The rest is copied once, not for
@@ -49,7 +49,7 @@ class Http2Connection(ConnectionControl, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.bytes_received += len(data)
-        self.keepalive.heard()
+        self.keepalive.on_read()
         if self._held:
             data = self._held[self._handled :] + data
             self._handled = 0
@@ -114,7 +114,7 @@ class Http2Connection(ConnectionControl, asyncio.Protocol):
         except ConnectionFault as fault:
             self.fault(fault.code, fault.reason)
         except Exception as error:
-            fields = {"peer": self.peer.address, "error": repr(error), "exc": error}
+            fields = {"peer": self.remote.address, "error": repr(error), "exc": error}
             self.endpoint.log("error", "connection failed", fields)
             self.fault(INTERNAL_ERROR, "internal error")
         self._parsing = False
@@ -151,14 +151,14 @@ class Http2Connection(ConnectionControl, asyncio.Protocol):
                     break
                 look_at = position + LOOK_BYTES
             position = end
-            if self.open_block is not None and kind != frames.CONTINUATION:
+            if self.continued_block is not None and kind != frames.CONTINUATION:
                 raise ConnectionFault(PROTOCOL_ERROR, "header block interrupted")
             if kind == 0:
                 stream = streams.get(stream_id)
                 # The common DATA: all of one uncompressed message, and the end of the request.
                 if (
                     flags == 1
-                    and type(stream) is Call
+                    and type(stream) is UnaryCall
                     and stream._reader is None
                     and length >= 5
                     and not data[start]

@@ -17,7 +17,7 @@ from kvserver.transport.errors import (
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.keepalive import DRAIN_PAYLOAD, PING_PAYLOAD, Keepalive, PingPolicy
 from kvserver.transport.http2.stream_manager import StreamManager
-from kvserver.transport.remote import Peer
+from kvserver.transport.remote import Remote
 
 LINGER_SECONDS: Final = 5.0
 """How long a closed connection may take to send its last output."""
@@ -26,8 +26,8 @@ STREAMS_CANCELLED_PER_TURN: Final = 16
 
 
 class ConnectionControl(StreamManager):
-    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, peer: Peer) -> None:
-        super().__init__(endpoint, transport, peer)
+    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, remote: Remote) -> None:
+        super().__init__(endpoint, transport, remote)
         limits = endpoint.limits
         self._linger: asyncio.TimerHandle | None = None
         self._pings = PingPolicy(limits.ping_interval_seconds_min, limits.ping_without_stream)
@@ -178,7 +178,7 @@ class ConnectionControl(StreamManager):
         """Send the reason to the peer and close the connection."""
         if self.closing:
             return
-        fields = {"peer": self.peer.address, "code": code, "error": reason}
+        fields = {"peer": self.remote.address, "code": code, "error": reason}
         self.endpoint.log("debug", "closed a client connection", fields)
         self.emit(frames.goaway(self.last_stream_id, code, reason.encode()))
         self._close()

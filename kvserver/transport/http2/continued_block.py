@@ -13,7 +13,7 @@ from kvserver.transport.http2.hpack_decoder import long_integer
 from kvserver.transport.limits import TransportLimits
 
 
-class OpenBlock:
+class ContinuedBlock:
     def __init__(self, stream_id: int, flags: int, limits: TransportLimits) -> None:
         self.stream_id = stream_id
         self.flags = flags

@@ -59,7 +59,7 @@ class FrameWriter:
         self.initial_window = frames.WINDOW_BYTES_DEFAULT
         self.frame_bytes_max = frames.FRAME_BYTES_DEFAULT
         self.bytes_sent = 0
-        self.messages_moved = 0
+        self.stream_messages = 0
         """Of streams, either way: honest peers answer each with window updates and pings."""
         self.unsent_bytes = 0
         """Queued DATA of all streams."""
@@ -158,7 +158,7 @@ class FrameWriter:
         self._out.append(
             _pack_message_head(size >> 8, size & 0xFF, 0, stream.stream_id, 0, size - 5) + body
         )
-        self.messages_moved += 1
+        self.stream_messages += 1
         self._out_bytes += size
         self.output_seen = True
         if not self._flush_due:
@@ -181,7 +181,7 @@ class FrameWriter:
         self.send_window -= size
         stream.send_window -= size
         self.emit(frames.frame(frames.DATA, 0, stream.stream_id, payload))
-        self.messages_moved += len(bodies)
+        self.stream_messages += len(bodies)
         self.output_seen = True
         return True
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from kvserver.transport.http2.stream_manager import StreamManager
 
 
-class GrpcStream(Http2Stream):
+class GrpcCall(Http2Stream):
     deadline: float | None = None
     """Monotonic time, or None."""
     on_cancel: Callable[[], None] | None = None

@@ -92,7 +92,7 @@ class HttpExchange(Http2Stream):
                 fields.setdefault(key, []).append(text)
         headers = {key: ", ".join(texts) for key, texts in fields.items()}
         request = HttpRequest(
-            self._method, self._path, self._query, headers, body, self.peer, self._chunks
+            self._method, self._path, self._query, headers, body, self.remote, self._chunks
         )
         self.connection.endpoint.turns.charge_task()
         self._task = self.connection.loop.create_task(self._serve(request))

@@ -61,25 +61,25 @@ class Keepalive:
         self._ping = ping
         self._lost = lost
         self._last_read = loop.time()
-        self._timer = loop.call_later(idle_seconds, self._look)
+        self._timer = loop.call_later(idle_seconds, self._check_idle)
 
-    def heard(self) -> None:
+    def on_read(self) -> None:
         self._last_read = self._loop.time()
 
     def close(self) -> None:
         self._timer.cancel()
 
-    def _look(self) -> None:
+    def _check_idle(self) -> None:
         silent = self._loop.time() - self._last_read
         if silent < self._idle_seconds:
-            self._timer = self._loop.call_later(self._idle_seconds - silent, self._look)
+            self._timer = self._loop.call_later(self._idle_seconds - silent, self._check_idle)
             return
         asked_at = self._loop.time()
         self._ping()
-        self._timer = self._loop.call_later(self._timeout, self._give_up, asked_at)
+        self._timer = self._loop.call_later(self._timeout, self._check_response, asked_at)
 
-    def _give_up(self, asked_at: float) -> None:
+    def _check_response(self, asked_at: float) -> None:
         if self._last_read < asked_at:
             self._lost()
         else:
-            self._look()
+            self._check_idle()

@@ -45,7 +45,7 @@ class RequestHead:
         "fields",
         "kind",
         "method",
-        "note",
+        "parsed_metadata",
         "refusal",
     )
 
@@ -67,7 +67,7 @@ class RequestHead:
         self.counted_bytes = 0
         """The size of the fields beyond `TransportLimits.uncounted_head_bytes`."""
         self._metadata: Mapping[str, MetadataValue] | None = None
-        self.note: Any = None
+        self.parsed_metadata: Any = None
         """Cached result of the interceptor for these fields."""
 
     @property

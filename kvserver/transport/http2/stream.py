@@ -1,4 +1,4 @@
-"""One HTTP/2 stream as the connection sees it; base of Call, Stream and the plain-HTTP exchange.
+"""One HTTP/2 stream as the connection sees it; the base of gRPC calls and HTTP exchanges.
 
 Life: open → the peer half-closes (`ended`) → we send trailers (`done`), in any order; or a reset.
 The connection keeps a stream in its table until our last frame of it has been emitted.
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.request_head import MetadataValue, RequestHead
-from kvserver.transport.remote import Peer
+from kvserver.transport.remote import Remote
 
 if TYPE_CHECKING:
     from kvserver.transport.http2.stream_manager import StreamManager
@@ -46,8 +46,8 @@ class Http2Stream:
         return self.head.metadata
 
     @property
-    def peer(self) -> Peer:
-        return self.connection.peer
+    def remote(self) -> Remote:
+        return self.connection.remote
 
     # What the connection calls
 

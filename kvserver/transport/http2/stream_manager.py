@@ -25,16 +25,16 @@ from kvserver.transport.errors import (
 )
 from kvserver.transport.handler_turns import HandlerTurns
 from kvserver.transport.http2 import frames
-from kvserver.transport.http2.continued_block import OpenBlock
+from kvserver.transport.http2.continued_block import ContinuedBlock
 from kvserver.transport.http2.frame_writer import FrameWriter
 from kvserver.transport.http2.hpack_decoder import HeaderDecoder
 from kvserver.transport.http2.http_exchange import HttpExchange
 from kvserver.transport.http2.request_head import MALFORMED_TIMEOUT, HeadFactory, RequestHead
 from kvserver.transport.http2.stream import Http2Stream
-from kvserver.transport.http2.streaming_call import Stream
+from kvserver.transport.http2.streaming_call import StreamingCall
 from kvserver.transport.http2.timed_call import TimedCall
-from kvserver.transport.http2.unary_call import Call
-from kvserver.transport.remote import Peer
+from kvserver.transport.http2.unary_call import UnaryCall
+from kvserver.transport.remote import Remote
 
 REMEMBERED_STREAMS_MAX: Final = 1000
 """Streams we ended before the peer did: what still comes for them is dropped, not a fault."""
@@ -43,7 +43,7 @@ REMEMBERED_STREAMS_MAX: Final = 1000
 class StreamManager(FrameWriter):
     streams: dict[int, Http2Stream]
 
-    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, peer: Peer) -> None:
+    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, remote: Remote) -> None:
         super().__init__(
             endpoint.loop,
             endpoint.limits,
@@ -52,7 +52,7 @@ class StreamManager(FrameWriter):
         )
         self.endpoint = endpoint
         self.transport = transport
-        self.peer = peer
+        self.remote = remote
         limits = endpoint.limits
         self.streams = {}
         self.draining = False
@@ -62,12 +62,12 @@ class StreamManager(FrameWriter):
         self.receive_window = limits.connection_window_bytes
         self.receive_window_low = limits.connection_window_bytes // 2
         self.flush_bytes = limits.flush_bytes
-        self.open_block: OpenBlock | None = None
+        self.continued_block: ContinuedBlock | None = None
         self._large_heads: dict[int, int] = {}
         """Counted bytes by stream ID. Streams that have ended are removed when room is needed."""
         self._large_head_bytes = 0
         # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
-        serve_http = peer.is_tls and endpoint.http_handler is not None
+        serve_http = remote.is_tls and endpoint.http_handler is not None
         self._decoder = HeaderDecoder(
             HeadFactory(endpoint.methods, limits, endpoint.serve_grpc, serve_http)
         )
@@ -78,7 +78,7 @@ class StreamManager(FrameWriter):
         self.bytes_received = 0
         self._half_open: OrderedDict[int, None] = OrderedDict()
         self._budget = ControlFrameLimiter(
-            limits.nuisance_frames_burst, limits.nuisance_frames_per_second, endpoint.loop.time()
+            limits.control_frames_burst, limits.control_frames_per_second, endpoint.loop.time()
         )
         transport.set_write_buffer_limits(high=limits.socket_high_water_bytes)
 
@@ -104,18 +104,18 @@ class StreamManager(FrameWriter):
             return
         if not payload:
             self.count_control_frame()
-        self.open_block = OpenBlock(stream_id, flags, self.limits)
-        self.open_block.feed(payload)
+        self.continued_block = ContinuedBlock(stream_id, flags, self.limits)
+        self.continued_block.feed(payload)
 
     def on_continuation(self, stream_id: int, flags: int, payload: bytes) -> None:
-        block = self.open_block
+        block = self.continued_block
         if block is None or block.stream_id != stream_id:
             raise ConnectionFault(PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         if len(payload) < 64:
             self.count_control_frame()
         block.feed(payload)
         if flags & frames.END_HEADERS:
-            self.open_block = None
+            self.continued_block = None
             self.on_header_block(stream_id, block.flags, block.finish())
 
     def on_header_block(self, stream_id: int, flags: int, block: bytes) -> None:
@@ -141,16 +141,16 @@ class StreamManager(FrameWriter):
         if method is None:
             self._on_other_request(stream_id, head, ended)
             return
-        call: Call | Stream
+        call: UnaryCall | StreamingCall
         if method.is_unary:
-            kind = Call if method.on_handled is None else TimedCall
+            kind = UnaryCall if method.on_handled is None else TimedCall
             call = kind(self, stream_id, head, method)
         else:
-            call = Stream(self, stream_id, head, method)
+            call = StreamingCall(self, stream_id, head, method)
         self.streams[stream_id] = call
         if timeout is not None:
             call.set_timeout(timeout)
-        if type(call) is Stream:
+        if type(call) is StreamingCall:
             call.ended = ended
             call.start()
         elif ended:
@@ -313,8 +313,8 @@ class StreamManager(FrameWriter):
 
     def count_control_frame(self, cost: int = 1) -> None:
         """Count a frame that doesn't advance any request."""
-        if self._budget.near(cost) and self._budget.exceeded(
-            self.loop.time(), self.bytes_sent, self.calls_ended, self.messages_moved
+        if self._budget.add(cost) and self._budget.exceeded(
+            self.loop.time(), self.bytes_sent, self.calls_ended, self.stream_messages
         ):
             raise ConnectionFault(ENHANCE_YOUR_CALM, "too many control frames")
 

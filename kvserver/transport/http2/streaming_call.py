@@ -15,7 +15,7 @@ from typing import Any, Final
 from kvserver.transport.errors import ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
 from kvserver.transport.grpc.framing import PREFIX_BYTES, MessageReader, message, message_head
 from kvserver.transport.http2 import hpack_encoder
-from kvserver.transport.http2.grpc_call import GrpcStream
+from kvserver.transport.http2.grpc_call import GrpcCall
 
 MESSAGES_PER_TURN: Final = 32
 """Number of messages that a handler gets without a pause for other connections."""
@@ -23,7 +23,7 @@ UNJOINED_BYTES_MIN: Final = 1024
 """Parts that are shorter on average take less time to join than to queue."""
 
 
-class Stream(GrpcStream):
+class StreamingCall(GrpcCall):
     on_writable: Callable[[], None] | None = None
     """Called (in a later turn) once the queue has fallen below the low-water mark again."""
     _reader: MessageReader | None = None
@@ -43,7 +43,7 @@ class Stream(GrpcStream):
 
     # Receiving
 
-    def __aiter__(self) -> Stream:
+    def __aiter__(self) -> StreamingCall:
         return self
 
     async def __anext__(self) -> bytes:
@@ -92,7 +92,7 @@ class Stream(GrpcStream):
             return
         size = sum(map(len, messages))
         self.method.counters.received(len(messages), size)
-        self.connection.messages_moved += len(messages)
+        self.connection.stream_messages += len(messages)
         self._messages.extend(messages)
         self._uncredited += len(payload)
         if self._uncredited + self.received > self.connection.limits.stream_window_bytes:
@@ -185,10 +185,10 @@ class Stream(GrpcStream):
             self._full = False
             self._release_drain()
             if self.on_writable is not None and not self.done:
-                self.connection.loop.call_soon(self._tell_writable)
+                self.connection.loop.call_soon(self._notify_writable)
         return parts
 
-    def _tell_writable(self) -> None:
+    def _notify_writable(self) -> None:
         on_writable = self.on_writable
         if on_writable is not None:
             try:

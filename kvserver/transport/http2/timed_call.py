@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http2.request_head import RequestHead
-from kvserver.transport.http2.unary_call import Call
+from kvserver.transport.http2.unary_call import UnaryCall
 
 if TYPE_CHECKING:
     from kvserver.transport.http2.stream_manager import StreamManager
 
 
-class TimedCall(Call):
+class TimedCall(UnaryCall):
     def __init__(
         self, connection: StreamManager, stream_id: int, head: RequestHead, method: Method
     ) -> None:

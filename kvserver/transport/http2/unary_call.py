@@ -8,10 +8,10 @@ from typing import Any
 from kvserver.transport.errors import INTERNAL, OK, REFUSED_STREAM, RpcError
 from kvserver.transport.grpc.framing import MessageReader, message_head
 from kvserver.transport.http2 import hpack_encoder
-from kvserver.transport.http2.grpc_call import GrpcStream
+from kvserver.transport.http2.grpc_call import GrpcCall
 
 
-class Call(GrpcStream):
+class UnaryCall(GrpcCall):
     _reader: MessageReader | None = None
     _body: bytes | None = None
     request = b""
@@ -114,7 +114,7 @@ def reply_or_join(call: object, parts: list[bytes], item_count: int = 0) -> byte
     """Answer an HTTP/2 call with `parts`, without copying them. For another kind of call, or for a
     single part, returns the response instead. The first and the last part consist of whole fields,
     and those in between only have repeated items (`slow_calls.CompletedCall`)."""
-    if len(parts) == 1 or not isinstance(call, Call):
+    if len(parts) == 1 or not isinstance(call, UnaryCall):
         return b"".join(parts)
     call.item_count = item_count
     call.reply(parts[0], parts[1:])

@@ -27,12 +27,14 @@ def ends_writes_with_deadline_exceeded(monkeypatch: pytest.MonkeyPatch) -> None:
 def waits_only_for_the_direct_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
     """A waiter that leaves the middle of the queue passes the lock to the next one."""
 
-    async def wait(self: lock_queue.LockQueue, call: Any, ticket: Any, **options: Any) -> None:
+    async def wait(self: lock_queue.LockQueue, call: Any, participant: Any, **options: Any) -> None:
         order = lock_queue.rpc_pb2.RangeRequest.DESCEND
-        request = lock_queue._ranked(ticket.prefix, order, max_create_revision=ticket.revision - 1)
+        request = lock_queue._ranked(
+            participant.prefix, order, max_create_revision=participant.revision - 1
+        )
         response = await self.client.range_(call, request)
         if response.kvs:
-            await self._gone(call, response.kvs[0].key, response.header.revision)
+            await self._wait_for_deletion(call, response.kvs[0].key, response.header.revision)
 
     monkeypatch.setattr(lock_queue.LockQueue, "wait", wait)
 

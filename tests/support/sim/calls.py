@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvserver.errors import RequestError
 from kvserver.rpc.local_call import LocalStream
-from kvserver.transport import Peer
+from kvserver.transport import Remote
 from kvserver.transport.grpc.deadlines import expiry_seconds, expiry_status
 from tests.support.sim.network import Fabric, Link
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from tests.support.sim.loop import SimLoop
     from tests.support.sim.machine import Process
 
-CLIENT = Peer("sim")
-OPERATOR = Peer("sim", True, "root")
+CLIENT = Remote("sim")
+OPERATOR = Remote("sim", True, "root")
 """A client with root's certificate: used by all clients except those of users.py."""
 UNAVAILABLE = 14
 BREAK_SECONDS = 1.5
@@ -40,12 +40,12 @@ class ServerCall:
         "metadata",
         "method",
         "on_cancel",
-        "peer",
+        "remote",
     )
 
     def __init__(self, method: Any, answer: Callable[[Any], None], token: str | None) -> None:
         self.metadata: Mapping[str, str] = {"token": token} if token else {}
-        self.peer = OPERATOR if token is None else CLIENT
+        self.remote = OPERATOR if token is None else CLIENT
         self.method = method
         self.deadline = None
         self.cancelled = False

@@ -327,12 +327,12 @@ class Process:
         core, loop = self.core, self.loop
         member = core.member
         access = Access(member.applier.auth.checker, member, True, self.log)  # type: ignore[arg-type]
-        gate = Interceptor(member, access)
+        interceptor = Interceptor(member, access)
         guard = LeaderGuard(member, loop, config.election_timeout / 1000)
         changes = MemberChanges(member, self.network, self.clock, config.strict_reconfig_check)  # type: ignore[arg-type]
         leases = LeaseService(
             member,
-            gate,
+            interceptor,
             guard,
             LeaseForwarder(member, self.network),
             access.permit_lease_keys,  # type: ignore[arg-type]
@@ -340,20 +340,24 @@ class Process:
         interval = 1.0
         times = ReadTimes(self.clock, self.log, member.request_times, member.counters, 1.0)  # type: ignore[arg-type]
         turns = Turns(loop, self.clock.monotonic)  # type: ignore[arg-type]
-        kv = KVService(member, member.background, gate, access, config.max_txn_ops, times, turns)
+        kv = KVService(
+            member, member.background, interceptor, access, config.max_txn_ops, times, turns
+        )
         queues = LockQueue(LocalClient(member, kv, leases, access))
         services = (
             kv,
-            LockService(queues, gate),
-            ElectionService(queues, gate, guard),
-            WatchService(member, gate, guard, self.rng.random, interval, access.permit_watch),
+            LockService(queues, interceptor),
+            ElectionService(queues, interceptor, guard),
+            WatchService(
+                member, interceptor, guard, self.rng.random, interval, access.permit_watch
+            ),
             leases,
-            ClusterService(member, gate, changes),
+            ClusterService(member, interceptor, changes),
             AuthService(
                 member,
                 member.applier.auth,
                 access,
-                gate,
+                interceptor,
                 SimPasswordHasher(loop),  # type: ignore[arg-type]
                 core.bcrypt_cost,
                 self.rng.choice,

@@ -24,7 +24,7 @@ from kvserver.rafthttp.peer import RaftSide
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_reader import Urls
-from kvserver.transport import HttpRequest, HttpResponse, Peer
+from kvserver.transport import HttpRequest, HttpResponse, Remote
 from tests.support.sim.world import World
 
 if TYPE_CHECKING:
@@ -368,7 +368,7 @@ class SimHttpClient(HttpClient):
             fabric.answer(back, process.loop, settle, unreachable)
 
         lower = {key.lower(): value for key, value in (headers or {}).items()}
-        request = HttpRequest(method, path, "", lower, body, Peer("sim"))
+        request = HttpRequest(method, path, "", lower, body, Remote("sim"))
 
         def serve(other: Process) -> None:
             def reply(response: HttpResponse) -> None:
