@@ -53,8 +53,9 @@ def _more(count: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One thing that has to be so. One that is not `is_required` is advice."""
+    """A precondition of a change. One that is not `is_required` is advice."""
 
+    name: str
     is_met: bool
     words: str
     is_required: bool = True
@@ -137,21 +138,28 @@ def plan_add(
     checks = [
         *_leadership(health),
         Check(
+            "has-quorum",
             before.survives >= 0,
             "A quorum of the voters answers" if before.survives >= 0 else _short(before),
         ),
         Check(
+            "all-started",
             not waiting,
             "Every member that was added has started"
             if not waiting
             else f"{waiting[0].label} was added and has not started: start it or remove it first",
         ),
-        Check(not used, "No other member uses these addresses" if not used else "; ".join(used)),
+        Check(
+            "urls-unused",
+            not used,
+            "No other member uses these addresses" if not used else "; ".join(used),
+        ),
     ]
     points = []
     if as_voter:
         checks.append(
             Check(
+                "keeps-quorum",
                 after.survives >= 0,
                 "There is a quorum even before the new voter has started"
                 if after.survives >= 0
@@ -165,6 +173,7 @@ def plan_add(
     else:
         checks.append(
             Check(
+                "no-other-learner",
                 not learners,
                 "There is no other learner"
                 if not learners
@@ -187,15 +196,18 @@ def plan_promote(health: Health, row: Row) -> Plan:
     share = _synced_percent(health, row)
     checks = (
         *_leadership(health),
-        Check(row.member.is_learner, f"{row.member.label} is a learner"),
+        Check("is-learner", row.member.is_learner, f"{row.member.label} is a learner"),
         Check(
-            is_up, f"{row.member.label} answers" if is_up else f"{row.member.label} is {row.state}"
+            "is-up",
+            is_up,
+            f"{row.member.label} answers" if is_up else f"{row.member.label} is {row.state}",
         ),
         Check(
+            "caught-up",
             share >= IN_SYNC_PERCENT,
             f"It has {share} % of the leader's log; {IN_SYNC_PERCENT} % are needed",
         ),
-        Check(after.survives >= 0, "There is a quorum with it"),
+        Check("keeps-quorum", after.survives >= 0, "There is a quorum with it"),
     )
     points = ["It then counts for the quorum that every write needs."]
     points += _size_advice(after.voters)
@@ -215,10 +227,12 @@ def plan_remove(health: Health, row: Row) -> Plan:
     checks = [
         *_leadership(health),
         Check(
+            "has-quorum",
             before.survives >= 0,
             "A quorum of the voters answers" if before.survives >= 0 else _short(before),
         ),
         Check(
+            "keeps-voter",
             after.voters > 0,
             "It is not the last voter" if after.voters else "It is the last voter",
         ),
@@ -226,6 +240,7 @@ def plan_remove(health: Health, row: Row) -> Plan:
     if not member.is_learner and after.voters:
         checks.append(
             Check(
+                "keeps-quorum",
                 after.survives >= 0,
                 "The remaining voters have a quorum"
                 if after.survives >= 0
@@ -235,6 +250,7 @@ def plan_remove(health: Health, row: Row) -> Plan:
     if is_up and others_down and not member.is_learner:
         checks.append(
             Check(
+                "others-up",
                 False,
                 f"{', '.join(others_down)} doesn't respond: remove it first, because this member "
                 "is still needed",
@@ -243,6 +259,7 @@ def plan_remove(health: Health, row: Row) -> Plan:
     if row.is_leader and is_up and len(health.rows) > 1:
         checks.append(
             Check(
+                "is-not-leader",
                 False,
                 f"{member.label} is the leader: transfer the leadership first to avoid an election",
                 is_required=False,
@@ -265,7 +282,11 @@ def plan_update(health: Health, row: Row, members: Sequence[Member], urls: Seque
     used = [f"{url} is already used by {taken[url]}" for url in urls if url in taken]
     checks = (
         *_leadership(health),
-        Check(not used, "No other member uses these addresses" if not used else "; ".join(used)),
+        Check(
+            "urls-unused",
+            not used,
+            "No other member uses these addresses" if not used else "; ".join(used),
+        ),
     )
     points = (
         "The other members will connect to these addresses. A wrong one disconnects this member.",
@@ -280,13 +301,14 @@ def plan_move(health: Health, row: Row) -> Plan:
     leader = health.leader
     checks = (
         *_leadership(health),
-        Check(not row.is_leader, f"{member.label} isn't the leader yet"),
-        Check(not member.is_learner, f"{member.label} is a voter"),
+        Check("is-not-leader", not row.is_leader, f"{member.label} isn't the leader yet"),
+        Check("is-voter", not member.is_learner, f"{member.label} is a voter"),
         Check(
+            "is-up",
             member.status is not None,
             f"{member.label} answers" if member.status else f"{member.label} is {row.state}",
         ),
-        Check(row.state != "behind", f"{member.label} has caught up"),
+        Check("caught-up", row.state != "behind", f"{member.label} has caught up"),
     )
     points = (
         f"{leader.label if leader else 'The leader'} transfers the leadership. Writes wait for "
@@ -300,13 +322,13 @@ def _leadership(health: Health) -> list[Check]:
     """A request to a leader that has just failed is lost, and the others name it until they have
     elected another one. If only the console can't reach it, the other members may still do."""
     leader = health.leader
-    checks = [Check(leader is not None, "There is a leader")]
+    checks = [Check("has-leader", leader is not None, "There is a leader")]
     if leader is not None and leader.status is None:
         words = (
             f"{leader.label} leads and does not answer: if it has died, the others elect another "
             "within seconds, and what is sent before may be lost"
         )
-        checks.append(Check(False, words, is_required=False))
+        checks.append(Check("leader-is-up", False, words, is_required=False))
     return checks
 
 

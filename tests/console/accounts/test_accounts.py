@@ -15,6 +15,7 @@ from console.domain.accounts.throttle import FREE_TRIES
 from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster, ClusterGrant
 from console.serving.first_start import bootstrap_admin
+from tests.console.support.pages import errors, select, text_of
 
 PASSWORD = "correct horse battery"
 
@@ -63,9 +64,7 @@ def test_wrong_password_and_unknown_user_have_the_same_message(ada, client: Brow
     wrong = sign_in(client, "wrong")
     unknown = client.post(reverse("login"), {"username": "nobody", "password": "x"})
     assert wrong.status_code == unknown.status_code == 401
-    text = "Incorrect username or password."
-    assert text in wrong.text
-    assert text in unknown.text
+    assert text_of(wrong, "[role=alert]") == text_of(unknown, "[role=alert]")
     assert AuditRow.objects.filter(outcome="refused").count() == 2
 
 
@@ -203,9 +202,9 @@ def test_guesses_of_the_present_password_are_throttled(ada, client, long_waits) 
     sign_in(client)
     fields = {"current": "wrong", "new": "another good one", "again": "another good one"}
     for _ in range(FREE_TRIES):
-        assert "not your present password" in client.post(reverse("password"), fields).text
+        assert errors(client.post(reverse("password"), fields)) == {"current"}
     right = client.post(reverse("password"), fields | {"current": PASSWORD})
-    assert "Too many tries" in right.text
+    assert errors(right) == {"current"}
     assert sign_in(Browser()).status_code == 302
 
 
@@ -221,7 +220,7 @@ def test_request_without_a_csrf_token_is_rejected(ada) -> None:
     browser = Browser(enforce_csrf_checks=True)
     answer = sign_in(browser)
     assert answer.status_code == 403
-    assert "This form has expired" in answer.text
+    assert select(answer, "#error-page")
 
 
 def test_theme_can_be_changed_without_scripts(client: Browser, db) -> None:
@@ -267,4 +266,4 @@ def test_admin_cannot_remove_their_own_access(as_admin) -> None:
 def test_duplicate_account_name_is_rejected(as_admin, ada) -> None:
     answer = as_admin.post(reverse("new_account"), {"username": "ada"})
     assert answer.status_code == 422
-    assert "There is an account with this name." in answer.text
+    assert errors(answer) == {"username"}

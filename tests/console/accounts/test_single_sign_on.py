@@ -13,6 +13,7 @@ from django.urls import reverse
 from console.domain.accounts.group_roles import access_of, parse_roles
 from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster
+from tests.console.support.pages import text_of
 from tests.support.oidc_provider import CLIENT, PASSWORD, running_provider
 
 pytestmark = pytest.mark.django_db
@@ -68,7 +69,7 @@ def test_admins_group_makes_admins_of_the_console() -> None:
 
 def test_person_without_a_role_is_refused_and_noted() -> None:
     answer = sign_in("eve")
-    assert answer.status_code == 403 and "None of your groups has a role" in answer.text
+    assert answer.status_code == 403 and text_of(answer, "[role=alert], #error-page")
     assert not Account.objects.exists()
     assert AuditRow.objects.get().outcome == "refused"
 

@@ -10,6 +10,7 @@ from django.urls import reverse
 
 from console.models import AuditRow
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import errors
 
 HOSTILE = "<script>alert(1)</script>"
 
@@ -82,7 +83,7 @@ def test_page_keeps_the_filter_and_escapes_keys(as_root) -> None:
 @pytest.mark.usefixtures("rows")
 def test_invalid_dates_are_reported(as_root) -> None:
     text = as_root.get(reverse("audit"), {"since": "yesterday"}).text
-    assert "A day is written as" in text and "key-1" in text
+    assert errors(text) == {"filter"} and "key-1" in text
 
 
 def test_older_pages_keep_the_filter(as_root) -> None:

@@ -23,7 +23,7 @@ from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
-from tests.console.support.pages import plain
+from tests.console.support.pages import numbers, plain, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 
@@ -155,20 +155,20 @@ def test_key_is_restored_from_a_backup_file(cluster, olga, store, prefix, direct
     browser = browser_of(olga)
     assert "x.db" in browser.get(reverse("snapshots", args=["one"])).text
     url = reverse("browse_snapshot", args=["one"])
-    assert "Not opened yet" in browser.get(url, {"file": "x.db"}).text
+    assert "not-opened" in states(browser.get(url, {"file": "x.db"}))
     browser.post(url, {"file": "x.db"})
     job = Job.objects.get()
     assert (job.state, job.detail) == ("done", "")
     assert AuditRow.objects.get().action == "open snapshot"
     text = browser.get(url, {"file": "x.db", "prefix": prefix.decode()}).text
-    assert "1 – 3 of 3" in plain(text)
+    assert numbers(text_of(text, ".pager")) == [1, 3, 3]
     one = reverse("snapshot_key", args=["one"])
     at = f"{one}?file=x.db&key={changed.decode()}"
     text = browser.get(at).text
     assert "then &lt;b&gt;" in text and "now" in text
     answer = browser.post(at, {"base": mod - 1})
     assert answer.status_code == 409
-    assert "Nothing was written: the key changed." in plain(answer.text)
+    assert "conflict" in states(answer)
     assert store.get(changed).value == b"now\n"
     assert browser.post(at, {"base": mod}).status_code == 302
     assert store.get(changed).value == b"then <b>\n"
@@ -177,7 +177,7 @@ def test_key_is_restored_from_a_backup_file(cluster, olga, store, prefix, direct
     assert "txn" in row.command
     assert browser.post(f"{one}?file=x.db&key={deleted.decode()}", {"base": 0}).status_code == 302
     assert store.get(deleted).value == b"then <b>\n"
-    assert "byte for byte" in browser.get(f"{one}?file=x.db&key={same.decode()}").text
+    assert "unchanged" in states(browser.get(f"{one}?file=x.db&key={same.decode()}"))
     assert browser.get(f"{one}?file=x.db&key=/no/such").status_code == 404
 
 
@@ -190,7 +190,7 @@ def test_restored_key_keeps_its_current_lease(cluster, olga, store, prefix, dire
     browser = browser_of(olga)
     browser.post(reverse("browse_snapshot", args=["one"]), {"file": "x.db"})
     at = reverse("snapshot_key", args=["one"]) + f"?file=x.db&key={prefix.decode()}"
-    assert "Keep the lease the key has now" in browser.get(at).text
+    assert select(browser.get(at), "[name=lease][value=keep][checked]")
     browser.post(at, {"base": mod, "lease": "keep"})
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"then", lease)
 
@@ -221,7 +221,7 @@ def test_damaged_backup_is_rejected(cluster, olga, store, prefix, directory) -> 
     browser.post(reverse("browse_snapshot", args=["one"]), {"file": "x.db"})
     job = Job.objects.get()
     assert job.state == "stopped"
-    assert "It cannot be opened: expected sha256" in job.detail
+    assert "expected sha256" in job.detail
     assert not index_path(path).exists()
 
 

@@ -37,7 +37,7 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
-from tests.console.support.pages import cell, plain
+from tests.console.support.pages import cell, errors, numbers, states
 
 
 @pytest.fixture(autouse=True)
@@ -213,10 +213,7 @@ def save(cluster, olga, stream, inspect=sound, **options) -> Job:
 def test_interrupted_download_leaves_no_file(cluster, olga, directory) -> None:
     stream = Fake([b"a" * 60, ClusterError("UNAVAILABLE", "connection reset", "e")])
     job = save(cluster, olga, stream)
-    assert (job.state, job.detail) == (
-        "stopped",
-        "Nothing was kept: UNAVAILABLE: connection reset.",
-    )
+    assert job.state == "stopped" and "UNAVAILABLE: connection reset" in job.detail
     assert [step["state"] for step in job.steps] == ["failed", "not run", "not run"]
     assert files(directory) == []
     assert Snapshot.objects.get().state == "failed"
@@ -250,7 +247,7 @@ def test_missing_disk_space_is_reported_before_writing(
 ) -> None:
     monkeypatch.setattr(Archive, "free_bytes", lambda self: 1000)
     job = save(cluster, olga, Fake([b"a" * 132]))
-    assert "the snapshot needs 132 bytes and 1000 are free" in job.detail
+    assert (job.state, numbers(job.detail)) == ("stopped", [132, 1000])
     assert files(directory) == []
 
 
@@ -280,7 +277,7 @@ def test_restarted_console_marks_unfinished_snapshots_as_failed(cluster, olga, d
     schedule.refresh_from_db()
     assert job.state == "interrupted"
     assert [step["state"] for step in job.steps] == ["interrupted", "not run", "not run"]
-    assert (row.state, row.detail) == ("failed", "the console stopped while it was written")
+    assert row.state == "failed" and row.detail
     assert files(directory) == []
     assert schedule.next_at < now() + timedelta(minutes=16)
 
@@ -336,14 +333,14 @@ def test_schedule_settings_are_limited(cluster, olga) -> None:
     for name, text in (("every", "0"), ("unit", "years"), ("keep_count", "0"), ("keep_days", "-1")):
         answer = browser.post(url, form | {name: text})
         assert answer.status_code == 422, name
-        assert "error" in answer.text
+        assert len(errors(answer)) == 1
     assert not SnapshotSchedule.objects.exists()
     assert browser.post(url, form).status_code == 302
     schedule = SnapshotSchedule.objects.get()
     assert (schedule.is_on, schedule.every_minutes, schedule.account_name) == (True, 360, "olga")
     assert schedule.next_at <= now()  # there is none yet: at once
     audit = AuditRow.objects.get()
-    assert (audit.action, audit.detail) == ("schedule snapshots", "every 6 hours, keep 4, 30 days")
+    assert (audit.action, numbers(audit.detail)) == ("schedule snapshots", [6, 4, 30])
     browser.post(url, {name: text for name, text in form.items() if name != "is_on"})
     assert SnapshotSchedule.objects.get().next_at is None
 
@@ -359,7 +356,7 @@ def test_schedule_requires_stored_credentials(cluster, olga, monkeypatch) -> Non
     form = {"is_on": "on", "every": "6", "unit": "hours", "keep_count": "4"}
     answer = browser.post(reverse("schedule_snapshots", args=["one"]), form)
     assert answer.status_code == 422
-    assert "scheduled snapshots need one too" in answer.text
+    assert errors(answer) == {"is_on"}
     assert not SnapshotSchedule.objects.exists()
 
 
@@ -428,7 +425,7 @@ def test_missing_file_is_reported_and_not_offered(cluster, olga, directory) -> N
     row = Snapshot.objects.get()
     browser = browser_of(olga)
     (directory / row.file).unlink()
-    assert "its file is gone" in plain(browser.get(reverse("snapshots", args=["one"])).text)
+    assert "file-missing" in states(browser.get(reverse("snapshots", args=["one"])))
     assert browser.post(reverse("download_saved", args=["one", row.pk])).status_code == 404
 
 

@@ -94,7 +94,6 @@ def test_invalid_backup_is_reported_and_deleted(olga, backup, directory: Path) -
         send(olga, data)
         job = Job.objects.first()
         assert job.state == "stopped"
-        assert "What was sent is removed again." in job.detail
         assert kept(directory) == []
 
 

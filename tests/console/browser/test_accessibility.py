@@ -16,7 +16,7 @@ from django.urls import NoReverseMatch, reverse
 from playwright.sync_api import Browser, expect
 
 from kvserver.proto import auth_pb2
-from tests.console.support.browser import Visit, visit
+from tests.console.support.browser import Visit, expect_job, visit
 from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, SCRIPT, rule_of
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
@@ -52,22 +52,22 @@ def objects(chromium: Browser, served: Served, signed_in, behind: Store) -> dict
         one.page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
         found["member"] = named(one, "member=")
         one.page.get_by_role("button", name=re.compile("^Defragment ")).click()
-        expect(one.page.locator("#job .sentence")).to_contain_text("done")
+        expect_job(one.page)
         found["job"] = one.page.url.rpartition("/")[2]
         found["key_job"] = import_hostile(one)
         one.open("/c/local/maintenance/snapshots")
         one.page.get_by_role("button", name="Save a snapshot now").click()
-        expect(one.page.locator("#job .sentence")).to_contain_text("done")
+        expect_job(one.page)
         one.open("/c/local/maintenance/snapshots")
         one.page.get_by_role("link", name="Look into the snapshot").first.click()
         found["file"] = named(one, "file=")
         one.page.get_by_role("button", name="Open the snapshot").click()
-        expect(one.page.locator("#job .sentence")).to_contain_text("done")
+        expect_job(one.page)
         one.open("/c/local/maintenance/snapshots")
         saved = next(served.data_dir.glob(f"snapshots/*/{found['file']}"))
         one.page.get_by_label("File").set_input_files(saved)
         one.page.get_by_role("button", name="Open the backup").click()
-        expect(one.page.locator("#job .sentence")).to_contain_text("done")
+        expect_job(one.page)
         one.page.get_by_role("link", name="Look into it").click()
         found["upload"] = named(one, "browse?file=")
     return found
@@ -87,7 +87,7 @@ def import_hostile(one: Visit) -> str:
     one.page.get_by_label("File", exact=True).set_input_files(file)
     one.page.get_by_role("button", name="Compare with the cluster").click()
     one.page.get_by_role("button", name="Import keys").click()
-    expect(one.page.locator("h1")).to_have_text("Import: done")
+    expect_job(one.page)
     return one.page.url.rpartition("/")[2]
 
 

@@ -11,7 +11,7 @@ import re
 import pytest
 from playwright.sync_api import Browser, expect
 
-from tests.console.support.browser import Visit, visit
+from tests.console.support.browser import Visit, expect_state, expect_success, visit
 from tests.console.support.hostile import KEYS
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
@@ -46,7 +46,7 @@ def test_put_edit_undo_and_delete(at: Visit, behind: Store) -> None:
     page.get_by_label("Key", exact=True).fill(r"/made/\xff here")
     at.write_value("one\ntwo\n")
     page.get_by_role("button", name="Create key").click()
-    expect(page.locator(".toast")).to_contain_text(r"Put /made/\xff here at revision")
+    expect_success(page, r"/made/\xff here")
     assert behind.get(b"/made/\xff here").value == b"one\ntwo\n"
 
     at.press("e")
@@ -84,7 +84,7 @@ def test_edit_conflict_shows_all_three_versions(at: Visit, behind: Store) -> Non
     behind.put(b"/race", b"theirs\n")
     # The answer is 409, which the browser itself reports as a failed load.
     page.get_by_role("button", name="Save", exact=True).click()
-    expect(page.get_by_role("alert")).to_contain_text("Nothing was written")
+    expect_state(page, "changed")
     for name, text in (("Base", "base\n"), ("Theirs", "theirs\n"), ("Yours", "mine\n")):
         expect(page.get_by_role("region", name=name, exact=True)).to_have_text(text)
     at.assert_accessible()
@@ -168,7 +168,7 @@ def test_incomplete_prefix_shows_a_hint(at: Visit) -> None:
     at.open("/c/local/keys")
     box = page.get_by_label("Prefix")
     box.press_sequentially("/hostile/\\")
-    expect(page.locator("#listing")).to_contain_text("This prefix is not byte text")
+    expect(page.locator("#prefix-error")).to_be_visible()
     expect(box).to_be_focused()
     box.press_sequentially("xff")
     expect(page.locator("table.keys tbody tr")).to_have_count(1)
@@ -180,7 +180,7 @@ def test_menus_and_keyboard(at: Visit) -> None:
     at.chord("g", "k")
     expect(page).to_have_url(re.compile("/c/local/keys$"))
     at.press("Tab")
-    expect(page.get_by_role("link", name="Skip to the content")).to_be_focused()
+    expect(page.locator("a.skip")).to_be_focused()
     at.press("Enter")
     expect(page.locator("#main")).to_be_focused()
     menu = page.locator("details.cluster-menu")

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, expect
 
+from tests.console.support.browser import expect_facts, expect_job, expect_state, expect_success
 from tests.console.support.keyboard import Keyboard, hands
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
@@ -155,7 +156,7 @@ def test_edit_conflict_is_resolved(keys: Keyboard, behind: Store) -> None:
     expect(page.get_by_role("button", name="Save", exact=True)).to_be_focused()
     behind.put(b"/hand/race", b"theirs\nb\nc\nd\n")
     keys.press("Enter")
-    expect(page.get_by_role("alert")).to_contain_text("Nothing was written")
+    expect_state(page, "changed")
     keys.to("region", "Theirs", exact=True)
     keys.button("Review both put together")
     expect(page.get_by_role("button", name="Save", exact=True)).to_be_focused()
@@ -180,10 +181,10 @@ def test_range_is_deleted_and_restored(keys: Keyboard, behind: Store) -> None:
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     keys.radio("The lease it had then", "A key keeps the lease")
     keys.button("Rewind range")
-    expect(page.locator("h1")).to_have_text("Rewind: done")
+    expect_job(page)
     assert behind.get(b"/hand-range/1").value == b"v"
     keys.link("Undo by a rewind")
-    expect(page.locator(".points")).to_contain_text("3 that did not exist then go")
+    expect_facts(page, deleted=3)
 
 
 def test_keys_are_exported_and_imported(keys: Keyboard, behind: Store) -> None:
@@ -206,9 +207,9 @@ def test_keys_are_exported_and_imported(keys: Keyboard, behind: Store) -> None:
     keys.radio("Stay as they are", "Are changed to the file's value")
     keys.press("ArrowUp")
     keys.button("Compare with the cluster")
-    expect(page.locator(".points")).to_contain_text("0 are new, 1 change")
+    expect_facts(page, created=0, changed=1)
     keys.button("Import keys")
-    expect(page.locator("h1")).to_have_text("Import: done")
+    expect_job(page)
     assert behind.get(b"/hand-out/a").value == b"2"
     keys.link("Back to the keys")
     expect(page.locator("h1")).to_have_text("Keys")
@@ -340,13 +341,13 @@ def test_lease_is_granted_renewed_and_revoked(keys: Keyboard, behind: Store) -> 
     expect(page).to_have_url(re.compile("/lease/5eed$"))
     behind.put(b"/hand/leased", b"v", 0x5EED)
     keys.press("r")
-    expect(page.get_by_role("status")).to_contain_text("lives for another 900 s")
+    expect_success(page, "900 s")
     keys.link("Revoke lease")
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
     expect(dialog).to_contain_text("/hand/leased")
     keys.button("Revoke lease", within=dialog)
-    expect(page.get_by_role("status")).to_contain_text("1 key went with it")
+    expect_success(page, "1 key")
     assert behind.get(b"/hand/leased") is None
 
 
@@ -382,7 +383,7 @@ def test_palette_sheet_help_theme_and_the_way_to_the_content(keys: Keyboard, beh
     page = keys.page
     keys.open("/c/local")
     keys.press("Tab")
-    expect(page.get_by_role("link", name="Skip to the content")).to_be_focused()
+    expect(page.locator("a.skip")).to_be_focused()
     keys.press("Enter")
     expect(page.locator("#main")).to_be_focused()
     keys.press("Control+k")

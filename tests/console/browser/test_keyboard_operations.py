@@ -15,6 +15,7 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from kvserver.client import Client, ClientConfig
 from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
+from tests.console.support.browser import expect_job, expect_state, expect_success
 from tests.console.support.keyboard import Keyboard, hands
 from tests.console.support.leader import SECONDS_MAX, lead, wait_level
 from tests.console.support.serving import Served, in_front_of
@@ -83,7 +84,7 @@ class Operator(Keyboard):
             self.confirm(verb, reason=reason)
             if not self.page.get_by_role("button", name=verb).count():
                 return
-            expect(self.page.get_by_role("alert")).to_contain_text("The cluster refused")
+            expect(self.page.locator("#checks-error")).to_contain_text("etcdserver:")
             self.at.forgive("422 ")
         raise AssertionError(f"{verb} is refused for ever")
 
@@ -221,7 +222,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
         keys.link("Change the addresses of m4")
         keys.field("Peer addresses", peer)
         keys.button("Change m4")
-        expect(page.locator(".toasts")).to_contain_text("m4 is dialled at")
+        expect_success(page, peer)
         for name in ("m4", "m0"):
             keys.link(f"Make {name} the leader")
             until_offered(page, f"Make {name} the leader")
@@ -230,7 +231,8 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
             expect(page.locator("tr", has_text=name)).to_contain_text("leader")
         keys.link("Remove m4")
         keys.insist("Remove m4", reason="only an exercise")
-        expect(page.locator(".toasts")).to_contain_text("m4 is no member any more")
+        expect_success(page, "m4")
+        expect(page.locator("#membership")).not_to_contain_text("m4")
     finally:
         fourth.terminate()
 
@@ -265,21 +267,21 @@ def test_one_or_all_members_are_defragmented_and_a_job_is_aborted(keys, page: Pa
     keys.go("m", "Maintenance")
     keys.link("Defragment m1")
     keys.confirm("Defragment m1")
-    expect(page.locator("#job .sentence .chip")).to_have_text("done")
+    expect_job(page)
     keys.link("Maintenance")
     keys.link("Defragment all members")
     keys.field("Skip members with less free", "100", role="spinbutton")
     keys.button("Defragment all members")
-    expect(page.locator("#job .sentence .chip")).to_have_text("done")
+    expect_job(page)
     expect(page.locator("#job-steps")).to_contain_text("skipped")
     os.kill(three[2].pid, signal.SIGSTOP)
     try:
         keys.open("/c/local/maintenance/defragment-all")
         keys.confirm("Defragment all members")
         # It waits before the first member until all of them answer.
-        expect(page.locator("#job-steps")).to_contain_text("waits: m2 is unreachable")
+        expect(page.locator("#job-steps [data-state=gate] [data-label=Says]")).to_contain_text("m2")
         keys.button("Stop after this member")
-        expect(page.locator("#job .sentence .chip")).to_have_text("aborted")
+        expect_job(page, "aborted")
     finally:
         os.kill(three[2].pid, signal.SIGCONT)
 
@@ -291,7 +293,7 @@ def test_alarm_is_disarmed(keys: Operator, page: Page, store: Store) -> None:
     keys.go("m", "Maintenance")
     keys.link("Disarm NOSPACE on 4d")
     keys.confirm("Disarm NOSPACE")
-    expect(page.locator(".toasts")).to_contain_text("Disarmed NOSPACE on 4d")
+    expect_success(page, "NOSPACE")
 
 
 def test_lens_hashes_sizes_and_compaction(keys, page: Page, store: Store, three) -> None:
@@ -300,17 +302,17 @@ def test_lens_hashes_sizes_and_compaction(keys, page: Page, store: Store, three)
     wait_level(three)
     keys.open("/c/local/maintenance")
     keys.link("Compare a key across members")
-    expect(page.locator("h1")).to_have_text("Compare a key across members")
+    expect(page.locator("input#key")).to_be_visible()
     keys.press("/")
     keys.type("/keyboard/key")
     keys.submit()
-    keys.at.look_until(".sentence", "all 3 members tell the same")
+    keys.at.reload_until(".sentence[data-state=ok]")
     keys.link("Compare hashes")
-    keys.at.look_until(".sentence", "hold the same data")
+    keys.at.reload_until(".sentence[data-state=ok]")
     keys.link("Maintenance")
     keys.link("Storage by prefix")
     keys.button("Scan the keyspace")
-    expect(page.locator("#job .sentence .chip")).to_have_text("done")
+    expect_job(page)
     keys.link("Storage by prefix")
     keys.link("Writes")
     expect(page.locator("#prefixes")).to_contain_text("/keyboard/")
@@ -320,7 +322,7 @@ def test_lens_hashes_sizes_and_compaction(keys, page: Page, store: Store, three)
     keys.submit()
     expect(page).to_have_url(re.compile(rf"revision={revision - 1}"))
     keys.confirm("Compact cluster")
-    expect(page.locator(".toasts")).to_contain_text("Compacted at revision")
+    expect_success(page, str(revision - 1))
 
 
 def test_snapshots_saved_downloaded_opened_and_scheduled(
@@ -331,7 +333,7 @@ def test_snapshots_saved_downloaded_opened_and_scheduled(
     keys.open("/c/local/maintenance")
     keys.link("Snapshots")
     keys.button("Save a snapshot now")
-    expect(page.locator("#job .sentence .chip")).to_have_text("done")
+    expect_job(page)
     keys.link("All snapshots")
     with page.expect_download() as started:
         keys.button("Download a snapshot", stays=True)
@@ -339,7 +341,7 @@ def test_snapshots_saved_downloaded_opened_and_scheduled(
     assert backup_status(str(tmp_path / "mine.db")).total_keys
     keys.link("Look into the snapshot")
     keys.button("Open the snapshot")
-    expect(page.locator("#job .sentence .chip")).to_have_text("done")
+    expect_job(page)
     keys.link("Look into it")
     expect(page.locator("main")).to_contain_text("as of revision")
     keys.press("/")
@@ -355,7 +357,8 @@ def test_snapshots_saved_downloaded_opened_and_scheduled(
     expect(page.locator(".toasts")).to_contain_text("keep 3")
     keys.tick("Take snapshots automatically")
     keys.button("Save the schedule")
-    expect(page.locator(".toasts")).to_contain_text("No schedule any more")
+    expect_success(page)
+    expect(page.locator("[name=is_on]")).not_to_be_checked()
 
 
 def test_own_backup_is_opened_and_deleted(keys, page, store, three, tmp_path) -> None:
@@ -375,7 +378,7 @@ def test_own_backup_is_opened_and_deleted(keys, page, store, three, tmp_path) ->
         keys.press("Enter")
     chooser.value.set_files(backup)
     keys.button("Open the backup")
-    expect(page.locator("#job .sentence .chip")).to_have_text("done")
+    expect_job(page)
     keys.link("Look into it")
     expect(page.locator("#kept")).to_contain_text("/keyboard/key")
     keys.link("Remove…")
@@ -409,7 +412,7 @@ def test_users_roles_and_authentication(keys: Operator, page: Page) -> None:
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
     keys.press("Shift+Tab", "Enter")
-    expect(page.get_by_role("link", name="Revoke app from amy")).to_be_visible()
+    expect(page.locator("a.held[href*='user=amy&role=app']")).to_be_visible()
     keys.link("Revoke app from amy", stays=True)
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
     keys.press("Escape")
@@ -419,16 +422,16 @@ def test_users_roles_and_authentication(keys: Operator, page: Page) -> None:
     keys.choose("May", "put", exact=True)
     keys.field("Key", "/app/x", exact=True)
     keys.submit()
-    expect(page.locator("#answer .sentence")).to_contain_text("yes")
+    expect_state(page, "allowed")
     keys.link("Permission issues")
-    expect(page.locator("main")).to_contain_text("Authentication is off")
+    expect_state(page, "auth-off")
     keys.go("s", "Users")
     keys.link("amy", exact=True, within=page.locator(".matrix tbody"))
     keys.link("Set password")
     keys.labelled("Password", PASSWORD + "!", exact=True)
     keys.labelled("Confirm password", PASSWORD + "!")
     keys.button("Set password")
-    expect(page.locator(".toasts")).to_contain_text("Set the password of amy")
+    expect_success(page, "amy")
     give_the_connection_a_user(keys)
     for verb in ("Enable", "Disable"):
         keys.open("/c/local/users")

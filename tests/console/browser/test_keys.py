@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from tests.console.support.browser import Visit, visit
+from tests.console.support.browser import Visit, expect_facts, expect_job, expect_state, visit
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
 
@@ -49,7 +49,7 @@ def test_tree_works_with_the_mouse(at: Visit, keys: Store) -> None:
     row(page, "a/").click()
     expect(page).to_have_url(re.compile("prefix=/tree/a/$"))
     expect(page.locator("#listing")).to_contain_text("under /tree/a/")
-    expect(row(page, "the key of this name")).to_be_visible()
+    expect_state(page, "same-name")
     row(page, "deep/").click()
     row(page, "x").click()
     expect(page.locator("h1")).to_have_text("/tree/a/deep/x")
@@ -214,7 +214,7 @@ def test_range_is_deleted_with_a_plan_and_restored(at: Visit, keys: Store) -> No
     at.open("/c/local/keys?prefix=/range/")
     page.locator("summary[aria-label='More for these keys']").click()
     page.get_by_role("link", name="Delete these keys").click()
-    expect(page.locator("h1")).to_contain_text("Delete 3 keys of local?")
+    expect_facts(page, keys=3)
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.get_by_text("View as etcdctl").click()
     page.get_by_label("curl").check()
@@ -226,9 +226,9 @@ def test_range_is_deleted_with_a_plan_and_restored(at: Visit, keys: Store) -> No
     at.assert_accessible()
     assert keys.get(b"/range/1") is None
     page.get_by_role("link", name="Bring them back").click()
-    expect(page.locator(".points")).to_contain_text("3 come back")
+    expect_facts(page, created=3)
     page.get_by_role("button", name="Rewind range").click()
-    expect(page.locator("h1")).to_contain_text("Rewind: done")
+    expect_job(page)
     at.assert_accessible()
     assert keys.get(b"/range/1").value == b"v"
 
@@ -249,10 +249,10 @@ def test_exported_file_can_be_imported(at: Visit, keys: Store) -> None:
     at.open("/c/local/keys/import")
     page.get_by_label("File", exact=True).set_input_files(path)
     page.get_by_role("button", name="Compare with the cluster").click()
-    expect(page.locator(".points")).to_contain_text("1 are new, 1 change, 448 are the same")
+    expect_facts(page, created=1, changed=1, same=448)
     at.assert_accessible()
     page.get_by_role("button", name="Import keys").click()
-    expect(page.locator("h1")).to_contain_text("Import: done")
+    expect_job(page)
     assert keys.get(b"/out/007\xff").value == keys.get(b"/out/008\xff").value == b"\x00\xff"
 
 

@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from tests.console.support.browser import Visit
+from tests.console.support.browser import Visit, expect_success
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
@@ -36,7 +36,7 @@ def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, behind: Store) -> No
     lease = int(page.url.rsplit("/", 1)[1], 16)
     behind.put(b"/leased/by-keyboard", b"v", lease)
     at.press("r")
-    expect(page.get_by_role("status")).to_contain_text("lives for another 900 s")
+    expect_success(page, "900 s")
     page.get_by_role("link", name="Revoke lease…").focus()
     at.press("Enter")
     dialog = page.get_by_role("dialog")
@@ -48,7 +48,7 @@ def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, behind: Store) -> No
     assert behind.get(b"/leased/by-keyboard") is not None
     page.get_by_role("link", name="Revoke lease…").click()
     dialog.get_by_role("button", name="Revoke lease").click()
-    expect(page.get_by_role("status")).to_contain_text("1 key went with it")
+    expect_success(page, "1 key")
     assert behind.get(b"/leased/by-keyboard") is None
 
 

@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from kvserver.client import Client, ClientConfig, Endpoint
-from tests.console.support.browser import Visit, sign_in, visit
+from tests.console.support.browser import Visit, expect_job, expect_state, sign_in, visit
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
 from tests.support.servers import KEYDECK, program
@@ -50,7 +50,7 @@ def test_defragment_by_mouse_and_see_the_sizes(at: Visit) -> None:
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.get_by_role("button", name=re.compile("^Defragment ")).click()
     expect(page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))
-    expect(page.locator("#job .sentence")).to_contain_text("done")
+    expect_job(page)
     expect(page.locator("#live-chip")).to_contain_text("live")
     expect(page.locator('#job [data-label="After"]')).to_contain_text(re.compile("[KM]iB"))
 
@@ -58,7 +58,7 @@ def test_defragment_by_mouse_and_see_the_sizes(at: Visit) -> None:
 def test_hashes_are_compared(at: Visit) -> None:
     at.open("/c/local/maintenance")
     at.page.get_by_role("link", name="Compare hashes").click()
-    expect(at.page.locator(".sentence")).to_contain_text("nothing to compare it with")
+    expect_state(at.page, "ok")
 
 
 def test_without_scripts_a_plain_form_does_it(chromium: Browser, served: Served, signed_in) -> None:

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from console.domain.maintenance.preflight import MEANINGS
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
-from tests.console.support.browser import Visit
+from tests.console.support.browser import Visit, expect_job, expect_state, expect_success
 from tests.console.support.free_pages import fill_and_free, wait_until_free
 from tests.console.support.leader import lead, wait_level
 from tests.console.support.serving import Served, in_front_of
@@ -89,7 +90,7 @@ def test_writes_succeed_while_all_members_are_defragmented(at: Visit, store, thr
         # Wait for the end of the job; the test checks the result.
         ended = page.locator("#job .sentence .chip", has_not_text="running")
         expect(ended).to_be_visible(timeout=180_000)
-    expect(page.locator("#job .sentence")).to_contain_text("3 of 3 members")
+    expect(page.locator("[data-fact=steps-ended]")).to_have_text("3")
     expect(page.locator('#job [data-label="State"]')).to_have_text(["done"] * 3)
     assert writing.failures == []
     assert writing.written > before
@@ -107,18 +108,16 @@ def test_compaction_is_previewed_and_done_by_keyboard(at: Visit, store) -> None:
     page.get_by_label("Compact at revision").fill(str(revision))
     page.keyboard.press("Enter")
     expect(page).to_have_url(re.compile(rf"revision={revision}"))
-    expect(page.get_by_role("region", name="Deleted keys that vanish, table")).to_contain_text(
-        "/compact/gone"
-    )
-    expect(page.get_by_role("region", name="Freed by prefix, table")).to_contain_text("/compact/")
+    expect(page.locator("[aria-labelledby=undone] table")).to_contain_text("/compact/gone")
+    expect(page.locator("[aria-labelledby=frees] table")).to_contain_text("/compact/")
     at.assert_accessible_in_all_layouts()
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.keyboard.press("Shift+Tab")
     page.keyboard.press("Enter")
-    expect(page.locator(".toasts")).to_contain_text(f"Compacted at revision {revision}")
+    expect_success(page, str(revision))
     store.put(b"/compact/hot", b"after")
     at.open(f"{HERE}/compact?revision={revision}")
-    expect(page.locator(".error")).to_contain_text("A revision from")
+    expect(page.locator("#revision-error")).to_be_visible()
     at.forgive("422 ")
 
 
@@ -134,14 +133,14 @@ def test_alarm_is_explained_and_disarmed_with_the_mouse(at: Visit, store, reques
     request.addfinalizer(lambda: disarm(store))
     page = at.page
     at.open(HERE)
-    expect(page.locator(".alarms")).to_contain_text("Every member refuses puts")
+    expect(page.locator(".alarms")).to_contain_text(MEANINGS["NOSPACE"])
     at.assert_accessible_in_all_layouts()
     page.get_by_role("link", name="Disarm NOSPACE on 4d").click()
     expect(page.get_by_role("region", name="Checks")).to_contain_text("MiB")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     at.assert_accessible_in_all_layouts()
     page.get_by_role("button", name="Disarm NOSPACE").click()
-    expect(page.locator(".toasts")).to_contain_text("Disarmed NOSPACE on 4d")
+    expect_success(page, "NOSPACE")
     expect(page.locator(".alarms")).to_have_count(0)
 
 
@@ -153,14 +152,14 @@ def test_key_is_read_from_every_member(at: Visit, store, three) -> None:
     page.get_by_role("link", name="Compare a key across members").click()
     page.get_by_role("searchbox", name="Key").fill("/lens/key")
     page.keyboard.press("Enter")
-    at.look_until(".sentence", "all 3 members tell the same")
+    at.reload_until(".sentence[data-state=ok]")
     expect(page.locator("#readings tbody tr")).to_have_count(9)
     three[2].kill()
     try:
         page.get_by_role("button", name="Read from every member").click()
-        expect(page.locator(".sentence")).to_contain_text("did not answer")
+        expect(page.locator(".sentence[data-state=warn]")).to_contain_text("m2")
         at.open(f"{HERE}/hashes")
-        at.look_until(".sentence", "2 of 3 members gave a hash")
+        at.reload_until("main:has([data-state=warn]):has(td .danger-text)")
     finally:
         three[2].spawn()
         wait_level(three)
@@ -173,7 +172,7 @@ def test_size_scan_explains_a_large_database(at: Visit, store) -> None:
     at.open(HERE)
     page.get_by_role("link", name="Storage by prefix").click()
     page.get_by_role("button", name="Scan the keyspace").click()
-    expect(page.locator("#job .sentence")).to_contain_text("done")
+    expect_job(page)
     expect(page.locator("#live-chip")).to_contain_text("live")
     at.assert_accessible_in_all_layouts()
     page.get_by_role("link", name="Storage by prefix").click()
@@ -191,7 +190,7 @@ def save_a_snapshot(at: Visit) -> None:
     at.open(HERE)
     page.get_by_role("link", name="Snapshots").click()
     page.get_by_role("button", name="Save a snapshot now").click()
-    expect(page.locator("#job .sentence .chip")).to_have_text("done")
+    expect_job(page)
     page.get_by_role("link", name="All snapshots").click()
 
 
@@ -221,13 +220,13 @@ def test_key_is_restored_from_a_snapshot(at: Visit, store, three) -> None:
     store.delete(b"/snapshot/key")
     page.get_by_role("link", name="Look into the snapshot of").first.click()
     page.get_by_role("button", name="Open the snapshot").click()
-    expect(page.locator("#job .sentence .chip")).to_have_text("done")
+    expect_job(page)
     page.get_by_role("link", name="Look into it").click()
     page.get_by_role("searchbox", name="Prefix").fill("/snapshot/")
     page.keyboard.press("Enter")
     expect(page.locator("#kept tbody tr")).to_have_count(1)
     page.get_by_role("link", name="/snapshot/key").click()
-    expect(page.locator(".facts").first).to_contain_text("it does not exist now")
+    expect_state(page, "creates")
     page.get_by_role("button", name="Restore this value").click()
     expect(page.locator(".toasts")).to_contain_text("Restored /snapshot/key")
     assert store.get(b"/snapshot/key").value == b"x" * 1000
@@ -243,12 +242,12 @@ def test_schedule_survives_a_restart(at: Visit, served: Served) -> None:
     every = page.get_by_label("Every")
     every.fill("0")
     every.press("Enter")
-    expect(page.locator("#every-error")).to_contain_text("A whole number from 1")
+    expect(page.locator("#every-error")).to_be_visible()
     at.forgive("422 ")
     every.fill("1")
     page.get_by_label("Unit").select_option("minutes")
     every.press("Enter")
-    expect(page.locator(".toasts")).to_contain_text("Snapshots are saved: every 1 minutes, keep 7")
+    expect_success(page, "1 minutes")
     served.stop()
     with served.database() as database:
         # A schedule that became due while the console was stopped.

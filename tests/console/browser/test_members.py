@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from tests.console.support.browser import Visit, visit
+from tests.console.support.browser import Visit, expect_facts, expect_state, visit
 from tests.console.support.serving import Served, in_front_of
 from tests.support.clusters import join, running_cluster
 from tests.support.ports import free_port
@@ -115,9 +115,9 @@ def test_assistant_replaces_a_failed_member(at: Visit, three, base: Path) -> Non
     steps.get_by_role("link", name="Promote m3").click()
     until_enabled(page, "Promote m3")
     insist(page, "Promote m3")
-    expect(page.locator(".banner.ok")).to_contain_text("m3 has taken the place of m2")
+    expect_state(page, "replaced")
     page.get_by_role("main").get_by_role("link", name="Members").first.click()
-    expect(page.locator("#live")).to_contain_text("3 voters, 3 answer")
+    expect_facts(page, **{"voters": 3, "voters-up": 3})
     expect(page.locator("#membership")).not_to_contain_text("m2")
     at.open("/audit")
     expect(page.locator("main")).to_contain_text("its disk is gone")
@@ -141,7 +141,7 @@ def insist(page: Page, button: str) -> None:
             page.get_by_role("button", name=button).click()
         if urlsplit(page.url).path.endswith("/members/replace"):
             return
-        expect(page.get_by_role("alert")).to_contain_text("The cluster refused")
+        expect(page.locator("#checks-error")).to_contain_text("etcdserver:")
     raise AssertionError(f"{button} is refused for ever")
 
 
@@ -151,4 +151,4 @@ def test_without_scripts_the_plan_is_a_form(chromium: Browser, served: Served, s
         one.page.get_by_role("link", name="Add a member").click()
         one.page.get_by_label(re.compile(r"^\s*Peer addresses")).fill("http://127.0.0.1:1")
         one.page.get_by_role("button", name="Show the plan").click()
-        expect(one.page.locator(".checks")).to_contain_text("There is a leader")
+        expect(one.page.locator(".met[data-state=has-leader]")).to_be_visible()

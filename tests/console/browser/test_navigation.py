@@ -7,6 +7,7 @@ import re
 import pytest
 from playwright.sync_api import Browser, Page, Route, expect
 
+from console.web.help import help_of
 from tests.console.support.browser import Visit, visit
 from tests.console.support.serving import Served
 
@@ -57,7 +58,8 @@ def test_key_is_opened_by_keyboard_alone(at: Visit) -> None:
     assert active(page) == "/app/flags"
     at.press("ArrowUp")
     at.press("ArrowUp")
-    assert active(page) == "All 3 keys that begin with /app/"
+    assert page.locator(ACTIVE).get_attribute("href") == "/c/local/keys?prefix=/app/"
+    assert active(page) == page.locator(f"{ACTIVE} .grow").inner_text()
     at.press("ArrowDown")
     assert active(page) == "/app/config"
     at.press("Enter")
@@ -140,7 +142,7 @@ def test_help_describes_the_page(at: Visit) -> None:
     at.open("/c/local/leases")
     page = at.page
     page.get_by_label("Help: what is this page?").click()
-    expect(page.locator(".help-pop")).to_contain_text("A lease is a countdown")
+    expect(page.locator(".help-pop")).to_contain_text(help_of("leases", "console.pages.leases")[0])
     at.assert_accessible()
     at.press("Escape")
     expect(page.locator(".help-pop")).not_to_be_visible()

@@ -12,7 +12,7 @@ from playwright.sync_api import Browser, Page, expect
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from tests.console.support.browser import Visit, visit
+from tests.console.support.browser import Visit, expect_facts, expect_state, visit
 from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.auth import Hands
@@ -107,7 +107,7 @@ def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
     page.get_by_role("button", name="Create user").click()
     page.get_by_label("Grant role").select_option("root")
     page.get_by_role("button", name="Grant role…").click()
-    expect(page.locator("main")).to_contain_text("root may do everything")
+    expect_state(page, "full-access")
     page.get_by_role("button", name="Grant role").click()
     expect(page.locator(".toasts")).to_contain_text("Granted role root")
 
@@ -121,7 +121,7 @@ def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
     page.get_by_label("Key", exact=True).press_sequentially("/")
     expect(page.locator("#bounds")).to_contain_text("under /app/")
     page.get_by_role("button", name="Preview permission").click()
-    expect(page.locator("main")).to_contain_text("1 key of existing cluster now")
+    expect_facts(page, keys=1)
     page.get_by_role("button", name="Grant permission").click()
     expect(page.locator("table.log")).to_contain_text("under /app/")
 
@@ -129,21 +129,21 @@ def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
     sidebar(page, "Users")
     page.get_by_role("link", name="Grant app to amy").click()
     dialog = page.get_by_role("dialog")
-    expect(dialog).to_contain_text("read and write under /app/")
+    expect(dialog.locator(".points code")).to_contain_text("/app/")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
     at.assert_accessible()
     dialog.get_by_role("button", name="Grant role").click()
-    expect(page.get_by_role("link", name="Revoke app from amy")).to_be_visible()
+    expect(page.locator("a.held[href*='user=amy&role=app']")).to_be_visible()
 
     sidebar(page, "Permissions")
-    for key, verdict in (("/app/x", "yes"), ("/apple", "no")):
+    for key, verdict in (("/app/x", "allowed"), ("/apple", "denied")):
         page.get_by_label("User").fill("amy")
         page.get_by_label("May", exact=True).select_option("put")
         page.get_by_label("Range").select_option("key")
         page.get_by_label("Key", exact=True).fill(key)
         page.get_by_role("button", name="Test permission").click()
-        expect(page.locator("#answer .sentence")).to_contain_text(verdict)
-    expect(page.locator("#answer")).to_contain_text("the nearest range that is missing")
+        expect_state(page, verdict)
+    expect_state(page, "nearest-missing")
 
     enable_by_mouse(at)
     assert (puts(three, "amy", b"/app/x"), puts(three, "amy", b"/apple")) == (True, False)
@@ -154,7 +154,7 @@ def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.get_by_label("Reason").fill("the exercise is over")
     page.get_by_role("button", name="Disable authentication").click()
-    expect(page.locator("main")).to_contain_text("Authentication is off.")
+    expect_state(page, "auth-off")
 
 
 def fill_credentials(page: Page) -> None:
@@ -178,7 +178,7 @@ def enable_by_mouse(at: Visit) -> None:
     expect(page.locator(".checks .met")).to_have_count(5)
     page.get_by_label("Reason").fill("only who is known")
     page.get_by_role("button", name="Enable authentication").click()
-    expect(page.locator("main .head")).to_contain_text("authentication on")
+    expect_state(page, "auth-on")
 
 
 def test_signing_in_to_etcd_as_oneself(
@@ -213,7 +213,7 @@ def as_rita(one: Visit, three: list[ServerProcess]) -> None:
     page.get_by_text("Sign-in to etcd").click()
     page.get_by_label("Ask each person for their own etcd user").check()
     page.get_by_role("button", name="Add cluster").click()
-    expect(page.locator("h1")).to_have_text("Sign in to ours as yourself")
+    expect(page.locator("input#user")).to_be_focused()
     one.assert_accessible_in_all_layouts()
     page.get_by_label("etcd user").fill("rita")
     page.get_by_label("Password").fill("wrong")
@@ -232,9 +232,9 @@ def as_rita(one: Visit, three: list[ServerProcess]) -> None:
     expect(page.locator(".reach")).to_contain_text("under /pub/")
     one.assert_accessible()
     page.get_by_role("button", name="Sign out of ours").click()
-    expect(page.locator("h1")).to_have_text("Sign in to ours as yourself")
+    expect(page.locator("input#user")).to_be_focused()
     one.open("/c/ours/keys")
-    expect(page.locator("h1")).to_have_text("Sign in to ours as yourself")
+    expect(page.locator("input#user")).to_be_focused()
 
 
 PAGES = [

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import Browser, WebSocketRoute, expect
 
 from kvserver.proto import rpc_pb2
-from tests.console.support.browser import Visit, visit
+from tests.console.support.browser import Visit, expect_state, visit
 from tests.console.support.serving import Served
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
@@ -124,7 +124,7 @@ def test_invalid_new_range_keeps_the_watch_running(
         expect(one.page.locator(ROWS)).to_have_count(1)
         one.page.get_by_label("Add a prefix").fill("\\")
         one.page.keyboard.press("Enter")
-        expect(one.page.locator("#bad")).to_contain_text("a backslash is written")
+        expect_state(one.page, "partly-invalid")
         expect(one.page.get_by_label("Add a prefix")).to_have_value("\\")
         one.assert_accessible_in_all_layouts()
         expect(one.page.locator(CHIP)).to_have_text("live")
@@ -146,7 +146,7 @@ def test_expired_session_keeps_the_shown_events(
         expect(one.page.locator(CHIP)).to_have_text("connecting")
         shown = one.page.locator(ROWS).count()
         sockets[0].close(code=4401)
-        expect(one.page.locator(CHIP)).to_have_text("stopped: the session has ended, sign in again")
+        expect(one.page.locator(f"{CHIP} [data-live=off]")).to_contain_text("sign in")
         assert one.page.locator(ROWS).count() == shown > 0
         one.assert_quiet()
 
@@ -160,7 +160,7 @@ def test_watch_beyond_the_account_limit_says_why(
     with visit(chromium, served.base, storage_state=signed_in, viewport=narrow) as one:
         one.page.route_web_socket(re.compile("/watch"), lambda ws: ws.close(code=4529))
         one.open("/c/local/watch?prefix=/app/")
-        expect(one.page.locator(CHIP)).to_contain_text("you have too many watches open")
+        expect(one.page.locator(f"{CHIP} [data-live=poll]")).to_contain_text("close one")
         one.assert_fits()
         one.assert_quiet()
 
@@ -198,7 +198,7 @@ def test_page_stays_responsive_with_very_many_events(
     expect(count).to_have_text(str(flooding.events + 1))
     expect(page.locator(f"{ROWS}:has-text('/flood/last')")).to_have_count(1)
     assert page.locator(ROWS).count() <= 300
-    expect(page.locator(".events .note").first).to_contain_text("came too fast to be shown")
+    expect(page.locator("[data-state=too-fast]").first).to_be_attached()
     assert served.console_rss_bytes() - before < 48 * 1024 * 1024
 
 

@@ -11,7 +11,7 @@ from console.domain.roles import Role
 from console.models import Cluster, Snapshot
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
-from tests.console.support.pages import plain
+from tests.console.support.pages import plain, states
 from tests.support.ports import free_ports
 
 
@@ -60,7 +60,7 @@ def test_recovery_names_the_members_to_bring_back(dead: Cluster) -> None:
 
 def test_healthy_cluster_needs_no_recovery(cluster: Cluster) -> None:
     text = browser_of(make_account("root")).get(reverse("recovery", args=["one"])).text
-    assert "one has a quorum. Nothing needs to be recovered." in plain(text)
+    assert "has-quorum" in states(text)
 
 
 def test_address_without_tls_has_no_certificate() -> None:

@@ -9,10 +9,11 @@ from django.test import Client as Browser
 from django.urls import reverse
 
 from console import encryption as secrets
+from console.cluster_api.probe import HINTS
 from console.models import AuditRow, Cluster
 from console.pages.clusters import views
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.pages import plain
+from tests.console.support.pages import counts, errors, fact, plain, select, states, texts
 from tests.support.ports import free_ports
 from tests.support.servers import ServerProcess
 
@@ -37,14 +38,14 @@ def tried(browser: Browser, endpoints: str, *, in_page: bool = False, **fields: 
         reverse("new_cluster"), {**data, "endpoints": endpoints, **fields}, headers=headers
     )
     assert answer.status_code in (200, 422)
-    return plain(answer.text)
+    return answer.text
 
 
 @pytest.mark.also_on_etcd
 def test_successful_test_is_reported_and_stores_nothing(as_root, server: ServerProcess) -> None:
     text = tried(as_root, server.client_url)
-    assert "works Connection test" in text and "the cluster has 1 member" in text
-    assert "answers" in text and "Nothing was saved" in text
+    assert (states(text), counts(text)) == (["works"], {"members": 1})
+    assert texts(text, ".met .mono")[0] in server.client_url
     assert not Cluster.objects.exists() and not AuditRow.objects.exists()
 
 
@@ -53,8 +54,8 @@ def test_unreachable_endpoint_is_reported_next_to_a_good_one(
 ) -> None:
     dead = f"http://127.0.0.1:{free_ports(1)[0]}"
     text = tried(as_root, f"{server.client_url}\n{dead}")
-    assert "does not work yet" in text and "Nothing listens there" in text
-    assert "the cluster has 1 member" in text
+    assert (states(text), fact(text, "hint")) == (["fails"], dict(HINTS)["Connection refused"])
+    assert counts(text) == {"members": 1}
 
 
 @pytest.mark.also_on_etcd
@@ -62,24 +63,24 @@ def test_tls_connection_to_a_server_without_tls_is_explained(
     as_root, server: ServerProcess
 ) -> None:
     text = tried(as_root, server.client_url.replace("http://", "https://"))
-    assert "does not work yet" in text
-    assert "This endpoint does not speak TLS" in text or "cut" in text or "handshake" in text
+    assert states(text) == ["fails"]
+    causes = ("WRONG_VERSION_NUMBER", "Socket closed", "tlsv1 alert")
+    assert "handshake" in text or fact(text, "hint") in map(dict(HINTS).get, causes)
 
 
 def test_invalid_certificate_is_reported_before_connecting(as_root, server: ServerProcess) -> None:
     text = tried(as_root, server.client_url, tls_certificate="no certificate")
-    assert "A client certificate and its key go together" in text
-    assert "works" not in text
+    assert states(text) == ["invalid"] and "certificate" in text
     text = tried(as_root, "nonsense://x")
-    assert "cannot be tried" in text
+    assert states(text) == ["invalid"]
 
 
 def test_connection_test_works_without_scripts(
     as_root, server: ServerProcess, own_key: None
 ) -> None:
     text = tried(as_root, server.client_url, in_page=True, etcd_password="sesame")
-    assert "New connection" in text and "works Connection test" in text
-    assert "is not shown again" in text and "sesame" not in text
+    assert select(text, "form #probe") and states(text) == ["works", "secrets-cleared"]
+    assert "sesame" not in text
 
 
 def test_stored_connection_is_tested_with_its_stored_secrets(
@@ -132,7 +133,7 @@ def test_stored_password_is_not_used_for_another_server(
     as_root.post(reverse("new_cluster"), fields | {"etcd_password": "sesame"})
     Cluster.objects.update(tls_ca="first\nsecond")
     answer = as_root.post(reverse("edit_cluster", args=["one"]), fields | changed | {button: "1"})
-    is_refused = "Type the password again" in answer.content.decode()
+    is_refused = "etcd_password" in errors(answer) or "invalid" in states(answer)
     assert is_refused is not is_sent
     assert len(probed) == (is_sent and button == "test")
     assert (answer.status_code == 422) is not is_sent

@@ -19,7 +19,16 @@ from console.web.key_urls import key_url
 from kvserver.kubernetes.objects import encode
 from kvserver.proto import rpc_pb2
 from tests.console.support.hostile import HOSTILE
-from tests.console.support.pages import revisions, rows, words
+from tests.console.support.pages import (
+    fact,
+    numbers,
+    revisions,
+    select,
+    states,
+    text_of,
+    texts,
+    words,
+)
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 pytestmark = pytest.mark.also_on_etcd
@@ -31,11 +40,23 @@ def get(browser: Browser, key: bytes, view: str = "key_history", **params: objec
     return answer.text
 
 
-NOW = "just now by a client"
 """Keydeck's members know its address (`words`)."""
 
 
 # --- versions of a key --------------------------------------------------------------------------
+
+
+def version_rows(page: str) -> list[tuple[str, str, list[str], bool]]:
+    """Each row's state, kind of change, version and size, and whether it links to a diff."""
+    return [
+        (
+            row["data-state"],
+            row["data-kind"],
+            texts(row, "th :is(a, .muted), .n"),
+            bool(select(row, "a[href$='#compare']")),
+        )
+        for row in select(page, "table.held tbody tr")
+    ]
 
 
 def test_every_version_and_both_lives_are_listed(as_viewer, store: Store, prefix) -> None:
@@ -45,13 +66,14 @@ def test_every_version_and_both_lives_are_listed(as_viewer, store: Store, prefix
     again = store.put(prefix, b"three")
     store.put(prefix + b"other", b"v")
     text = get(as_viewer, prefix)
-    assert rows(text) == [
-        f"1 current {NOW} created 5 B – diff",
-        f"– deleted {NOW} deleted – – diff",
-        f"2 old {NOW} put 3 B – diff",
-        f"1 old {NOW} created 3 B –",
+    assert version_rows(text) == [
+        ("current", "create", ["1", "5 B"], True),
+        ("deleted", "delete", ["–", "–"], True),
+        ("old", "put", ["2", "3 B"], True),
+        ("old", "create", ["1", "3 B"], False),
     ]
     assert revisions(text) == [again, gone, second, first]
+    assert len(select(text, "tbody .changed")) == 4
 
 
 def test_compacted_cluster_has_a_history(as_viewer, store: Store, prefix) -> None:
@@ -60,28 +82,26 @@ def test_compacted_cluster_has_a_history(as_viewer, store: Store, prefix) -> Non
     new = store.put(prefix, b"two")
     store.compact(other)
     text = get(as_viewer, prefix)
-    assert rows(text) == [
-        f"2 current {NOW} put 3 B – diff",
-        f"1 old {NOW} as it stood when revision {other} was compacted 3 B –",
+    assert version_rows(text) == [
+        ("current", "put", ["2", "3 B"], True),
+        ("old", "kept", ["1", "3 B"], False),
     ]
     assert revisions(text) == [new, old]
-    assert f"compacted ≤ {other}" in words(text)
-    assert f"Everything up to revision {other} has been compacted" in words(text)
+    assert fact(text, "compacted") == str(other)
+    assert other in numbers(text_of(text, "[data-state=compacted]"))
 
 
 def test_state_of_a_key_deleted_before_the_history_is_unknown(as_viewer, store, prefix) -> None:
     store.put(prefix, b"one")
     store.delete(prefix)
     store.compact(store.revision())
-    text = words(get(as_viewer, prefix))
-    assert "No history of this key" in text
-    assert "has been compacted away" in text
+    assert states(get(as_viewer, prefix)) == ["no-history", "compacted"]
 
 
 def test_deleted_key_has_a_history(as_viewer, as_editor, store, prefix) -> None:
     store.put(prefix, b"one")
     store.delete(prefix)
-    assert rows(get(as_viewer, prefix))[0] == f"– deleted {NOW} deleted – – diff"
+    assert version_rows(get(as_viewer, prefix))[0] == ("deleted", "delete", ["–", "–"], True)
     assert "restore…" in get(as_editor, prefix)
     assert "restore…" not in get(as_viewer, prefix)
 
@@ -98,8 +118,8 @@ def test_any_two_versions_can_be_compared(as_viewer, store, prefix) -> None:
 
 def test_comparison_with_a_deletion_is_explained(as_viewer, store, prefix) -> None:
     a, b = store.put(prefix, b"one"), store.delete(prefix)
-    text = words(get(as_viewer, prefix, a=a, b=b))
-    assert f"The key did not exist at revision {b}" in text
+    text = get(as_viewer, prefix, a=a, b=b)
+    assert texts(text, "[data-state=absent-in-comparison] b") == [str(b)]
 
 
 @pytest.mark.parametrize(("key", "value"), HOSTILE.items())
@@ -121,16 +141,15 @@ def test_oldest_events_are_left_out_if_there_are_too_many(
     made = [store.put(prefix, b"%d" % number) for number in range(5)]
     text = get(as_viewer, prefix)
     assert revisions(text) == made[:1:-1]
-    assert "2 older ones do not fit" in words(text)
+    assert fact(text, "left-out") == "2"
 
 
 def test_incomplete_reading_shows_its_progress(as_viewer, store, prefix, monkeypatch) -> None:
     monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
     store.put(prefix, b"one")
     store.delete(prefix)
-    text = words(get(as_viewer, prefix))
-    assert "The time for reading history ran out" in text
-    assert "current" not in text
+    shown = states(get(as_viewer, prefix))
+    assert "timed-out" in shown and "current" not in shown
 
 
 # --- putting back -------------------------------------------------------------------------------
@@ -142,7 +161,7 @@ def restore(browser: Browser, key: bytes, rev: int, fields: dict[str, object]):
 
 def test_old_version_is_restored_by_a_guarded_transaction(as_editor, store: Store, prefix) -> None:
     old, base = store.put(prefix, b"\x00\xff old"), store.put(prefix, b"new")
-    assert "Restore version 1" in get(as_editor, prefix, "restore_key", rev=old)
+    assert states(get(as_editor, prefix, "restore_key", rev=old)) == ["overwrites"]
     assert store.get(prefix).value == b"new", "a GET writes nothing (trap 12)"
     assert restore(as_editor, prefix, old, {"base": base, "lease": "none"}).status_code == 302
     assert store.get(prefix).value == b"\x00\xff old"
@@ -157,7 +176,7 @@ def test_putting_back_over_a_newer_write_writes_nothing(as_editor, store, prefix
     store.put(prefix, b"newer")
     answer = restore(as_editor, prefix, old, {"base": base, "lease": "none"})
     assert answer.status_code == 409
-    assert "Nothing was written: the key changed" in words(answer.text)
+    assert "conflict" in states(answer)
     assert store.get(prefix).value == b"newer"
     assert AuditRow.objects.latest("id").outcome == "conflict"
 
@@ -165,7 +184,7 @@ def test_putting_back_over_a_newer_write_writes_nothing(as_editor, store, prefix
 def test_deleted_key_is_restored_as_a_new_one(as_editor, store, prefix) -> None:
     old = store.put(prefix, b"old")
     store.delete(prefix)
-    assert "as a new key" in get(as_editor, prefix, "restore_key", rev=old)
+    assert states(get(as_editor, prefix, "restore_key", rev=old)) == ["creates"]
     restore(as_editor, prefix, old, {"base": 0, "lease": "none"})
     assert store.get(prefix).value == b"old"
     assert restore(as_editor, prefix, old, {"base": 0, "lease": "none"}).status_code == 409
@@ -199,24 +218,22 @@ def range_page(browser: Browser, prefix: bytes, **params: object) -> str:
     return answer.text
 
 
-def groups(text: str) -> list[str]:
-    """The keys of a range with their changes, each in one line."""
-    parts = text.split('panel group"')[1:]
-    return [words("<main>" + part.partition("</details>")[0]) for part in parts]
-
-
 def test_changes_of_a_range_are_grouped_by_key(as_viewer, store, prefix) -> None:
     store.put(prefix + b"a", b"1\n")
     store.put(prefix + b"b", b"22\n")
     store.put(prefix + b"b", b"23\n")
     store.delete(prefix + b"a")
     text = range_page(as_viewer, prefix)
-    assert "4 changes to 2 keys under" in words(text)
-    first, second = groups(text)
-    assert "a Deleted 2 changes" in first
-    assert "The last value had 2 B." in first
-    assert "removed − 22 added + 23" in second
-    assert "Current version" in second
+    assert (fact(text, "changes"), fact(text, "keys")) == ("4", "2")
+    first, second = select(text, ".group")
+    assert (text_of(first, ".grow"), states(first), fact(first, "key-changes")) == (
+        "a",
+        ["deleted"],
+        "2",
+    )
+    assert fact(first, "last-size") == "2 B"
+    assert [numbers(line) for line in texts(second, ".del, .add")[:2]] == [[22], [23]]
+    assert states(second) == ["current"]
 
 
 def test_changes_are_found_however_much_else_is_written(as_viewer, store, prefix, monkeypatch):
@@ -228,10 +245,9 @@ def test_changes_are_found_however_much_else_is_written(as_viewer, store, prefix
     monkeypatch.setattr("console.cluster_api.recent_changes.FIRST_WINDOW_REVISIONS", 2)
     monkeypatch.setattr("console.cluster_api.recent_changes.SEARCH_SECONDS", 0.0)
     text = range_page(as_viewer, prefix)
-    new, old = groups(text)
-    assert "Current version" in new
-    assert "Current version" not in old
-    assert "only the last change is listed" in words(text)
+    new, old = select(text, ".group")
+    assert (states(new), states(old)) == (["current"], [])
+    assert "last-changes-only" in states(text)
 
 
 def test_values_of_secrets_stay_hidden_in_the_history(as_viewer, store, prefix) -> None:
@@ -253,7 +269,7 @@ def test_keys_say_when_they_changed_if_the_history_takes_too_long(
     monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
     store.put(prefix + b"a", b"v")
     text = range_page(as_viewer, prefix)
-    assert len(groups(text)) == 1
+    assert len(select(text, ".group")) == 1
     assert "Earlier changes" not in text
 
 
@@ -278,11 +294,11 @@ def test_deleted_keys_are_found_unless_they_are_back(as_editor, store, prefix) -
     store.delete(prefix + b"back")
     store.put(prefix + b"back", b"v")
     text = range_page(as_editor, prefix, show="deleted")
-    assert rows(text) == [f"{show(prefix)}gone {NOW} 5 B restore…"]
+    assert texts(text, "table.deleted tbody :is(th, .n)") == [f"{show(prefix)}gone", "5 B"]
     link = html.unescape(re.search(r'<a href="([^"]*restore[^"]*)"', text)[1])
     assert as_editor.post(link, {"base": 0, "lease": "none"}).status_code == 302
     assert store.get(prefix + b"gone").value == b"value"
-    assert "No deleted keys" in range_page(as_editor, prefix, show="deleted")
+    assert "no-deleted-keys" in states(range_page(as_editor, prefix, show="deleted"))
 
 
 def test_revision_page_shows_all_keys_before_and_after(as_viewer, store, prefix) -> None:
@@ -296,8 +312,9 @@ def test_revision_page_shows_all_keys_before_and_after(as_viewer, store, prefix)
     request = rpc_pb2.TxnRequest(success=ops)
     revision = store.client.write(lambda s: s.kv.Txn, request, CALL_SECONDS_MAX).header.revision
     store.put(prefix + b"d", b"later")
-    text = words(as_viewer.get(reverse("revision", args=["one", revision])).text)
-    assert "one txn changed 3 keys" in text
+    page = as_viewer.get(reverse("revision", args=["one", revision]))
+    text = words(page.text)
+    assert fact(page, "keys") == "3"
     for piece in ("put " + show(prefix) + "a", "−old +new", "+made", "−gone"):
         assert piece in text
     assert "later" not in text
@@ -307,16 +324,16 @@ def test_missing_revisions_are_explained(as_viewer, store, prefix) -> None:
     store.put(prefix, b"v")
     newest = store.put(prefix, b"v")
     store.compact(newest - 1)
-    for revision, status, said in (
-        (newest, 200, "one txn changed 1 key"),
-        (newest + 1, 404, "has not happened yet"),
-        (newest - 1, 410, "This revision has been compacted"),
-        (1, 410, "This revision has been compacted"),
-        (2**63, 400, "This is no revision"),
-        (0, 400, "This is no revision"),
+    for revision, status, shown in (
+        (newest, 200, ".change"),
+        (newest + 1, 404, "[data-state=future]"),
+        (newest - 1, 410, "[data-state=compacted]"),
+        (1, 410, "[data-state=compacted]"),
+        (2**63, 400, "#error-page"),
+        (0, 400, "#error-page"),
     ):
         answer = as_viewer.get(reverse("revision", args=["one", revision]))
-        assert (answer.status_code, said in words(answer.text)) == (status, True), revision
+        assert (answer.status_code, len(select(answer, shown))) == (status, 1), revision
 
 
 # --- pure ---------------------------------------------------------------------------------------

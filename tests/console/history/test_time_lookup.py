@@ -9,7 +9,7 @@ from django.urls import reverse
 
 from console.models import Cluster, Sample
 from console.monitoring.time_lookup import NoMoment, revision_at_time, when
-from tests.console.support.pages import plain
+from tests.console.support.pages import fact, numbers, select, toast
 from tests.console.support.store import Store
 
 START = int(datetime(2026, 11, 29, 12, tzinfo=UTC).timestamp())
@@ -41,13 +41,12 @@ def test_between_two_samples_the_answer_is_an_interval(cluster: Cluster) -> None
         sample(cluster, second, revision - 1, member="b")  # a member that lags says less
     found = moment(cluster, 20)
     assert (found.revision, found.latest) == (8, 20)  # written when? after 12:00:10, at the latest
-    assert "Up to 12 later revisions may belong" in found.said
+    assert not found.is_exact and 12 in numbers(found.said)
     exact = moment(cluster, 10.5)
     assert (exact.revision, exact.latest) == (5, 8)
     sample(cluster, 40, 20)
     sample(cluster, 50, 20)
     assert moment(cluster, 45).is_exact
-    assert "nothing was written between" in moment(cluster, 45).said
 
 
 def test_interval_after_the_last_sample_ends_at_the_newest_revision(cluster: Cluster) -> None:
@@ -63,16 +62,16 @@ def test_largest_revision_of_a_coarse_sample_may_be_from_its_end(cluster: Cluste
 
 
 def test_time_without_samples_is_rejected_with_a_reason(cluster: Cluster) -> None:
-    with pytest.raises(NoMoment, match="No sample was taken of this cluster yet"):
+    with pytest.raises(NoMoment):
         moment(cluster, 50)
     sample(cluster, 0, 0)  # a member that was down says nothing
     sample(cluster, 10, 5)
     sample(cluster, 100, 50)
-    with pytest.raises(NoMoment, match="first sample of this cluster is of 2026-11-29 12:00:20"):
+    with pytest.raises(NoMoment, match="2026-11-29 12:00:20"):
         moment(cluster, 15)
-    with pytest.raises(NoMoment, match="has not come yet"):
+    with pytest.raises(NoMoment):
         moment(cluster, 200_000)
-    with pytest.raises(NoMoment, match=r"compacted: it keeps .* 40 on, reached by .* 12:01:50"):
+    with pytest.raises(NoMoment, match=r"\b40\b.* 12:01:50"):
         moment(cluster, 60, compacted=40)
     assert moment(cluster, 110, compacted=50).revision == 50  # the compact revision can be read
 
@@ -116,9 +115,9 @@ def test_page_can_be_shown_as_of_a_time(as_viewer, cluster, store: Store, prefix
     assert answer.headers["Location"] == f"/c/one/key?key={key}&sep=:&rev={old}"
     shown = as_viewer.get(answer.headers["Location"])
     assert ">before<" in shown.text
-    assert f"is revision {old}, sampled by" in plain(shown.text)
-    assert "as of revision" in plain(shown.text)
-    assert "reached by" in plain(shown.text)  # the banner says what is known of the time
+    assert old in numbers(toast(shown, "info"))
+    assert fact(shown, "viewed-revision") == str(old)
+    assert "UTC" in fact(shown, "reached")
     answer = ask(as_viewer, "/c/one/keys?prefix=/t/&after=x&seen=100&pin=9", stamp(ago))
     assert answer.headers["Location"] == f"/c/one/keys?prefix=/t/&rev={old}"
     answer = ask(as_viewer, "/c/one/history", stamp(ago))
@@ -138,4 +137,4 @@ def test_time_form_only_leads_to_pages_of_this_cluster(as_viewer, page: str) -> 
 def test_invalid_time_is_explained(as_viewer, store, time: str) -> None:
     answer = ask(as_viewer, "/c/one/keys", time)
     assert answer.status_code == 404
-    assert "There is no revision of that time" in answer.text
+    assert select(answer, "#error-page")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from types import SimpleNamespace
@@ -21,6 +22,7 @@ from console.jobs.maintenance import defragmentation
 from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
 from console.pages.maintenance.job_context import job_context
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import numbers, toast
 
 MIB = 1024 * 1024
 
@@ -145,7 +147,7 @@ def test_leader_that_cannot_transfer_is_skipped(cluster, olga, three) -> None:
     three.at["move"] = ClusterError("FAILED_PRECONDITION", "bad leader transferee", "e")
     job = start(cluster, olga, three)
     assert run(job, three) == {"m1": "failed", "m2": "done", "m3": "done"}
-    assert job.detail == "m1 could not hand the leadership over to m2."
+    assert job.state == "stopped" and re.findall(r"m\d", job.detail) == ["m1", "m2"]
     assert three.touched == [3, 2]
     assert AuditRow.objects.get(action="move leader").outcome == "refused"
 
@@ -165,7 +167,7 @@ def test_abort_skips_the_remaining_members(cluster, olga, three) -> None:
     assert run(job, three) == {"m1": "not run", "m2": "not run", "m3": "done"}
     assert job.state == "aborted"
     answer = browser.post(reverse("abort_job", args=["far", job.pk]), follow=True)
-    assert "had ended before: nothing to abort" in answer.text
+    assert job.pk in numbers(toast(answer, "info"))
 
 
 def test_job_is_aborted_from_its_page(cluster, olga, three) -> None:
@@ -188,7 +190,7 @@ def test_unhealthy_cluster_ends_the_job(cluster, olga, three) -> None:
     job = start(cluster, olga, three)
     assert run(job, three) == {"m1": "not run", "m2": "not run", "m3": "done"}
     assert job.state == "stopped"
-    assert job.detail == "The cluster did not become whole: m2 is unreachable."
+    assert re.findall(r"m\d", job.detail) == ["m2"]
 
 
 def test_member_with_little_free_space_is_skipped(cluster, olga, three) -> None:

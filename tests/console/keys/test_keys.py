@@ -18,7 +18,19 @@ from kvserver.client import CallFailed, Client
 from kvserver.errors import Code
 from tests.console.support.hostile import HOSTILE
 from tests.console.support.keys import page_of, page_url, post_to
-from tests.console.support.pages import compact, plain
+from tests.console.support.pages import (
+    compact,
+    errors,
+    fact,
+    links,
+    numbers,
+    plain,
+    select,
+    states,
+    text_of,
+    texts,
+    toast,
+)
 from tests.console.support.store import Store
 
 
@@ -94,7 +106,8 @@ def test_page_of_a_compacted_revision_is_explained(as_viewer, store: Store, pref
     )
     assert answer.status_code == 410
     assert "OUT_OF_RANGE" in answer.text
-    assert "Start at the newest revision" in answer.text
+    [restart] = select(answer, "#failure a.primary")
+    assert "rev=" not in restart["href"]
 
 
 def test_prefix_shows_its_exact_range_and_count(as_viewer, store, prefix) -> None:
@@ -136,7 +149,7 @@ def test_empty_lists_are_explained(as_viewer, as_editor, store, prefix) -> None:
 def test_invalid_prefix_is_explained(as_viewer) -> None:
     answer = as_viewer.get(reverse("keys", args=["one"]), {"prefix": "\\"})
     assert answer.status_code == 400
-    assert "a backslash is written" in answer.text
+    assert errors(answer) == {"prefix"}
 
 
 @pytest.mark.parametrize("rev", ["x", "-1", "99999999999999999999", "١"])
@@ -159,13 +172,17 @@ def test_keys_are_listed_without_values_that_are_too_large(as_viewer, store, pre
 
 
 @pytest.mark.also_on_etcd
-def test_key_page_shows_metadata(as_viewer, store, prefix) -> None:
+def test_key_page_shows_metadata(as_viewer, server, store, prefix) -> None:
+    is_keydeck = "kvserver" in server.command  # etcd doesn't record who changed a key
     created = store.put(prefix, b"one")
     modified = store.put(prefix, b'{"a": [1]}')
     text = page_of(as_viewer, prefix).text
-    who = "a client" if "by a client" in text else "127.0.0.1"  # Keydeck's members know it
-    assert f"changed just now by {who} version 2 size 10" in plain(text)
-    assert f"Created at revision {created}, changed at revision {modified}" in text
+    [changed] = select(text, ".meta .changed")
+    assert modified in numbers(changed["title"])
+    assert texts(changed, "b") == (["127.0.0.1"] if is_keydeck else [])
+    assert (fact(text, "version"), fact(text, "size")) == ("2", "10 B")
+    [version] = select(text, "[data-fact=version]")
+    assert numbers(version["title"]) == [created, modified]
     assert '"a": [' in plain(text)
 
 
@@ -175,9 +192,9 @@ def test_key_page_shows_an_older_revision(as_viewer, as_editor, store, prefix) -
     text = page_of(as_editor, prefix, rev=old).text
     assert "first" in text
     assert "second" not in text
-    assert "Back to the latest" in text
-    assert "Restore this version" in text
-    assert "Delete key" not in text
+    assert page_url(prefix, "key") in links(select(text, "[data-state=past-revision]")[0])
+    assert page_url(prefix, "restore_key", rev=old) in links(text)
+    assert reverse("delete_key", args=["one"]) not in text
 
 
 def test_value_can_be_shown_with_another_decoder(as_viewer, store, prefix) -> None:
@@ -202,8 +219,10 @@ def test_remaining_time_of_a_lease_is_shown(as_viewer, store, prefix) -> None:
 def test_missing_key_page_suggests_a_next_step(as_viewer, prefix) -> None:
     answer = page_of(as_viewer, prefix)
     assert answer.status_code == 404
-    assert "There is no such key" in answer.text
-    assert "Keys that begin with it" in answer.text
+    assert "not-found" in states(answer)
+    assert f"/c/one/keys?prefix={show(prefix)}" in links(
+        select(answer, "[data-state=not-found]")[0]
+    )
 
 
 def test_downloads_are_attachments_in_a_sandbox(as_viewer, store, prefix) -> None:
@@ -246,7 +265,7 @@ def test_put_without_a_response_has_an_unknown_outcome(as_editor, prefix, monkey
     fields = {"key": show(prefix), "value": "typed"}
     answer = as_editor.post(reverse("new_key", args=["one"]), fields)
     assert answer.status_code == 504
-    assert "It is not known whether this was written" in answer.text
+    assert "DEADLINE_EXCEEDED" in text_of(answer, "#failure")
     assert "typed" in answer.text
     assert AuditRow.objects.get().outcome == "sent"
 
@@ -289,7 +308,7 @@ def test_putting_a_new_key(as_editor, store, prefix) -> None:
     fields = {"key": show(prefix), "value": "one\r\ntwo\r\n"}
     answer = as_editor.post(reverse("new_key", args=["one"]), fields, follow=True)
     assert store.get(prefix).value == b"one\ntwo\n"
-    assert f"Put {show(prefix)} at revision {before + 1}." in plain(answer.text)
+    assert show(prefix) in toast(answer) and before + 1 in numbers(toast(answer))
     row = AuditRow.objects.get()
     assert (row.account_name, row.cluster_name, row.action) == ("eddie", "one", "put key")
     assert (row.target, row.outcome) == (show(prefix), "done")
@@ -308,24 +327,24 @@ def test_creating_a_key_never_overwrites_one(as_editor, store, prefix) -> None:
     fields = {"key": show(prefix), "value": "mine"}
     answer = as_editor.post(reverse("new_key", args=["one"]), fields)
     assert answer.status_code == 409
-    assert "the key exists already" in answer.text
+    assert "exists" in states(answer)
     assert store.get(prefix).value == b"theirs"
     assert AuditRow.objects.get().outcome == "conflict"
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "field"),
     [
-        ({"key": "", "value": "v"}, "at least one byte"),
-        ({"key": "a\\", "value": "v"}, "backslash"),
-        ({"key": "a", "value": "v", "lease": "xyz"}, "hexadecimal"),
-        ({"key": "a", "value": "v", "lease": "7f00000000000001"}, "no lease with this id"),
+        ({"key": "", "value": "v"}, "key"),
+        ({"key": "a\\", "value": "v"}, "key"),
+        ({"key": "a", "value": "v", "lease": "xyz"}, "lease"),
+        ({"key": "a", "value": "v", "lease": "7f00000000000001"}, "lease"),
     ],
 )
-def test_invalid_form_is_rejected(as_editor, fields, said: str) -> None:
+def test_invalid_form_is_rejected(as_editor, fields, field: str) -> None:
     answer = as_editor.post(reverse("new_key", args=["one"]), fields)
     assert answer.status_code == 422
-    assert said in answer.text
+    assert errors(answer) == {field}
 
 
 def edit(browser: Browser, key: bytes, value: str, base: int, step: str = "put", **more: object):
@@ -361,7 +380,7 @@ def test_value_that_cannot_be_converted_back_is_not_editable(
     as_editor, store, prefix, value
 ) -> None:
     store.put(prefix, value)
-    assert "is not offered for editing as text" in page_of(as_editor, prefix).text
+    assert "not-editable" in states(page_of(as_editor, prefix))
     answer = page_of(as_editor, prefix, "edit_key")
     assert answer.status_code == 409
     assert "<textarea" not in answer.text
@@ -394,7 +413,8 @@ def test_concurrent_change_is_a_conflict_with_three_versions(as_editor, store, p
     text = plain(answer.text)
     for line in ("base line", "their line", "your line"):
         assert line in text
-    assert f"it is now at {theirs}" in text
+    assert "changed" in states(answer)
+    assert fact(answer, "their-revision") == str(theirs)
     row = AuditRow.objects.get()
     assert (row.outcome, row.revision_before) == ("conflict", base)
 
@@ -414,7 +434,7 @@ def test_key_deleted_meanwhile_is_not_recreated(as_editor, store, prefix) -> Non
     store.delete(prefix)
     answer = edit(as_editor, prefix, "two", base)
     assert answer.status_code == 409
-    assert "the key was deleted" in answer.text
+    assert "deleted" in states(answer)
     assert store.get(prefix) is None
 
 
@@ -425,7 +445,7 @@ def test_conflict_with_a_compacted_original_is_shown(as_editor, store, prefix) -
     store.compact(store.revision())
     answer = edit(as_editor, prefix, "yours", base)
     assert answer.status_code == 409
-    assert "has been compacted away" in answer.text
+    assert "base-compacted" in states(answer)
 
 
 def test_deletion_requires_a_confirmation_with_the_key(as_editor, store, prefix) -> None:

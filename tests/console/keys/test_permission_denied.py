@@ -14,6 +14,7 @@ from console.domain.roles import Role
 from console.models import Cluster
 from kvserver.client.key_ranges import prefix_range
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import states, text_of, texts
 from tests.console.support.store import Store
 from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
@@ -51,7 +52,7 @@ def browser(db, guarded: ServerProcess, tmp_path, settings):
 def test_unreadable_keys_are_explained_and_others_shown(browser) -> None:
     answer = browser.get(reverse("keys", args=["g"]), {"prefix": "/other/"})
     assert answer.status_code == 403
-    assert "You don't have access to these keys" in answer.text
+    assert "denied" in states(answer)
     assert "PERMISSION_DENIED" in answer.text
     assert "rita" in answer.text
     assert "/pub/a" in browser.get(reverse("keys", args=["g"]), {"prefix": "/pub/"}).text
@@ -60,7 +61,7 @@ def test_unreadable_keys_are_explained_and_others_shown(browser) -> None:
 def test_denied_put_keeps_the_input(browser) -> None:
     answer = browser.post(reverse("new_key", args=["g"]), {"key": "/pub/b", "value": "typed"})
     assert answer.status_code == 403
-    assert "The cluster refuses this connection" in answer.text
+    assert "PERMISSION_DENIED" in text_of(answer, "#failure")
     assert "typed" in answer.text
 
 
@@ -76,13 +77,15 @@ def test_lost_encryption_key_is_explained(browser, settings, tmp_path) -> None:
     secrets._box.cache_clear()
     answer = browser.get(reverse("keys", args=["g"]))
     assert answer.status_code == 500
-    assert "enter it again on the connection" in answer.text
+    with pytest.raises(secrets.SecretLost) as lost:
+        secrets.decrypt(Cluster.objects.get().etcd_password_encrypted)
+    assert str(lost.value) in text_of(answer, "#error-page")
 
 
 def test_denied_watch_is_explained(browser) -> None:
     answer = browser.get(reverse("watch", args=["g"]), {"prefix": "/secret/"})
     assert answer.status_code == 403
-    assert "You may not watch this" in answer.text
+    assert "denied" in states(answer)
     answer = browser.get(reverse("watch", args=["g"]), {"prefix": "/pub/"})
     assert answer.status_code == 200
     assert "/pub/a" in answer.text
@@ -103,7 +106,7 @@ def test_only_the_denied_one_of_several_ranges_is_skipped(browser) -> None:
     answer = browser.get(path)
     assert answer.status_code == 200
     assert "/pub/a" in answer.text
-    assert answer.text.count("may not be watched") == 1
+    assert texts(answer, ".range.refused .mono") == ["/secret/…"]
 
 
 def test_history_needs_no_additional_permissions(browser) -> None:

@@ -20,7 +20,7 @@ from console.web.key_urls import key_url
 from kvserver.client import batches
 from kvserver.client.batches import Change, batched
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
-from tests.console.support.pages import hidden, plain
+from tests.console.support.pages import counts, errors, fact, hidden, plain
 from tests.console.support.store import Store
 
 
@@ -86,21 +86,21 @@ def test_duplicate_has_the_selected_lease(as_editor, store: Store, prefix) -> No
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "field"),
     [
-        ({"new": ""}, "at least one byte"),
-        ({"new": "a\\"}, "backslash"),
-        ({"choice": "attach", "lease": "xyz"}, "hexadecimal"),
-        ({"choice": "attach", "lease": ""}, "hexadecimal"),
-        ({"choice": "attach", "lease": "7f00000000000001"}, "no lease with this id"),
+        ({"new": ""}, "new"),
+        ({"new": "a\\"}, "new"),
+        ({"choice": "attach", "lease": "xyz"}, "lease"),
+        ({"choice": "attach", "lease": ""}, "lease"),
+        ({"choice": "attach", "lease": "7f00000000000001"}, "lease"),
     ],
 )
-def test_invalid_copy_is_rejected(as_editor, store, prefix, fields, said) -> None:
+def test_invalid_copy_is_rejected(as_editor, store, prefix, fields, field) -> None:
     base = store.put(prefix, b"v")
     given_fields = {"new": show(prefix) + "x", "base": base, **fields}
     answer = as_editor.post(url("duplicate_key", prefix), given_fields)
     assert answer.status_code == 422
-    assert said in answer.text
+    assert errors(answer) == {field}
     assert store.revision() == base
 
 
@@ -265,11 +265,10 @@ def test_rewind_restores_changed_and_deleted_keys_and_removes_new_ones(
     store.delete(prefix + b"gone")
     store.put(prefix + b"added", b"later")
     page = as_editor.get(url("rewind"), {"prefix": show(prefix), "to": to})
-    text = plain(page.text)
-    assert f"Bring 3 keys of one back to revision {to}" in text
-    assert "1 come back, 1 change, 1 that did not exist then go, 1 stay" in text
+    assert hidden(page.text)["to"] == str(to)
+    assert counts(page) == {"changes": 3, "created": 1, "changed": 1, "deleted": 1, "same": 1}
     done = as_editor.post(url("rewind"), {**hidden(page.text), "step": "start"}, follow=True)
-    assert "3 keys written" in plain(done.text)
+    assert fact(done, "written") == "3"
     assert store.get(prefix + b"changed").value == b"\xff old"
     assert store.get(prefix + b"changed").lease == 0
     assert store.get(prefix + b"gone").value == b"back"

@@ -15,7 +15,7 @@ from console.domain.keys import search
 from console.domain.keys.search import Needle, scan
 from console.domain.records import Key, Part
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
-from tests.console.support.pages import compact, plain
+from tests.console.support.pages import compact, fact, plain, states
 from tests.console.support.store import Store
 
 EVERYTHING = KeyRange(FROM_NUL, FROM_NUL)
@@ -130,7 +130,7 @@ def test_hostile_text_is_looked_for_and_shown_as_text(as_viewer, store, prefix) 
     assert "<script>\\xff" not in page
     assert "No matches" in as_viewer.get(url, {"prefix": show(prefix), "q": "zzz"}).text
     assert as_viewer.get(url, {"q": "\\"}).status_code == 400
-    assert "there is no index" in as_viewer.get(url).text
+    assert "not-started" in states(as_viewer.get(url))
 
 
 def test_search_can_read_an_earlier_revision(as_viewer, store, prefix) -> None:
@@ -141,7 +141,7 @@ def test_search_can_read_an_earlier_revision(as_viewer, store, prefix) -> None:
     page = as_viewer.get(url, {"prefix": show(prefix), "q": "needle", "rev": old}).text
     assert "needle</mark>-a" in page
     assert "needle</mark>-b" not in page
-    assert f"as of revision {old}" in plain(page)
+    assert fact(page, "revision") == str(old)
 
 
 @pytest.mark.also_on_etcd

@@ -14,7 +14,7 @@ from console.domain.byte_text import show
 from console.domain.keys.tree import NODES_MAX, Branch, base_of, folder_of, folders_of, read_branch
 from console.domain.records import Key, Part
 from kvserver.client.key_ranges import KeyRange
-from tests.console.support.pages import compact
+from tests.console.support.pages import compact, states
 from tests.console.support.store import Store
 
 
@@ -311,7 +311,7 @@ def test_earlier_revision_is_not_editable(as_editor, store, prefix) -> None:
     old = store.put(prefix + b"x", b"one")
     store.put(prefix + b"x", b"two")
     text = as_editor.get(reverse("keys", args=["one"]), {"prefix": show(prefix), "rev": old}).text
-    assert "You are viewing the past" in text
+    assert "past-revision" in states(text)
     assert reverse("new_key", args=["one"]) not in text
     page = as_editor.get(
         reverse("key", args=["one"]), {"key": show(prefix + b"x"), "rev": old}

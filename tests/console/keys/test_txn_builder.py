@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from console.domain.keys.txn_form import TxnForm
 from console.models import AuditRow, Cluster
-from tests.console.support.pages import plain
+from tests.console.support.pages import errors, fact, plain, select, states
 from tests.console.support.store import Store
 
 
@@ -52,12 +52,11 @@ def test_transaction_is_built_reviewed_and_sent(as_editor, store: Store, prefix)
     )
     review = send(as_editor, fields, "review")
     text = plain(review.text)
-    assert "It may delete keys." in text  # whichever branch
-    assert "level 2 of 4" in text
+    assert fact(review, "level") == "2"  # it may delete keys, in whichever branch
     assert f'mod("{key}a") = "{base}"' in text
     assert store.revision() == base  # a review sends nothing
     done = send(as_editor, fields, "start")
-    assert "the compares held" in done.text
+    assert states(done) == ["succeeded"]
     assert "2 keys" in plain(done.text)
     found = store.get(prefix + b"a")
     assert (found.value, found.lease, found.mod_revision) == (b"new\nlines", lease, base + 1)
@@ -65,7 +64,7 @@ def test_transaction_is_built_reviewed_and_sent(as_editor, store: Store, prefix)
     row = AuditRow.objects.get()
     assert (row.action, row.outcome, row.detail) == ("txn", "done", "then")
     again = send(as_editor, fields, "start")
-    assert "a compare did not hold" in again.text
+    assert states(again) == ["failed"]
     assert "1 key deleted" in plain(again.text)
     assert store.get(prefix + b"a") is None
 
@@ -80,28 +79,35 @@ def test_review_keeps_all_bytes_of_the_input(as_editor, prefix) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "invalid"),
     [
-        ({}, "nothing to do"),
-        (line("if", key="a", given="x") | line("then", key="a"), "compared with a whole number"),
-        (line("if", key="a", given="9" * 30) | line("then", key="a"), "whole number"),
-        (line("if", key="a", target="lease", given="x") | line("then", key="a"), "hexadecimal"),
-        (line("if", key="a", target="size") | line("then", key="a"), "no such comparison"),
-        (line("then", key="a\\"), "backslash"),
-        (line("then", key="a", span="prefix"), "a put writes one key"),
-        (line("then", key="a", lease="zz"), "or the word keep"),
-        (line("then", key="a", op="move"), "no such operation"),
-        (together(*[line("then", key=f"k{n}") for n in range(200)]), "nothing"),
+        (line("if", key="a", given="x") | line("then", key="a"), "if_key"),
+        (line("if", key="a", given="9" * 30) | line("then", key="a"), "if_key"),
+        (line("if", key="a", target="lease", given="x") | line("then", key="a"), "if_key"),
+        (line("if", key="a", target="size") | line("then", key="a"), "if_key"),
+        (line("then", key="a\\"), "then_key"),
+        (line("then", key="a", span="prefix"), "then_key"),
+        (line("then", key="a", lease="zz"), "then_key"),
+        (line("then", key="a", op="move"), "then_key"),
     ],
 )
-def test_invalid_row_shows_its_error(as_editor, store, fields, said) -> None:
-    if len(fields.get("then_key", [])) == 200:
-        assert len(TxnForm.from_lists(lambda name: fields.get(name, [])).then) == 128
-        return
+def test_invalid_row_shows_its_error(as_editor, fields, invalid: str) -> None:
     answer = send(as_editor, fields, "start")
     assert answer.status_code == 422
-    assert said.lower() in plain(answer.text).lower()
+    [row] = select(answer, ".line:has(.error)")
+    assert select(row, f"[name={invalid}][aria-invalid]")
     assert AuditRow.objects.count() == 0
+
+
+def test_transaction_without_operations_is_rejected(as_editor) -> None:
+    answer = send(as_editor, {}, "start")
+    assert (answer.status_code, errors(answer)) == (422, {"txn"})
+    assert AuditRow.objects.count() == 0
+
+
+def test_number_of_rows_is_limited() -> None:
+    fields = together(*[line("then", key=f"k{n}") for n in range(200)])
+    assert len(TxnForm.from_lists(lambda name: fields.get(name, [])).then) == 128
 
 
 def test_error_of_the_server_keeps_the_input(as_editor, store, prefix) -> None:

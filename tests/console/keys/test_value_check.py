@@ -7,7 +7,7 @@ import pytest
 from console.domain.values.value_check import problem_of
 from console.models import AuditRow
 from tests.console.support.keys import page_of, post_to
-from tests.console.support.pages import plain
+from tests.console.support.pages import counts, fact, select, states
 from tests.console.support.store import Store
 
 
@@ -33,12 +33,12 @@ def test_broken_json_is_saved_only_on_purpose(as_editor, store: Store, prefix) -
     key = prefix + b"config"
     base = store.put(key, b'{"a": 1}')
     fields = {"value": '{"a": 1,}', "base": str(base), "step": "review"}
-    text = plain(post_to(as_editor, key, "edit_key", fields).text)
-    assert "This is no longer valid JSON. Line 1, column 9" in text
-    assert "Save anyway" in text
+    page = post_to(as_editor, key, "edit_key", fields)
+    assert (fact(page, "format"), counts(page)) == ("JSON", {"line": 1, "column": 9})
+    assert select(page, "button.danger-fill[value=put]")
     assert not AuditRow.objects.exists()
     fields["value"] = '{"a": 2}'
-    assert "Save anyway" not in post_to(as_editor, key, "edit_key", fields).text
+    assert "syntax-error" not in states(post_to(as_editor, key, "edit_key", fields))
 
 
 def test_new_key_is_checked_too(as_editor, store: Store, prefix) -> None:

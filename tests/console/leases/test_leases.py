@@ -13,7 +13,7 @@ from console.models import AuditRow
 from console.pages.leases import views
 from console.web.key_urls import BadAddress
 from kvserver.proto import rpc_pb2
-from tests.console.support.pages import rows, words
+from tests.console.support.pages import counts, errors, numbers, rows, states, toast, words
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 
@@ -72,7 +72,7 @@ def test_lease_page_escapes_its_keys(as_viewer, store, prefix) -> None:
 def test_missing_lease_is_explained(as_viewer, lease) -> None:
     answer = as_viewer.get(url("lease", lease))
     assert answer.status_code == 404
-    assert "There is no such lease" in answer.text
+    assert "not-found" in states(answer)
 
 
 @pytest.mark.parametrize("text", ["", "x", "0x1", "1" * 17, "ffffffffffffffff", "١", "1_0", "+1"])
@@ -100,7 +100,7 @@ def test_grant(as_editor, store) -> None:
 def test_granted_ttl_above_the_requested_one_is_shown(as_editor) -> None:
     """Granted ttl above the requested one is shown (spec/lease.md G4)."""
     page = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "1"}, follow=True)
-    assert "for 2 s, the least this cluster grants, instead of 1" in page.text
+    assert numbers(toast(page))[-2:] == [2, 1]
 
 
 @pytest.mark.parametrize(
@@ -125,14 +125,14 @@ def test_existing_lease_id_is_reported(as_editor, store) -> None:
     fields = {"ttl": "60", "id": f"{lease:x}"}
     answer = as_editor.post(reverse("grant_lease", args=["one"]), fields)
     assert answer.status_code == 422
-    assert "a lease with this id already" in answer.text
+    assert errors(answer) == {"id"}
 
 
 @pytest.mark.also_on_etcd
 def test_keep_alive_once(as_editor, store) -> None:
     lease = store.grant_lease(600)
     page = as_editor.post(url("keep_alive", lease), follow=True)
-    assert f"Lease {lease:x} lives for another 600 s" in words(page.text)
+    assert f"{lease:x}" in toast(page) and 600 in numbers(toast(page))
     assert AuditRow.objects.latest("id").outcome == "done"
 
 
@@ -140,7 +140,7 @@ def test_keep_alive_once(as_editor, store) -> None:
 def test_expired_lease_is_not_reported_as_renewed(as_editor) -> None:
     """spec/lease.md K3: TTL 0 and no error."""
     page = as_editor.post(url("keep_alive", 0x5555), follow=True)
-    assert "has ended: it cannot be kept alive" in page.text
+    assert "5555" in toast(page, "error")
     assert AuditRow.objects.latest("id").outcome == "failed"
 
 
@@ -149,16 +149,16 @@ def test_revocation_shows_the_attached_keys_before_confirmation(as_editor, store
     for name in (b"a", b"b"):
         store.put(prefix + name, b"v", lease)
     page = as_editor.get(url("revoke_lease", lease))
-    assert "2 keys of one are deleted with it" in words(page.text)
+    assert counts(page) == {"keys": 2}
     assert f"{prefix.decode()}b" in page.text
     assert store.get(prefix + b"a") is not None
     fields = {"keys": digest_on(as_editor, lease)}
     done = as_editor.post(url("revoke_lease", lease), fields, follow=True)
-    assert f"Revoked lease {lease:x}. 2 keys went with it" in done.text
+    assert f"{lease:x}" in toast(done) and 2 in numbers(toast(done))
     assert store.get(prefix + b"a") is None
     assert left(store, lease) == -1
     row = AuditRow.objects.latest("id")
-    assert (row.action, row.outcome, row.detail) == ("revoke lease", "done", "with 2 keys")
+    assert (row.action, row.outcome, numbers(row.detail)) == ("revoke lease", "done", [2])
     assert row.revision_after == store.revision()
 
 
@@ -169,7 +169,7 @@ def test_other_keys_than_were_seen_are_not_revoked(as_editor, store, prefix) -> 
     for fields in ({"keys": seen}, {}):
         answer = as_editor.post(url("revoke_lease", lease), fields)
         assert answer.status_code == 409
-        assert "the lease holds other keys than you saw" in answer.text
+        assert "conflict" in states(answer)
     assert store.get(prefix) is not None
     assert not AuditRow.objects.filter(action="revoke lease").exists()
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 from django.urls import reverse
 
+from console.domain.maintenance.preflight import MEANINGS
 from console.domain.roles import Role
 from console.models import AuditRow
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
-from tests.console.support.pages import plain
+from tests.console.support.pages import counts, errors, fact, plain, states, text_of
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.also_on_etcd
@@ -36,11 +37,12 @@ def test_preview_shows_freed_space_and_lost_revisions(as_operator, store, prefix
     revision = store.delete(gone)
     store.put(kept, b"after")
     before = store.raft_index()
-    text = plain(as_operator.get(f"{url}?revision={revision}").text)
-    assert "5 old versions and 1 tombstone" in text  # four of kept, the one of gone
-    assert "1 deleted key cannot be found or put back any more" in text
+    page = as_operator.get(f"{url}?revision={revision}")
+    text = plain(page.text)
+    assert fact(page, "versions") == "5"  # four of kept, the one of gone
+    assert (fact(page, "tombstones"), fact(page, "lost-keys")) == ("1", "1")
     assert gone.decode() in text and "2.0 KiB" in text
-    assert "the 1 revision after it stay" in text
+    assert fact(page, "kept-revisions") == "1"
     assert store.raft_index() == before  # opening a page writes nothing (trap 12)
     assert not AuditRow.objects.exists()
 
@@ -123,10 +125,9 @@ def test_preview_that_runs_out_of_time_shows_its_progress(
     store.put(prefix, b"1")
     revision = store.put(prefix, b"2")
     page = as_operator.get(f"{url}?revision={revision}").text
-    assert "Scanned up to revision" in plain(page)
+    assert "partly-scanned" in states(page)
     assert "look=long" in page
-    text = plain(as_operator.get(f"{url}?revision={revision}&look=long").text)
-    assert "read: all of revisions" in text
+    assert "scanned" in states(as_operator.get(f"{url}?revision={revision}&look=long"))
 
 
 def alarm(store: Store, action: int, member: int, kind: int = rpc_pb2.NOSPACE) -> list:
@@ -147,10 +148,10 @@ def raised(store):
 def test_one_of_two_alarms_is_disarmed(as_operator, store, raised) -> None:
     page = as_operator.get("/c/one/maintenance").text
     assert "kind=NOSPACE&amp;member=4d" in page
-    assert "Every member refuses puts" in plain(page)
+    assert MEANINGS["NOSPACE"] in text_of(page, ".alarms")
     disarm = reverse("disarm", args=["one"])
-    plan = plain(as_operator.get(disarm, {"kind": "NOSPACE", "member": "4d"}).text)
-    assert "MiB" in plan and "1 other stays raised" in plan
+    plan = as_operator.get(disarm, {"kind": "NOSPACE", "member": "4d"})
+    assert "MiB" in text_of(plan, ".says") and counts(plan) == {"other-alarms": 1}
     form = {"kind": "NOSPACE", "member": "4d", "step": "start"}
     assert as_operator.post(disarm, form).status_code == 302
     assert [a.memberID for a in alarm(store, rpc_pb2.AlarmRequest.GET, 0)] == [78]
@@ -170,7 +171,7 @@ def test_failed_check_prevents_disarming_until_overridden(as_operator, store, ra
     form = {"kind": "NOSPACE", "member": "4e", "step": "start"}
     answer = as_operator.post(disarm, form)
     assert answer.status_code == 422
-    assert "A check fails: nothing was done." in answer.text
+    assert errors(answer) == {"anyway"}
     assert len(alarm(store, rpc_pb2.AlarmRequest.GET, 0)) == 2
     assert as_operator.post(disarm, form | {"anyway": "on"}).status_code == 302
     assert "100 %" in AuditRow.objects.get().detail
@@ -181,7 +182,7 @@ def test_corrupt_is_checked_by_hashes(as_operator, store) -> None:
     try:
         disarm = reverse("disarm", args=["one"])
         form = {"kind": "CORRUPT", "member": "4d"}
-        assert "nothing to compare it with" in plain(as_operator.get(disarm, form).text)
+        assert states(as_operator.get(disarm, form)) == ["ok"]
         assert as_operator.post(disarm, form | {"step": "start"}).status_code == 302
         assert alarm(store, rpc_pb2.AlarmRequest.GET, 0) == []
     finally:

@@ -18,7 +18,7 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.free_pages import fill_and_free, wait_until_free
 from tests.console.support.health import sampler_forgets
 from tests.console.support.leader import wait_level
-from tests.console.support.pages import cell, plain
+from tests.console.support.pages import cell, errors, fact, plain, states, texts
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
@@ -65,7 +65,7 @@ def test_opening_the_plan_changes_nothing_and_names_the_command(as_operator, sto
     answer = as_operator.get(url)
     assert answer.status_code == 200
     assert f"etcdctl --endpoints={server.client_url} defrag" in answer.text
-    assert "the whole cluster doesn't respond until it is done" in plain(answer.text)
+    assert "stops-cluster" in states(answer)
     assert "autofocus>Cancel</a>" in answer.text
     assert not Job.objects.exists()
     assert store.raft_index() == before
@@ -100,7 +100,7 @@ def test_production_cluster_requires_its_name(as_operator, cluster: Cluster, sto
     for name in ("defragment", "defragment_all"):
         answer = as_operator.post(reverse(name, args=["one"]), form)
         assert answer.status_code == 422
-        assert "This is not the cluster&#x27;s name: nothing was done." in answer.text
+        assert errors(answer) == {"confirm"}
     assert not Job.objects.exists()
     answer = as_operator.post(reverse("defragment", args=["one"]), form | {"confirm": "one"})
     assert answer.status_code == 302
@@ -132,7 +132,8 @@ def test_threshold_must_be_a_percentage(as_operator, text: str) -> None:
 @pytest.mark.also_on_etcd
 def test_hashes_of_a_sole_member_are_shown(as_operator, store) -> None:
     text = as_operator.get(reverse("hashes", args=["one"])).text
-    assert "One member: there is nothing to compare it with." in plain(text)
+    assert states(text) == ["ok"]
+    assert len(texts(text, "td.mono")) == 1
 
 
 @pytest.fixture(scope="module", params=kinds())
@@ -159,7 +160,7 @@ def test_three_members_are_defragmented_in_order_with_the_leader_last(as_operato
     status = client.read(lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), CALL_SECONDS_MAX)
     client.close()
     url = reverse("defragment_all", args=["three"])
-    assert "3 of 3 members fragmented enough" in plain(as_operator_of_three.get(url).text)
+    assert fact(as_operator_of_three.get(url), "due") == "3"
     answer = as_operator_of_three.post(url, {"step": "start", "threshold": "20"})
     job = Job.objects.get()
     assert (job.state, job.detail) == ("done", "")
@@ -170,7 +171,7 @@ def test_three_members_are_defragmented_in_order_with_the_leader_last(as_operato
     assert [row.target for row in rows] == [step["member"] for step in job.steps]
     assert AuditRow.objects.get(action="move leader").outcome == "done"
     text = as_operator_of_three.get(answer.headers["Location"]).text
-    assert "3 of 3 members" in plain(text)
+    assert fact(text, "steps-ended") == "3"
 
 
 @pytest.mark.processes
@@ -201,4 +202,6 @@ def test_defragmentation_of_one_member_does_not_affect_others(as_operator_of_thr
 @pytest.mark.processes
 def test_three_members_hold_the_same_data(as_operator_of_three) -> None:
     text = as_operator_of_three.get(reverse("hashes", args=["three"])).text
-    assert "All 3 members hold the same data." in plain(text)
+    assert states(text) == ["ok"]
+    hashes = texts(text, "td.mono")
+    assert len(hashes) == 3 and len(set(hashes)) == 1

@@ -16,7 +16,7 @@ from console.models import AuditRow, Cluster, Job
 from kvserver.client import CallFailed
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
-from tests.console.support.pages import plain
+from tests.console.support.pages import states, text_of
 from tests.console.support.store import Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
@@ -53,12 +53,12 @@ def as_operator(db: None, full: ServerProcess, monkeypatch: pytest.MonkeyPatch) 
 
 def test_full_database_accepts_writes_again(as_operator: Browser, full: ServerProcess) -> None:
     url = reverse("free_space", args=["full"])
-    assert "The database has reached its quota." in as_operator.get(url).text
+    assert "full" in states(as_operator.get(url))
     answer = as_operator.post(url, {"step": "start", "keep": "none"})
     job = Job.objects.get()
     assert (job.state, [step["state"] for step in job.steps]) == ("done", ["done"] * 4), job.steps
-    page = plain(as_operator.get(answer.headers["Location"]).text)
-    assert "full accepts writes. Freed" in page
+    page = as_operator.get(answer.headers["Location"])
+    assert states(page) == ["done"] and "MiB" in text_of(page, "#job .said")
     client = full.client()
     Store(client).put(b"/after", b"x" * VALUE_BYTES)
     client.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from types import SimpleNamespace
 
@@ -23,7 +24,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.leader import lead, wait_level
-from tests.console.support.pages import cell, plain
+from tests.console.support.pages import cell, numbers, states, text_of
 from tests.console.support.store import Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
@@ -37,6 +38,10 @@ def reading(
     label: str, linear: MemberAnswer, serial: MemberAnswer, pinned: MemberAnswer | None = None
 ) -> Reading:
     return Reading(label, linear, serial, pinned or serial)
+
+
+def members_in(sentence: str) -> list[str]:
+    return re.findall(r"\bm\d\b", sentence)
 
 
 def test_equal_values_are_consistent() -> None:
@@ -59,16 +64,13 @@ def test_different_value_at_the_same_revision_is_marked() -> None:
 def test_outdated_serializable_value_is_not_marked_as_different() -> None:
     new, old = said(9, b"w", 9), said(7, b"v", 5)
     at_seven = said(9, b"v", 5)
-    rows = marked([reading("a", new, new, at_seven), reading("b", new, old, at_seven)])
+    rows = marked([reading("m1", new, new, at_seven), reading("m2", new, old, at_seven)])
     assert [(row.differs, row.is_old, row.behind) for row in rows] == [
         (False, False, 0),
         (False, True, 2),
     ]
-    assert judged(rows, 7) == (
-        "warn",
-        "At revision 7 all 2 members tell the same. "
-        "Serializable reads from b still give an older version.",
-    )
+    level, sentence = judged(rows, 7)
+    assert (level, numbers(sentence), members_in(sentence)) == ("warn", [7, 2], ["m2"])
 
 
 def test_deletion_that_one_member_lacks_is_shown_as_outdated() -> None:
@@ -90,11 +92,11 @@ def test_member_with_a_lower_revision_and_the_same_key_is_current() -> None:
 
 def test_silent_and_unconfirmed_members_are_named() -> None:
     one, gone = said(9, b"v"), MemberAnswer(failure="connection refused")
-    rows = marked([reading("a", gone, one), reading("b", gone, gone)])
+    rows = marked([reading("m1", gone, one), reading("m2", gone, gone)])
     level, sentence = judged(rows, 9)
     assert level == "warn"
-    assert "No linearizable read from a." in sentence and "b did not answer." in sentence
-    assert judged(marked([reading("b", gone, gone)]), 0) == ("danger", "No member answered.")
+    assert members_in(sentence) == ["m1", "m2"]
+    assert judged(marked([reading("m2", gone, gone)]), 0)[0] == "danger"
 
 
 def test_space_is_checked_member_by_member() -> None:
@@ -157,13 +159,13 @@ def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
     assert cell(text, "Read") == ["linearizable", "serializable", "at one revision"] * 3
     assert cell(text, "Mod") == [str(revision)] * 9
     assert "<script>alert" not in text
-    assert "all 3 members tell the same" in plain(text)
+    assert states(text) == ["ok"]
     assert f"--endpoints={three[1].client_url} get --consistency=s" in text.replace("&#x27;", "'")
     three[2].kill()
     try:
         sampler_forgets()
-        text = plain(olga.get(url, {"key": prefix.decode()}).text)
-        assert "m2 did not answer." in text
+        text = olga.get(url, {"key": prefix.decode()}).text
+        assert (states(text), members_in(text_of(text, ".said"))) == (["warn"], ["m2"])
         assert "connection refused" in text
     finally:
         three[2].spawn()

@@ -26,7 +26,7 @@ from kvserver.proto import kv_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.events import history
 from tests.console.support.health import sampler_forgets
-from tests.console.support.pages import cell, plain
+from tests.console.support.pages import cell, counts, fact, numbers, plain, states
 
 MIB = 1024 * 1024
 
@@ -62,7 +62,7 @@ def test_largest_prefix_is_named_first() -> None:
     ]
     [first] = findings([], groups, 0)
     assert (first.prefix, first.action) == (b"/blobs/", "keys")
-    assert first.said == "has 85 % of the data, in 3 keys."
+    assert numbers(first.said) == [85, 3]
 
 
 def test_each_finding_has_its_action() -> None:
@@ -74,11 +74,11 @@ def test_each_finding_has_its_action() -> None:
     old = Weight(live_keys=500, live_bytes=MIB, old_versions=400, old_bytes=MIB)
     [retained] = findings([], [(b"/a/", old)], 900)
     assert (retained.level, retained.action) == ("warn", "compact")
-    assert "50 % of the records are history: 400 old versions" in retained.said
+    assert numbers(retained.said) == [50, 400, 0, 900]
     churn = Weight(live_keys=2, live_bytes=90 * MIB, old_versions=400, old_bytes=MIB)
     [rewritten] = findings([], [(b"/a/", churn)], 900)
     assert (rewritten.action, rewritten.prefix) == ("compact", b"/a/")
-    assert "400 old versions of 2 keys, 200 each" in rewritten.said
+    assert numbers(rewritten.said) == [400, 2, 200]
     once = Weight(live_keys=500, live_bytes=MIB, untouched_keys=400)
     [forgotten] = findings([], [(b"/a/", once)], 900)
     assert (forgotten.action, forgotten.prefix) == ("keys", b"/a/")
@@ -237,8 +237,7 @@ def test_stopped_size_scan_shows_its_partial_result(cluster, olga, monkeypatch) 
     assert job.state == "aborted"
     assert [step["state"] for step in job.steps] == ["done", "aborted", "not run", "not run"]
     assert 0 < weights_of(job, 0)[b""].live_keys < 2500
-    text = plain(browser_of(olga).get(reverse("sizes", args=["one"])).text)
-    assert "The scan did not read everything" in text
+    assert "partly-scanned" in states(browser_of(olga).get(reverse("sizes", args=["one"])))
 
 
 def test_unreachable_cluster_ends_the_size_scan_with_its_error(cluster, olga) -> None:
@@ -246,7 +245,7 @@ def test_unreachable_cluster_ends_the_size_scan_with_its_error(cluster, olga) ->
         raise ClusterError("UNAVAILABLE", "connection refused", "e")
 
     job = scan(cluster, olga, dependencies(EVENTS, Pages({b"a": b"1"}), replay=gone))
-    assert (job.state, job.detail) == ("stopped", "Retained history could not be read.")
+    assert (job.state, job.steps[2]["state"]) == ("stopped", "failed")
     assert job.steps[2]["detail"] == "UNAVAILABLE: connection refused"
     assert weights_of(job, 0)[b""].live_keys == 1
 
@@ -257,7 +256,7 @@ def test_stalled_replay_ends_the_size_scan(cluster, olga) -> None:
 
     job = scan(cluster, olga, dependencies([], Pages({}), replay=silent))
     assert job.state == "done"
-    assert "read up to revision 1 of 9: no answer came" in job.steps[2]["detail"]
+    assert numbers(job.steps[2]["detail"]) == [1, 9]
 
 
 def test_size_scan_continues_after_the_last_block(cluster, olga) -> None:
@@ -279,7 +278,7 @@ def test_limits_of_a_size_scan_are_enforced_and_shown(cluster, olga, monkeypatch
     monkeypatch.setattr(sizes_job, "KEYS_MAX", 100)
     pages = Pages({b"%05d" % i: b"x" for i in range(2500)})
     job = scan(cluster, olga, dependencies(EVENTS, pages))
-    assert job.steps[1]["detail"] == "the first 100 of 2500 keys: no more are read"
+    assert numbers(job.steps[1]["detail"]) == [100, 2500]
 
 
 def test_restarted_console_marks_a_size_scan_as_interrupted(cluster, olga) -> None:
@@ -356,14 +355,14 @@ def test_walk_works_on_a_real_member(cluster, store, prefix) -> None:
 def test_page_shows_a_forecast_from_earlier_scans(cluster, olga) -> None:
     first = scan(cluster, olga, dependencies(EVENTS, Pages({})))
     url = reverse("sizes", args=["one"])
-    assert "a forecast needs an hour of samples" in plain(browser_of(olga).get(url).text)
+    assert "no-forecast" in states(browser_of(olga).get(url))
     first.started_at -= timedelta(days=2)
     first.result["members"][0]["in_use"] = 30
     first.save()
     scan(cluster, olga, dependencies(EVENTS, Pages({})))  # 50 in use of 1000
-    text = plain(browser_of(olga).get(url).text)
-    assert "grew by 10 B a day" in text or "grew by 9 B a day" in text
-    assert "the quota is reached in" in text
+    page = browser_of(olga).get(url)
+    assert fact(page, "daily-growth") in ("9 B", "10 B")
+    assert 90 <= counts(page)["days-left"] <= 110
 
 
 def sample(cluster, at, revision: int, in_use: int, member: str = "1") -> None:

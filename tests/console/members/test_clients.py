@@ -12,6 +12,7 @@ from django.urls import reverse
 from console.models import AuditRow
 from kvserver.client import Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
+from tests.console.support.pages import states
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
 
@@ -25,7 +26,7 @@ def test_clients_and_their_watches_are_listed_and_ended(
 ) -> None:
     page = as_admin.get(PAGE).text
     if "kvserver" not in server.command:
-        assert "The members don't say who is connected" in page
+        assert "unsupported" in states(page)
         return
     create = rpc_pb2.WatchCreateRequest(key=prefix, range_end=prefix[:-1] + b"0")
     follow = iter(ResumableWatch(store.client, create, start=store.revision() + 1))
@@ -37,7 +38,7 @@ def test_clients_and_their_watches_are_listed_and_ended(
     [found] = [page for page in pages.values() if f"under {prefix.decode()}" in page]
     [link] = re.findall(r'href="([^"]*watch=[^"]*)"', found)
     end = link.replace("&amp;", "&")
-    assert "Cancel this watch?" in as_admin.get(end).text
+    assert "cancels-watch" in states(as_admin.get(end))
     assert as_admin.post(end).status_code == 302
     row = AuditRow.objects.get()
     assert (row.action, row.outcome) == ("cancel watch", "done")
@@ -47,7 +48,7 @@ def test_clients_and_their_watches_are_listed_and_ended(
 
 def test_busiest_keys_are_counted(as_admin, server: ServerProcess, store: Store, prefix) -> None:
     waiting = as_admin.get(KEYS).text
-    assert "Counting requests for" in waiting
+    assert "counting" in states(waiting)
     is_over = threading.Event()
 
     def read() -> None:
@@ -62,5 +63,5 @@ def test_busiest_keys_are_counted(as_admin, server: ServerProcess, store: Store,
         is_over.set()
         reader.join()
     is_counted = "kvserver" in server.command
-    assert ("The members don't count requests" in answer.text) is not is_counted
+    assert ("unsupported" in states(answer)) is not is_counted
     assert (f"{prefix.decode()}busy</a>" in answer.text) is is_counted

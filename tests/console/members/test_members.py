@@ -12,6 +12,7 @@ from django.urls import reverse
 
 from console.cluster_api import FateUnknown
 from console.cluster_api.client_pool import clients
+from console.domain.cluster.membership_plan import Quorum
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster
 from kvserver.client import CallFailed
@@ -19,7 +20,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.leader import wait_level
-from tests.console.support.pages import plain
+from tests.console.support.pages import Page, counts, errors, fact, plain, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import join, running_cluster
 from tests.support.ports import free_port, free_ports
@@ -126,10 +127,15 @@ def audit() -> list[tuple[str, str]]:
     return list(AuditRow.objects.order_by("id").values_list("action", "outcome"))
 
 
+def unmet(page: Page) -> list[str]:
+    """The names of the required checks that fail."""
+    return [check["data-state"] for check in select(page, ".checks .unmet")]
+
+
 def test_member_list_shows_roles(as_operator, three) -> None:
-    text = plain(as_operator.get(page("members")).text)
-    assert "3 voters, 3 answer" in text
-    assert "the next failure is survived, and the one after it stops writes" in text
+    text = as_operator.get(page("members")).text
+    assert counts(text) == {"voters": 3, "voters-up": 3}
+    assert fact(text, "next-failure") == Quorum(3, 3).next_failure
     for server in three:
         assert server.peer_url in text and server.client_url in text
 
@@ -137,7 +143,7 @@ def test_member_list_shows_roles(as_operator, three) -> None:
 def test_viewer_can_see_members_but_not_change_them(cluster, three) -> None:
     viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
     text = viewer.get(page("members")).text
-    assert "remove…" not in text and "This needs the role operator" in text
+    assert page("remove_member") not in text and select(text, "button[disabled][title*=operator]")
     assert viewer.get(page("add_member")).status_code == 403
 
 
@@ -146,7 +152,7 @@ def test_leadership_moves_and_moves_back(as_operator, three) -> None:
     target = next(name for name in ids(three) if name != before)
     url = page("move_leader", member=ids(three)[target])
     shown = as_operator.get(url)
-    assert f"Make {target} the leader?" in plain(shown.text)
+    assert target in text_of(shown, "h1") and not unmet(shown)
     assert f"move-leader {ids(three)[target]}" in shown.text
     answer = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
     assert answer.headers["Location"] == page("members")
@@ -154,9 +160,7 @@ def test_leadership_moves_and_moves_back(as_operator, three) -> None:
     assert audit() == [("move leader", "done")]
     sampler_forgets()
     again = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
-    assert again.status_code == 422 and f"{target} isn't the leader yet" in plain(
-        again.text
-    ).replace("&#x27;", "'")
+    assert (again.status_code, unmet(again)) == (422, ["is-not-leader"])
 
 
 @pytest.mark.usefixtures("settled")
@@ -166,7 +170,7 @@ def test_member_is_added_started_promoted_and_removed(
     """The whole life of a fourth member, and every page on the way."""
     peer = f"http://127.0.0.1:{free_port()}"
     asked = as_operator.get(page("add_member", name="m9", peer_urls=peer))
-    assert "Add m9 to three?" in plain(asked.text)
+    assert "m9" in text_of(asked, ".confirm h2") and not unmet(asked)
     assert f"member add m9 --peer-urls={peer} --learner" in asked.text
     answer = as_operator.post(page("add_member"), {"name": "m9", "peer_urls": peer})
     assert answer.status_code == 302, plain(answer.text)
@@ -176,7 +180,7 @@ def test_member_is_added_started_promoted_and_removed(
     assert cluster_flag and f"m9={peer}" in cluster_flag[1]
     # Not started: nothing else may be added, and it cannot be promoted.
     second = as_operator.post(page("add_member"), {"peer_urls": "http://127.0.0.1:1"})
-    assert second.status_code == 422 and "has not started" in plain(second.text)
+    assert (second.status_code, unmet(second)) == (422, ["all-started"])
     early = as_operator.post(page("promote_member"), {"member": number})
     assert early.status_code == 422
     fourth = join(kind, base / "m9", peer, cluster_flag[1])
@@ -185,12 +189,12 @@ def test_member_is_added_started_promoted_and_removed(
         def may_be_promoted() -> bool:
             sampler_forgets()
             shown = as_operator.get(page("promote_member", member=number))
-            return shown.status_code == 200 and "A check is not met" not in shown.text
+            return shown.status_code == 200 and not unmet(shown)
 
         wait_until(may_be_promoted, SECONDS_MAX, "the learner has caught up")
         assert as_operator.post(page("promote_member"), {"member": number}).status_code == 302
         sampler_forgets()
-        assert "4 voters, 4 answer" in plain(as_operator.get(page("members")).text)
+        assert counts(as_operator.get(page("members"))) == {"voters": 4, "voters-up": 4}
         moved = f"http://127.0.0.1:{free_ports(1)[0]}"
         changed = as_operator.post(
             page("update_member"), {"member": number, "peer_urls": f"{peer}\n{moved}"}
@@ -198,7 +202,7 @@ def test_member_is_added_started_promoted_and_removed(
         assert changed.status_code == 302
         sampler_forgets()
         without = as_operator.post(page("remove_member"), {"member": number})
-        assert without.status_code == 422 and "A reason is needed" in without.text
+        assert (without.status_code, errors(without)) == (422, {"reason"})
         gone = as_operator.post(
             page("remove_member"), {"member": number, "reason": "the test is over"}
         )
@@ -212,7 +216,7 @@ def test_member_is_added_started_promoted_and_removed(
         ("update member", "done"),
         ("remove member", "done"),
     ]
-    assert AuditRow.objects.get(action="remove member").detail == "reason: the test is over"
+    assert "the test is over" in AuditRow.objects.get(action="remove member").detail
 
 
 @pytest.mark.usefixtures("settled")
@@ -232,7 +236,7 @@ def test_error_of_the_server_is_shown_as_a_refusal(as_operator, three, monkeypat
         sampler_forgets()
         answer = as_operator.post(page("promote_member"), {"member": number})
         assert answer.status_code == 422
-        assert "The cluster refused (FAILED_PRECONDITION)" in answer.text
+        assert "FAILED_PRECONDITION" in text_of(answer, "#checks-error")
         assert "in sync with leader" in answer.text
         assert audit()[-1] == ("promote member", "refused")
     finally:
@@ -254,7 +258,7 @@ def test_change_with_unknown_outcome_is_explained_on_its_plan(
     follower = next(n for name, n in ids(three).items() if name != leader_name(three))
     answer = as_operator.post(page("remove_member"), {"member": follower, "reason": "it is old"})
     assert answer.status_code == 504
-    assert "It is not known whether this was done" in answer.text
+    assert "UNAVAILABLE" in text_of(answer, "#checks-error")
     assert "it is old" in answer.text, "what was typed is kept"
     assert audit()[-1] == ("remove member", "sent")
     assert follower in ids(three).values()
@@ -267,7 +271,7 @@ def test_invalid_input_is_reported(as_operator, three) -> None:
     assert as_operator.get(page("remove_member", member="zz")).status_code == 404
     assert as_operator.get(page("remove_member", member="1234")).status_code == 404
     taken = as_operator.get(page("add_member", peer_urls=three[0].peer_url))
-    assert f"{three[0].peer_url} is already used by m0" in plain(taken.text).replace("&#x27;", "'")
+    assert unmet(taken) == ["urls-unused"] and "m0" in text_of(taken, ".unmet")
     assert audit() == []
 
 
@@ -277,7 +281,7 @@ def test_production_cluster_requires_its_name(as_operator, cluster, three) -> No
     number = next(iter(ids(three).values()))
     fields = {"member": number, "reason": "why not", "confirm": "four"}
     answer = as_operator.post(page("remove_member"), fields)
-    assert answer.status_code == 422 and "This is not the cluster" in answer.text
+    assert answer.status_code == 422 and "confirm" in errors(answer)
     assert len(ids(three)) == 3
 
 
@@ -308,18 +312,17 @@ def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, b
     peer = f"http://127.0.0.1:{free_port()}"
     asked = page("replace_member", member=number, name="m8", peer_urls=peer)
 
-    def link(words: str) -> str:
-        found = re.search(rf'href="([^"]+)">{words}', as_operator.get(asked).text)
-        assert found, words
-        return found[1].replace("&amp;", "&")
+    def link(step: str) -> str:
+        [found] = select(as_operator.get(asked), f"#step-{step}")
+        return found["href"]
 
-    def follow(words: str, **fields: str) -> None:
-        target = link(words)
+    def follow(step: str, **fields: str) -> None:
+        target = link(step)
         answer = insist(as_operator, target.partition("?")[0], target, fields)
         assert "/members/replace?" in answer.headers["Location"]
 
-    follow(f"Remove {victim.name}", reason="it is dead")
-    follow("Add m8 as a learner")
+    follow("remove", reason="it is dead")
+    follow("add")
     sampler_forgets()
     flag = re.search(r"--initial-cluster=(\S+)", as_operator.get(asked).text)
     assert flag
@@ -328,16 +331,16 @@ def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, b
 
     def is_promotable() -> bool:
         sampler_forgets()
-        return "Promote m8" in as_operator.get(asked).text
+        return bool(select(as_operator.get(asked), "#step-promote"))
 
     wait_until(is_promotable, SECONDS_MAX, "the learner has started")
 
     def is_ready() -> bool:
         sampler_forgets()
-        return "A check is not met" not in as_operator.get(link("Promote m8")).text
+        return not unmet(as_operator.get(link("promote")))
 
     wait_until(is_ready, SECONDS_MAX, "the learner has caught up")
-    follow("Promote m8")
+    follow("promote")
     sampler_forgets()
-    assert "has taken the place of" in as_operator.get(asked).text
+    assert "replaced" in states(as_operator.get(asked))
     assert "m8" in ids([s for s in three if s is not victim])

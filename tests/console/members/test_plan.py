@@ -17,6 +17,7 @@ from console.domain.cluster.membership_plan import (
 )
 from console.domain.cluster.replacement import follow
 from tests.console.support.health import INDEX, health, member
+from tests.console.support.pages import numbers
 
 
 def row(found: Health, number: int) -> Row:
@@ -24,7 +25,7 @@ def row(found: Health, number: int) -> Row:
 
 
 def unmet(plan) -> list[str]:
-    return [check.words for check in plan.checks if not check.is_met and check.is_required]
+    return [check.name for check in plan.checks if not check.is_met and check.is_required]
 
 
 @pytest.mark.parametrize(
@@ -48,15 +49,14 @@ def test_learner_does_not_change_the_quorum() -> None:
     found = health(member(1), member(2), member(3))
     plan = plan_add(found, [], ["http://h4:2380"], as_voter=False)
     assert plan.is_ready and plan.after == plan.before == Quorum(3, 3)
-    assert "can't reduce availability" in " ".join(plan.points)
-    assert "4 voters survive as many failures as 3 do" in " ".join(plan.points)
+    three_voters = plan_add(health(member(1), member(2)), [], ["http://h4:2380"], as_voter=False)
+    assert plan.points[:-1] == three_voters.points  # an even number of voters gets advice
+    assert numbers(plan.points[-1]) == [4, 3]
 
 
 def test_adding_a_voter_directly_can_cost_the_quorum() -> None:
     alone = plan_add(health(member(1)), [], ["http://h2:2380"], as_voter=True)
-    assert unmet(alone) == [
-        "Writes would stop until the new voter has started: there would be no quorum"
-    ]
+    assert unmet(alone) == ["keeps-quorum"]
     three = plan_add(health(member(1), member(2), member(3)), [], ["http://h4:2380"], as_voter=True)
     assert three.is_ready and three.after == Quorum(4, 3)
 
@@ -64,18 +64,14 @@ def test_adding_a_voter_directly_can_cost_the_quorum() -> None:
 def test_member_cannot_be_added_while_another_has_not_started() -> None:
     members = [member(1), member(2), member(3, started=False)]
     plan = plan_add(health(*members), members, ["http://h3:2380"], as_voter=False)
-    assert len(unmet(plan)) == 2
-    assert "has not started: start it or remove it first" in unmet(plan)[0]
-    assert unmet(plan)[1] == "http://h3:2380 is already used by 3"
+    assert unmet(plan) == ["all-started", "urls-unused"]
 
 
 def test_second_learner_causes_only_a_recommendation() -> None:
     found = health(member(1), member(2, learner=True))
     plan = plan_add(found, [], ["http://h3:2380"], as_voter=False)
     assert plan.is_ready
-    assert [c.words for c in plan.checks if not c.is_met] == [
-        "m2 is already a learner; most clusters allow only one"
-    ]
+    assert [check.name for check in plan.checks if not check.is_met] == ["no-other-learner"]
 
 
 @pytest.mark.parametrize(("index", "is_ready"), [(INDEX, True), (900, True), (899, False)])
@@ -88,9 +84,9 @@ def test_learner_can_be_promoted_after_it_has_caught_up(index: int, is_ready: bo
 
 def test_silent_learner_and_voter_cannot_be_promoted() -> None:
     found = health(member(1), member(2, learner=True, up=False))
-    assert "m2 is unreachable" in unmet(plan_promote(found, row(found, 2)))
+    assert "is-up" in unmet(plan_promote(found, row(found, 2)))
     found = health(member(1), member(2))
-    assert unmet(plan_promote(found, row(found, 2))) == ["m2 is a learner"]
+    assert unmet(plan_promote(found, row(found, 2))) == ["is-learner"]
 
 
 def test_failed_members_are_removed_before_healthy_ones() -> None:
@@ -98,10 +94,7 @@ def test_failed_members_are_removed_before_healthy_ones() -> None:
     dead = plan_remove(found, row(found, 3))
     assert dead.is_ready and dead.before.survives == 0 and dead.after == Quorum(2, 2)
     alive = plan_remove(found, row(found, 2))
-    assert unmet(alive) == [
-        "The remaining voters would have no quorum: writes would stop permanently",
-        "m3 doesn't respond: remove it first, because this member is still needed",
-    ]
+    assert unmet(alive) == ["keeps-quorum", "others-up"]
 
 
 def test_silent_leader_is_treated_as_failed() -> None:
@@ -111,8 +104,7 @@ def test_silent_leader_is_treated_as_failed() -> None:
         plan_remove(found, row(found, 1)),
         plan_add(found, [], ["http://h4:2380"], as_voter=False),
     ):
-        advice = [check.words for check in plan.checks if not check.is_met]
-        assert [words.partition(":")[0] for words in advice] == ["m1 leads and does not answer"]
+        assert [check.name for check in plan.checks if not check.is_met] == ["leader-is-up"]
         assert plan.is_ready, (
             "that the console cannot reach it need not mean that the others cannot"
         )
@@ -122,7 +114,7 @@ def test_silent_leader_is_treated_as_failed() -> None:
 
 def test_last_voter_cannot_be_removed() -> None:
     found = health(member(1), member(2, learner=True))
-    assert unmet(plan_remove(found, row(found, 1))) == ["It is the last voter"]
+    assert unmet(plan_remove(found, row(found, 1))) == ["keeps-voter"]
     assert plan_remove(found, row(found, 2)).is_ready
 
 
@@ -141,15 +133,15 @@ def test_without_a_leader_nothing_is_changed() -> None:
         plan_move(found, row(found, 2)),
         plan_update(found, row(found, 2), [], ["http://x:1"]),
     ):
-        assert "There is a leader" in unmet(plan)
+        assert "has-leader" in unmet(plan)
 
 
 def test_only_healthy_voters_can_become_leader() -> None:
     found = health(member(1), member(2), member(3, learner=True), member(4, up=False))
     assert plan_move(found, row(found, 2)).is_ready
-    assert unmet(plan_move(found, row(found, 1))) == ["m1 isn't the leader yet"]
-    assert unmet(plan_move(found, row(found, 3))) == ["m3 is a voter"]
-    assert unmet(plan_move(found, row(found, 4))) == ["m4 is unreachable"]
+    assert unmet(plan_move(found, row(found, 1))) == ["is-not-leader"]
+    assert unmet(plan_move(found, row(found, 3))) == ["is-voter"]
+    assert unmet(plan_move(found, row(found, 4))) == ["is-up"]
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from console.models import AuditRow, Cluster, NotificationTarget
 from console.monitoring import notifier as module
 from console.monitoring.notifier import LOOKS_MIN, Notifier
 from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import errors
 
 FULL = Verdict(Level.DANGER, "Database full", "New values are rejected.", "Free up…", "free_space")
 DOWN = Verdict(Level.WARN, "m3 is down", "m3 does not respond.", "Replace…", "replace_member", "2a")
@@ -129,5 +130,5 @@ def test_recipient_is_added_tested_and_removed(as_root, webhook) -> None:
 def test_unsupported_address_is_refused(as_root) -> None:
     answer = as_root.post(reverse("notifications"), {"name": "x", "address": "nonsense"})
     assert answer.status_code == 422
-    assert "Enter an address such as" in answer.text
+    assert errors(answer) == {"address"}
     assert not NotificationTarget.objects.exists()

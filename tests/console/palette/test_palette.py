@@ -15,7 +15,7 @@ from console.pages.palette.targets import groups
 from console.web.visits import RECENT_MAX, remember, visited_keys
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.hostile import HOSTILE
-from tests.console.support.pages import compact
+from tests.console.support.pages import compact, links, numbers, text_of
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.django_db
@@ -83,12 +83,10 @@ def test_keys_by_exact_name_and_by_prefix(as_viewer, store: Store, prefix: bytes
     for key in (b"a", b"a/1", b"a/2", b"b"):
         store.put(prefix + key, b"v")
     found = options(as_viewer, text + "a", "palette_keys")
-    assert list(found) == [
-        text + "a",
-        text + "a/1",
-        text + "a/2",
-        f"All 3 keys that begin with {text}a",
-    ]
+    *keys, everything = found
+    assert keys == [text + "a", text + "a/1", text + "a/2"]
+    assert found[everything] == reverse("keys", args=["one"]) + f"?prefix={text}a"
+    assert 3 in numbers(everything)
     assert found[text + "a"].startswith(reverse("key", args=["one"]))
     assert options(as_viewer, text + "zzz", "palette_keys").keys() == {"Search values"}
 
@@ -122,7 +120,7 @@ def test_unreachable_cluster_does_not_delay_the_palette(as_admin, cluster) -> No
 
 def test_invalid_key_is_explained(as_viewer) -> None:
     answer = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": "\\"})
-    assert "a backslash is written" in html.unescape(answer.text)
+    assert "\\" in text_of(answer, ".nothing") and not links(answer)
 
 
 def test_without_scripts_it_is_a_page(as_viewer, store: Store, prefix: bytes) -> None:

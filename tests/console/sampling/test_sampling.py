@@ -20,7 +20,7 @@ from console.monitoring.thinning import (
     thin,
 )
 from tests.console.support.health import health, member, sampler_forgets
-from tests.console.support.pages import plain
+from tests.console.support.pages import numbers, plain, texts
 
 NOW = 1_700_000_000 // COARSE_SECONDS * COARSE_SECONDS
 
@@ -108,8 +108,9 @@ def test_charts_show_samples_and_changes(as_viewer, cluster: Cluster) -> None:
     AuditRow.objects.create(account_name="olga", cluster=cluster, action="compact", target="at 9")
     answer = as_viewer.get(reverse("over_time", args=["one"]), {"span": "1h"})
     text = plain(answer.text)
-    assert "Largest database" in text and "95 % of the quota of" in text
-    assert "m1 → m2" in text and "olga: compact at 9" in text
+    assert "Largest database" in text and 95 in numbers(texts(answer, ".limit")[0])
+    assert "m1 → m2" in text
+    assert any("olga" in mark and "compact at 9" in mark for mark in texts(answer, ".marks li"))
     assert answer.text.count('<path class="line') >= 4
     assert "NaN" not in answer.text and 'd=""' not in answer.text
     live = as_viewer.get(reverse("over_time_live", args=["one"]), {"span": "24h"})

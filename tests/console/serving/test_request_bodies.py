@@ -105,7 +105,7 @@ def test_too_large_body_is_rejected_and_not_kept(
     """With and without a Content-Length."""
     status, text = post(served, "/login", 82 * MIB, is_chunked=is_chunked, cookie=session)
     assert status == 413
-    assert "At most 80 MiB" in text
+    assert "80 MiB" in text
     assert post(served, "/login", 1000, is_chunked=is_chunked)[0] == 403  # and it serves on
 
 

@@ -124,18 +124,17 @@ class Visit:
             at += apart_seconds
         hand.detach()
 
-    def look_until(self, selector: str, text: str) -> None:
-        """Reload the page until it shows the text: a silent member delays only some of the
-        requests."""
-        said = self.page.locator(selector)
+    def reload_until(self, selector: str) -> None:
+        """Reload the page until it has the element, which a slow member may delay."""
 
-        def is_said() -> bool:
-            if text in said.inner_text():
+        def is_shown() -> bool:
+            self.page.wait_for_load_state()
+            if self.page.locator(selector).count():
                 return True
             self.page.reload()
             return False
 
-        wait_until(is_said, WAIT_MS / 1000, f"{text!r} in {selector}")
+        wait_until(is_shown, WAIT_MS / 1000, selector)
 
     def forgive(self, expected: str) -> None:
         """Answers that a test asks for, and which the browser itself reports as failed loads."""
@@ -181,6 +180,25 @@ class Visit:
         """Nothing makes the page itself scroll sideways."""
         wide = self.page.evaluate("document.documentElement.scrollWidth > innerWidth")
         assert not wide, f"{self.page.url} is wider than the window"
+
+
+def expect_state(page: Page, state: str) -> None:
+    expect(page.locator(f"[data-state={state}]").first).to_be_visible()
+
+
+def expect_facts(page: Page, **facts: int) -> None:
+    for name, value in facts.items():
+        expect(page.locator(f"[data-fact={name}]")).to_have_text(str(value))
+
+
+def expect_success(page: Page, subject: str = "") -> None:
+    """Wait for a message that reports a success and names its subject."""
+    expect(page.locator(".toast.success").last).to_contain_text(subject)
+
+
+def expect_job(page: Page, state: str = "done") -> None:
+    expect(page.locator("#job")).to_have_attribute("data-state", state)
+    expect(page.locator("[data-state=has-conflicts]")).to_have_count(0)
 
 
 def sign_in(browser: Browser, base: str, password: str) -> Any:

@@ -82,7 +82,7 @@ class Keyboard:
         steps, is_skipped = target.evaluate(STEPS)
         if is_skipped and steps > 4:
             self.press("Tab")
-            if self.page.get_by_role("link", name="Skip to the content").evaluate(HAS_FOCUS):
+            if self.page.locator("a.skip").evaluate(HAS_FOCUS):
                 self.press("Enter")
             steps, _ = target.evaluate(STEPS)
         key = "Tab" if steps > 0 else "Shift+Tab"

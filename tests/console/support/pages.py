@@ -1,9 +1,85 @@
-"""Taking rendered pages apart."""
+"""Reads rendered pages without depending on their wording.
+
+Templates mark a state with `data-state`, a displayed value with `data-fact`, and the error of a
+form field with the ID `<field>-error`.
+"""
 
 from __future__ import annotations
 
 import html
 import re
+from functools import lru_cache
+
+from bs4 import BeautifulSoup, Tag
+from django.http import HttpResponse
+
+Page = HttpResponse | str | Tag
+"""A response, its HTML, or one of its elements."""
+
+
+def select(page: Page, selector: str) -> list[Tag]:
+    """The elements that match a CSS selector."""
+    if not isinstance(page, Tag):
+        page = _parse(page if isinstance(page, str) else page.text)
+    return list(page.select(selector))
+
+
+@lru_cache(maxsize=2)
+def _parse(source: str) -> BeautifulSoup:
+    return BeautifulSoup(source, "html.parser")
+
+
+def texts(page: Page, selector: str) -> list[str]:
+    """The text of each matching element, in one line."""
+    return [" ".join(element.get_text().split()) for element in select(page, selector)]
+
+
+def text_of(page: Page, selector: str) -> str:
+    """The text of the only matching element."""
+    found = texts(page, selector)
+    assert len(found) == 1, f"{len(found)} elements match {selector}"
+    return found[0]
+
+
+def states(page: Page) -> list[str]:
+    """The states that the page shows, in order."""
+    return [str(element["data-state"]) for element in select(page, "[data-state]")]
+
+
+def fact(page: Page, name: str) -> str:
+    return text_of(page, f"[data-fact={name}]")
+
+
+def counts(page: Page) -> dict[str, int]:
+    """The facts that are numbers, by name."""
+    shown = {
+        str(element["data-fact"]): "".join(element.get_text().split())
+        for element in select(page, "[data-fact]")
+    }
+    return {name: int(text) for name, text in shown.items() if text.isdecimal()}
+
+
+def errors(page: Page) -> set[str]:
+    """The names of the form fields that show an error."""
+    return {
+        str(element["id"]).removeprefix("id_")[: -len("-error")]
+        for element in select(page, "[id$=-error], [id$=_error]")
+        if element.get_text().strip()
+    }
+
+
+def links(page: Page) -> list[str]:
+    return [str(link["href"]) for link in select(page, "a[href]")]
+
+
+def toast(page: Page, level: str = "success") -> str:
+    """The text of the only message of this level."""
+    return text_of(page, f".toast.{level} .toast-text")
+
+
+def numbers(text: str) -> list[int]:
+    """The whole numbers that are words of the text."""
+    return [int(word) for word in re.findall(r"\b\d+\b", text)]
 
 
 def compact(page: str) -> str:
@@ -37,7 +113,7 @@ def cell(text: str, label: str) -> list[str]:
 def words(text: str) -> str:
     """The text of the page in one line."""
     page = re.sub(r"</(td|th|div|a|p|h\d|button)>", r" \g<0>", text[text.index("<main") :])
-    return " ".join(plain(page).split()).replace("by 127.0.0.1", "by a client")
+    return " ".join(plain(page).split())
 
 
 def rows(text: str) -> list[str]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import html
-import re
 from urllib.parse import urlencode
 
 from django.urls import reverse
@@ -12,6 +10,7 @@ from console.models import AuditRow
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
+from tests.console.support.pages import Page, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.servers import ServerProcess
 
@@ -40,11 +39,6 @@ def url(page: str, /, **query: str) -> str:
     return reverse(page, args=["one"]) + ("?" + urlencode(query) if query else "")
 
 
-def plain(text: str) -> str:
-    """The text of a page without its tags."""
-    return " ".join(html.unescape(re.sub(r"<[^>]+>", " ", text)).split())
-
-
 def last_row() -> AuditRow:
     row = AuditRow.objects.first()
     assert row is not None
@@ -70,3 +64,9 @@ def put(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> b
 
 def get(member: ServerProcess, name: str, key: bytes, password: str = "pw") -> bool:
     return may(member, name, password, lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=key))
+
+
+def access_of(page: Page, kind: str) -> dict[str, list[str]]:
+    """Each listed user or role with its read and its write access."""
+    rows = select(page, f"tr[data-kind={kind}]")
+    return {text_of(row, "th a"): states(row) for row in rows}

@@ -10,7 +10,7 @@ from console.domain.byte_text import show
 from console.jobs import runner as work
 from console.models import Cluster, Snapshot
 from kvserver.client.key_ranges import prefix_range
-from tests.console.support.pages import hidden, plain
+from tests.console.support.pages import counts, errors, hidden
 from tests.console.support.store import Store
 
 
@@ -49,7 +49,7 @@ def test_target_becomes_equal_to_the_source(as_editor, store: Store, prefix: byt
     for key, value in ((b"a", b"0"), (b"b", b"2"), (b"old", b"3")):
         store.put(target + key, value)
     plan = compare(as_editor, source, target, deletes="on")
-    assert "0 are new, 1 change, 1 are deleted, 1 are the same already" in plain(plan.text)
+    assert counts(plan) == {"created": 0, "changed": 1, "deleted": 1, "same": 1}
     apply(as_editor, plan)
     assert values(target) == {b"a": b"1", b"b": b"2"}
 
@@ -76,21 +76,16 @@ def test_prefix_is_restored_from_a_backup(as_admin, store: Store, prefix: bytes)
 
 
 @pytest.mark.parametrize(
-    ("fields", "message"),
-    [
-        ({}, "Source and target are the same keys"),
-        ({"place": "cluster:none"}, "Choose where the keys come from"),
-        ({"place": "backup:1"}, "This backup is not here any more"),
-        ({"revision": "x"}, "'x' is not a revision"),
-    ],
+    "fields", [{}, {"place": "cluster:none"}, {"place": "backup:1"}, {"revision": "x"}]
 )
-def test_invalid_copy_is_explained(as_editor, fields, message) -> None:
-    answer = compare(as_editor, b"/nothing/", b"/nothing/", **fields)
-    assert answer.status_code == 422
-    assert message in plain(answer.text)
+def test_invalid_source_is_rejected(as_editor, store: Store, prefix: bytes, fields) -> None:
+    """Without other fields, the source is invalid because it is the target."""
+    store.put(prefix + b"a", b"v")
+    answer = compare(as_editor, prefix, b"/elsewhere/" if fields else prefix, **fields)
+    assert (answer.status_code, errors(answer)) == (422, {"source"})
 
 
 def test_source_without_keys_is_reported(as_editor, store: Store) -> None:
     answer = compare(as_editor, b"/nothing/", b"/nothing/", revision=str(store.revision()))
     assert answer.status_code == 422
-    assert "There are no keys under this prefix" in plain(answer.text)
+    assert errors(answer) == {"source"}

@@ -19,7 +19,7 @@ from console.pages.transfer import views_import
 from kvserver.client import batches, key_files
 from kvserver.client.key_files import KeyFileError, encode_entry, read_entries
 from tests.console.support.keys import apply, upload
-from tests.console.support.pages import plain
+from tests.console.support.pages import counts, errors, fact, numbers, plain, states, text_of
 from tests.console.support.store import Store
 
 BYTES = st.one_of(
@@ -122,19 +122,19 @@ def test_export_can_be_imported_into_another_cluster(
     before = store.revision()
     plan = upload(as_editor, data, kind)
     assert plan.status_code == 200
-    assert "22 are new, 0 change, 0 are the same" in plain(plan.text)
-    assert "22 entries note leases: not taken" in plain(plan.text)
+    assert counts(plan) == {"created": 22, "changed": 0, "same": 0, "with-lease": 22}
+    assert "leases-ignored" in states(plan)
     assert store.revision() == before  # a dry run writes nothing
     assert AuditRow.objects.count() == 0
     done = apply(as_editor, plan)
-    assert "22 keys written" in plain(done.text)
+    assert fact(done, "written") == "22"
     for key, value in values.items():
         found = store.get(key)
         assert (found.value, found.lease) == (value, 0)
     row = AuditRow.objects.get()
     assert (row.action, row.outcome) == ("import keys", "done")
-    assert "batch 1, 22 keys" in row.target
-    assert "22 are the same" in plain(upload(as_editor, data, kind).text)
+    assert numbers(row.target)[-2:] == [1, 22]
+    assert fact(upload(as_editor, data, kind), "same") == "22"
 
 
 @pytest.mark.also_on_etcd
@@ -174,10 +174,9 @@ def test_import_options_decide_about_existing_keys(as_editor, store: Store, pref
     lines = [f'{{"key": "{show(prefix)}{name}", "value": "file"}}' for name in ("held", "new")]
     data = "\n".join(lines).encode()
     kept = upload(as_editor, data, existing="keep")
-    assert "1 are new, 0 change" in plain(kept.text)
-    assert "1 exist with another value and stay" in plain(kept.text)
+    assert counts(kept) == {"created": 1, "changed": 0, "same": 0, "skipped": 1}
     plan = upload(as_editor, data)
-    assert "1 are new, 1 change" in plain(plan.text)
+    assert counts(plan) == {"created": 1, "changed": 1, "same": 0}
     assert "−mine" in plain(plan.text)  # the diff sample
     apply(as_editor, plan)
     found = store.get(prefix + b"held")
@@ -229,14 +228,15 @@ def test_rejected_file_is_deleted(as_editor, prefix, tmp_path, monkeypatch) -> N
     twice = f'{{"key": "{key}", "value": "a"}}\n{{"key": "{key}", "value": "b"}}'.encode()
     answer = upload(as_editor, twice)
     assert answer.status_code == 422
-    assert "ine 2: this key stands in the file twice" in plain(answer.text)
+    assert numbers(text_of(answer, "#file-error")) == [2]  # the line
     monkeypatch.setattr(import_file, "ENTRIES_MAX", 1)
     other = f'{{"key": "{key}", "value": "a"}}\n{{"key": "{key}x", "value": "b"}}'.encode()
-    assert "split the file" in upload(as_editor, other).text
+    assert errors(upload(as_editor, other)) == {"file"}
+    monkeypatch.setattr(import_file, "ENTRIES_MAX", 2)
     monkeypatch.setattr(views_import, "FILE_BYTES_MAX", 10)
-    assert "larger than" in upload(as_editor, other).text
+    assert errors(upload(as_editor, other)) == {"file"}
     assert upload(as_editor, b"").status_code == 422
-    assert "no entries" in upload(as_editor, b"\n").text
+    assert errors(upload(as_editor, b"\n")) == {"file"}
     assert list((tmp_path / "imports").iterdir()) == []
 
 

@@ -25,7 +25,18 @@ from kvserver.client.batches import Change
 from kvserver.client.key_files import encode_entry
 from kvserver.client.key_ranges import prefix_range
 from tests.console.support.keys import apply, upload
-from tests.console.support.pages import hidden, plain
+from tests.console.support.pages import (
+    Page,
+    counts,
+    fact,
+    hidden,
+    numbers,
+    select,
+    states,
+    text_of,
+    texts,
+    toast,
+)
 from tests.console.support.store import Store
 
 
@@ -44,7 +55,11 @@ def lines(prefix: bytes, count: int) -> bytes:
 
 
 def page(browser: Browser, job: Job) -> str:
-    return plain(browser.get(reverse("key_job", args=["one", job.pk])).text)
+    return browser.get(reverse("key_job", args=["one", job.pk])).text
+
+
+def is_complete(job_page: Page) -> bool:
+    return set(states(job_page)) == {"done", "batch-done"}
 
 
 def test_large_file_is_compared_by_a_job(as_editor, store: Store, prefix, monkeypatch) -> None:
@@ -54,14 +69,14 @@ def test_large_file_is_compared_by_a_job(as_editor, store: Store, prefix, monkey
     job = Job.objects.get()
     assert answer.headers["Location"] == reverse("key_job", args=["one", job.pk])
     assert (job.kind, job.state) == ("compare", "done")
-    assert "5 of 5 compared" in page(as_editor, job)
+    assert counts(page(as_editor, job)) == {"compared": 5, "total": 5}
     assert AuditRow.objects.count() == 0  # nothing is written yet
     plan = as_editor.get(reverse("import_keys", args=["one"]), {"plan": job.pk})
-    assert "4 are new, 0 change, 0 are the same already, 1 exist" in plain(plan.text)
+    assert counts(plan) == {"created": 4, "changed": 0, "same": 0, "skipped": 1}
     assert "v0" in plan.text  # the sample came along
     done = apply(as_editor, plan)
-    assert "Import: done" in plain(done.text)
-    assert "4 keys written" in plain(done.text)
+    assert is_complete(done)
+    assert fact(done, "written") == "4"
     assert store.get(prefix + b"004").value == b"v4"
     assert store.get(prefix + b"001").value == b"other"
     assert list(import_file.spool().iterdir()) == []
@@ -86,18 +101,18 @@ def test_large_range_is_compared_by_a_job(as_editor, store: Store, prefix, monke
         store.put(prefix + b"%d" % number, b"new")
     address = reverse("rewind", args=["one"])
     asked = as_editor.get(address, {"prefix": show(prefix), "to": to})
-    assert f"Compare 5 keys with revision {to}" in plain(asked.text)
+    assert counts(asked) == {"to-compare": 5}
     assert Job.objects.count() == 0
     compared = as_editor.post(address, {**hidden(asked.text), "step": "compare"}, follow=True)
     job = Job.objects.get()
     assert f'href="{address}?prefix=' in compared.text
     fields = {"prefix": show(prefix), "to": to, "plan": job.pk}
     plan = as_editor.get(address, fields)
-    assert "0 come back, 5 change" in plain(plan.text)
+    assert (fact(plan, "created"), fact(plan, "changed")) == ("0", "5")
     other = {**fields, "prefix": show(prefix + b"1")}
     assert as_editor.get(address, other).status_code == 404  # a plan is of its own range
     done = as_editor.post(address, {**hidden(plan.text), "step": "start"}, follow=True)
-    assert "Rewind: done" in plain(done.text)
+    assert is_complete(done)
     assert [store.get(prefix + b"%d" % n).value for n in range(5)] == [b"old"] * 5
 
 
@@ -115,15 +130,14 @@ def test_job_stops_after_the_current_batch(as_editor, store: Store, prefix, monk
 
     monkeypatch.setattr(write_job, "write_batch", told_meanwhile)
     job = imported(as_editor, lines(prefix, 6))
-    assert (job.state, job.detail) == ("aborted", "Stopped as asked.")
+    assert job.state == "aborted"
     assert [row.state for row in job.batches.all()] == ["done"]
     assert store.get(prefix + b"001") is not None
     assert store.get(prefix + b"002") is None
     text = page(as_editor, job)
-    assert "Import: stopped as asked" in text
-    assert "What is written stays written" in text
+    assert states(text) == ["aborted", "ended-early", "batch-done"]
     again = as_editor.post(reverse("stop_key_job", args=["one", job.pk]), follow=True)
-    assert "had ended before" in again.text
+    assert job.pk in numbers(toast(again, "info"))
 
 
 @pytest.mark.parametrize("loss", ["role", "read-only"])
@@ -159,7 +173,8 @@ def test_failed_write_ends_the_job_with_its_error(
     job = imported(as_editor, lines(prefix, 6))
     assert job.state == "stopped"
     assert [row.state for row in job.batches.all()] == ["done", "failed"]
-    assert "Batch 2 failed: UNAVAILABLE: gone" in page(as_editor, job)
+    reason = text_of(page(as_editor, job), "[data-state=ended-early]")
+    assert numbers(reason) == [2] and "UNAVAILABLE: gone" in reason
     assert [row.outcome for row in AuditRow.objects.order_by("id")] == ["done", "failed"]
 
 
@@ -174,7 +189,7 @@ def test_failed_read_is_repeated(as_editor, store: Store, prefix, monkeypatch) -
         return real(self, pick, request)
 
     monkeypatch.setattr(Reader, "_read", fails_at_first)
-    assert "Import: done" in plain(apply(as_editor, plan).text)
+    assert is_complete(apply(as_editor, plan))
     assert asked[0] == asked[1]
 
 
@@ -183,11 +198,14 @@ def test_interrupted_job_shows_what_is_certain(as_editor, store: Store, prefix) 
     step = job.steps[0] | {"state": "running"}
     silent = now() - timedelta(hours=1)
     Job.objects.filter(pk=job.pk).update(state="running", steps=[step], heartbeat_at=silent)
-    assert "The console stopped while this ran" in page(as_editor, job)  # not yet marked
+    assert "interruption" in states(page(as_editor, job))  # not yet marked
     jobs.mark_interrupted()
     text = page(as_editor, job)
-    assert "Import: interrupted" in text
-    assert "the batch it was at may have been written" in text
+    assert states(text)[:2] == ["interrupted", "interruption"]
+    job.refresh_from_db()
+    assert job.steps[0]["detail"] and job.steps[0]["detail"] in text_of(
+        text, "[data-state=interruption]"
+    )
 
 
 def test_only_one_write_job_runs_at_a_time(
@@ -199,19 +217,19 @@ def test_only_one_write_job_runs_at_a_time(
     assert answer.status_code == 409
     assert f"Rewind {running.pk}" in answer.text
     running.delete()
-    assert "Import: done" in plain(apply(as_editor, plan).text)  # the file still waits
+    assert is_complete(apply(as_editor, plan))  # the file still waits
 
 
 def test_page_shows_failed_and_newest_batches(as_editor, store: Store, prefix) -> None:
     plan = upload(as_editor, lines(prefix, 2 * DONE_SHOWN + 6))
     store.put(prefix + b"000", b"theirs")
-    text = plain(apply(as_editor, plan).text)
-    assert "Import: partly done" in text
-    assert f"conflict changed: {show(prefix)}000" in text
-    assert "2 more batches were written" in text
+    done = apply(as_editor, plan)
+    assert "has-conflicts" in states(done)
+    assert texts(done, "[data-state=batch-conflict] a.mono") == [f"{show(prefix)}000"]
+    assert fact(done, "more-batches") == "2"
     job = Job.objects.get()
-    rows = as_editor.get(reverse("key_job_live", args=["one", job.pk])).text.count("<tr>") - 1
-    assert rows == DONE_SHOWN + 1
+    live = as_editor.get(reverse("key_job_live", args=["one", job.pk]))
+    assert len(select(live, "tbody tr")) == DONE_SHOWN + 1
 
 
 def test_other_jobs_have_no_page_here(as_editor, cluster: Cluster) -> None:

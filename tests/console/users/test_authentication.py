@@ -3,8 +3,6 @@ connection without root rights, and people who sign in to etcd as themselves."""
 
 from __future__ import annotations
 
-import re
-
 import pytest
 from django.contrib.sessions.models import Session
 from django.test import Client as Browser
@@ -23,9 +21,21 @@ from console.models import AuditRow, Cluster, Job, PersonalCredentials
 from console.web.live import CLOSE_SIGN_IN, admit
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.pages import compact
+from tests.console.support.pages import (
+    Page,
+    compact,
+    errors,
+    fact,
+    links,
+    plain,
+    select,
+    states,
+    text_of,
+    texts,
+    toast,
+)
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.console.support.users import as_user, last_row, plain, put, url
+from tests.console.support.users import access_of, as_user, last_row, put, url
 from tests.support.auth import Hands
 from tests.support.servers import ServerProcess
 
@@ -37,7 +47,7 @@ def with_root(hands: Hands, password: str = "root's") -> None:
 
 
 def ticks(text: str) -> list[str]:
-    return re.findall(r'<li class="(met|unmet)">', text)
+    return [check["class"][0] for check in select(text, ".checks li")]
 
 
 def test_connection_works_after_authentication_is_enabled(
@@ -52,20 +62,19 @@ def test_connection_works_after_authentication_is_enabled(
     hands.user("idle")
     shown = admin.get(url("enable_auth"))
     assert ticks(shown.text) == ["met"] * 5
-    said = plain(shown.text)
-    assert "Keep everything: root ." in said
-    assert "Keep what their roles allow: amy ." in said
-    assert "May sign in and touch nothing: idle ." in said
+    assert texts(shown, "[data-state=keeps-all] b") == ["root"]
+    assert texts(shown, "[data-state=keeps-some] b") == ["amy"]
+    assert texts(shown, "[data-state=keeps-nothing] b") == ["idle"]
     assert not auth.is_enabled(Reader(cluster))
     answer = admin.post(url("enable_auth"), {**REASON, "set_password": "on"}, follow=True)
-    assert "authentication on" in plain(answer.text)
+    assert "auth-on" in states(answer)
     assert auth.is_enabled(Reader(cluster))
     assert admin.get(url("keys")).status_code == 200
     assert (put(member, "amy", b"/app/x"), put(member, "amy", b"/other")) == (True, False)
     rows = [(row.action, row.outcome) for row in AuditRow.objects.all()]
     assert rows == [("enable authentication", "done"), ("set etcd password", "done")]
     assert last_row().command.endswith("auth enable")
-    assert last_row().detail == "reason: the auditors come on Monday"
+    assert REASON["reason"] in last_row().detail
 
 
 @pytest.mark.parametrize("missing", ["user", "role", "own"])
@@ -82,7 +91,7 @@ def test_failed_check_prevents_enabling_authentication(
         Cluster.objects.update(etcd_user="rita")
     shown = compact(admin.get(url("enable_auth")).text)
     assert "unmet" in ticks(shown)
-    assert re.search(r"<button[^>]*disabled[^>]*>Enable authentication", shown)
+    assert select(shown, "form.confirm button[disabled]")
     remedy = {
         "user": url("new_user", name="root"),
         "role": url("user_role", user="root", role="root").replace("&", "&amp;"),
@@ -91,7 +100,7 @@ def test_failed_check_prevents_enabling_authentication(
     assert f'href="{remedy}"' in shown
     answer = admin.post(url("enable_auth"), REASON)
     assert answer.status_code == 422
-    assert "Nothing was changed: a check is not met." in plain(answer.text)
+    assert errors(answer) == {"checks"}
     assert not auth.is_enabled(Reader(cluster))
     assert not AuditRow.objects.exists()
 
@@ -106,17 +115,19 @@ def test_enabling_requires_a_reason_and_in_production_the_name(
     for form in ({}, {"reason": " "}, REASON, {**REASON, "confirm": "two"}):
         answer = admin.post(url("enable_auth"), form)
         assert answer.status_code == 422
-    assert "This is not the cluster" in plain(answer.text)
+    assert errors(answer) == {"confirm"}
     assert not auth.is_enabled(Reader(cluster))
     form = {**REASON, "confirm": "one"}
     assert admin.post(url("enable_auth"), form).status_code == 302
-    assert "on already" in plain(admin.get(url("enable_auth"), follow=True).text)
+    again = admin.get(url("enable_auth"), follow=True)
+    assert toast(again, "info") and "auth-on" in states(again)
     assert admin.post(url("disable_auth"), REASON).status_code == 422
     assert auth.is_enabled(Reader(cluster))
     assert admin.post(url("disable_auth"), form).status_code == 302
     assert not auth.is_enabled(Reader(cluster))
     assert last_row().command.endswith("auth disable")
-    assert "off already" in plain(admin.get(url("disable_auth"), follow=True).text)
+    again = admin.get(url("disable_auth"), follow=True)
+    assert toast(again, "info") and "auth-off" in states(again)
 
 
 def test_wrong_password_after_enabling_explains_how_to_continue(
@@ -127,7 +138,7 @@ def test_wrong_password_after_enabling_explains_how_to_continue(
     answer = admin.post(url("enable_auth"), REASON)
     assert answer.status_code == 403
     said = plain(answer.text)
-    assert "this connection is shut out" in said
+    assert "locked-out" in states(answer)
     assert "invalid user ID or password" in said
     assert "etcdctl --user=root auth disable" in said
     row = last_row()
@@ -152,8 +163,8 @@ def test_admin_pages_without_root_are_explained(as_rita: Browser) -> None:
         answer = as_rita.get(url(page, **query), follow=True)
         assert answer.status_code == 403, page
         said = plain(answer.text)
-        assert "are for etcd users with the role root" in said
-        assert "This connection uses rita" in said
+        assert "needs-root" in states(answer)
+        assert fact(answer, "user") == "rita"
         assert "PERMISSION_DENIED" in said
     answer = as_rita.post(url("new_role"), {"name": "x"})
     assert answer.status_code == 403
@@ -161,16 +172,23 @@ def test_admin_pages_without_root_are_explained(as_rita: Browser) -> None:
 
 
 def test_user_without_root_sees_their_own_permissions(as_rita: Browser) -> None:
-    said = plain(as_rita.get(url("own_access")).text)
-    assert "This connection comes as rita with the role reader" in said
-    assert "read /mine under /pub/ write /mine" in said
-    assert "also your own password" in said
+    page = as_rita.get(url("own_access"))
+    assert (fact(page, "user"), fact(page, "role")) == ("rita", "reader")
+    readable, writable = select(page, ".reach dd")
+    assert texts(readable, "code") == ["/mine", "under /pub/"]
+    assert texts(writable, "code") == ["/mine"]
+    assert "without-root" in states(page)
     query = {"user": "rita", "verb": "put", "shape": "key", "key": "/pub/a"}
-    said = plain(as_rita.get(url("permissions", **query)).text)
-    assert "no rita may not put /pub/a" in said
+    assert select(as_rita.get(url("permissions", **query)), "#answer[data-state=denied]")
     own = as_rita.get(url("etcd_user", name="rita"))
     assert own.status_code == 200
     assert as_rita.get(url("etcd_user", name="root")).status_code == 403
+
+
+def readable_ranges(page: Page) -> list[tuple[list[str], int]]:
+    """The link of each range, unless it is neither a prefix nor a key, and its number of keys."""
+    rows = select(page, "#readable-ranges tbody tr")
+    return [(texts(row, "a"), int(text_of(row, ".n"))) for row in rows]
 
 
 def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
@@ -183,19 +201,21 @@ def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
     root.close()
     answer = as_rita.get(url("keys"))
     assert answer.status_code == 200
-    table = plain(answer.text).split("From here on Range Keys")[1]
-    assert "/deep/er/ under /deep/er/ 1" in table
-    assert "/mine one key /mine 1" in table
-    assert "/pub/ under /pub/ 2" in table
-    assert "/q/a under /q/a 0 /q/b under /q/b 0" in table
-    assert "a range that is no prefix: filter for one inside it from /r to before /r/z 0" in table
+    assert readable_ranges(answer) == [
+        (["/deep/er/"], 1),
+        (["/mine"], 1),
+        (["/pub/"], 2),
+        (["/q/a"], 0),
+        (["/q/b"], 0),
+        ([], 0),
+    ]
+    assert "/r/z" in texts(answer, "#readable-ranges td.mono")[-1]
     assert f'href="{url("keys", prefix="/pub/").replace("%2F", "/")}"' in answer.text
-    tree = plain(answer.text.split('role="tree"')[1].split("</ul>")[0])
-    assert tree.endswith("/deep/er/ 1 /mine /pub/ 2 /q/a 0 /q/b 0")
+    assert texts(answer, ".tree .nm")[-5:] == ["/deep/er/", "/mine", "/pub/", "/q/a", "/q/b"]
+    assert texts(answer, ".tree .cnt")[-4:] == ["1", "2", "0", "0"]
     part = as_rita.get(url("keys", prefix="/deep/"))
     assert part.status_code == 403
-    assert "/deep/er/ under /deep/er/ 1" in plain(part.text)
-    assert "/pub/ under /pub/" not in plain(part.text)
+    assert readable_ranges(part) == [(["/deep/er/"], 1)]
     # The folder around may not be read: its count is left out, the level is shown.
     level = as_rita.get(url("keys", prefix="/deep/er/x/"))
     assert level.status_code == 200
@@ -208,33 +228,30 @@ def test_disabled_buttons_have_a_reason(as_rita, member) -> None:
     for key in (b"/pub/a", b"/mine"):
         root.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
     root.close()
-    disabled = re.compile(r'disabled title="The etcd user rita may not write here">')
+    disabled = "button[disabled][title*=rita]"
     closed = as_rita.get(url("key", key="/pub/a")).text
-    assert len(disabled.findall(closed)) == 2
+    assert len(select(closed, disabled)) == 2
     assert url("edit_key", key="/pub/a").replace("%2F", "/") not in closed
     mine = as_rita.get(url("key", key="/mine")).text
-    assert not disabled.search(mine)
+    assert not select(mine, disabled)
     assert url("edit_key", key="/mine").replace("%2F", "/") in mine
-    assert disabled.search(as_rita.get(url("keys", prefix="/pub/")).text)
-    assert not disabled.search(as_rita.get(url("keys")).text)
+    assert select(as_rita.get(url("keys", prefix="/pub/")), disabled)
+    assert not select(as_rita.get(url("keys")), disabled)
 
 
 def test_user_who_may_read_everything_has_no_starting_points(admin, hands) -> None:
     hands.enable()
     answer = admin.get(url("keys"))
     assert answer.status_code == 200
-    assert "From here on" not in plain(answer.text)
+    assert not readable_ranges(answer)
 
 
 def test_access_to_a_key_is_shown_as_far_as_permitted(as_rita: Browser, cluster) -> None:
-    said = plain(as_rita.get(url("key_access", key="/pub/a")).text)
-    assert "rita may read and watch this key" in said
-    assert "may not put or delete it" in said
-    assert "Only etcd users with the role root may list users and roles" in said
+    page = as_rita.get(url("key_access", key="/pub/a"))
+    assert states(page) == ["may-read", "may-not-write", "needs-root"]
     viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
-    said = plain(viewer.get(url("key_access", key="/mine")).text)
-    assert "may put and delete it" in said
-    assert "shown from the role operator on; yours is viewer" in said
+    page = viewer.get(url("key_access", key="/mine"))
+    assert states(page) == ["may-read", "may-write", "needs-operator"]
 
 
 def test_users_with_access_to_a_key_are_listed(admin, hands, cluster) -> None:
@@ -242,9 +259,9 @@ def test_users_with_access_to_a_key_are_listed(admin, hands, cluster) -> None:
     hands.user("rita", "reader")
     hands.enable()
     page = admin.get(url("key_access", key="/pub/a"))
-    said = plain(page.text)
-    assert "root has the role root and may do everything" in said
-    assert "rita user yes no reader read under /pub/" in said
+    assert "full-access" in states(page)
+    assert access_of(page, "user")["rita"] == ["allowed", "denied"]
+    assert texts(page, "tr[data-kind=user] .grant :is(a, code)") == ["reader", "under /pub/"]
     assert admin.get(url("key_access")).status_code == 400
     assert url("key_access", key="/pub/a") in admin.get(url("key_access", key="/pub/a")).text
 
@@ -286,7 +303,8 @@ def test_every_page_requires_a_cluster_login_first(vera: Browser) -> None:
     assert shown.status_code == 200
     assert "--user=rita" in shown.text
     assert vera.get(url("keys", prefix="/other")).status_code == 403
-    assert "You signed in as rita with the role reader" in plain(vera.get(url("own_access")).text)
+    own = vera.get(url("own_access"))
+    assert (fact(own, "user"), fact(own, "role")) == ("rita", "reader")
     assert (last_row().action, last_row().target) == ("sign in to etcd", "rita")
     foreign = sign_in(vera, "rita", "rita's own", next="https://elsewhere.example/")
     assert foreign.headers["Location"] == url("keys")
@@ -399,7 +417,7 @@ def test_password_changed_elsewhere_requires_a_new_login(
     root.close()
     answer = vera.get(url("key", key="/pub/a"))
     assert answer.status_code == 403
-    assert "Sign in to etcd again" in plain(answer.text)
+    assert url("etcd_sign_in") in links(answer)
     assert sign_in(vera, "rita", "another").status_code == 302
     assert vera.get(url("keys", prefix="/pub/")).status_code == 200
 

@@ -7,20 +7,34 @@ import html
 import re
 
 import pytest
+from django.http import QueryDict
 from django.test import Client as Browser
 
 from console import encryption as secrets
 from console.cluster_api import Reader, auth
+from console.domain.byte_text import range_words
 from console.domain.users.directory import Permission
 from console.models import AuditRow, Cluster
 from kvserver.client import CallFailed
 from kvserver.proto import auth_pb2, rpc_pb2
+from tests.console.support.pages import (
+    Page,
+    counts,
+    errors,
+    fact,
+    numbers,
+    plain,
+    select,
+    states,
+    text_of,
+    texts,
+)
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.console.support.users import (
+    access_of,
     as_user,
     get,
     last_row,
-    plain,
     put,
     url,
 )
@@ -28,6 +42,19 @@ from tests.support.auth import Hands
 from tests.support.servers import ServerProcess
 
 HOSTILE = "<script>\u202e'\"&/x"
+
+
+def is_allowed(page: Page) -> bool:
+    """The result of the permission tester."""
+    [result] = select(page, "#answer")
+    return {"allowed": True, "denied": False}[result["data-state"]]
+
+
+def role_links(page: Page, *, is_held: bool) -> set[tuple[str, str]]:
+    """The users and roles of the matrix cells that revoke or grant a role."""
+    cells = select(page, "a.cell.held" if is_held else "a.cell:not(.held)")
+    queries = [QueryDict(cell["href"].partition("?")[2]) for cell in cells]
+    return {(query["user"], query["role"]) for query in queries}
 
 
 def test_role_is_created_tested_and_used_for_a_login(
@@ -55,9 +82,7 @@ def test_role_is_created_tested_and_used_for_a_login(
         ("/apple", "read", False),
     ):
         query = {"user": "amy", "verb": verb, "shape": "key", "key": key}
-        answer = plain(admin.get(url("permissions", **query)).text)
-        assert (f"yes amy may {verb}" in answer) == expected
-        assert (f"no amy may not {verb}" in answer) != expected
+        assert is_allowed(admin.get(url("permissions", **query))) == expected
         does = put if verb == "put" else get
         assert does(member, "amy", key.encode(), "s3cret!") == expected
     outcomes = AuditRow.objects.values_list("action", "outcome")
@@ -73,26 +98,25 @@ def test_matrix_shows_roles_of_users_with_links(admin: Browser, hands) -> None:
     answer = admin.get(url("users"))
     assert answer.status_code == 200
     said = html.unescape(answer.text)
-    assert 'aria-label="Revoke reader from amy"' in said
-    assert 'aria-label="Grant writer to amy"' in said
+    assert ("amy", "reader") in role_links(answer, is_held=True)
+    assert ("amy", "writer") in role_links(answer, is_held=False)
     assert "<script>" not in answer.text.split("<main")[1]
     assert r"\xe2\x80\xae" in said
-    assert "Authentication is off" in plain(answer.text)
-    assert "amy" not in plain(admin.get(url("users", q="no such")).text).split("Show")[1]
-    only = html.unescape(admin.get(url("users", role="writ")).text)
-    assert "Grant writer to amy" in only
-    assert "reader from amy" not in only
+    assert "auth-off" in states(answer)
+    assert not select(admin.get(url("users", q="no such")), ".matrix")
+    only = admin.get(url("users", role="writ"))
+    assert role_links(only, is_held=False) == {("amy", "writer")}
+    assert texts(only, ".matrix thead a") == ["writer"]
 
 
 def test_many_users_are_paginated(admin: Browser, hands) -> None:
     for number in range(52):
         hands("UserAdd", name=f"u{number:02}", password="pw")
-    first = plain(admin.get(url("users")).text)
-    assert "1 – 50 of 52" in first
-    second = plain(admin.get(url("users", skip="50")).text)
-    assert "51 – 52 of 52" in second
-    assert "u51" in second
-    assert "u49" not in second
+    first = admin.get(url("users"))
+    assert numbers(text_of(first, ".pager")) == [1, 50, 52]
+    second = admin.get(url("users", skip="50"))
+    assert numbers(text_of(second, ".pager")) == [51, 52, 52]
+    assert texts(second, ".matrix tbody th a") == ["u50", "u51"]
 
 
 def test_many_users_are_read_in_parts_with_progress(admin: Browser, hands, monkeypatch) -> None:
@@ -103,17 +127,20 @@ def test_many_users_are_read_in_parts_with_progress(admin: Browser, hands, monke
     for number in range(11):
         hands.user(f"u{number:02}", "app")
     first = admin.get(url("roles")).text
-    assert "Read so far: 4 of 11 users, 1 of 1 roles." in plain(first)
+    assert "partly-read" in states(first)
+    assert counts(first) == {"users-read": 4, "users-total": 11, "roles-read": 1, "roles-total": 1}
     assert 'hx-select="#part"' in first and "u03" in first and "u04" not in first
     # A plan doesn't say "none" before all users have been read.
-    plan = plain(admin.get(url("delete_role", name="app")).text)
-    assert "All users who have it lose it at once." in plan
+    assert "holders-unknown" in states(admin.get(url("delete_role", name="app")))
     last = admin.get(url("roles"), HTTP_HX_REQUEST="true", HTTP_HX_TARGET="part").text
-    assert "All 11 users and 1 role are read." in plain(last)
+    assert "all-read" in states(last)
+    assert counts(last) == {"users-total": 11, "roles-total": 1}
     whole = admin.get(url("findings")).text
-    assert "Read so far" not in plain(whole) and "in 11 users and 1 role" in plain(whole)
+    assert "partly-read" not in states(whole)
+    assert (fact(whole, "users-checked"), fact(whole, "roles-checked")) == ("11", "1")
     hands.user("u99", "app")  # somebody changes something: it is read anew
-    assert "Read so far: 4 of 12 users" in plain(admin.get(url("findings")).text)
+    again = admin.get(url("findings"))
+    assert (fact(again, "users-read"), fact(again, "users-total")) == ("4", "12")
 
 
 def test_revoking_a_role_shows_the_lost_permissions(
@@ -126,13 +153,14 @@ def test_revoking_a_role_shows_the_lost_permissions(
     at = url("user_role", user="amy", role="app")
     dialog = admin.get(at, headers={"HX-Target": "dialog"}).text
     assert "<html" not in dialog
-    assert "read and write under /lost/ , 1 key now" in plain(dialog)
+    assert "/lost/" in text_of(dialog, ".points code")
+    assert counts(dialog) == {"keys": 1}
     assert put(member, "amy", b"/lost/x")
     assert admin.post(at, {"do": "revoke", "back": "matrix"}).headers["Location"] == url("users")
     assert not put(member, "amy", b"/lost/x")
     again = admin.post(at, {"do": "revoke"})
     assert again.status_code == 409
-    assert "have changed in the meantime" in plain(again.text)
+    assert "conflict" in states(again)
     assert [row.action for row in AuditRow.objects.all()] == ["revoke etcd role"]
 
 
@@ -150,19 +178,19 @@ def test_new_password_is_not_stored_or_logged(admin, hands, member: ServerProces
 
 
 @pytest.mark.parametrize(
-    ("form", "said"),
+    ("form", "field"),
     [
-        ({}, "A password is needed."),
-        ({"password": "a", "again": "b"}, "The two passwords are not the same."),
-        ({"password": "x" * 73, "again": "x" * 73}, "At most 72 bytes"),
+        ({}, "password"),
+        ({"password": "a", "again": "b"}, "again"),
+        ({"password": "x" * 73, "again": "x" * 73}, "password"),
     ],
 )
-def test_invalid_passwords_are_rejected(admin, hands, form, said: str) -> None:
+def test_invalid_passwords_are_rejected(admin, hands, form, field: str) -> None:
     hands.user("amy")
     for address in (url("user_password", name="amy"), url("new_user")):
         answer = admin.post(address, {"name": "bob", **form})
         assert answer.status_code == 422
-        assert said in plain(answer.text)
+        assert errors(answer) == {field}
     assert not AuditRow.objects.exists()
 
 
@@ -227,7 +255,7 @@ def test_deletion_on_production_requires_the_clusters_name(admin, hands, cluster
     assert admin.post(url("user_password", name="amy"), form).status_code == 422
     assert not AuditRow.objects.exists()
     assert admin.post(url("delete_role", name="app"), {"confirm": "one"}).status_code == 302
-    assert last_row().detail == "with read under /a/"
+    assert "read under /a/" in last_row().detail
     assert admin.post(url("delete_user", name="amy"), {"confirm": "one"}).status_code == 302
     assert auth.user_names(Reader(cluster)) == []
 
@@ -240,7 +268,7 @@ def test_error_of_the_server_is_shown_as_a_refusal(admin, hands, cluster) -> Non
     assert "invalid auth management" in plain(answer.text)
     row = last_row()
     assert row.outcome == "refused"
-    assert row.detail.startswith("held root · INVALID_ARGUMENT")
+    assert "root" in row.detail and "INVALID_ARGUMENT" in row.detail
     assert auth.user_names(Reader(cluster)) == ["root"]
 
 
@@ -295,7 +323,7 @@ def test_any_range_is_shown_in_words_granted_and_revoked(
 def test_invalid_ranges_are_rejected(admin, hands, query) -> None:
     hands.role("r")
     shown = admin.get(url("grant_permission", name="r", **{"kind": "read", **query}))
-    assert "Grant permission</button>" not in shown.text
+    assert not select(shown, "form.confirm")
     for form in ({"kind": "read", "key": ""}, {"kind": "read", "key": "b", "range_end": "a"}, {}):
         assert admin.post(url("grant_permission", name="r"), form).status_code == 400
     assert not AuditRow.objects.exists()
@@ -304,11 +332,11 @@ def test_invalid_ranges_are_rejected(admin, hands, query) -> None:
 def test_permission_for_the_same_range_is_replaced_with_a_note(admin, hands) -> None:
     hands.role("r", (0, b"/app", b"/apq"))
     query = {"name": "r", "shape": "prefix", "key": "/app"}
-    shown = plain(admin.get(url("grant_permission", kind="write", **query)).text)
-    assert "It replaces read on the same range." in shown
-    assert "also covers /app2" in shown
-    same = plain(admin.get(url("grant_permission", kind="read", **query)).text)
-    assert "nothing would change" in same
+    shown = admin.get(url("grant_permission", kind="write", **query))
+    assert states(shown) == ["no-separator", "replaces"]
+    assert text_of(shown, "[data-state=replaces] b") == "read"
+    assert "/app2" in text_of(shown, "[data-state=no-separator]")
+    assert "unchanged" in states(admin.get(url("grant_permission", kind="read", **query)))
 
 
 def test_tester_shows_the_deciding_permission_and_missing_ones(admin, hands) -> None:
@@ -317,19 +345,23 @@ def test_tester_shows_the_deciding_permission_and_missing_ones(admin, hands) -> 
     hands.role("gap", (0, b"c", b"d"))
     hands.user("amy", "one", "two")
     query = {"user": "amy", "verb": "read", "shape": "range", "key": "a", "end": "f"}
-    said = plain(admin.get(url("permissions", **query)).text)
-    assert "no amy may not read from a to before f" in said
-    assert "read under c , the nearest range that is missing" in said
-    assert "or one of these roles in addition to those of the user: gap" in said
-    assert "Authentication is off, so every client may do this now." in said
+    said = admin.get(url("permissions", **query))
+    assert not is_allowed(said)
+    assert (fact(said, "user"), fact(said, "range")) == ("amy", range_words(b"a", b"f"))
+    assert texts(said, "[data-state=nearest-missing] :is(b, code)") == [
+        "read",
+        range_words(b"c", b"d"),
+    ]
+    assert texts(said, "[data-state=sufficient-roles] a") == ["gap"]
+    assert "auth-off" in states(said)
     hands("UserGrantRole", user="amy", role="gap")
-    said = plain(admin.get(url("permissions", **query)).text)
-    assert "yes amy may read from a to before f" in said
-    assert [f"{role} read" in said for role in ("one", "two", "gap")] == [True] * 3
+    said = admin.get(url("permissions", **query))
+    assert is_allowed(said)
+    assert texts(said, "[data-fact=role]") == ["one", "gap", "two"]
     prev = {"user": "amy", "verb": "put", "shape": "key", "key": "a", "prev": "on"}
-    said = plain(admin.get(url("permissions", **prev)).text)
-    assert "no amy may not put a" in said
-    assert "one gives only read there" in said
+    said = admin.get(url("permissions", **prev))
+    assert not is_allowed(said)
+    assert {"one", "read"} <= set(text_of(said, "[data-state=other-right]").split())
 
 
 def test_tester_includes_the_keys_of_a_lease(admin, hands) -> None:
@@ -342,34 +374,34 @@ def test_tester_includes_the_keys_of_a_lease(admin, hands) -> None:
         lambda s: s.kv.Put, rpc_pb2.PutRequest(key=b"theirs", lease=0xABC), CALL_SECONDS_MAX
     )
     query = {"user": "amy", "verb": "attach", "shape": "key", "key": "mine", "lease": "abc"}
-    said = plain(admin.get(url("permissions", **query)).text)
-    assert "no amy may not attach a lease to mine" in said
-    assert "write theirs" in said
+    said = admin.get(url("permissions", **query))
+    assert not is_allowed(said)
+    assert texts(said, "[data-state=nearest-missing] :is(b, code)") == ["write", "theirs"]
     hands.client.write(
         lambda s: s.lease.LeaseRevoke, rpc_pb2.LeaseRevokeRequest(ID=0xABC), CALL_SECONDS_MAX
     )
-    said = plain(admin.get(url("permissions", **query)).text)
-    assert "yes amy may attach" in said
-    bad = plain(admin.get(url("permissions", **{**query, "lease": "zz"})).text)
-    assert "hexadecimal" in bad
+    said = admin.get(url("permissions", **query))
+    assert is_allowed(said)
+    bad = admin.get(url("permissions", **{**query, "lease": "zz"}))
+    assert errors(bad) == {"lease"}
 
 
 def test_transaction_needs_the_permissions_of_both_branches(admin, hands) -> None:
     hands.role("app", (2, b"a", b"b"))
     hands.user("amy", "app")
     ask = {"user": "amy", "txn": "compare a1\nput a2\ndel z"}
-    said = plain(admin.get(url("permissions_txn", **ask)).text)
-    assert "no amy may not run this transaction" in said
-    assert "line 3, a delete" in said
-    said = plain(admin.get(url("permissions_txn", **{**ask, "txn": "put a1"})).text)
-    assert "yes amy may run this transaction" in said
-    said = plain(admin.get(url("permissions_txn", **{**ask, "txn": "frob a1"})).text)
-    assert "Line 1: frob is none of" in said
+    said = admin.get(url("permissions_txn", **ask))
+    assert not is_allowed(said)
+    assert numbers(text_of(said, "[data-state=missing] [data-fact=operation]")) == [3]
+    said = admin.get(url("permissions_txn", **{**ask, "txn": "put a1"}))
+    assert is_allowed(said)
+    said = admin.get(url("permissions_txn", **{**ask, "txn": "frob a1"}))
+    assert "frob" in text_of(said, "#txn-error")
 
 
 def test_question_without_a_user_is_explained(admin, hands) -> None:
     said = admin.get(url("permissions", shape="key", key="a", verb="read"))
-    assert "Choose whose permission it is about." in plain(said.text)
+    assert errors(said) == {"user"}
     said = admin.get(url("permissions", user="ghost", shape="key", key="a", verb="read"))
     assert said.status_code == 404
 
@@ -381,27 +413,31 @@ def test_users_with_access_to_a_range_are_listed(admin, hands) -> None:
     hands.user("bob", "one-key")
     hands.user("eve")
     hands.user("root", "root")
-    said = plain(admin.get(url("permissions_who", shape="prefix", key="/app/")).text)
-    table = said.split("Who Read, watch")[1]
-    assert "amy user yes no reader read under /app/" in table
-    assert "bob user a part a part one-key" in table
-    assert "root user yes yes role root" in table
-    assert "eve" not in table
-    assert "reader role yes no" in table
-    nobody = plain(admin.get(url("permissions_who", shape="key", key="zzz")).text)
-    assert "root user yes yes" in nobody
+    said = admin.get(url("permissions_who", shape="prefix", key="/app/"))
+    assert access_of(said, "user") == {
+        "amy": ["allowed", "denied"],
+        "bob": ["partly-allowed", "partly-allowed"],
+        "root": ["allowed", "allowed"],
+    }
+    assert texts(said, "tr[data-kind=user] .grant a") == ["reader", "one-key"]
+    assert access_of(said, "role")["reader"] == ["allowed", "denied"]
+    nobody = admin.get(url("permissions_who", shape="key", key="zzz"))
+    assert access_of(nobody, "user") == {"root": ["allowed", "allowed"]}
 
 
 def test_findings_with_their_remedies(admin, hands) -> None:
     hands.role("app", (0, b"/app", b"/apq"))
     hands.user("guest")
-    said = plain(admin.get(url("findings")).text)
-    assert "3 warnings 3 notes in 1 user and 1 role" in said
-    assert "The prefix /app also covers /app2" in said
-    assert "No user has this role." in said
-    assert "This user has no role" in said
-    assert "There is no user root" in said
-    assert "Authentication is off: every client that reaches the cluster may do everything." in said
+    said = admin.get(url("findings"))
+    assert counts(said) == {"warn": 3, "note": 3, "users-checked": 1, "roles-checked": 1}
+    assert set(states(said)) == {
+        "no-separator",
+        "unused",
+        "guest",
+        "no-roles",
+        "no-root",
+        "auth-off",
+    }
 
 
 def test_users_with_empty_passwords_are_found(admin, hands) -> None:
@@ -411,9 +447,8 @@ def test_users_with_empty_passwords_are_found(admin, hands) -> None:
     hands("UserAdd", name="certified", options=no_password)
     hands.enable()
     answer = admin.post(url("try_passwords"))
-    said = plain(answer.text)
-    assert "Anyone can sign in without a password as wide ." in said
-    assert "Without a password, by certificate only: certified" in said
-    assert "root is among them" not in said
+    assert texts(answer, "[data-state=empty-password] .mono") == ["wide"]
+    assert texts(answer, "[data-state=certificate-only] a") == ["certified"]
+    assert "root-certificate-only" not in states(answer)
     row = last_row()
     assert (row.action, row.detail) == ("try empty passwords", "open: wide")

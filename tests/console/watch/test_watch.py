@@ -29,7 +29,7 @@ from kvserver.client.key_ranges import KeyRange, prefix_range
 from kvserver.proto import kv_pb2
 from tests.console.support.accounts import make_account
 from tests.console.support.hostile import HOSTILE
-from tests.console.support.pages import revisions, words
+from tests.console.support.pages import counts, revisions, states, texts, words
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess, wait_until
@@ -94,9 +94,9 @@ def test_start_revision_is_used_and_a_compacted_one_reported(as_viewer, store, p
     store.compact(made[2])
     text = page(as_viewer, prefix=show(prefix), rev=str(made[1])).text
     assert revisions(text) == [made[3]]
-    assert f"The revisions {made[1]} to {made[2]} have been compacted" in words(text)
+    assert counts(text) == {"gap-first": made[1], "gap-last": made[2]}
     later = page(as_viewer, prefix=show(prefix), rev=str(made[3] + 10)).text
-    assert "is still to come" in later
+    assert "future" in states(later)
     assert place_in(later)["at"][0][2] == str(made[3] + 10)
 
 
@@ -144,11 +144,11 @@ def test_hostile_keys_and_values_are_only_text(as_viewer, store, prefix, key, va
 def test_invalid_range_is_explained(as_viewer, query) -> None:
     answer = page(as_viewer, **query)
     assert answer.status_code == 400
-    assert "This is no range of keys" in answer.text
+    assert "invalid" in states(answer)
     assert "ws-connect" not in answer.text  # a slip does not watch every key
     answer = page(as_viewer, ("prefix", "/t/"), *query.items())
     assert answer.status_code == 400
-    assert "Not all of this can be watched" in answer.text
+    assert "partly-invalid" in states(answer)
     assert "ws-connect" in answer.text
 
 
@@ -347,10 +347,9 @@ async def test_compaction_during_a_reconnect_is_shown_as_a_gap(server, store, pr
         newest = await sync_to_async(store.put)(prefix, b"v")
     await sync_to_async(store.compact)(newest - 1)
     one = await Watching(session, prefix).open(start)
-    await one.until(lambda w: w.revisions and "gap, compacted at" in w.text)
+    await one.until(lambda w: w.revisions and "compacted" in counts(w.text))
     assert one.revisions == [newest]
-    assert f"gap, compacted at {newest - 1}" in one.text
-    assert f"The revisions {start} to {newest - 1} were compacted" in words("<main>" + one.text)
+    assert counts(one.text) == {"compacted": newest - 1, "gap-first": start, "gap-last": newest - 1}
     await one.close()
 
 
@@ -388,7 +387,7 @@ async def test_slow_browser_receives_one_frame_at_a_time(
     await one.say({"ack": 1})
     await one.until(lambda w: made[-1] in w.revisions)
     assert len(one.revisions) < 50
-    assert "came too fast to be shown one by one" in one.text
+    assert "too-fast" in states(one.text)
     await one.close()
 
 
@@ -494,7 +493,7 @@ async def test_frame_size_is_limited(server, store, prefix) -> None:
         await sync_to_async(store.put)(prefix + b"%d" % number + b"\xff" * 100_000, b"x" * 500_000)
     await one.until(lambda w: len(w.revisions) == 4)
     assert len(one.text) < 150_000
-    assert "a key of 97.7" in one.text
+    assert texts(one.text, "[data-fact=key-size]") == ["97.7 KiB"] * 4
     await one.close()
 
 

@@ -26,7 +26,7 @@ from kvserver.client import Client, ClientConfig
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
-from tests.console.support.pages import hidden
+from tests.console.support.pages import errors, hidden
 from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
@@ -278,7 +278,7 @@ def test_production_cluster_requires_its_name(name: str, admin, objects) -> None
     for typed in ("", "another"):
         answer = admin.post(address(name, objects), {**fields, "confirm": typed})
         assert answer.status_code == 422, (name, answer.text[-1500:])
-        assert "This is not the cluster" in answer.text
+        assert "confirm" in errors(answer)
     assert not AuditRow.objects.exists()
 
 
@@ -288,7 +288,7 @@ def test_highest_danger_level_requires_a_reason(name: str, admin, objects) -> No
     fields = fields_of(confirming(shown(admin, name, objects)), name, objects)
     answer = admin.post(address(name, objects), {**fields, "confirm": "one", "reason": " "})
     assert answer.status_code == 422
-    assert "A reason is needed" in answer.text
+    assert "reason" in errors(answer)
     assert not AuditRow.objects.exists()
 
 
