@@ -55,9 +55,6 @@ don't wait for a large commit."""
 COMPACTION_BATCH_REVISIONS: Final = 1000
 
 # Loop
-SLICE_SECONDS_MAX: Final = 0.004
-"""No request or background job occupies the event loop for longer than this at a time (design
-D6)."""
 GIL_SWITCH_SECONDS: Final = 0.0005
 """A busy event loop gives the GIL to the WAL's thread after this time. A write needs it several
 times, and Python's default is ten times as long."""

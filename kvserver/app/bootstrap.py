@@ -20,6 +20,7 @@ from kvserver.errors import FatalError
 from kvserver.lease import Lessor
 from kvserver.lease.lessor import ttl_seconds_min
 from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, WAL_SEGMENT_BYTES
+from kvserver.member.disk.storage import database_sizes, log_defragment
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Member, Membership, cluster_id, member_id
 from kvserver.membership.codec import decode_conf_state, encode_conf_context
@@ -67,7 +68,7 @@ class NewCluster:
     """With --force-new-cluster, the member continues alone with the data on its disk."""
 
     def members(self) -> list[Member]:
-        """The founding members, in ascending id order."""
+        """The initial members, in ascending id order."""
         cluster = self.cluster or {self.name: self.peer_urls}
         members = [
             Member(member_id(urls, self.token), tuple(urls), name) for name, urls in cluster.items()
@@ -95,7 +96,7 @@ def recover(
     fs: FileSystem,
     snap_dir: str,
     wal_dir: str,
-    founding: NewCluster,
+    new_cluster: NewCluster,
     quota_bytes: int,
     log: Logger,
     open_backend: Callable[[str, int], FileBackend] = LmdbBackend,
@@ -113,24 +114,33 @@ def recover(
     backend = open_backend(backend_path, map_bytes(quota_bytes))
     for path in backend.removed_temporaries:
         log.warn("removed a left-over file", path=path)
-    if is_new:
-        if backend.marks.consistent_index:
-            raise FatalError(
-                f"{backend_path!r} holds applied entries but {wal_dir!r} holds no log: the "
-                f"write-ahead log is missing. Is --wal-dir right? If the log is lost: {WAYS_OUT}"
-            )
-        return _found(fs, wal_dir, founding, snapshotter, backend, log, segment_bytes)
-    return _reopen(fs, snap_dir, wal_dir, founding, snapshotter, backend, log, segment_bytes)
+    if not is_new:
+        point = open_starting_point(fs, wal_dir, snapshotter, segment_bytes=segment_bytes, log=log)
+        return _reopen(fs, snap_dir, point, new_cluster, snapshotter, backend, log)
+    if backend.marks.consistent_index:
+        raise FatalError(
+            f"{backend_path!r} holds applied entries but {wal_dir!r} holds no log: the "
+            f"write-ahead log is missing. Is --wal-dir right? If the log is lost: {WAYS_OUT}"
+        )
+    number, cluster, known = _choose_ids(new_cluster)
+    metadata = encode_metadata(WalMetadata(number, cluster))
+    wal = Wal.create(fs, wal_dir, metadata, segment_bytes=segment_bytes, log=log)
+    ids = {"cluster_id": f"{cluster:x}", "local_member_id": f"{number:x}"}
+    if new_cluster.join is not None:
+        storage = MemoryStorage()  # the leader sends everything (spec/cluster.md §2.2)
+        log.info("joining a cluster", **ids)
+    else:
+        hard_state, entries = _first_entries(new_cluster)
+        wal.save(hard_state, entries)
+        storage = MemoryStorage(hard_state=hard_state, entries=entries)
+        log.info("founded a cluster", **ids)
+    return Recovered(number, cluster, wal, snapshotter, backend, storage, 0, 0, known)
 
 
-def defragment_if_worth_it(backend: FileBackend, threshold_bytes: int, log: Logger) -> None:
+def defragment_above_threshold(backend: FileBackend, threshold_bytes: int, log: Logger) -> None:
     """Defragment before clients are served, if at least this much space can be freed
     (`--bootstrap-defrag-threshold-megabytes`)."""
-    sizes = {
-        "current_db_size_bytes": backend.size_bytes,
-        "current_db_size_in_use_bytes": backend.size_in_use_bytes,
-        "defrag_threshold_bytes": threshold_bytes,
-    }
+    sizes = database_sizes(backend) | {"defrag_threshold_bytes": threshold_bytes}
     if backend.size_bytes - backend.size_in_use_bytes < threshold_bytes:
         log.info("Skipping defragmentation", **sizes)
         return
@@ -140,14 +150,7 @@ def defragment_if_worth_it(backend: FileBackend, threshold_bytes: int, log: Logg
     job.run(NO_GRANT)
     outcome, close = backend.finish_defragment(job)
     close.run(NO_GRANT)
-    if outcome.failure:
-        log.warn("failed to defragment", error=outcome.failure)
-        return
-    log.info(
-        "finished defragment",
-        size_before=outcome.size_bytes_before,
-        size_after=outcome.size_bytes_after,
-    )
+    log_defragment(log, outcome)
 
 
 def map_bytes(quota_bytes: int) -> int:
@@ -155,66 +158,23 @@ def map_bytes(quota_bytes: int) -> int:
     return max(BACKEND_MAP_BYTES_MIN, 2 * max(quota_bytes, 0) + BACKEND_HEADROOM_BYTES)
 
 
-def _found(
-    fs: FileSystem,
-    wal_dir: str,
-    founding: NewCluster,
-    snapshotter: Snapshotter,
-    backend: FileBackend,
-    log: Logger,
-    segment_bytes: int,
-) -> Recovered:
-    """A new cluster's log begins with one conf change per member (spec/raft-wire.md §4.1)."""
-    founding.validate()
-    if founding.join is not None:
-        return _join(fs, wal_dir, founding.join(), snapshotter, backend, log, segment_bytes)
-    number = member_id(founding.peer_urls, founding.token)
-    if founding.check is not None:
-        founding.check(number)
-    cluster = cluster_id([member.id for member in founding.members()])
-    metadata = encode_metadata(WalMetadata(number, cluster))
-    wal = Wal.create(fs, wal_dir, metadata, segment_bytes=segment_bytes, log=log)
-    hard_state, entries = _first_entries(founding)
-    wal.save(hard_state, entries)
-    log.info("founded a cluster", cluster_id=f"{cluster:x}", local_member_id=f"{number:x}")
-    storage = MemoryStorage(hard_state=hard_state, entries=entries)
-    return Recovered(number, cluster, wal, snapshotter, backend, storage, 0, 0)
+def _choose_ids(new_cluster: NewCluster) -> tuple[int, int, tuple[Member, ...]]:
+    """The IDs of a member without data and of its cluster, and the members that it joins."""
+    new_cluster.validate()
+    if new_cluster.join is not None:
+        joined = new_cluster.join()
+        return joined.member_id, joined.cluster_id, joined.members
+    number = member_id(new_cluster.peer_urls, new_cluster.token)
+    if new_cluster.check is not None:
+        new_cluster.check(number)
+    return number, cluster_id([member.id for member in new_cluster.members()]), ()
 
 
-def _join(
-    fs: FileSystem,
-    wal_dir: str,
-    joined: Joined,
-    snapshotter: Snapshotter,
-    backend: FileBackend,
-    log: Logger,
-    segment_bytes: int,
-) -> Recovered:
-    """An empty log: the leader sends everything (spec/cluster.md §2.2)."""
-    metadata = WalMetadata(joined.member_id, joined.cluster_id)
-    wal = Wal.create(fs, wal_dir, encode_metadata(metadata), segment_bytes=segment_bytes, log=log)
-    log.info(
-        "joining a cluster",
-        cluster_id=f"{joined.cluster_id:x}",
-        local_member_id=f"{joined.member_id:x}",
-    )
-    return Recovered(
-        joined.member_id,
-        joined.cluster_id,
-        wal,
-        snapshotter,
-        backend,
-        MemoryStorage(),
-        0,
-        0,
-        joined.members,
-    )
-
-
-def _first_entries(founding: NewCluster) -> tuple[HardState, list[Entry]]:
-    """The same on every founding member (spec/cluster.md §2.1)."""
+def _first_entries(new_cluster: NewCluster) -> tuple[HardState, list[Entry]]:
+    """A new cluster's log: one conf change per member, the same on all (spec/cluster.md §2.1,
+    spec/raft-wire.md §4.1)."""
     entries = []
-    for index, member in enumerate(founding.members(), 1):
+    for index, member in enumerate(new_cluster.members(), 1):
         change = ConfChange(0, ConfChangeType.ADD_NODE, member.id, encode_conf_context(member))
         entries.append(Entry(index, 1, EntryType.CONF_CHANGE, encode_conf_change(change)))
     return HardState(1, 0, len(entries)), entries
@@ -223,16 +183,14 @@ def _first_entries(founding: NewCluster) -> tuple[HardState, list[Entry]]:
 def _reopen(
     fs: FileSystem,
     snap_dir: str,
-    wal_dir: str,
-    founding: NewCluster,
+    point: StartingPoint,
+    new_cluster: NewCluster,
     snapshotter: Snapshotter,
     backend: FileBackend,
     log: Logger,
-    segment_bytes: int,
 ) -> Recovered:
-    point = open_starting_point(fs, wal_dir, snapshotter, segment_bytes=segment_bytes, log=log)
     metadata = decode_metadata(point.contents.metadata)
-    known = _finish_founding(point, metadata.node_id, founding)
+    known = _finish_bootstrap(point, metadata.node_id, new_cluster)
     snapshot_index = point.snapshot.index if point.snapshot else 0
     received = os.path.join(snap_dir, snapshot_db_name(snapshot_index))
     if backend.marks.consistent_index < snapshot_index and fs.exists(received):
@@ -255,7 +213,7 @@ def _reopen(
     found = point.contents.hard_state
     hard_state = HardState(found.term, found.vote, max(found.commit, applied))
     conf_state = _conf_state(backend, point.snapshot)
-    if founding.is_forced:
+    if new_cluster.is_forced:
         log.warn("forcing a new cluster of this member alone", commit_index=hard_state.commit)
         hard_state, entries, new = rewrite_for_new_cluster(
             metadata.node_id, hard_state, entries, conf_state, applied
@@ -289,23 +247,25 @@ def _reopen(
     )
 
 
-def _finish_founding(point: StartingPoint, number: int, founding: NewCluster) -> tuple[Member, ...]:
+def _finish_bootstrap(
+    point: StartingPoint, number: int, new_cluster: NewCluster
+) -> tuple[Member, ...]:
     """A crash during the creation of a cluster, or before the leader has sent anything to a new
     member, can leave a log with only its metadata. Returns the members of the cluster to join."""
     contents = point.contents
     if point.snapshot or contents.entries:
         return ()
-    founding.validate()
-    if founding.join is not None:
-        return founding.join().members
+    new_cluster.validate()
+    if new_cluster.join is not None:
+        return new_cluster.join().members
     if contents.hard_state != HardState():
         return ()
-    if number != member_id(founding.peer_urls, founding.token):
+    if number != member_id(new_cluster.peer_urls, new_cluster.token):
         raise FatalError(
             "the log is empty and belongs to a member with other peer URLs or another cluster "
             "token: remove the data directory, or start with the flags it was founded with"
         )
-    contents.hard_state, contents.entries = _first_entries(founding)
+    contents.hard_state, contents.entries = _first_entries(new_cluster)
     point.wal.save(contents.hard_state, contents.entries)
     return ()
 

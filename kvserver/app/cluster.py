@@ -1,5 +1,5 @@
 """This member as part of its cluster: it publishes its name and URLs, follows the versions of the
-others while it leads, and hands over its leadership when it stops."""
+others while it leads, and transfers its leadership when it stops."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class ClusterMember:
     def start(self) -> None:
         self._network.start()
         self._network.reconcile()
-        self._run(self._take_part())
+        self._run(self._publish_and_monitor_versions())
         self._run(self._fast_forward())
 
     def stop(self) -> None:
@@ -77,10 +77,6 @@ class ClusterMember:
         if not task.cancelled():
             task.result()  # an error stops the member
 
-    @property
-    def _is_alone(self) -> bool:
-        return self._member.node.conf_state.voters == (self._member.member_id,)
-
     async def _fast_forward(self) -> None:
         """If two peers are connected soon after the start, the first election doesn't wait for a
         whole timeout (spec/peer.md §6)."""
@@ -92,19 +88,20 @@ class ClusterMember:
 
     # -- leading
 
-    async def hand_over(self, seconds_max: float) -> None:
+    async def transfer_leadership(self, seconds_max: float) -> None:
         """Transfer the leadership before this member stops (spec/cluster.md §4)."""
         member = self._member
-        if not member.is_leader or self._is_alone or member.inbox.removed.done():
+        if not member.is_leader or member.inbox.removed.done():
             return
-        links = [
+        connections = [
             (since, voter)
             for voter in member.node.conf_state.voters
-            if (since := self._network.active_since(voter)) is not None
+            if voter != member.member_id
+            and (since := self._network.active_since(voter)) is not None
         ]
-        if not links:
+        if not connections:
             return
-        target = min(links)[1]
+        target = min(connections)[1]
         self._log.info("leadership transfer starting", target_member_id=f"{target:x}")
         try:
             async with asyncio.timeout(seconds_max):
@@ -114,7 +111,7 @@ class ClusterMember:
         else:
             self._log.info("leadership transfer finished", target_member_id=f"{target:x}")
 
-    async def _take_part(self) -> None:
+    async def _publish_and_monitor_versions(self) -> None:
         await self._publish()
         self._run(self._warn_of_v2_keys())
         term = 0

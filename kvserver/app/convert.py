@@ -18,9 +18,10 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
+from kvserver.app.bootstrap import map_bytes
 from kvserver.apply.command import Kind, decode_command
 from kvserver.errors import FatalError, RequestError
-from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, QUOTA_BYTES_DEFAULT
+from kvserver.limits import QUOTA_BYTES_DEFAULT
 from kvserver.member.applying.conf_changes import change_membership
 from kvserver.membership import Membership
 from kvserver.membership.codec import decode_conf_state, encode_conf_state
@@ -89,9 +90,9 @@ def from_etcd(
             index = int.from_bytes(_meta(image).get(CONSISTENT_INDEX, b""))
         with _open_image(fs, _source(fs, layout, point, index)) as image:
             if not limits.drops_v2_keys:
-                with closing(LmdbBackend(new, _map_bytes(0))) as scratch:  # never flushed
+                with closing(LmdbBackend(new, map_bytes(0))) as scratch:  # never flushed
                     refuse_v2_keys(_replay(scratch, point, INDEX_MAX, limits))
-            with closing(LmdbBackend(new, _map_bytes(image.size_bytes))) as backend:
+            with closing(LmdbBackend(new, map_bytes(image.size_bytes))) as backend:
                 _import(image, backend, point, limits, progress)
                 _check_quota(backend, point, limits.quota_bytes)
         write_format(fs, layout)
@@ -174,10 +175,6 @@ def _size_bytes(fs: FileSystem, path: str) -> int:
         return fs.size(handle)
     finally:
         fs.close(handle)
-
-
-def _map_bytes(size_bytes: int) -> int:
-    return max(BACKEND_MAP_BYTES_MIN, 2 * size_bytes + BACKEND_HEADROOM_BYTES)
 
 
 # -- bbolt to LMDB
@@ -307,7 +304,7 @@ def _conf_state(membership: Membership, point: StartingPoint) -> ConfState:
 
 
 def _open_backend(fs: FileSystem, path: str) -> closing[LmdbBackend]:
-    return closing(LmdbBackend(path, _map_bytes(_size_bytes(fs, path))))
+    return closing(LmdbBackend(path, map_bytes(_size_bytes(fs, path))))
 
 
 def _save_snapshot(

@@ -50,11 +50,11 @@ class Listeners:
         """Serves gRPC and HTTP on the client URLs, unless HTTP has its own URLs, and `monitoring`
         on the metrics URLs, with the same TLS settings."""
         config, tls = self._config, self._clients
-        apart = config.listen_client_http_urls
+        http_urls = config.listen_client_http_urls
         await self._listen(
-            transport, config.listen_client_urls, tls, "client", serve_http=not apart
+            transport, config.listen_client_urls, tls, "client", serve_http=not http_urls
         )
-        await self._listen(transport, apart, tls, "client", serve_grpc=False)
+        await self._listen(transport, http_urls, tls, "client", serve_grpc=False)
         await self._listen(monitoring, config.listen_metrics_urls, tls, "metrics", serve_grpc=False)
 
     async def _listen(
@@ -68,7 +68,7 @@ class Listeners:
         serve_http: bool = True,
     ) -> None:
         """URLs of the same address share a socket, also those with and without TLS."""
-        for place, sharing in (await _by_place(urls)).items():
+        for place, sharing in (await _by_address(urls)).items():
             secure = [url for url in sharing if urlsplit(url).scheme in SECURE_SCHEMES]
             accept_plain = len(secure) < len(sharing)
             source = tls if secure else None
@@ -90,9 +90,9 @@ class Listeners:
             except OSError as error:
                 raise _cannot_listen(sharing[0], error) from None
             for url in sharing:
-                self._tell(kind, url, address, is_secure=url in secure)
+                self._log_listener(kind, url, address, is_secure=url in secure)
 
-    def _tell(self, kind: str, url: str, address: str, *, is_secure: bool) -> None:
+    def _log_listener(self, kind: str, url: str, address: str, *, is_secure: bool) -> None:
         log = self._log
         if kind != "client":
             log.info(f"serving {kind} traffic", address=address, url=url)
@@ -126,7 +126,7 @@ class Listeners:
     def _client_settings(self) -> TlsSettings:
         config = self._config
         urls = (*config.listen_client_urls, *config.listen_client_http_urls)
-        cert, key, is_made = self._pair(
+        cert, key, is_self_signed = self._key_pair(
             "client", config.cert_file, config.key_file, urls, wanted=config.auto_tls
         )
         return TlsSettings(
@@ -142,12 +142,12 @@ class Listeners:
             cipher_suites=config.cipher_suites,
             version_min=config.tls_min_version,
             version_max=config.tls_max_version,
-            is_self_signed=is_made,
+            is_self_signed=is_self_signed,
         )
 
     def _peer_settings(self) -> TlsSettings:
         config = self._config
-        cert, key, is_made = self._pair(
+        cert, key, is_self_signed = self._key_pair(
             "peer",
             config.peer_cert_file,
             config.peer_key_file,
@@ -167,10 +167,10 @@ class Listeners:
             cipher_suites=config.cipher_suites,
             version_min=config.tls_min_version,
             version_max=config.tls_max_version,
-            is_self_signed=is_made,
+            is_self_signed=is_self_signed,
         )
 
-    def _pair(
+    def _key_pair(
         self, kind: str, cert: str, key: str, urls: tuple[str, ...], *, wanted: bool
     ) -> tuple[str, str, bool]:
         """Certificate, key, and whether this member has created them (auto-TLS)."""
@@ -194,7 +194,7 @@ class Listeners:
         return *made, True
 
 
-async def _by_place(urls: Iterable[str]) -> dict[str | tuple[str, int], list[str]]:
+async def _by_address(urls: Iterable[str]) -> dict[str | tuple[str, int], list[str]]:
     """The different URLs by the socket file, or the address and port, that they name."""
     found: dict[str | tuple[str, int], list[str]] = {}
     for url in dict.fromkeys(urls):

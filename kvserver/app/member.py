@@ -29,6 +29,7 @@ from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.platform.durations import parse_duration
+from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import Config as RaftConfig
 from kvserver.raft import RawNode, plan_ready
 from kvserver.rafthttp.identity import Identity
@@ -59,6 +60,7 @@ class Dependencies(NamedTuple):
 
     loop: asyncio.AbstractEventLoop
     clock: Clock
+    scheduler: Scheduler
     fs: FileSystem
     wal_thread: LogThread
     flush_thread: FlushThread
@@ -82,7 +84,9 @@ class Core:
         self.config = config
         self.recovered = recovered
         self.bcrypt_cost = config.bcrypt_cost if config.bcrypt_cost in COSTS else COST_DEFAULT
-        runtime = Runtime(deps.loop, deps.clock, deps.log, config, Wakeup(deps.loop))
+        runtime = Runtime(
+            deps.loop, deps.clock, deps.log, config, Wakeup(deps.loop), deps.scheduler
+        )
         membership = Membership(recovered.backend, config.max_learners, recovered.known_members)
         auth = self._make_auth(deps, membership)
         state = make_state(recovered.backend, membership, auth, config)
@@ -157,4 +161,4 @@ class Core:
         """Reject new requests and fail those that wait. Doesn't flush applied changes."""
         self.periodic.stop()
         self.member.stop()
-        self.storage.stop()
+        self.storage.cancel_flush_timer()

@@ -52,8 +52,8 @@ def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> No
         raise FatalError(
             f'couldn\'t find local name "{config.name}" in the initial cluster configuration'
         )
-    everybodys = [url for urls in cluster.values() for url in urls]
-    if len(set(everybodys)) != len(everybodys):
+    all_urls = [url for urls in cluster.values() for url in urls]
+    if len(set(all_urls)) != len(all_urls):
         shown = ",".join(f"{name}={url}" for name in sorted(cluster) for url in cluster[name])
         raise FatalError(f"initial cluster {shown} has duplicate url")
     _match(config.name, cluster[config.name], config.initial_advertise_peer_urls, resolve)
@@ -61,34 +61,34 @@ def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> No
 
 def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve: Resolve) -> None:
     """Compare the URLs as text first, then by the addresses that they resolve to."""
-    ours, told = sorted(listed), sorted(advertised)
-    if ours == told:
+    listed_urls, own_urls = sorted(listed), sorted(advertised)
+    if listed_urls == own_urls:
         return
-    resolved = sorted(resolved_url(url, resolve) for url in ours)
-    resolved_told = sorted(resolved_url(url, resolve) for url in told)
-    if resolved == resolved_told:
+    resolved = sorted(resolved_url(url, resolve) for url in listed_urls)
+    resolved_own = sorted(resolved_url(url, resolve) for url in own_urls)
+    if resolved == resolved_own:
         return
-    missing = [f"{name}={url}" for url in ours if url not in told]
+    missing = [f"{name}={url}" for url in listed_urls if url not in own_urls]
     if missing:
         raise FatalError(
             f"--initial-cluster has {','.join(missing)} but missing from "
-            f"--initial-advertise-peer-urls={','.join(told)} "
-            f"({_difference(told, ours, resolved_told, resolved)})"
+            f"--initial-advertise-peer-urls={','.join(own_urls)} "
+            f"({_difference(own_urls, listed_urls, resolved_own, resolved)})"
         )
-    more = ",".join(url for url in told if url not in ours)
-    shown = ",".join(f"{name}={url}" for url in ours)
+    more = ",".join(url for url in own_urls if url not in listed_urls)
+    shown = ",".join(f"{name}={url}" for url in listed_urls)
     raise FatalError(
         f"--initial-advertise-peer-urls has {more} but missing from --initial-cluster={shown}"
     )
 
 
 def _difference(
-    told: list[str], ours: list[str], resolved_told: list[str], resolved: list[str]
+    own_urls: list[str], listed_urls: list[str], resolved_own: list[str], resolved: list[str]
 ) -> str:
     """Describes the first difference between two sorted lists, or that their lengths differ."""
-    if len(told) != len(ours):
-        return f"len([{_quoted(told)}]) != len([{_quoted(ours)}])"
-    for a, b in zip(resolved_told, resolved, strict=True):
+    if len(own_urls) != len(listed_urls):
+        return f"len([{_quoted(own_urls)}]) != len([{_quoted(listed_urls)}])"
+    for a, b in zip(resolved_own, resolved, strict=True):
         if a != b:
             return f'resolved urls: "{a}" != "{b}"'
     raise AssertionError("two equal lists have no difference")

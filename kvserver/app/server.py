@@ -8,7 +8,7 @@ import os
 import random
 from typing import Any
 
-from kvserver.app.bootstrap import Recovered, defragment_if_worth_it, recover
+from kvserver.app.bootstrap import Recovered, defragment_above_threshold, recover
 from kvserver.app.convert import Limits, from_etcd
 from kvserver.app.listeners import Listeners
 from kvserver.app.member import Core, Dependencies
@@ -24,12 +24,13 @@ from kvserver.limits import PEER_DIAL_SECONDS_BASE, QUOTA_BYTES_WARN, SHUTDOWN_G
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.flush_thread import FlushThread
 from kvserver.member.disk.storage import MemberStorage
-from kvserver.member.disk.wal_thread import WalThread
+from kvserver.member.disk.worker_thread import WorkerThread
 from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints
 from kvserver.platform.clock import Clock, SystemClock
 from kvserver.platform.compiled import is_compiled
+from kvserver.platform.scheduler import Scheduler
 from kvserver.platform.url_resolution import local_host
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
@@ -81,28 +82,30 @@ class MemberServer:
             from_etcd(self._fs, self._layout, limits, self._clock.monotonic, self._log)
         if config.quota_bytes > QUOTA_BYTES_WARN:
             self._log.warn("quota exceeds the recommended maximum", quota_bytes=config.quota_bytes)
-        founding = new_cluster_from(config, self._listeners.peer_client)
+        new_cluster = new_cluster_from(config, self._listeners.peer_client)
         recovered = recover(
             self._fs,
             self._layout.snap,
             self._layout.wal,
-            founding,
+            new_cluster,
             config.quota_bytes,
             self._log,
         )
         threshold = config.bootstrap_defrag_threshold_megabytes * MEGABYTE
         if threshold:
-            defragment_if_worth_it(recovered.backend, threshold, self._log)
+            defragment_above_threshold(recovered.backend, threshold, self._log)
         return recovered
 
     def _build(self) -> None:
         loop = self._loop
-        self._wal_thread = WalThread(loop, self._clock, self._die)
-        self._flush_thread = FlushThread(loop, self._die)
+        self._wal_thread = WorkerThread("append", loop, self._clock, self._die)
+        self._flush_thread = FlushThread(loop, self._clock, self._die)
+        self._scheduler = Scheduler(loop, self._clock.monotonic, self._wal_thread.yield_gil)
         clients = client_traffic(self._config, loop, self._clock, self._log)
         deps = Dependencies(
             loop=loop,
             clock=self._clock,
+            scheduler=self._scheduler,
             fs=self._fs,
             wal_thread=self._wal_thread,
             flush_thread=self._flush_thread,
@@ -121,7 +124,6 @@ class MemberServer:
             ),
         )
         self._core = Core(self._config, self._recovered, deps)
-        self._cluster = self._core.cluster
         self._removed = self._core.member.inbox.removed
         self._serving = Serving(self._core, deps, self._layout)
 
@@ -136,7 +138,7 @@ class MemberServer:
             PEER_DIAL_SECONDS_BASE + self._config.election_timeout / 1000,
         )
         snapshots = SnapshotSender(
-            loop, client, identity, inbox, storage, self._layout.snap, self._log
+            self._scheduler, client, identity, inbox, storage, self._layout.snap, self._log
         )
         return PeerNetwork(
             loop=loop,
@@ -152,7 +154,7 @@ class MemberServer:
         )
 
     def _local_host(self) -> str:
-        """With the gate SetMemberLocalAddr this member connects to others from its advertised
+        """With the feature SetMemberLocalAddr this member connects to others from its advertised
         address (spec/config.md §2.8)."""
         if not self._config.has_feature("SetMemberLocalAddr"):
             return ""
@@ -190,14 +192,9 @@ class MemberServer:
         self._log.info("configuring peer listeners", listen_peer_urls=self._config.listen_peer_urls)
         await self._listeners.listen_to_peers(serving.peers)
         freeze_gc()
-        cluster = self._cluster
         self._core.start()
         serving.start()
-        await asyncio.wait(
-            (cluster.published, self._fatal, self._removed), return_when=asyncio.FIRST_COMPLETED
-        )
-        if self._fatal.done():
-            self._fatal.result()
+        await self.wait(self._core.cluster.published)
         if self._removed.done():
             return
         await serving.rules.start()  # now that the log has been replayed
@@ -217,9 +214,10 @@ class MemberServer:
             host, _, port = address.rpartition(":")
             await self._failpoints.listen_tcp(host or "127.0.0.1", int(port), serve_grpc=False)
 
-    async def wait(self) -> None:
-        """Until something fatal happens, which is raised, or this member is removed."""
-        await asyncio.wait((self._fatal, self._removed), return_when=asyncio.FIRST_COMPLETED)
+    async def wait(self, *others: asyncio.Future[None]) -> None:
+        """Wait until this member is removed or one of `others` is done. Raises a fatal error."""
+        futures = (self._fatal, self._removed, *others)
+        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         if self._fatal.done():
             self._fatal.result()
 
@@ -233,21 +231,19 @@ class MemberServer:
         place = {"name": self._config.name, "data_dir": self._config.data_dir}
         self._log.info("closing etcd server", **place)
         if not self._fatal.done():
-            await self._cluster.hand_over(grace_seconds)
+            await self._core.cluster.transfer_leadership(grace_seconds)
         left = ends_at - self._clock.monotonic()
         await serving.clients.drain(max(left, min(grace_seconds, SHUTDOWN_GRACE_SECONDS_MIN)))
-        self._cluster.stop()
+        self._core.cluster.stop()
         serving.stop_peers()
         await serving.peers.drain(0)
         await serving.monitoring.drain(0)
         serving.stop()
         self._core.stop()
         if not self._fatal.done():
-            durable = asyncio.Event()
-            self._core.storage.when_durable(durable.set)
-            waiting = self._loop.create_task(durable.wait())
-            await asyncio.wait((waiting, self._fatal), return_when=asyncio.FIRST_COMPLETED)
-            waiting.cancel()
+            durable: asyncio.Future[None] = self._loop.create_future()
+            self._core.storage.when_durable(lambda: durable.set_result(None))
+            await asyncio.wait((durable, self._fatal), return_when=asyncio.FIRST_COMPLETED)
             await self._flush_thread.close()
         self._core.storage.authors.flush()
         self._wal_thread.stop()
@@ -281,7 +277,7 @@ class MemberServer:
 
 def freeze_gc() -> None:
     """Exclude everything built at the start from garbage collection: it stays, and a full
-    collection would take long with a million index entries (design D10)."""
+    collection would take long with a million index entries."""
     gc.enable()
     gc.collect()
     gc.freeze()

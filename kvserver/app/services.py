@@ -120,7 +120,7 @@ class Serving:
         self._bcrypt_cost = core.bcrypt_cost
         self._log = log
         self._received = SnapshotReceiver(
-            loop=loop,
+            scheduler=deps.scheduler,
             network=network,
             flusher=deps.flush_thread,
             fs=deps.fs,
@@ -130,17 +130,17 @@ class Serving:
             log=log,
         )
         self._hashing = PasswordHasher(loop)
-        self._turns = Turns(loop, clock.monotonic, member.run_before_clients)
+        self._turns = Turns(deps.scheduler, member.step_peer_messages)
         access = Access(member.applier.auth.checker, member, config.client_cert_auth, log)
         interceptor = Interceptor(member, access)
         self._busy_keys = BusyKeys(loop)
         self._snapshots = SnapshotService(
-            loop,
+            deps.scheduler,
             recovered.backend.open_snapshot,
             layout.snap,
             interceptor,
             log,
-            member.background.stats.backup_seconds,
+            member.sliced_reads.backup_seconds,
         )
         registry, health = Registry(), HealthCounters()
         is_profiled = config.enable_pprof or config.log_level == "debug"
@@ -161,7 +161,7 @@ class Serving:
         methods = list(self._methods(interceptor, access))
         self.clients = self._client_transport(methods, access, app, limits)
         raft = RaftHttp(network, self._received, clock)
-        side = PeerApi(member, member.background, network.identity, self._changes, self._leases)
+        side = PeerApi(member, network.identity, self._changes, self._leases)
         peers = PeerHttpApp(member, recovered.cluster_id, app, raft, side)
         self.peers = Transport(
             (),
@@ -170,15 +170,15 @@ class Serving:
             self._transport_log,
             wants_body_stream=wants_body_stream,
             kind="peer",
-            turns=Turns(loop, clock.monotonic),
+            turns=Turns(deps.scheduler),
         )
-        self.corruption = CorruptionChecks(member, member.background, PeerHashes(network, log), log)
+        self.corruption = CorruptionChecks(member, PeerHashes(network, log), log)
         self.monitoring = Transport(
             (),
             MonitoringApp(app),
             replace(limits, connections_max=shares.metrics),
             self._transport_log,
-            turns=Turns(loop, clock.monotonic),
+            turns=Turns(deps.scheduler),
         )
         register_metrics(
             registry,
@@ -212,7 +212,10 @@ class Serving:
         if config.log_level == "debug":
             recent = self._traffic.recent_slow_calls
             report_all_calls(methods, call_reporter(config, self._clock, self._log, recent))
-        gateway = Gateway(methods, self._transport_log) if config.enable_grpc_gateway else None
+        queue = self._member.scheduler.requests
+        gateway = (
+            Gateway(methods, queue, self._transport_log) if config.enable_grpc_gateway else None
+        )
         client_app = ClientApp(
             HttpAccessControl(access, config.cors, config.host_whitelist), gateway, app
         )
@@ -231,7 +234,6 @@ class Serving:
     def _methods(self, interceptor: Interceptor, access: Access) -> Iterator[Method]:
         config, member = self._config, self._member
         size = config.max_request_bytes + GRPC_OVERHEAD_BYTES
-        background = member.background
         times = ReadTimes(
             self._clock,
             self._log,
@@ -242,7 +244,6 @@ class Serving:
         self.rules = PrefixRules(member, self._log)
         kv = KVService(
             member,
-            background,
             interceptor,
             access,
             config.max_txn_ops,
@@ -280,7 +281,6 @@ class Serving:
         yield from MaintenanceService(
             member,
             self._storage,
-            background,
             interceptor,
             access,
             health if stops_on_defragment else None,

@@ -145,7 +145,7 @@ class HttpApp:
         return HttpResponse(200, headers, body)
 
     async def _debug_vars(self, request: HttpRequest) -> HttpResponse:
-        status = self._member.raft_status()
+        status = self._member.node.status()
         usage = resource.getrusage(resource.RUSAGE_SELF)
         fields = {
             "cmdline": redacted_arguments(sys.argv),

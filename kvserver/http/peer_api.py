@@ -14,7 +14,6 @@ from kvserver import errors
 from kvserver.http.endpoints import TEXT
 from kvserver.limits import PEER_APPLIED_WAIT_SECONDS
 from kvserver.member.loop import MemberLoop
-from kvserver.member.sliced_reads import Background
 from kvserver.membership.ids import format_id
 from kvserver.membership.member import Member
 from kvserver.platform import failpoints
@@ -44,13 +43,11 @@ class PeerApi:
     def __init__(
         self,
         member: MemberLoop,
-        background: Background,
         identity: Identity,
         changes: MemberChanges,
         leases: LeaseService,
     ) -> None:
         self._member = member
-        self._background = background
         self._identity = identity
         self._changes = changes
         self._leases = leases
@@ -129,7 +126,7 @@ class PeerApi:
         found.header.SetInParent()
         found.ID, found.TTL, found.grantedTTL = asked.ID, ttl, granted
         if asked.keys:
-            found.keys.extend(self._member.lease_keys(asked.ID))
+            found.keys.extend(self._member.state.lease_keys(asked.ID))
         return HttpResponse(200, PROTOBUF, answer.SerializeToString())
 
     async def _wait_applied(self) -> HttpResponse | None:
@@ -158,7 +155,7 @@ class PeerApi:
         except ValueError:
             return _text(400, "error unmarshalling request")
         try:
-            found = await hash_here(self._member, self._background, revision)
+            found = await hash_here(self._member, revision)
         except errors.RequestError as error:
             return _text(400, error.message.removeprefix("etcdserver: "))
         fields = {

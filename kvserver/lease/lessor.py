@@ -140,7 +140,7 @@ class Lessor:
 
     def keys(self, lease_id: int) -> Sequence[bytes]:
         """The keys of a lease, in ascending order; none of an unknown one. Those of a long deletion
-        may not be detached yet: requests use `MemberLoop.lease_keys`."""
+        may not be detached yet: requests use `StateMachines.lease_keys`."""
         lease = self._leases.get(lease_id)
         return [] if lease is None else lease.keys()
 

@@ -10,46 +10,44 @@ Proposals that arrive while entries are being written are the next batch (group 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any
 
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
-from kvserver.apply.command import Kind
 from kvserver.auth import Checker
 from kvserver.limits import GRPC_OVERHEAD_BYTES, MISSED_TICKS_MAX, REMOVED_STOP_SECONDS
-from kvserver.member.applying.apply_loop import NO_CHANGE, ApplyLoop
+from kvserver.member.applying.apply_loop import ApplyLoop, Boundary
 from kvserver.member.applying.snapshot_installer import SnapshotInstaller
 from kvserver.member.consensus.heartbeat_timer import HeartbeatTimer
 from kvserver.member.consensus.raft_messages import Network, RaftInbox, RaftMessageQueue
 from kvserver.member.consensus.slow_disk_transfer import SlowDiskTransfer
+from kvserver.member.consensus.timeout_errors import TimeoutErrors
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
-from kvserver.member.proposals import CallbackWaiter, ProposalQueue
+from kvserver.member.maintenance.quota_alarm import QuotaAlarm
+from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.member.runtime import Runtime
-from kvserver.member.sliced_reads import Background
+from kvserver.member.sliced_reads import SlicedReads
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership.ids import RequestIds
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.platform import failpoints
-from kvserver.proto import rpc_pb2
+from kvserver.platform.scheduler import Job
 from kvserver.raft import RawNode, Ready, plan_ready
 from kvserver.raft.plan import (
     AppendEntries,
     ApplyEntries,
-    InstallSnapshot,
     NotifyReadStates,
     SaveSnapshot,
     SendAfterPersist,
     SendMessages,
     Step,
 )
-from kvserver.raft.status import Status
 from kvserver.raft.types import HardState, Snapshot
 from kvserver.transport.traffic import Traffic
 from kvserver.watch import WatchHub
@@ -87,6 +85,8 @@ class MemberLoop:
         self.is_learner = node.id in node.conf_state.learners
         self.is_stopped = False
         # The parts.
+        self.scheduler = runtime.scheduler
+        self.state = state
         self.store = state.store
         self.lessor = state.lessor
         self.alarms = state.alarms
@@ -101,14 +101,14 @@ class MemberLoop:
             self.watch_times,
             lambda error: runtime.log.error("cancelling a watch that failed", error=repr(error)),
         )
-        self.background = Background(runtime, storage)
+        self.sliced_reads = SlicedReads(runtime.scheduler.requests, storage.read_ahead)
         self.compactions = CompactionRunner(runtime, storage)
         self.applier = Applier(
             store=state.store,
             lessor=state.lessor,
             alarms=state.alarms,
             membership=state.membership,
-            auth=AuthApplier(state.auth, Checker(state.auth, self.lease_keys)),
+            auth=AuthApplier(state.auth, Checker(state.auth, state.lease_keys)),
             space=storage.backend,
             quota_bytes=config.quota_bytes,
             on_compaction=self.compactions.add,
@@ -116,6 +116,7 @@ class MemberLoop:
         self.proposals = ProposalQueue(
             runtime, node, self.request_ids, EntryForms(state.membership)
         )
+        self.quota = QuotaAlarm(node.id, self.applier, self.proposals, runtime.log)
         self.reads = ReadIndexQueue(runtime, node, self.request_ids)
         self.inbox = inbox
         self.messages = RaftMessageQueue(runtime, node, inbox, network)
@@ -127,16 +128,20 @@ class MemberLoop:
             self.proposals,
             self.header,
             self.hub,
-            self.background,
+            self.sliced_reads,
+            self.quota,
         )
         self._heartbeats = HeartbeatTimer(runtime, node)
         self._slow_disk = SlowDiskTransfer(runtime, node)
+        self._timeouts = TimeoutErrors(network, state.membership, runtime.election_seconds)
         self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
         """While it is active, this member neither ticks nor steps messages, like etcd's raft loop;
         it still reads and applies."""
         self._installer = SnapshotInstaller(
-            runtime, state, storage, self.background, self.compactions
+            runtime, state, storage, self.sliced_reads, self.compactions
         )
+        self._applying = Job(runtime.scheduler.applying, self._apply)
+        self._watch_catch_up = Job(runtime.scheduler.maintenance, self.hub.step)
         self._storage = storage
         self._network = network
         self._clients = clients
@@ -149,24 +154,11 @@ class MemberLoop:
         """Whether this follower has to apply before it responds to the leader."""
         self._unsynced_hard_state: HardState | None = None
         """Can be written together with the next entries, because it may be lost in a crash."""
-        self._leader_since = 0.0
         self._started_term = 0
         """The last term in which this member was leader and had applied its first entry."""
-        self._leadership_waiters: list[asyncio.Future[None]] = []
+        self._leadership_changed = asyncio.Event()
         self._has_stalled = False
         """Whether this leader was paused for so long that another may have been elected."""
-        self._is_apply_scheduled = False
-        self._is_hub_scheduled = False
-        self._is_nospace_proposed = False
-        self._step_handlers: dict[type, Callable[[Any], None]] = {
-            AppendEntries: self._append_entries,
-            ApplyEntries: self._apply_entries,
-            NotifyReadStates: self._notify_read_states,
-            SendMessages: self.messages.send,
-            SendAfterPersist: self._send_after_persist,
-            SaveSnapshot: self._save_snapshot,
-            InstallSnapshot: self._install_snapshot,
-        }
         self._wakeup.when_requested(self._woken)
 
     # -- one iteration
@@ -190,9 +182,8 @@ class MemberLoop:
             self.reads.ask(self.proposals.now)
         self.run_ready()
 
-    def run_before_clients(self) -> None:
-        """Writes to the log and messages of other members, which busy clients must not delay."""
-        self._storage.let_append_run()
+    def step_peer_messages(self) -> None:
+        """Process the messages of other members now, so that busy clients don't delay them."""
         if self.inbox.received:
             self._iterate()
 
@@ -206,13 +197,30 @@ class MemberLoop:
             if ready.soft_state is not None:
                 self._note_leader(ready.soft_state.leader)
             for step in self._plan(ready):
-                self._step_handlers[type(step)](step)
+                self._carry_out(step)
         if not self.reads.is_immediate:
             self.reads.is_immediate = self.node.read_index_now() is not None
-        if self.apply_loop.queue or self.reads.rounds:
-            self._apply()
+        if (self.apply_loop.queue or self.reads.rounds) and self._apply():
+            self._applying.wake()
 
     # -- raft's steps
+
+    def _carry_out(self, step: Step) -> None:
+        if isinstance(step, AppendEntries):
+            self._append_entries(step)
+        elif isinstance(step, ApplyEntries):
+            self._queue_entries(step)
+        elif isinstance(step, SendMessages):
+            self.messages.send(step.messages)
+        elif isinstance(step, SendAfterPersist):
+            self._send_after_persist(step)
+        elif isinstance(step, NotifyReadStates):
+            for state in step.read_states:
+                self.reads.confirm(state.context, state.index)
+        elif isinstance(step, SaveSnapshot):
+            self._storage.save_received(step.snapshot)
+        elif self.messages.may_install(step):
+            self._install(step.snapshot)
 
     def _append_entries(self, step: AppendEntries) -> None:
         if not step.must_sync:
@@ -232,16 +240,13 @@ class MemberLoop:
         for snapshot in self.messages.persisted(number, leads=self.is_leader):
             self._install(snapshot)
 
-    def _apply_entries(self, step: ApplyEntries) -> None:
+    def _queue_entries(self, step: ApplyEntries) -> None:
         self.apply_loop.add(step.entries)
         if not self.is_leader and any(entry[2] for entry in step.entries):
             self._is_conf_change_committed = True
-        if self.proposals.forwarded:
-            self._apply()  # clients of this member wait for it, but none for the next steps
-
-    def _notify_read_states(self, step: NotifyReadStates) -> None:
-        for state in step.read_states:
-            self.reads.confirm(state.context, state.index)
+        # Clients of this member wait for these entries, but not for the next steps.
+        if self.proposals.forwarded and self._apply():
+            self._applying.wake()
 
     def _send_after_persist(self, step: SendAfterPersist) -> None:
         """A conf change takes effect before this member confirms the entries after it
@@ -251,14 +256,6 @@ class MemberLoop:
             while self.apply_loop.queue:
                 self._apply_slice(may_wait=False)
         self.messages.send_after_persist(step)
-
-    def _save_snapshot(self, step: SaveSnapshot) -> None:
-        self._storage.save_received(step.snapshot)
-
-    def _install_snapshot(self, step: InstallSnapshot) -> None:
-        snapshot = self.messages.take_installable(step)
-        if snapshot is not None:
-            self._install(snapshot)
 
     def _install(self, snapshot: Snapshot) -> None:
         failpoints.hit("raftBeforeApplySnap")
@@ -277,40 +274,35 @@ class MemberLoop:
 
     # -- applying
 
-    def _apply(self) -> None:
+    def _apply(self) -> bool:
         """Apply committed entries for one slice, run the reads that waited for them, and send all
-        responses."""
+        responses. Return whether more entries can be applied."""
         if self.is_stopped:
-            return
+            return False
         queue = self.apply_loop.queue
         while queue and self._apply_slice():
             continue
         if self.reads.rounds:
             self.reads.run(self.apply_loop.applied_index)
         self._clients.outbox.flush()  # now, and not after the event loop has polled all sockets
-        if queue and not self._is_apply_scheduled and not self.apply_loop.delay.is_active:
-            self._is_apply_scheduled = True
-            self.loop.call_soon(self._apply_next)
-
-    def _apply_next(self) -> None:
-        self._is_apply_scheduled = False
-        self._storage.let_append_run()
-        self._apply()
+        return bool(queue) and not self.apply_loop.delay.is_active
 
     def _apply_slice(self, *, may_wait: bool = True) -> bool:
         """Whether the slice ended early, and the next one is to follow at once."""
-        result = self.apply_loop.run(may_wait=may_wait)
+        boundary = self.apply_loop.run(may_wait=may_wait)
         if self.hub.has_work:
             self.schedule_hub()
-        if result is NO_CHANGE:
+        if boundary is None:
             return False
-        if result.is_conf_changed:
+        if boundary is Boundary.CONF_CHANGE:
             self._conf_changed()
-        if result.is_term_started:
+        else:
             self._term_started()
-        if result.is_over_quota:
-            self.raise_nospace()
-        return result.is_conf_changed or result.is_term_started
+        return True
+
+    def schedule_hub(self) -> None:
+        """Start to send past events to the watchers that are behind."""
+        self._watch_catch_up.wake()
 
     def _conf_changed(self) -> None:
         self._follow_membership()
@@ -335,14 +327,6 @@ class MemberLoop:
         """The last entry whose effects are in the state machines."""
         return self.apply_loop.applied_index
 
-    def lease_keys(self, lease_id: int) -> Sequence[bytes]:
-        """The keys of a lease, in ascending order; none of an unknown one. Valid until the next
-        entry is applied: permission checks of every put can't afford a copy."""
-        keys = self.lessor.keys(lease_id)
-        if keys and self.store.index.pending_count(keys[0], keys[-1] + b"\0"):
-            return self.store.still_attached(list(keys))
-        return keys
-
     # -- leadership
 
     @property
@@ -353,7 +337,7 @@ class MemberLoop:
         self.reads.is_immediate = False  # until the end of this iteration
         if leader and leader != self.leader:
             self.counters.leader_changes += 1
-            self._leader_since = self.clock.monotonic()
+            self._timeouts.leader_since = self.clock.monotonic()
             self.reads.fail_unconfirmed(errors.LeaderChanged())
             self.messages.release_held()
         self.leader = leader
@@ -379,25 +363,18 @@ class MemberLoop:
             self._notify_leadership()
 
     def _notify_leadership(self) -> None:
-        waiters, self._leadership_waiters = self._leadership_waiters, []
-        for waiter in waiters:
-            if not waiter.done():
-                waiter.set_result(None)
-
-    async def _leadership_changed(self) -> None:
-        waiter: asyncio.Future[None] = self.loop.create_future()
-        self._leadership_waiters.append(waiter)
-        await waiter
+        self._leadership_changed.set()
+        self._leadership_changed.clear()
 
     async def leader_known(self) -> None:
         while not self.leader:
-            await self._leadership_changed()
+            await self._leadership_changed.wait()
 
     async def term_started(self, after: int) -> int:
         """Wait until this member leads in a term after `after`, and has applied everything that
         earlier leaders committed. Returns the term."""
         while self._started_term <= after:
-            await self._leadership_changed()
+            await self._leadership_changed.wait()
         return self._started_term
 
     async def move_leader(self, target: int) -> None:
@@ -407,7 +384,7 @@ class MemberLoop:
         try:
             async with asyncio.timeout(self.request_timeout_seconds):
                 while self.leader != target:
-                    await self._leadership_changed()
+                    await self._leadership_changed.wait()
         except TimeoutError:
             raise errors.RequestError(
                 "etcdserver: request timed out, leader transfer took too long"
@@ -450,46 +427,6 @@ class MemberLoop:
         if self.node.is_leader and self.node.term == term:
             self._has_stalled = False
 
-    # -- space
-
-    def check_quota(self, cost: int) -> None:
-        """Reject a request that doesn't fit the quota, and raise the alarm (spec/kv.md L5)."""
-        if not self.applier.has_room_for(cost):
-            self.raise_nospace()
-            raise errors.NoSpace
-
-    def raise_nospace(self) -> None:
-        """Propose the NOSPACE alarm for this member, unless it is proposed already."""
-        if self._is_nospace_proposed:
-            return
-        self._is_nospace_proposed = True
-
-        def settled(error: errors.RequestError | None) -> None:
-            self._is_nospace_proposed = False
-
-        request = rpc_pb2.AlarmRequest(
-            action=rpc_pb2.AlarmRequest.ACTIVATE,
-            memberID=self.member_id,
-            alarm=rpc_pb2.NOSPACE,
-        )
-        self._log.warn("database space exceeded", quota_bytes=self.applier.quota_bytes)
-        waiter = CallbackWaiter(settled)
-        self.proposals.propose(Kind.ALARM, request, waiter)
-
-    # -- watching
-
-    def schedule_hub(self) -> None:
-        """Send past events to slow watchers, slice by slice, between other work."""
-        if not self._is_hub_scheduled and not self.is_stopped:
-            self._is_hub_scheduled = True
-            self.loop.call_soon(self._step_hub)
-
-    def _step_hub(self) -> None:
-        self._is_hub_scheduled = False
-        if self.hub.step():
-            self._storage.let_append_run()
-            self.schedule_hub()
-
     # -- time
 
     def start(self) -> None:
@@ -526,7 +463,8 @@ class MemberLoop:
     def tick(self, now: float) -> None:
         """One heartbeat interval has passed."""
         before = now - self.request_timeout_seconds
-        self.proposals.expire(before, now - self._election_seconds, self._timeout_of)
+        timeout_error = partial(self._timeouts.choose, self.leader)
+        self.proposals.expire(before, now - self._election_seconds, timeout_error)
         self.messages.expire(before)
         self.reads.expire(now)
         if self._ready_delay.is_active:
@@ -544,37 +482,10 @@ class MemberLoop:
             self.reads.ask_again(now)
         self.wake()
 
-    def _timeout_of(self, started_at: float) -> errors.RequestError:
-        """The error for a write of unknown outcome (spec/kv.md E5)."""
-        earliest = self._leader_since - 2 * self._election_seconds
-        if earliest < started_at < self._leader_since:
-            return errors.TimeoutDueToLeaderFail()
-        if self.leader and not self._was_connected_since(started_at):
-            return errors.TimeoutDueToConnectionLost()
-        return errors.Timeout()
-
-    def _was_connected_since(self, time: float) -> bool:
-        """Whether the connection to the leader, or a leader's connections to a quorum, have been up
-        since `time`."""
-
-        def is_connected(member: int) -> bool:
-            since = self._network.active_since(member)
-            return since is not None and since < time
-
-        if self.leader != self.member_id:
-            return is_connected(self.leader)
-        members = [member.id for member in self.membership.members()]
-        connected = sum(member == self.member_id or is_connected(member) for member in members)
-        return connected > len(members) // 2
-
-    def raft_status(self) -> Status:
-        return self.node.status()
-
     def stop(self) -> None:
         """Reject new requests and fail those that wait (spec/kv.md E6)."""
         self.is_stopped = True
-        self.background.stop()
-        self.compactions.stop()
+        self.scheduler.stop()
         self.messages.stop()
         self.proposals.stop()
         self.reads.stop()

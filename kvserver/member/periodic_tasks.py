@@ -37,7 +37,7 @@ WINDOW_SECONDS = 60.0
 
 
 class LagProbe:
-    """Measures how long the event loop delays callbacks, every 10 ms while it is busy (design D6).
+    """Measures how long the event loop delays callbacks, every 10 ms while it is busy.
 
     `max_seconds` is the maximum of this minute and the last, so that a scrape every 15 s or 30 s
     cannot miss a pause.
@@ -99,36 +99,35 @@ class PeriodicTasks:
         self._storage = storage
         self._compactor = make_compactor(runtime.config, runtime.clock.monotonic())
         self._heartbeat_seconds = runtime.config.heartbeat_seconds
-        self._handles: dict[str, asyncio.TimerHandle] = {}
+        self._handles: dict[Callable[[], None], asyncio.TimerHandle] = {}
         self._expired: list[int] = []
         self._revokes_in_flight = 0
 
     def start(self) -> None:
         self.lag.start()
-        self._every("tick", self._heartbeat_seconds, self._tick)
-        self._every("leases", LEASE_EXPIRY_INTERVAL_SECONDS, self._collect_expired)
-        self._every("purge", PURGE_INTERVAL_SECONDS, self._storage.purge)
-        self._every("checkpoints", LEASE_EXPIRY_INTERVAL_SECONDS, self._checkpoint_leases)
+        self._every(self._heartbeat_seconds, self._tick)
+        self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._collect_expired)
+        self._every(PURGE_INTERVAL_SECONDS, self._storage.purge)
+        self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._checkpoint_leases)
         if self._compactor is not None:
-            self._every("compact", min(self._compactor.step_seconds, 1.0), self._auto_compact)
+            self._every(min(self._compactor.step_seconds, 1.0), self._auto_compact)
 
     def stop(self) -> None:
         self.lag.stop()
         for handle in self._handles.values():
             handle.cancel()
 
-    def _every(self, name: str, seconds: float, task: Callable[[], None]) -> None:
+    def _every(self, seconds: float, task: Callable[[], None]) -> None:
         """Run `task` periodically; a late run doesn't make the next one early."""
 
         def run() -> None:
             task()
-            self._handles[name] = self._loop.call_later(seconds, run)
+            self._handles[task] = self._loop.call_later(seconds, run)
 
-        self._handles[name] = self._loop.call_later(seconds, run)
+        self._handles[task] = self._loop.call_later(seconds, run)
 
     def _tick(self) -> None:
-        now = self._clock.monotonic()
-        self._member.tick(now)
+        self._member.tick(self._clock.monotonic())
 
     # -- leases (spec/lease.md §8)
 

@@ -11,7 +11,7 @@ the data of their entry, which contains the request's id.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from kvserver import errors
@@ -315,15 +315,11 @@ class ProposalQueue:
         new, self.new = self.new, []
         appended, self.appended = self.appended, {}
         forwarded, self.forwarded = self.forwarded, {}
-        _fail((*new, *appended.values(), *forwarded.values()), errors.Stopped())
+        for proposal in (*new, *appended.values(), *forwarded.values()):
+            proposal.fail(errors.Stopped())
         waiters, self._conf_waiters = list(self._conf_waiters.values()), {}
         for waiter, _ in waiters:
             waiter.fail(errors.Stopped.code, errors.Stopped.message)
-
-
-def _fail(proposals: Iterable[Proposal], error: errors.RequestError) -> None:
-    for proposal in proposals:
-        proposal.fail(error)
 
 
 def _expire(

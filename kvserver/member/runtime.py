@@ -11,6 +11,7 @@ from kvserver.limits import REQUEST_TIMEOUT_BASE_SECONDS
 from kvserver.observability.logs import Logger
 from kvserver.observability.request_times import RequestTimes
 from kvserver.platform.clock import Clock
+from kvserver.platform.scheduler import Scheduler
 
 
 class Counters:
@@ -58,6 +59,7 @@ class Runtime:
     log: Logger
     config: Config
     wakeup: Wakeup
+    scheduler: Scheduler
     counters: Counters = field(default_factory=Counters)
     request_times: RequestTimes = field(default_factory=RequestTimes)
 

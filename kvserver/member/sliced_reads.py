@@ -1,31 +1,31 @@
-"""Reads that are too long for one iteration of the loop: large ranges and hashes (design D6).
+"""Runs reads that are too long for one callback, such as large ranges and hashes, in steps.
 
-Each job is a stepper: `step()` does at most one slice and returns whether the job is done. The
-event loop runs other callbacks between slices; MVCC keeps the result consistent. Owner: the event
-loop.
+Writes are applied between the steps; MVCC keeps the result consistent.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 from kvserver import errors
-from kvserver.limits import SLICE_SECONDS_MAX
-from kvserver.member.disk.storage import MemberStorage
+from kvserver.member.disk.read_ahead import ReadAhead
 from kvserver.member.proposals import Waiter
-from kvserver.member.runtime import Runtime
 from kvserver.observability.histogram import Histogram, exponential
+from kvserver.platform.scheduler import Job, WorkQueue, do_nothing
 from kvserver.storage.backend.api import Upcoming
 
-RUNS_MAX: Final = 8
+LONG_READS_MAX: Final = 8
 
 
-class Stepper(Protocol):
-    """A job in slices."""
+class Cursor(Protocol):
+    """The position of a read in the store."""
 
-    def step(self) -> bool: ...
+    def step(self) -> bool:
+        """Read more. Return whether the read is complete."""
 
     def upcoming(self) -> Upcoming | None:
         """Records that the next step reads, as far as they may have to come from the disk."""
@@ -41,186 +41,111 @@ class Caller(Waiter, Protocol):
         """End the call as if its handler had raised `error`."""
 
 
-class BackgroundStats:
-    """Durations of background work, for the metrics."""
+@dataclass(slots=True)
+class _Read:
+    """A cursor and the call that waits for it. Must not be part of a reference cycle: compaction
+    waits until finished cursors are freed (storage/mvcc/compaction.py)."""
 
-    def __init__(self) -> None:
+    cursor: Cursor
+    call: Caller
+    reply: Callable[[], bytes | None]
+    close: Callable[[], None]
+    is_long: bool
+    is_write: bool
+    store_generation: int
+    is_read_ahead: bool = False
+    """Whether the records of the next step have been read ahead."""
+
+
+class SlicedReads:
+    """Owner: the event loop."""
+
+    def __init__(self, queue: WorkQueue, read_ahead: ReadAhead) -> None:
+        self.read_ahead = read_ahead
+        self.store_generation = 0
+        """Incremented when a snapshot replaces the store, which ends all reads of the old one."""
         self.hash_seconds = Histogram(exponential(0.01, 2, 15))
         self.hash_rev_seconds = Histogram(exponential(0.01, 2, 15))
         self.backup_seconds = Histogram(exponential(0.01, 2, 17))
-
-
-class Background:
-    """Runs steppers between other callbacks of the loop."""
-
-    def __init__(self, runtime: Runtime, storage: MemberStorage) -> None:
-        self._loop = runtime.loop
-        self._clock = runtime.clock
-        self.read_ahead = storage.read_ahead
-        self._storage = storage
-        self._runs: deque[_SlicedRun] = deque()
-        """Jobs that don't wait for pages from the disk."""
-        self._under_way = 0
+        self._queue = queue
+        self._long_reads = 0
         self._waiting: deque[Callable[[], None]] = deque()
-        self._is_scheduled = False
-        self._is_stopped = False
-        self.stats = BackgroundStats()
-        self.history = 0
-        """Incremented when the store is replaced: work on an older one is invalid."""
-
-    def stop(self) -> None:
-        self._is_stopped = True
-
-    def history_replaced(self) -> None:
-        """A snapshot has replaced the store: reads of the old one end."""
-        self.history += 1
+        self._admission = Job(queue, self._admit_next)
+        self._is_admitting = False
 
     def run(
         self,
-        job: Stepper,
+        cursor: Cursor,
         call: Caller,
         reply: Callable[[], bytes | None],
-        abandon: Callable[[], None] = lambda: None,
+        close: Callable[[], None] = do_nothing,
         *,
         is_long: bool = True,
         is_write: bool = False,
     ) -> None:
-        """Step `job` until it is done, then answer `call` with `reply()`, unless that has done so
-        itself and returns None. If the client cancels, `abandon` releases what the job has pinned.
-        Only long jobs count for `is_full`. `is_write`: the call has changed something already, so
-        its client must not get an error that invites a retry."""
-        self._under_way += is_long
-        self._add(_SlicedRun(self, job, call, reply, abandon, is_long, is_write))
+        """Step `cursor` to its end, then answer `call` with `reply()`, unless that has done so
+        itself and returns None. If the read is abandoned, `close` releases what it has pinned.
+
+        Only long reads count for `is_full`. `is_write`: the call has changed something already, so
+        its client must not get an error that invites a retry.
+        """
+        self._long_reads += is_long
+        self._resume(_Read(cursor, call, reply, close, is_long, is_write, self.store_generation))
 
     @property
     def is_full(self) -> bool:
-        """Whether a further long read should wait for `when_free`: each holds references to all its
-        records, and the garbage collector follows them."""
-        return self._under_way >= RUNS_MAX
+        """Whether a further long read must wait for `when_free`: each holds references to all its
+        records, and the garbage collector follows them. No read overtakes one that waits."""
+        has_queue = bool(self._waiting) and not self._is_admitting
+        return has_queue or self._long_reads >= LONG_READS_MAX
 
     def when_free(self, begin: Callable[[], None]) -> None:
         self._waiting.append(begin)
 
-    def _add(self, run: _SlicedRun) -> None:
-        self._runs.append(run)
-        self._schedule()
-
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._step_some)
-
-    def _step_some(self) -> None:
-        """Step the jobs in turn for the time of one slice, however many there are."""
-        runs = self._runs
-        end = self._clock.monotonic() + SLICE_SECONDS_MAX
-        while self._clock.monotonic() < end:
-            if self._waiting and not self.is_full:
-                self._waiting.popleft()()
-            elif runs:
-                self._step_one(runs.popleft())
-            else:
-                break
-        self._is_scheduled = False
-        if runs or (self._waiting and not self.is_full):
-            self._storage.let_append_run()
-            self._schedule()
-
-    def _step_one(self, run: _SlicedRun) -> None:
-        try:
-            if self._reads_first(run):
-                return
-            is_done = run.step()
-        except Exception as error:  # jobs only read, so the member can continue
-            run.fail_with(error)
-            is_done = True
-        if is_done:
-            self._under_way -= run.is_long
-        else:
-            self._runs.append(run)
-
-    def _reads_first(self, run: _SlicedRun) -> bool:
-        """Whether the job has to wait for pages from the disk. It continues afterwards."""
-        if run.is_prepared or not self.read_ahead.is_active:
+    def _admit_next(self) -> bool:
+        if not self._waiting or self._long_reads >= LONG_READS_MAX:
             return False
-        upcoming = run.upcoming()
-        return upcoming is not None and self.read_ahead.begin(upcoming, lambda: self._go_on(run))
+        self._is_admitting = True
+        self._waiting.popleft()()
+        self._is_admitting = False
+        return True
 
-    def _go_on(self, run: _SlicedRun) -> None:
-        run.is_prepared = True
-        self._add(run)
+    def _resume(self, read: _Read) -> None:
+        Job(self._queue, partial(self._step, read)).wake()
 
-    def now(self) -> float:
-        return self._clock.monotonic()
-
-    @property
-    def is_stopped(self) -> bool:
-        return self._is_stopped
-
-
-class _SlicedRun:
-    """One job and the call that waits for it. Must not be part of a reference cycle: compaction
-    waits until finished cursors are freed (storage/mvcc/compaction.py)."""
-
-    __slots__ = (
-        "_abandon",
-        "_background",
-        "_call",
-        "_history",
-        "_is_write",
-        "_job",
-        "_reply",
-        "is_long",
-        "is_prepared",
-    )
-
-    def __init__(
-        self,
-        background: Background,
-        job: Stepper,
-        call: Caller,
-        reply: Callable[[], bytes | None],
-        abandon: Callable[[], None],
-        is_long: bool,
-        is_write: bool,
-    ) -> None:
-        self._is_write = is_write
-        self.is_long = is_long
-        self._background = background
-        self._history = background.history
-        self._job = job
-        self._call = call
-        self._reply = reply
-        self._abandon = abandon
-        self.is_prepared = False
-        """Whether what the next step reads has been read ahead."""
-
-    def upcoming(self) -> Upcoming | None:
-        return None if self._call.cancelled else self._job.upcoming()
-
-    def fail_with(self, error: Exception) -> None:
-        self._abandon()
-        self._call.fail_with(error)
-
-    def step(self) -> bool:
-        """Whether this was the last slice."""
-        self.is_prepared = False
-        call = self._call
-        if call.cancelled or self._background.is_stopped:
-            self._abandon()
-            return True
-        if self._history != self._background.history:
-            self._abandon()
-            failure = errors.Timeout if self._is_write else errors.LeaderChanged
-            call.fail(failure.code, failure.message)
-            return True
+    def _step(self, read: _Read) -> bool:
         try:
-            if not self._job.step():
+            if self._waits_for_disk(read):
                 return False
-            body = self._reply()
+            if not self._advance(read):
+                return True
         except errors.RequestError as error:
-            call.fail(error.code, error.message)
-        else:
-            if body is not None:
-                call.reply(body)
+            read.call.fail(error.code, error.message)
+        except Exception as error:  # a read changes nothing, so the member can continue
+            read.close()
+            read.call.fail_with(error)
+        self._long_reads -= read.is_long
+        if self._waiting:
+            self._admission.wake()
+        return False
+
+    def _waits_for_disk(self, read: _Read) -> bool:
+        """Start to read the next records ahead, if necessary. The read is resumed afterwards."""
+        if read.is_read_ahead or read.call.cancelled or not self.read_ahead.is_active:
+            return False
+        read.is_read_ahead = True
+        return self.read_ahead.begin(read.cursor.upcoming(), partial(self._resume, read))
+
+    def _advance(self, read: _Read) -> bool:
+        """Do one step. Return whether the read has ended."""
+        read.is_read_ahead = False
+        if read.call.cancelled:
+            read.close()
+        elif read.store_generation != self.store_generation:
+            read.close()
+            raise errors.Timeout if read.is_write else errors.LeaderChanged
+        elif not read.cursor.step():
+            return False
+        elif (body := read.reply()) is not None:
+            read.call.reply(body)
         return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvserver.apply.alarms import Alarms
@@ -32,3 +33,11 @@ class StateMachines(NamedTuple):
         self.membership.restore()
         self.auth.restore()
         return interrupted
+
+    def lease_keys(self, lease_id: int) -> Sequence[bytes]:
+        """The keys of a lease, in ascending order; none of an unknown one. Valid until the next
+        entry is applied: permission checks of every put can't afford a copy."""
+        keys = self.lessor.keys(lease_id)
+        if keys and self.store.index.pending_count(keys[0], keys[-1] + b"\0"):
+            return self.store.still_attached(list(keys))
+        return keys

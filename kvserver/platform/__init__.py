@@ -1,1 +1,1 @@
-"""The operating system as injectable parts: clock, file system, failpoints."""
+"""The operating system and the event loop: clock, scheduler, failpoints, resource limits."""

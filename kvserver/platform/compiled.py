@@ -33,10 +33,10 @@ MODULES = {
     "member": "loop proposals reads runtime",
     "member/applying": "apply_loop apply_times",
     "member/consensus": "commit_broadcaster raft_messages",
-    "member/disk": "storage wal_thread",
+    "member/disk": "storage worker_thread",
     "membership": "ids",
     "observability": "histogram request_times",
-    "platform": "clock failpoints",
+    "platform": "clock failpoints scheduler",
     "raft": """
         candidate codec commits confchange config election follower inflights invariants
         leader log plan progress quorum rawnode read_only ready reconfigure replication

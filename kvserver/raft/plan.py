@@ -1,7 +1,7 @@
 """The order in which a Ready is processed (design D9, spec/raft.md §2).
 
-`plan_ready` turns a Ready into steps. The runtime and the simulator both walk them in order and
-decide nothing about order themselves; a crash may come between any two steps. A step with
+`plan_ready` turns a Ready into steps. The member's loop starts them in this order; a crash may
+come between any two. It decides when they finish, within the rules below. A step with
 `after_persist` waits until RawNode.persisted(n) has been called with n >= that number (0: at
 once). Steps that wait may be overtaken by those that follow, never by each other.
 
@@ -18,8 +18,8 @@ once). Steps that wait may be overtaken by those that follow, never by each othe
     InstallSnapshot   the state machine starts over from the snapshot, which is on disk. Then
                       RawNode.applied(snapshot.index).
 
-Applying comes before SendAfterPersist, so a conf change takes effect before we acknowledge the
-entries after it.
+Committed entries may be applied after the later steps, in slices. The exception is a conf change on
+a follower: it must take effect before SendAfterPersist acknowledges the entries after it.
 
 Steps are tuples because some are made for every write of a lone client.
 """

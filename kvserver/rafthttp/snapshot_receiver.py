@@ -25,6 +25,7 @@ from kvserver.membership.ids import format_id
 from kvserver.membership.legacy_image import decode_legacy_image, store_legacy_membership
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.logs import Logger
+from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import Snapshot
 from kvserver.rafthttp.identity import RefusedPeer
 from kvserver.rafthttp.network import PeerNetwork
@@ -58,7 +59,7 @@ class SnapshotReceiver:
     def __init__(
         self,
         *,
-        loop: asyncio.AbstractEventLoop,
+        scheduler: Scheduler,
         network: PeerNetwork,
         flusher: Flusher,
         fs: FileSystem,
@@ -71,7 +72,8 @@ class SnapshotReceiver:
         thread: Executor | None = None,
     ) -> None:
         """The simulator replaces `thread` (an executor with one thread) and `open_backend`."""
-        self._loop = loop
+        self._loop = scheduler.loop
+        self._queue = scheduler.maintenance
         self._network = network
         self._flusher = flusher
         self._fs = fs
@@ -175,7 +177,7 @@ class SnapshotReceiver:
                 if importer.is_flush_due:
                     await self._flush(backend)
                 elif number % LEAVES_PER_SLICE == 0:
-                    await asyncio.sleep(0)
+                    await self._queue.next_turn()
         store_legacy_membership(backend, members)  # up to 3.5, the image's table may be outdated
         conf_state = encode_conf_state(snapshot.conf_state)
         backend.commit_marks(snapshot.index, snapshot.term, conf_state)

@@ -19,6 +19,7 @@ from kvserver.errors import KeydeckError
 from kvserver.limits import SNAPSHOT_READ_BYTES
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
+from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import Message, Snapshot
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
@@ -45,7 +46,7 @@ class AppliedState(Protocol):
 class SnapshotSender:
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
+        scheduler: Scheduler,
         client: HttpClient,
         identity: Identity,
         raft: RaftSide,
@@ -57,7 +58,8 @@ class SnapshotSender:
         open_spool: Callable[[str], SpoolFile] = SpoolFile,
     ) -> None:
         """The simulator replaces `thread` (an executor with one thread) and `open_spool`."""
-        self._loop = loop
+        self._loop = scheduler.loop
+        self._queue = scheduler.maintenance
         self._client = client
         self._identity = identity
         self._raft = raft
@@ -147,7 +149,7 @@ class SnapshotSender:
             if builder.waiting_bytes >= SNAPSHOT_READ_BYTES or is_complete:
                 await self._in_thread(file.write, builder.take())
             else:
-                await asyncio.sleep(0)
+                await self._queue.next_turn()
         await self._in_thread(file.complete, builder.metas)
 
     async def _pieces(self, envelope: bytes, file: SpoolFile) -> AsyncIterator[bytes]:

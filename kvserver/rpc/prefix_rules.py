@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, Final
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.auth.identity import Identity
-from kvserver.limits import SLICE_SECONDS_MAX
 from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import Proposal
 from kvserver.observability.logs import Logger
+from kvserver.platform.scheduler import Job
 from kvserver.rpc.local_call import AnyCall, CleanUpCall
 from kvserver.rpc.rule_limits import (
     PUT,
@@ -80,7 +80,7 @@ class PrefixRules:
         """Of the rules' keys, as they were read."""
         self._changing_until = 0.0
         """A proposal of this member may change rules: they are loaded for each request."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._reloading = Job(member.scheduler.maintenance, self._reload)
         self._tasks: set[asyncio.Task[None]] = set()
         self._checker: RuleChecker | None = None
 
@@ -88,22 +88,21 @@ class PrefixRules:
 
     async def start(self) -> None:
         """Load all rules, and again every second."""
-        while not self._load():  # noqa: ASYNC110 (each call is a slice of work)
-            await asyncio.sleep(0)
-        self._reload()
+        while not self._load():
+            await self._member.scheduler.maintenance.next_turn()
+        self._reloading.wake(RELOAD_SECONDS)
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
         for task in self._tasks:
             task.cancel()
         if self._checker is not None:
             self._checker.stop()
 
-    def _reload(self) -> None:
-        self._timer = self._member.loop.call_later(
-            RELOAD_SECONDS if self._load() else 0, self._reload
-        )
+    def _reload(self) -> bool:
+        is_complete = self._load()
+        if is_complete:
+            self._reloading.wake(RELOAD_SECONDS)
+        return not is_complete
 
     def _load(self) -> bool:
         """Read changed rules from the store for one slice. True if none is left."""
@@ -119,7 +118,7 @@ class PrefixRules:
             if self._revisions.get(key) != revision:
                 self._revisions[key] = revision
                 self._load_rule(key, revision)
-                if self._now() > now + SLICE_SECONDS_MAX:
+                if self._now() > self._member.scheduler.slice_end(now):
                     break
         is_changing = now < self._changing_until
         self._is_active = is_changing or bool(self._rules)
@@ -313,7 +312,7 @@ class PrefixRules:
             budget.take(count)
 
     def _branches(self, request: Any) -> Branches:
-        return branches_of(request, self._member.lease_keys)
+        return branches_of(request, self._member.state.lease_keys)
 
     def _accesses_of(self, proposal: Proposal) -> list[KeyAccess]:
         return list(chain.from_iterable(self._branches(proposal.request)))

@@ -44,9 +44,9 @@ class Acceptor:
         self.tls = tls
         self.handshakes = Evictable()
         """TLS handshakes in progress."""
-        self.starts = None if secure is None else secure.turns.separate()
+        self.starts = None if secure is None else Turns(secure.turns.scheduler)
         """Handshakes that wait to begin. Their time limit doesn't run yet."""
-        self.steps = None if secure is None else secure.turns.separate()
+        self.steps = None if secure is None else Turns(secure.turns.scheduler)
         """Input of handshakes in progress, which doesn't wait for those."""
 
     def __call__(self) -> ProtocolDetector:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from kvserver.transport.turns import Turns
+from kvserver.transport.turns import TASK_SECONDS, Turns
 
 
 class HandlerTurns:
@@ -21,7 +21,7 @@ class HandlerTurns:
 
     async def begin(self) -> None:
         """Before a piece of work: waits if clients have used up this iteration of the loop."""
-        if self._turns.look():
+        if self._turns.check_clock():
             await self.next_turn()
 
     async def next_turn(self) -> None:
@@ -32,9 +32,6 @@ class HandlerTurns:
         await future
 
     def _release(self) -> None:
-        future = self._waiting.popleft()
-        if not future.done():  # its task may have been cancelled
-            self._turns.charge_task()
-            future.set_result(None)
+        self._turns.resume(self._waiting.popleft(), TASK_SECONDS)
         if self._waiting:
             self._turns.add(self._release)

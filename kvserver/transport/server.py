@@ -9,6 +9,7 @@ import stat
 from collections.abc import Iterable
 from typing import Any
 
+from kvserver.platform.scheduler import Scheduler
 from kvserver.transport.acceptor import Acceptor
 from kvserver.transport.admission import Evictable
 from kvserver.transport.counters import Counters
@@ -194,7 +195,7 @@ class Server:
         if self._outbox is None:
             self._outbox = Outbox(loop)
         if self._turns is None:
-            self._turns = Turns(loop, loop.time)
+            self._turns = Turns(Scheduler(loop, loop.time))
         if self._wheel is None:
             self._wheel = DeadlineWheel(loop, self._turns.clock)
             if self._slow_calls is not None:

@@ -20,7 +20,7 @@ from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.watcher import Watcher
 
 STEP_WORK_MAX: Final = 1500
-"""Units per step, each about a microsecond, so a step stays below limits.SLICE_SECONDS_MAX."""
+"""Units per step, each about a microsecond, so a step fits into the scheduler's slice."""
 READ_WORK: Final = 4
 """Units for reading one event and adding it to the batch."""
 SERVE_WORK: Final = 3

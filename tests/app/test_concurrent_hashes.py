@@ -19,10 +19,10 @@ async def test_more_hashes_than_reader_slots_all_succeed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path) as member:
-        step, background = BackendHash.step, member.server._core.member.background
+        step, reads = BackendHash.step, member.server._core.member.sliced_reads
 
         def step_once_all_have_arrived(job: BackendHash) -> bool:
-            if background._under_way + len(background._waiting) >= REQUESTS:
+            if reads._long_reads + len(reads._waiting) >= REQUESTS:
                 monkeypatch.setattr(BackendHash, "step", step)
             return False
 

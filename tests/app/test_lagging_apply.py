@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.member.applying import apply_loop
+from kvserver.platform import scheduler
 from kvserver.proto import rpc_pb2
 from tests.support.in_process import running
 
@@ -16,7 +17,7 @@ UNKNOWN_LEASE = 4711
 
 @pytest.fixture
 def one_entry_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(apply_loop, "SLICE_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(scheduler, "SLICE_SECONDS_MAX", 0.0)
     monkeypatch.setattr(apply_loop, "BATCH_SIZE", 1)
 
 

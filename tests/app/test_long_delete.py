@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvserver.member.applying import apply_loop
-from kvserver.member.disk.wal_thread import WalThread
+from kvserver.member.disk.worker_thread import WorkerThread
 from kvserver.proto import rpc_pb2
 from kvserver.watch import hub, long_revision
 from tests.support.fake_member import until
@@ -145,13 +145,14 @@ async def test_burst_of_deletions_and_a_compaction_cancel_no_watcher(
 async def test_wal_thread_may_run_between_the_steps_for_watchers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    calls: list[WorkerThread] = []
+    monkeypatch.setattr(WorkerThread, "yield_gil", lambda thread: calls.append(thread))
     async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         stream = member.watch.Watch()
         await stream.write(rpc_pb2.WatchRequest(create_request=ALL))
         assert (await stream.read()).created
-        calls: list[WalThread] = []
-        monkeypatch.setattr(WalThread, "let_run", lambda thread: calls.append(thread))
+        calls.clear()
         await member.kv.DeleteRange(DELETE)
         assert len((await stream.read()).events) == len(KEYS)
         assert len(calls) >= len(KEYS)

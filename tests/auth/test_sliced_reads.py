@@ -17,6 +17,7 @@ from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.services.kv import KVService
 from kvserver.transport.turns import Turns
 from tests.auth.rig import Rig, call_of, make_access
+from tests.support.manual_loop import ManualLoop
 
 
 class TwoSteps:
@@ -34,7 +35,7 @@ class TwoSteps:
 def begin(rig: Rig) -> Callable[[], bytes]:
     """A range begun by u; its answer, to be asked for later."""
     answers: list[Callable[[], bytes]] = []
-    background: Any = SimpleNamespace(
+    sliced_reads: Any = SimpleNamespace(
         run=lambda job, call, reply, is_long: answers.append(reply),
         read_ahead=SimpleNamespace(is_active=False),
         is_full=False,
@@ -44,6 +45,7 @@ def begin(rig: Rig) -> Callable[[], bytes]:
     )
     member: Any = SimpleNamespace(
         store=store,
+        sliced_reads=sliced_reads,
         header=lambda revision: b"header ",
         applier=None,
         proposals=None,
@@ -53,9 +55,8 @@ def begin(rig: Rig) -> Callable[[], bytes]:
     interceptor: Any = None
     log: Any = None
     times = ReadTimes(SystemClock(), log, RequestTimes(), Counters(), 60.0)
-    loop: Any = SimpleNamespace(call_soon=lambda run: None)
-    turns = Turns(loop, SystemClock().monotonic)
-    service = KVService(member, background, interceptor, make_access(rig=rig), 128, times, turns)
+    turns = Turns(ManualLoop().scheduler)
+    service = KVService(member, interceptor, make_access(rig=rig), 128, times, turns)
     call = call_of(None, token=rig.store.tokens.assign("u", "x", 1))
     request = rpc_pb2.RangeRequest(key=b"a", range_end=b"b", serializable=True)
     assert service.range_(call, request.SerializeToString()) is None

@@ -51,7 +51,7 @@ class WalThread:
     def start(self, *_: object) -> None:
         """There is no thread."""
 
-    stop = let_run = start
+    stop = yield_gil = start
 
 
 class FlushThread(WalThread):
@@ -216,7 +216,7 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
     with (
         patch.multiple(
             server,
-            WalThread=WalThread,
+            WorkerThread=lambda name, *arguments: WalThread(*arguments),
             FlushThread=FlushThread,
             random=SimpleNamespace(SystemRandom=partial(random.Random, 0)),
             freeze_gc=gc.enable,

@@ -17,6 +17,7 @@ from kvserver.errors import Code
 from kvserver.http.gateway.objects import JsonSplitter
 from kvserver.http.gateway.reading import VALUES_MAX, BadJson, decode
 from kvserver.http.gateway.writing import MESSAGES_PER_PAUSE, encode, encode_in_slices
+from kvserver.platform.scheduler import Scheduler
 from kvserver.proto import auth_pb2, rpc_pb2
 
 KEY = b"\xfb\xff\x00k"
@@ -198,7 +199,8 @@ async def test_large_response_is_written_in_parts() -> None:
         asyncio.get_running_loop().call_soon(turn)
 
     turn()
-    assert await encode_in_slices(response) == encode(response)
+    queue = Scheduler(asyncio.get_running_loop(), lambda: 0.0).requests
+    assert await encode_in_slices(response, queue) == encode(response)
     assert turns >= 3
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from kvserver.member.runtime import Runtime, Wakeup
 from kvserver.membership.ids import RequestIds
 from kvserver.observability.logs import Logger
+from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import Config, ConfState, MemoryStorage, RawNode
 
 
@@ -26,7 +27,8 @@ class Parts:
         self.clock = Clock()
         loop = asyncio.get_running_loop()
         config: Any = SimpleNamespace(max_request_bytes=1000, election_timeout=1000)
-        self.runtime = Runtime(loop, self.clock, Logger(()), config, Wakeup(loop))  # type: ignore[arg-type]
+        scheduler = Scheduler(loop, self.clock.monotonic)
+        self.runtime = Runtime(loop, self.clock, Logger(()), config, Wakeup(loop), scheduler)  # type: ignore[arg-type]
         self.counters = self.runtime.counters
         self.node = RawNode(
             Config(id=1, random=lambda low, high: low, pre_vote=False),

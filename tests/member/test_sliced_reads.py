@@ -2,33 +2,18 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from kvserver.limits import SLICE_SECONDS_MAX
-from kvserver.member.sliced_reads import RUNS_MAX, Background
-from kvserver.observability.logs import Logger
+from kvserver.member.sliced_reads import LONG_READS_MAX, SlicedReads
+from kvserver.platform.scheduler import SLICE_SECONDS_MAX
+from tests.support.manual_loop import ManualLoop
 
 
-class Loop:
-    """Callbacks, and a clock that jobs move."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        self.ready: deque[Callable[[], Any]] = deque()
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def call_soon(self, callback: Callable[[], Any]) -> None:
-        self.ready.append(callback)
-
-
-class Job:
-    def __init__(self, loop: Loop, slices: int) -> None:
+class Cursor:
+    def __init__(self, loop: ManualLoop, slices: int) -> None:
         self._loop, self._slices = loop, slices
 
     def step(self) -> bool:
@@ -53,22 +38,18 @@ class Caller:
         raise AssertionError(message)
 
 
-def background_on(loop: Loop, **read_ahead: Any) -> Background:
-    config = SimpleNamespace(compaction_sleep_interval=0.0)
-    runtime: Any = SimpleNamespace(loop=loop, clock=loop, log=Logger(()), config=config)
-    storage: Any = SimpleNamespace(
-        read_ahead=SimpleNamespace(**read_ahead), let_append_run=lambda: None
-    )
-    return Background(runtime, storage)
+def reads_on(loop: ManualLoop, **read_ahead: Any) -> SlicedReads:
+    ahead: Any = SimpleNamespace(**read_ahead)
+    return SlicedReads(loop.scheduler.requests, ahead)
 
 
-def test_background_jobs_share_one_slice_per_iteration() -> None:
-    loop = Loop()
+def test_reads_share_one_slice_per_iteration() -> None:
+    loop = ManualLoop()
     answered: list[str] = []
-    background = background_on(loop, is_active=False)
-    background.run(Job(loop, 20), Caller("long", answered), bytes)
+    reads = reads_on(loop, is_active=False)
+    reads.run(Cursor(loop, 20), Caller("long", answered), bytes)
     for number in range(10):
-        background.run(Job(loop, 2), Caller(str(number), answered), bytes)
+        reads.run(Cursor(loop, 2), Caller(str(number), answered), bytes)
     while loop.ready:
         began = loop.now
         for _ in range(len(loop.ready)):
@@ -78,38 +59,38 @@ def test_background_jobs_share_one_slice_per_iteration() -> None:
 
 
 def test_long_reads_wait_while_many_are_under_way() -> None:
-    loop = Loop()
+    loop = ManualLoop()
     answered: list[str] = []
-    background = background_on(loop, is_active=False)
+    reads = reads_on(loop, is_active=False)
     under_way: list[int] = []
 
     def begin(number: int) -> None:
-        under_way.append(len(answered))
-        background.run(Job(loop, 3), Caller(str(number), answered), bytes)
+        under_way.append(number + 1 - len(answered))
+        reads.run(Cursor(loop, 3), Caller(str(number), answered), bytes)
 
-    for number in range(RUNS_MAX):
-        assert not background.is_full
+    for number in range(LONG_READS_MAX):
+        assert not reads.is_full
         begin(number)
-    assert background.is_full
-    for number in range(RUNS_MAX, 3 * RUNS_MAX):
-        background.when_free(partial(begin, number))
+    assert reads.is_full
+    for number in range(LONG_READS_MAX, 3 * LONG_READS_MAX):
+        reads.when_free(partial(begin, number))
     while loop.ready:
         loop.ready.popleft()()
-    assert sorted(answered, key=int) == [str(number) for number in range(3 * RUNS_MAX)]
-    assert under_way[RUNS_MAX:] == [number + 1 for number in range(2 * RUNS_MAX)]
+    assert answered == [str(number) for number in range(3 * LONG_READS_MAX)]
+    assert max(under_way) == LONG_READS_MAX
 
 
 def test_short_reads_do_not_keep_long_ones_waiting() -> None:
-    loop = Loop()
-    background = background_on(loop, is_active=False)
-    for _ in range(2 * RUNS_MAX):
-        background.run(Job(loop, 2), Caller("short", []), bytes, is_long=False)
-    assert not background.is_full
+    loop = ManualLoop()
+    reads = reads_on(loop, is_active=False)
+    for _ in range(2 * LONG_READS_MAX):
+        reads.run(Cursor(loop, 2), Caller("short", []), bytes, is_long=False)
+    assert not reads.is_full
 
 
 def test_reads_that_wait_for_the_disk_count_as_under_way() -> None:
     """All of them may, while others wait for their end."""
-    loop = Loop()
+    loop = ManualLoop()
     answered: list[str] = []
     arrived: list[Callable[[], None]] = []
 
@@ -117,16 +98,30 @@ def test_reads_that_wait_for_the_disk_count_as_under_way() -> None:
         arrived.append(then)
         return True
 
-    background = background_on(loop, is_active=True, begin=begin)
-    for number in range(RUNS_MAX):
-        background.run(Job(loop, 1), Caller(str(number), answered), bytes)
-    last = partial(background.run, Job(loop, 1), Caller("last", answered), bytes)
-    background.when_free(last)
+    reads = reads_on(loop, is_active=True, begin=begin)
+    for number in range(LONG_READS_MAX):
+        reads.run(Cursor(loop, 1), Caller(str(number), answered), bytes)
+    last = partial(reads.run, Cursor(loop, 1), Caller("last", answered), bytes)
+    reads.when_free(last)
     while loop.ready:
         loop.ready.popleft()()
-    assert background.is_full and not answered
+    assert reads.is_full and not answered
     while arrived:
         arrived.pop()()
         while loop.ready:
             loop.ready.popleft()()
-    assert len(answered) == RUNS_MAX + 1
+    assert len(answered) == LONG_READS_MAX + 1
+
+
+def test_new_long_read_does_not_overtake_one_that_waits() -> None:
+    loop = ManualLoop()
+    answered: list[str] = []
+    reads = reads_on(loop, is_active=False)
+    for _ in range(LONG_READS_MAX):
+        reads.run(Cursor(loop, 1), Caller("first", answered), bytes)
+    full_at_admission: list[bool] = []
+    reads.when_free(lambda: full_at_admission.append(reads.is_full))
+    loop.iterate()
+    assert answered and reads.is_full
+    loop.run()
+    assert full_at_admission == [False]

@@ -17,6 +17,7 @@ from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.lease import Lessor
 from kvserver.membership.ids import RequestIds
+from kvserver.platform.scheduler import Job, Scheduler
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import error_status
 from kvserver.transport import Method, Server
@@ -49,10 +50,12 @@ class FakeMember:
     def __init__(self, *, checkpoints: bool = False) -> None:
         self.loop = asyncio.get_running_loop()
         self.clock = FakeClock()
-        self.proposals = self.reads = self
+        self.proposals = self.reads = self.state = self.quota = self
+        self.scheduler = Scheduler(self.loop, self.loop.time)
         self.store = FakeHistory()
         self.header = encode_header
         self.hub = new_hub(self.store)
+        self.schedule_hub = Job(self.scheduler.maintenance, self.hub.step).wake
         self.lessor = Lessor(ttl_min=2, checkpoints=checkpoints)
         self.lessor.promote(self.clock.now, 0.0)
         self.request_ids = RequestIds(9, 0)
@@ -71,7 +74,7 @@ class FakeMember:
     def lease_keys(self, lease_id: int) -> list[bytes]:
         return list(self.lessor.keys(lease_id))
 
-    def check_quota(self, cost: int) -> None:
+    def check(self, cost: int) -> None:
         if not self.has_room:
             raise errors.NoSpace
 
@@ -106,13 +109,6 @@ class FakeMember:
     def commit(self, *changes: tuple[bytes, bytes | None]) -> None:
         events = self.store.commit(*changes)
         self.hub.notify(self.store.revision, events)
-
-    def schedule_hub(self) -> None:
-        self.loop.call_soon(self._step_hub)
-
-    def _step_hub(self) -> None:
-        if self.hub.step():
-            self.schedule_hub()
 
     def is_blocked(self, now: float) -> bool:
         return False

@@ -5,38 +5,19 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-from collections import deque
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
+from kvserver.platform.scheduler import STEP_SECONDS, Scheduler
 from kvserver.transport.handler_turns import HandlerTurns
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.frame_writer import FrameWriter
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
-from kvserver.transport.turns import TURN_SECONDS, Turns
+from kvserver.transport.turns import Turns
+from tests.support.manual_loop import ManualLoop
 from tests.transport.raw import RawClient, block, replaced
 from tests.transport.running import message, running
-
-
-class ManualLoop:
-    """Runs callbacks one iteration at a time; each takes as long as it says."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        self.ready: deque[Callable[[], Any]] = deque()
-
-    def time(self) -> float:
-        return self.now
-
-    def call_soon(self, callback: Callable[[], Any]) -> None:
-        self.ready.append(callback)
-
-    def iterate(self) -> None:
-        for _ in range(len(self.ready)):
-            self.ready.popleft()()
 
 
 class Busy:
@@ -47,13 +28,13 @@ class Busy:
 
     def run(self) -> None:
         self._seen.append(self._name)
-        self._loop.now += TURN_SECONDS / 2
+        self._loop.now += STEP_SECONDS / 2
         self._turns.add(self.run)
 
 
 def test_waiting_connections_take_turns_and_leave_the_loop_after_their_time() -> None:
     loop, seen = ManualLoop(), []
-    turns = Turns(loop, loop.time, lambda: seen.append("members"))  # type: ignore[arg-type]
+    turns = Turns(loop.scheduler, lambda: seen.append("members"))
     for name in "abc":
         turns.add(Busy(loop, turns, name, seen).run)
     for _ in range(3):
@@ -63,18 +44,18 @@ def test_waiting_connections_take_turns_and_leave_the_loop_after_their_time() ->
 
 def test_new_input_has_its_own_time_in_every_iteration() -> None:
     loop = ManualLoop()
-    turns = Turns(loop, loop.time)  # type: ignore[arg-type]
-    assert not turns.look()
-    loop.now += TURN_SECONDS
-    assert turns.look() and turns.is_over and turns.count()
+    turns = Turns(loop.scheduler)
+    assert not turns.check_clock()
+    loop.now += STEP_SECONDS
+    assert turns.check_clock() and turns.is_over and turns.count()
     loop.iterate()
-    assert not turns.is_over and not turns.look()
+    assert not turns.is_over and not turns.check_clock()
 
 
 async def test_connection_with_many_tasks_gets_one_turn_at_a_time() -> None:
     loop = asyncio.get_running_loop()
     order: list[str] = []
-    turns = Turns(loop, loop.time)
+    turns = Turns(Scheduler(loop, loop.time))
     many, single = HandlerTurns(loop, turns), HandlerTurns(loop, turns)
 
     async def work(name: str, handlers: HandlerTurns) -> None:

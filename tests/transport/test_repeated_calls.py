@@ -10,6 +10,7 @@ import h2.events
 import pytest
 import uvloop
 
+from kvserver.platform.scheduler import Scheduler
 from kvserver.transport.grpc import deadlines
 from kvserver.transport.turns import Turns
 from tests.transport.running import H2Client, message, running, wait_for
@@ -17,7 +18,9 @@ from tests.transport.running import H2Client, message, running, wait_for
 
 def test_deadline_counts_from_the_arrival_and_not_from_the_start_of_the_iteration() -> None:
     async def scenario() -> None:
-        async with running(turns=Turns(asyncio.get_running_loop(), time.monotonic)) as run:
+        async with running(
+            turns=Turns(Scheduler(asyncio.get_running_loop(), time.monotonic))
+        ) as run:
             client = await H2Client.connect(run.port)
             await client.ended(client.request("/pkg.Svc/Echo", message(b"")))
             (connection,) = [c for e in run.server._endpoints for c in e.connections]

@@ -18,10 +18,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.platform.file_limits import raise_limit
+from kvserver.platform.scheduler import STEP_SECONDS, Scheduler
 from kvserver.transport import ALPN_PROTOCOLS, TransportLimits
 from kvserver.transport.http2 import frames
 from kvserver.transport.tls import server_name_of
-from kvserver.transport.turns import TURN_SECONDS, Turns
+from kvserver.transport.turns import Turns
 from tests.support.certificates import Authority
 from tests.transport.raw import RawClient
 from tests.transport.running import WAIT_SECONDS, FixedTls, H2Client, Running, message, running
@@ -282,7 +283,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
 
     def slow_step(*_: object) -> None:
         seen.append(iteration)
-        time.sleep(2 * TURN_SECONDS)  # the work of a large key
+        time.sleep(2 * STEP_SECONDS)  # the work of a large key
 
     context = server_context(certificates)
     context.sni_callback = slow_step
@@ -290,7 +291,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
     with suppress(ssl.SSLWantReadError):
         client_context(certificates, []).wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
     hello = outgoing.read()
-    turns = Turns(asyncio.get_running_loop(), time.monotonic)
+    turns = Turns(Scheduler(asyncio.get_running_loop(), time.monotonic))
     async with running(ssl=context, turns=turns) as run:
         clients = [socket.create_connection(("127.0.0.1", run.port)) for _ in range(30)]
         for client in clients:

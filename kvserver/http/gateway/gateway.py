@@ -19,6 +19,7 @@ from kvserver.http.gateway.metadata import metadata_of, timeout_of
 from kvserver.http.gateway.objects import JsonSplitter
 from kvserver.http.gateway.reading import decode
 from kvserver.http.gateway.writing import encode_in_slices
+from kvserver.platform.scheduler import WorkQueue
 from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method
 from kvserver.transport.grpc.deadlines import TIMER_SECONDS
@@ -35,7 +36,8 @@ REQUESTS_PER_TURN = 16
 class Gateway:
     """Answers requests for paths below /v3/."""
 
-    def __init__(self, methods: Iterable[Method], log: Log) -> None:
+    def __init__(self, methods: Iterable[Method], queue: WorkQueue, log: Log) -> None:
+        self._queue = queue
         self._bindings = bindings(methods)
         self._log = log
 
@@ -71,14 +73,14 @@ class Gateway:
         if seconds is not None:
             call.deadline = asyncio.get_running_loop().time() + seconds
         reply = await call.run(body)
-        json = await encode_in_slices(decode_trusted(binding.response, reply)[0])
+        json = await encode_in_slices(decode_trusted(binding.response, reply)[0], self._queue)
         return HttpResponse(200, responses.OK_HEADERS, json)
 
     # -- streams
 
     async def _stream(self, binding: Binding, method: Method, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
-        requests = _requests(binding, method, request)
+        requests = _requests(binding, method, request, self._queue)
         first = await anext(requests, None)
         if first is None and not binding.takes_many:
             first = b""
@@ -116,7 +118,9 @@ def _too_large(size: int, size_max: int) -> RequestError:
     return RequestError(text, Code.RESOURCE_EXHAUSTED)
 
 
-async def _requests(binding: Binding, method: Method, request: HttpRequest) -> AsyncIterator[bytes]:
+async def _requests(
+    binding: Binding, method: Method, request: HttpRequest, queue: WorkQueue
+) -> AsyncIterator[bytes]:
     """The requests in a body. An invalid first one is reported; a later one only ends the client's
     side, because the response has begun."""
     splitter = JsonSplitter(method.request_bytes_max * JSON_BYTES_PER_BYTE)
@@ -127,7 +131,7 @@ async def _requests(binding: Binding, method: Method, request: HttpRequest) -> A
                 yield _request(binding, method, json)
                 is_first = False
                 if number % REQUESTS_PER_TURN == 0:
-                    await asyncio.sleep(0)  # a piece may hold thousands
+                    await queue.next_turn()  # a piece may hold thousands
         splitter.end()
     except ConnectionResetError:
         return

@@ -7,7 +7,6 @@ response with a hundred thousand keys must not block the event loop (design D6).
 
 from __future__ import annotations
 
-import asyncio
 import json
 from binascii import b2a_base64
 from collections.abc import Callable, Iterator
@@ -16,6 +15,8 @@ from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
+
+from kvserver.platform.scheduler import WorkQueue
 
 MESSAGES_PER_PAUSE = 500
 """Entries of lists that are written without a pause for the event loop; a key takes a few
@@ -31,13 +32,13 @@ def encode(message: Message) -> bytes:
     return "".join(_pieces(message)).encode()
 
 
-async def encode_in_slices(message: Message) -> bytes:
+async def encode_in_slices(message: Message, queue: WorkQueue) -> bytes:
     """The same, with pauses."""
     pieces = []
     for piece in _pieces(message):
         pieces.append(piece)
         if not len(pieces) % MESSAGES_PER_PAUSE:
-            await asyncio.sleep(0)
+            await queue.next_turn()
     return "".join(pieces).encode()
 
 

@@ -77,7 +77,7 @@ def _proposals(member: MemberLoop) -> Iterator[Figure]:
         "etcd_server_proposals_committed_total",
         "gauge",
         "The total number of consensus proposals committed.",
-        lambda: member.raft_status().committed,
+        lambda: member.node.committed,
     )
     yield (
         "etcd_server_proposals_applied_total",

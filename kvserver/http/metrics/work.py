@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def register_work(registry: Registry, member: MemberLoop) -> None:
-    compactions, stats = member.compactions.stats, member.background.stats
+    compactions, reads = member.compactions.stats, member.sliced_reads
     for name, histogram, help_text in (
         (
             "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
@@ -30,17 +30,17 @@ def register_work(registry: Registry, member: MemberLoop) -> None:
         ),
         (
             "etcd_mvcc_hash_duration_seconds",
-            stats.hash_seconds,
+            reads.hash_seconds,
             "The latency distribution of storage hash operation.",
         ),
         (
             "etcd_mvcc_hash_rev_duration_seconds",
-            stats.hash_rev_seconds,
+            reads.hash_rev_seconds,
             "The latency distribution of storage hash by revision operation.",
         ),
         (
             "etcd_disk_backend_snapshot_duration_seconds",
-            stats.backup_seconds,
+            reads.backup_seconds,
             "The latency distribution of backend snapshots.",
         ),
     ):

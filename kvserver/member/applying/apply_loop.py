@@ -9,20 +9,23 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Final, NamedTuple, cast
+from enum import Enum, auto
+from typing import Final, cast
 
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind, decode_command
-from kvserver.limits import SLICE_SECONDS_MAX, UNAPPLIED_ENTRIES_MAX
+from kvserver.limits import UNAPPLIED_ENTRIES_MAX
 from kvserver.member.applying.apply_times import BATCH_SIZE, ApplyTimes
 from kvserver.member.applying.conf_changes import apply_conf_change
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.failpoint_delay import FailpointDelay
+from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 from kvserver.member.proposals import Proposal, ProposalQueue
 from kvserver.member.runtime import Runtime
-from kvserver.member.sliced_reads import Background, Caller
+from kvserver.member.sliced_reads import Caller, SlicedReads
 from kvserver.platform import failpoints
+from kvserver.platform.scheduler import Job
 from kvserver.raft import Entry, EntryType, RawNode
 from kvserver.storage.mvcc.deletion_history import DeletionHistory, PreviousRecords
 from kvserver.storage.mvcc.long_delete import LongDelete
@@ -39,22 +42,12 @@ DELETION_PAUSE_SECONDS = 0.001  # not Final: the simulator changes it
 """Between two steps, so that a write, which takes several iterations, doesn't wait for several."""
 
 
-class ApplyResult(NamedTuple):
-    """Changes in a slice that concern more than the state machines.
+class Boundary(Enum):
+    """An entry that ends a slice early, because the member has to act before the next one."""
 
-    After a conf change or a leader's first entry the slice ends early, because the caller has to
-    act before the next entry is applied.
-    """
-
-    is_conf_changed: bool = False
-    """The last entry was a conf change."""
-    is_term_started: bool = False
-    """The last entry was a leader's first: everything that earlier leaders committed is applied."""
-    is_over_quota: bool = False
-    """A write didn't fit the backend's quota."""
-
-
-NO_CHANGE: Final = ApplyResult()
+    CONF_CHANGE = auto()
+    TERM_START = auto()
+    """A leader's first entry: everything that earlier leaders committed is applied."""
 
 
 class ApplyLoop:
@@ -69,7 +62,8 @@ class ApplyLoop:
         proposals: ProposalQueue,
         header: ResponseHeaderEncoder,
         hub: WatchHub,
-        background: Background,
+        sliced_reads: SlicedReads,
+        quota: QuotaAlarm,
     ) -> None:
         self.queue: deque[Entry] = deque()
         """The next `run` begins with the first of them."""
@@ -85,9 +79,10 @@ class ApplyLoop:
         self._header = header
         self._hub = hub
         self._times = ApplyTimes(runtime)
-        self._background = background
-        self._loop = runtime.loop
-        self._is_deletion_scheduled = False
+        self._sliced_reads = sliced_reads
+        self._quota = quota
+        self._scheduler = runtime.scheduler
+        self._deleting = Job(runtime.scheduler.maintenance, self._step_deletions)
 
     def add(self, entries: Iterable[Entry]) -> None:
         """Add entries that are committed now."""
@@ -103,22 +98,22 @@ class ApplyLoop:
 
     # -- slices
 
-    def run(self, *, may_wait: bool = True) -> ApplyResult:
+    def run(self, *, may_wait: bool = True) -> Boundary | None:
         """Apply entries for at most one slice. Unless the caller `may_wait`, an armed failpoint
         blocks the event loop instead of delaying an entry."""
         queue, times = self.queue, self._times
-        result = NO_CHANGE
+        boundary: Boundary | None = None
         now = times.begin()
-        end = now + SLICE_SECONDS_MAX
+        end = self._scheduler.slice_end(now)
         is_armed = failpoints.is_armed(BEFORE_NORMAL)
-        while queue and result is NO_CHANGE and times.clock_read_at <= end:
+        while queue and boundary is None and times.clock_read_at <= end:
             if is_armed and self._is_delayed(queue[0], may_wait=may_wait):
                 break
             if max(len(self._store.index.deletions), self._hub.deletion_count) >= LONG_DELETES_MAX:
                 self._hub.step()
                 self._store.index.step_deletions()
                 break
-            result = self._apply_entry(queue[0], now)
+            boundary = self._apply_entry(queue[0], now)
             queue.popleft()
             if len(times.batch) >= BATCH_SIZE:
                 times.note_batch()
@@ -133,8 +128,8 @@ class ApplyLoop:
         applier.refresh_quota()
         if applier.is_over_quota:
             applier.is_over_quota = False
-            result = result._replace(is_over_quota=True)
-        return result
+            self._quota.activate()
+        return boundary
 
     def _is_delayed(self, entry: Entry, *, may_wait: bool) -> bool:
         if entry.type != EntryType.NORMAL:
@@ -146,21 +141,21 @@ class ApplyLoop:
 
     # -- one entry
 
-    def _apply_entry(self, entry: Entry, now: float) -> ApplyResult:
+    def _apply_entry(self, entry: Entry, now: float) -> Boundary | None:
         index, term, kind_of_entry, data = entry
         proposal = self._proposals.take(index, term, data)
-        result = NO_CHANGE
+        boundary: Boundary | None = None
         if kind_of_entry != EntryType.NORMAL:
             self._apply_conf_change(entry)
-            result = ApplyResult(is_conf_changed=True)
+            boundary = Boundary.CONF_CHANGE
         elif not data:
             self._proposals.leader_committed(term, now)
-            result = ApplyResult(is_term_started=True)
+            boundary = Boundary.TERM_START
         else:
             self._apply_command(index, data, proposal, now)
         self.applied_index = index
         self.applied_term = term
-        return result
+        return boundary
 
     def _apply_conf_change(self, entry: Entry) -> None:
         failpoints.hit("beforeApplyOneConfChange")
@@ -219,7 +214,7 @@ class ApplyLoop:
             self._hub.notify(events[0].main, events)
         elif deletion is not None:
             self._hub.notify_deletion(deletion.keys, DeletionHistory(self._store, deletion))
-            self._schedule_deletions()
+            self._deleting.wake(DELETION_PAUSE_SECONDS)
         else:
             return False
         return True
@@ -228,17 +223,12 @@ class ApplyLoop:
 
     def _reply_with_previous(self, call: Caller, response: bytes, deletion: LongDelete) -> None:
         previous = PreviousRecords(self._store, deletion)
-        self._background.run(
+        self._sliced_reads.run(
             previous, call, lambda: reply_or_join(call, [response, *previous.parts]), is_write=True
         )
 
-    def _schedule_deletions(self) -> None:
-        if self._store.index.deletions and not self._is_deletion_scheduled:
-            self._is_deletion_scheduled = True
-            self._loop.call_later(DELETION_PAUSE_SECONDS, self._step_deletions)
-
-    def _step_deletions(self) -> None:
-        self._is_deletion_scheduled = False
-        if not self._background.is_stopped:
-            self._store.index.step_deletions()
-            self._schedule_deletions()
+    def _step_deletions(self) -> bool:
+        self._store.index.step_deletions()
+        if self._store.index.deletions:
+            self._deleting.wake(DELETION_PAUSE_SECONDS)
+        return False

@@ -1,20 +1,21 @@
-"""Replaces this member's database and state machines by those of the leader (spec/cluster.md
-§5)."""
+"""Replaces this member's database and state machines by the leader's (spec/cluster.md §5)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.runtime import Runtime
-from kvserver.member.sliced_reads import Background
+from kvserver.member.sliced_reads import SlicedReads
 from kvserver.member.state_machines import StateMachines
+from kvserver.platform.scheduler import Job
 from kvserver.raft import Snapshot
 from kvserver.storage.mvcc.index import Index
 
 DISCARDED_KEYS = 2000
-"""Keys of the old index that are freed in one slice of about a millisecond."""
+"""Keys of the old index that are freed in one step of about a millisecond."""
 
 
 class SnapshotInstaller:
@@ -25,19 +26,18 @@ class SnapshotInstaller:
         runtime: Runtime,
         state: StateMachines,
         storage: MemberStorage,
-        background: Background,
+        sliced_reads: SlicedReads,
         compactions: CompactionRunner,
     ) -> None:
-        self._loop = runtime.loop
+        self._queue = runtime.scheduler.maintenance
         self._log = runtime.log
         self._state = state
         self._storage = storage
-        self._background = background
+        self._sliced_reads = sliced_reads
         self._compactions = compactions
 
     def install(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
-        """Replace everything by the snapshot and the database received with it, then call
-        `done`."""
+        """Replace everything by the snapshot and its database, then call `done`."""
         self._storage.install(snapshot, lambda: self._restore(snapshot, done))
 
     def _restore(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
@@ -45,19 +45,17 @@ class SnapshotInstaller:
         if index is None:
             self._log.warn("rebuilding the key index of a received database in one piece")
         store = self._state.store
-        old, old_leases = store.index, store.leases
-        self._background.history_replaced()
+        Job(self._queue, partial(_discard_some, store.index, store.leases)).wake()
+        self._sliced_reads.store_generation += 1
         self._compactions.drop()
         interrupted = self._state.restore(self._storage.backend, index)
         if interrupted is not None:
             self._compactions.add(interrupted)
         done()
-        self._loop.call_soon(self._discard, old, old_leases)
 
-    def _discard(self, old: Index, old_leases: dict[bytes, int]) -> None:
-        """Free the old keys, slice by slice."""
-        for _ in range(min(DISCARDED_KEYS, len(old_leases))):
-            old_leases.popitem()
-        if not old.discard_some(DISCARDED_KEYS) or old_leases:
-            self._storage.let_append_run()
-            self._loop.call_soon(self._discard, old, old_leases)
+
+def _discard_some(index: Index, leases: dict[bytes, int]) -> bool:
+    """Free some keys of a replaced store. Return whether any are left."""
+    for _ in range(min(DISCARDED_KEYS, len(leases))):
+        leases.popitem()
+    return not index.discard_some(DISCARDED_KEYS) or bool(leases)

@@ -42,7 +42,7 @@ class CommitBroadcaster:
         """Those of them that accept early commit hints (raft/commits.py)."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def look(self) -> None:
+    def check_commit(self) -> None:
         """Send or delay the commit index, if it has changed. Hot path: called after every message
         and every write of the log."""
         node = self._node

@@ -21,7 +21,7 @@ from kvserver.member.runtime import Runtime
 from kvserver.platform import failpoints
 from kvserver.raft import Entry, EntryType, Message, MessageType, ProposalDropped, RawNode, Snapshot
 from kvserver.raft.errors import DropReason
-from kvserver.raft.plan import InstallSnapshot, SendAfterPersist, SendMessages
+from kvserver.raft.plan import InstallSnapshot, SendAfterPersist
 from kvserver.raft.types import SUPPORTS_EARLY_COMMIT
 from kvserver.rafthttp.identity import Identity
 
@@ -128,7 +128,7 @@ class RaftMessageQueue:
                     self._commits.expect(message.from_)
                 step(message)
         if leads:
-            self._commits.look()
+            self._commits.check_commit()
 
     def _step_proposal(self, message: Message, now: float) -> None:
         """Hold a forwarded proposal while there is no leader (spec/raft.md §8) or during a
@@ -160,26 +160,22 @@ class RaftMessageQueue:
 
     # -- out
 
-    def send(self, step: SendMessages) -> None:
-        self._send_now(step.messages)
-
-    def _send_now(self, messages: Sequence[Message]) -> None:
+    def send(self, messages: Sequence[Message]) -> None:
         is_leader = self._node.is_leader
         failpoints.hit("raftBeforeLeaderSend" if is_leader else "raftBeforeFollowerSend")
         self._network.send(messages)
 
     def send_after_persist(self, step: SendAfterPersist) -> None:
         if step.after_persist <= self._persisted_number:
-            self._send_now(step.messages)
+            self.send(step.messages)
         else:
             self.pending_persist.append(step)
 
-    def take_installable(self, step: InstallSnapshot) -> Snapshot | None:
-        """The snapshot, if it may be installed now; otherwise `persisted` returns it later."""
-        if step.after_persist <= self._persisted_number:
-            return step.snapshot
-        self.pending_persist.append(step)
-        return None
+    def may_install(self, step: InstallSnapshot) -> bool:
+        """Whether the snapshot may be installed now; otherwise `persisted` returns it later."""
+        if step.after_persist > self._persisted_number:
+            self.pending_persist.append(step)
+        return step.after_persist <= self._persisted_number
 
     def persisted(self, number: int, *, leads: bool) -> Sequence[Snapshot]:
         """Everything of the Readys up to `number` is on disk: send the messages that waited for it.
@@ -188,8 +184,8 @@ class RaftMessageQueue:
         if leads and not self._node.is_alone:
             early_commit_hints = self._commits.early_commit_hints()
             if early_commit_hints:
-                self._send_now(early_commit_hints)
-            self._commits.look()
+                self.send(early_commit_hints)
+            self._commits.check_commit()
         pending_persist = self.pending_persist
         if not pending_persist:
             return ()
@@ -202,7 +198,7 @@ class RaftMessageQueue:
             else:
                 messages += step.messages
         if messages:
-            self._send_now(messages)
+            self.send(messages)
         return snapshots
 
 

@@ -1,4 +1,4 @@
-"""The flush thread runs the backend's jobs, one after the other (design D1, D8).
+"""The flush thread runs the backend's jobs, one after the other.
 
 Jobs are immutable values or own what they contain (`storage.backend.api.Job`); results come back to
 the event loop in the order of the jobs. An error of a job is fatal for the member: the loop gets
@@ -11,7 +11,7 @@ decides when.
 
     flush thread                         event loop
     with loop_pause: -- call_soon_threadsafe -->  ... its other callbacks ...
-      (waits for _go)                          _hand_over: releases _go,
+      (waits for _go)                          _pause: releases _go,
       slice of LMDB calls                        waits for _done (bounded)
     (releases _done)  ------------------------>  continues
 """
@@ -21,14 +21,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from queue import SimpleQueue
+from functools import partial
 from types import TracebackType
-from typing import Any
 
 from kvserver.limits import LOOP_PAUSE_SECONDS_MAX
+from kvserver.member.disk.worker_thread import WorkerThread
+from kvserver.platform.clock import Clock
 from kvserver.storage.backend.api import Job
 
-Done = Callable[[Job], None]
 LOOP_CHECK_SECONDS = 0.5
 """How often a waiting thread checks that its loop still runs."""
 
@@ -36,8 +36,8 @@ LOOP_CHECK_SECONDS = 0.5
 class LoopPause:
     """A context manager for the flush thread; the event loop owns everything else.
 
-    The loop pauses only between `_go` and `_done`, and never longer than `seconds_max`. After
-    `disable`, or when the loop has ended, neither side waits for the other.
+    The loop pauses only between `_go` and `_done`, and never longer than `seconds_max`. When the
+    loop has ended, the thread no longer waits for it.
     """
 
     def __init__(
@@ -49,25 +49,23 @@ class LoopPause:
         self._go.acquire()
         self._done = threading.Lock()
         self._done.acquire()
-        self._is_free = False
-        self._is_asked = False
+        self._has_loop_ended = False
         self._loop_waits = False
         self.slices_total = 0
         self.slices_overdue_total = 0
         """Slices that took longer than the loop waits: a page not in memory, or no free core."""
 
     def __enter__(self) -> None:
-        if self._is_free:
+        if self._has_loop_ended:
             return
-        self._is_asked = True
         try:
-            self._loop.call_soon_threadsafe(self._hand_over)
+            self._loop.call_soon_threadsafe(self._pause)
         except RuntimeError:  # the loop is closed
-            self._is_free = True
+            self._has_loop_ended = True
             return
         while not self._go.acquire(timeout=LOOP_CHECK_SECONDS):
-            if not self._loop.is_running():  # it ended without `disable`
-                self._is_free = True
+            if not self._loop.is_running():
+                self._has_loop_ended = True
                 return
 
     def __exit__(
@@ -80,85 +78,34 @@ class LoopPause:
             self._loop_waits = False
             self._done.release()
 
-    def disable(self) -> None:
-        """From now on slices run without a pause, because the loop is about to end. Called on the
-        loop."""
-        self._is_free = True
-        self._answer()
-
-    def _hand_over(self) -> None:
-        if not self._is_asked:  # disabled meanwhile
-            return
+    def _pause(self) -> None:
         self._done.acquire(blocking=False)  # left over from an overdue slice
         self.slices_total += 1
         self._loop_waits = True
-        self._answer()
+        self._go.release()
         if not self._done.acquire(timeout=self._seconds_max):
             self.slices_overdue_total += 1
 
-    def _answer(self) -> None:
-        if self._is_asked:
-            self._is_asked = False
-            self._go.release()
-
 
 class FlushThread:
-    """Owned by the loop: `start`, `submit` and `close` are called there; `on_fatal` and the `done`
-    callbacks run there."""
+    """A worker thread whose jobs may pause the loop. Its methods are called on the event loop."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, on_fatal: Callable[[BaseException], None]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Clock,
+        on_fatal: Callable[[BaseException], None],
     ) -> None:
         self.loop_pause = LoopPause(loop)
-        self._loop = loop
-        self._on_fatal = on_fatal
-        self._jobs: SimpleQueue[tuple[Job, Done] | None] = SimpleQueue()
-        self._ended: asyncio.Future[None] = loop.create_future()
-        self._thread = threading.Thread(target=self._work, name="flush", daemon=True)
+        self._worker = WorkerThread("flush", loop, clock, on_fatal)
 
     def start(self) -> None:
-        self._thread.start()
+        self._worker.start()
 
-    def submit(self, job: Job, done: Done) -> None:
+    def submit(self, job: Job, done: Callable[[Job], None]) -> None:
         """Run `job` after those before it, then `done(job)` on the loop."""
-        self._jobs.put((job, done))
+        self._worker.submit(partial(job.run, self.loop_pause), lambda took_seconds: done(job))
 
     async def close(self) -> None:
-        """Let the submitted jobs finish, deliver their callbacks, end the thread."""
-        self._jobs.put(None)
-        if self._thread.ident is not None:
-            await asyncio.shield(self._ended)
-            self._thread.join()
-
-    def abandon(self) -> None:
-        """The loop ends now: jobs continue without pauses, and nothing waits for them."""
-        self.loop_pause.disable()
-        self._jobs.put(None)
-
-    def join(self, timeout_seconds: float) -> bool:
-        """Wait until the thread has ended, when there is no event loop any more. Returns whether it
-        has."""
-        self._thread.join(timeout_seconds)
-        return not self._thread.is_alive()
-
-    def _work(self) -> None:
-        while (item := self._jobs.get()) is not None:
-            job, done = item
-            try:
-                job.run(self.loop_pause)
-            except BaseException as error:
-                self._post(self._on_fatal, error)
-                break
-            self._post(done, job)
-            del item, job, done  # free the job's data before the next one
-        self._post(self._end)
-
-    def _post(self, callback: Callable[..., Any], *arguments: Any) -> None:
-        try:
-            self._loop.call_soon_threadsafe(callback, *arguments)
-        except RuntimeError:
-            self.loop_pause.disable()  # the loop is closed
-
-    def _end(self) -> None:
-        if not self._ended.done():
-            self._ended.set_result(None)
+        """Let the submitted jobs finish, deliver their callbacks, and end the thread."""
+        await asyncio.to_thread(self._worker.stop, None)

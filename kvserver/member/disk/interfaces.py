@@ -36,11 +36,9 @@ class Log(Protocol):
 
 
 class LogThread(Protocol):
-    """Runs the jobs that wait for the log's disk (`WalThread`)."""
+    """Runs the jobs that wait for the log's disk (`WorkerThread`)."""
 
-    def submit(self, job: Callable[[], None], done: Callable[[float], None]) -> None: ...
-
-    def let_run(self) -> None: ...
+    def submit(self, job: Callable[[], object], done: Callable[[float], None]) -> None: ...
 
 
 class Disk(NamedTuple):

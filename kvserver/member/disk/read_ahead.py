@@ -18,10 +18,10 @@ from typing import Final
 from kvserver.storage.backend.api import Backend, ReadAheadJob, Span, Upcoming
 from kvserver.storage.backend.read_ahead import major_faults
 
-LOOK_SECONDS: Final = 0.2
+FAULT_CHECK_SECONDS: Final = 0.2
 ACTIVE_SECONDS: Final = 10.0
 FAULTS_MIN: Final = 4
-"""Fewer pages from the disk between two looks are most often those of the program itself. A get
+"""Fewer pages from the disk between two checks are most often those of the program itself. A get
 takes four times the processor time while records are read ahead."""
 THREADS: Final = 16
 """Disks serve many reads at once."""
@@ -43,9 +43,9 @@ class ReadAhead:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Begin to look for reads from the disk."""
+        """Start to monitor page faults."""
         self._faults = major_faults()
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._timer = self._loop.call_later(FAULT_CHECK_SECONDS, self._check_faults)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -53,8 +53,8 @@ class ReadAhead:
         if self._threads is not None:
             self._threads.shutdown()
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+    def _check_faults(self) -> None:
+        self._timer = self._loop.call_later(FAULT_CHECK_SECONDS, self._check_faults)
         faults = major_faults()
         found, self._faults = faults - self._faults, faults
         if found >= FAULTS_MIN:
@@ -73,8 +73,10 @@ class ReadAhead:
         if self.begin(upcoming, lambda: None if future.done() else future.set_result(None)):
             await future
 
-    def begin(self, upcoming: Upcoming, then: Callable[[], None]) -> bool:
+    def begin(self, upcoming: Upcoming | None, then: Callable[[], None]) -> bool:
         """Read these records in threads and call `then`. False if they are in memory already."""
+        if upcoming is None:
+            return False
         pieces: list[Upcoming] = [upcoming]
         if not isinstance(upcoming, Span):
             size = max(KEYS_PER_JOB, -(-len(upcoming) // JOBS_MAX))

@@ -1,5 +1,4 @@
-"""Writes of one member to its disks: WAL batches, flushes of the backend, raft snapshots (design
-D3).
+"""Writes of one member to its disks: WAL batches, flushes of the backend, raft snapshots.
 
 The WAL is the source of truth. Applied changes collect in the backend's buffer and are written to
 LMDB a tenth of a second later, together with the applied index. A snapshot record follows once LMDB
@@ -30,9 +29,10 @@ from kvserver.membership.codec import encode_conf_state
 from kvserver.membership.legacy_image import encode_legacy_image
 from kvserver.membership.membership import Membership
 from kvserver.observability.histogram import Histogram, exponential
+from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints
 from kvserver.raft import ConfState, Entry, HardState, MemoryStorage, RawNode, Snapshot
-from kvserver.storage.backend.api import Job
+from kvserver.storage.backend.api import Defragmented, FileBackend, Job
 from kvserver.storage.backend.api import Snapshot as BackendSnapshot
 from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
@@ -50,6 +50,22 @@ def may_hold(log: MemoryStorage, last: int) -> bool:
         return False
     entries = log.slice(log.first_index, last)
     return sum([len(entry.data) for entry in entries]) <= LOG_HELD_BYTES_MAX
+
+
+def database_sizes(backend: FileBackend) -> dict[str, int]:
+    """Fields for the log."""
+    return {
+        "current_db_size_bytes": backend.size_bytes,
+        "current_db_size_in_use_bytes": backend.size_in_use_bytes,
+    }
+
+
+def log_defragment(log: Logger, outcome: Defragmented, **fields: float) -> None:
+    if outcome.failure:
+        log.warn("failed to defragment", **fields, error=outcome.failure)
+    else:
+        before, after = outcome.size_bytes_before, outcome.size_bytes_after
+        log.info("finished defragment", **fields, size_before=before, size_after=after)
 
 
 class StorageStats:
@@ -144,11 +160,6 @@ class MemberStorage:
         else:
             done()
 
-    def let_append_run(self) -> None:
-        """Let the WAL's thread go on before this thread continues. Called between slices that
-        follow each other without a pause, which would starve it (`WalThread.let_run`)."""
-        self._wal_thread.let_run()
-
     # -- the backend
 
     def note_conf_state(self, conf_state: ConfState, index: int) -> None:
@@ -176,9 +187,7 @@ class MemberStorage:
 
     def flush_now(self) -> None:
         """Start a flush. If a job is in progress, the flush follows it."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self.cancel_flush_timer()
         if self._is_job_under_way or self.is_installing:
             self._is_flush_wanted = True
             return
@@ -223,13 +232,13 @@ class MemberStorage:
         self._waiters.append((self.applied_index, callback))
         self.flush_now()
 
-    # -- defragmentation (design D8)
+    # -- defragmentation
 
     def defragment(self, done: Callable[[str], None]) -> None:
         """Rewrite the backend's file while requests go on; `done` gets the error, or ""."""
         self.is_defragmenting = True
         started = self._clock.monotonic()
-        self._log.info("starting defragment", **self._sizes())
+        self._log.info("starting defragment", **database_sizes(self.backend))
 
         def begin() -> None:
             # A job may be under way although everything is durable: one that writes only the
@@ -248,26 +257,12 @@ class MemberStorage:
             self.is_defragmenting = False
             took = self._clock.monotonic() - started
             self.stats.defragment.observe(took)
-            if outcome.failure:
-                self._log.warn("failed to defragment", took=took, error=outcome.failure)
-            else:
-                self._log.info(
-                    "finished defragment",
-                    took=took,
-                    size_before=outcome.size_bytes_before,
-                    size_after=outcome.size_bytes_after,
-                )
+            log_defragment(self._log, outcome, took=took)
             self._is_flush_wanted = True
             self._after_job(self.backend.durable_index)
             done(outcome.failure)
 
         self.when_durable(begin)
-
-    def _sizes(self) -> dict[str, int]:
-        return {
-            "current_db_size_bytes": self.backend.size_bytes,
-            "current_db_size_in_use_bytes": self.backend.size_in_use_bytes,
-        }
 
     # -- raft snapshots
 
@@ -287,12 +282,9 @@ class MemberStorage:
         )
         self.stats.snapshot_marshalling.observe(self._clock.monotonic() - began)
         self._wal_thread.submit(
-            lambda: self._save_snapshot_file(snapshot),
+            partial(self._snapshotter.save, snapshot),
             lambda took: self._record_snapshot(snapshot, took),
         )
-
-    def _save_snapshot_file(self, snapshot: Snapshot) -> None:
-        self._snapshotter.save(snapshot)
 
     def _record_snapshot(self, snapshot: Snapshot, took_seconds: float) -> None:
         """The snapshot's file is durable: record it in the WAL, after a commit index that covers
@@ -365,9 +357,7 @@ class MemberStorage:
         if self._is_job_under_way:
             self._loop.call_later(INSTALL_RETRY_SECONDS, self.install, snapshot, done)
             return
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self.cancel_flush_timer()
         failpoints.hit("applyBeforeOpenSnapshot")
         path = self._snapshotter.database_path(snapshot.index)
         self._flush_thread.submit(self.backend.adopt(path), lambda _: None)
@@ -389,7 +379,7 @@ class MemberStorage:
 
         self._wal_thread.submit(purge, lambda took: None)
 
-    def stop(self) -> None:
+    def cancel_flush_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

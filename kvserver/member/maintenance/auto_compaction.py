@@ -8,22 +8,11 @@ revision was compacted already.
 from __future__ import annotations
 
 from collections import deque
-from typing import Protocol
 
 from kvserver.config import Config
 
 HOUR_SECONDS = 3600.0
 REVISION_MODE_STEP_SECONDS = 300.0
-
-
-class Compactor(Protocol):
-    """Either mode."""
-
-    step_seconds: float
-
-    def due(self, now: float, revision: int, is_leader: bool) -> int | None: ...
-
-    def done(self, now: float, revision: int) -> None: ...
 
 
 class PeriodicCompactor:
@@ -45,11 +34,11 @@ class PeriodicCompactor:
             return None
         first = self._next_sample + self.step_seconds
         self._next_sample = first if first > now else now + self.step_seconds
-        wanted = self._judge(now) if is_leader else None
+        wanted = self._revision_to_compact(now) if is_leader else None
         self._samples.append(revision)
         return wanted
 
-    def _judge(self, now: float) -> int | None:
+    def _revision_to_compact(self, now: float) -> int | None:
         if not self._samples or now - self._last_success < self._wait:
             return None
         oldest = self._samples[0]
@@ -85,7 +74,7 @@ class RevisionCompactor:
         self._last_revision = revision
 
 
-def make_compactor(config: Config, now: float) -> Compactor | None:
+def make_compactor(config: Config, now: float) -> PeriodicCompactor | RevisionCompactor | None:
     """The one that `--auto-compaction-mode` and `--auto-compaction-retention` ask for."""
     if config.auto_compaction_mode == "revision":
         revisions = config.auto_compaction_revisions

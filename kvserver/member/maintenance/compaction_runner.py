@@ -1,4 +1,4 @@
-"""Removes compacted records in steps, between other callbacks of the event loop (spec/kv.md §9)."""
+"""Removes compacted records in steps, paced by the flags and the disk (spec/kv.md §9)."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.proposals import Waiter
 from kvserver.member.runtime import Runtime
 from kvserver.observability.histogram import Histogram, exponential
+from kvserver.platform.scheduler import Job
 from kvserver.storage.mvcc.compaction import CompactionJob
 
 DIRTY_BYTES_PER_WRITTEN = 4
@@ -34,7 +35,7 @@ class CompactionRunner:
 
     def __init__(self, runtime: Runtime, storage: MemberStorage) -> None:
         self.stats = CompactionStats()
-        self._loop = runtime.loop
+        self._steps = Job(runtime.scheduler.maintenance, self._step)
         self._clock = runtime.clock
         self._log = runtime.log
         self._storage = storage
@@ -47,17 +48,15 @@ class CompactionRunner:
         """Estimated size of the pages changed since the last wait for a flush."""
         self._flushed_bytes = 0
         """`MemberStorage.flushed_bytes` at the start of that wait."""
-        self._is_stopped = False
-
-    def stop(self) -> None:
-        self._is_stopped = True
+        self._is_read_ahead = False
+        """Whether the records of the next step have been read ahead."""
 
     def add(self, job: CompactionJob) -> None:
         self._jobs.append(job)
         if len(self._jobs) == 1:
             self._started = self._clock.monotonic()
             self._flushed_bytes = self._storage.flushed_bytes
-            self._loop.call_soon(self._step)
+            self._steps.wake()
 
     def when_finished(self, callback: Callable[[], None]) -> None:
         """Call back when all current compactions are finished and durable (spec/kv.md Z4)."""
@@ -71,16 +70,15 @@ class CompactionRunner:
         self._jobs.clear()
         self._call_waiters()
 
-    def _step(self, *, is_prepared: bool = False) -> None:
-        if self._is_stopped or not self._jobs:
-            return
+    def _step(self) -> bool:
+        if not self._jobs:
+            return False
         job = self._jobs[0]
-        if self._read_ahead.is_active and not is_prepared:
-            upcoming = job.upcoming()
-            if upcoming is not None and self._read_ahead.begin(
-                upcoming, lambda: self._step(is_prepared=True)
-            ):
-                return
+        if self._read_ahead.is_active and not self._is_read_ahead:
+            self._is_read_ahead = True
+            if self._read_ahead.begin(job.upcoming(), self._steps.wake):
+                return False
+        self._is_read_ahead = False
         began = self._clock.monotonic()
         is_finished = job.step()
         now = self._clock.monotonic()
@@ -89,7 +87,7 @@ class CompactionRunner:
         self._storage.flush_soon()
         if is_finished:
             self._finish(now)
-            return
+            return bool(self._jobs)
         # Batches begin at regular times. Others always get half of the time.
         took = now - began
         interval = self._pause_seconds * job.last_step.batches
@@ -98,14 +96,11 @@ class CompactionRunner:
         # Heavy writes make flushes large anyway, and the compaction has to outpace them.
         written = self._storage.flushed_bytes - self._flushed_bytes
         if self._dirty_bytes < COMPACTION_FLUSH_BYTES + DIRTY_BYTES_PER_WRITTEN * written:
-            self._step_at(next_at)
+            self._steps.wake(next_at - now)
         else:
             self._dirty_bytes, self._flushed_bytes = 0, self._storage.flushed_bytes
-            self._storage.when_durable(lambda: self._step_at(next_at))
-
-    def _step_at(self, time: float) -> None:
-        self._storage.let_append_run()  # the loop rounds a short pause to none
-        self._loop.call_later(max(time - self._clock.monotonic(), 0.0), self._step)
+            self._storage.when_durable(lambda: self._steps.wake(next_at - self._clock.monotonic()))
+        return False
 
     def _finish(self, now: float) -> None:
         job = self._jobs.popleft()
@@ -115,10 +110,8 @@ class CompactionRunner:
         self._log.info(
             "finished scheduled compaction", compact_revision=job.revision, took=took_seconds
         )
-        if self._jobs:
-            self._started = now
-            self._loop.call_soon(self._step)
-        else:
+        self._started = now
+        if not self._jobs:
             self._call_waiters()
 
     def _call_waiters(self) -> None:

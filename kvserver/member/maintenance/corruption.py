@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-NOBODY_KNOWN = 0
+UNKNOWN_MEMBER = 0
 """The member ID of the alarm if the corrupt member can't be determined (C3)."""
 
 
@@ -25,8 +25,8 @@ def mismatched_peers(own: PeerHash, peers: Mapping[int, PeerHash]) -> list[int]:
     """Members whose hash contradicts ours (C1): those that compacted elsewhere prove nothing."""
     return [
         number
-        for number, told in peers.items()
-        if told.compact_revision == own.compact_revision and told.hash != own.hash
+        for number, peer in peers.items()
+        if peer.compact_revision == own.compact_revision and peer.hash != own.hash
     ]
 
 
@@ -42,17 +42,17 @@ def find_corrupt_member(
         and second.compact_revision == first.compact_revision
     ):
         return leader
-    for number, told in peers.items():
+    for number, peer in peers.items():
         if (
-            told.current_revision > second.current_revision
-            or told.compact_revision > second.compact_revision
-            or (told.compact_revision == first.compact_revision and told.hash != first.hash)
+            peer.current_revision > second.current_revision
+            or peer.compact_revision > second.compact_revision
+            or (peer.compact_revision == first.compact_revision and peer.hash != first.hash)
         ):
             return number
     return None
 
 
-class CompactVerdict(NamedTuple):
+class CompactHashResult(NamedTuple):
     """The result of comparing the hashes of one compaction."""
 
     accused: tuple[int, ...]
@@ -61,27 +61,27 @@ class CompactVerdict(NamedTuple):
 
     @property
     def is_settled(self) -> bool:
-        """No older compaction need be looked at."""
+        """Whether older compactions need no check."""
         return bool(self.accused) or self.is_whole
 
 
 def compare_compact_hashes(
     leader: int, own: PeerHash, peers: Mapping[int, PeerHash | None]
-) -> CompactVerdict:
+) -> CompactHashResult:
     """Compare the hashes of one compaction (C3). None: the peer did not answer."""
     groups: dict[int, list[int]] = {own.hash: [leader]}
     compared = 0
-    for number, told in peers.items():
-        if told is not None and told.compact_revision == own.compact_revision:
-            groups.setdefault(told.hash, []).append(number)
+    for number, peer in peers.items():
+        if peer is not None and peer.compact_revision == own.compact_revision:
+            groups.setdefault(peer.hash, []).append(number)
             compared += 1
     if len(groups) == 1:
-        return CompactVerdict((), compared == len(peers))
+        return CompactHashResult((), compared == len(peers))
     quorum = (len(peers) + 1) // 2 + 1
     right = [value for value, members in groups.items() if len(members) >= quorum]
     if not right:
-        return CompactVerdict((NOBODY_KNOWN,), compared == len(peers))
+        return CompactHashResult((UNKNOWN_MEMBER,), compared == len(peers))
     wrong: Sequence[int] = [
         number for value, members in groups.items() if value != right[0] for number in members
     ]
-    return CompactVerdict(tuple(sorted(wrong)), compared == len(peers))
+    return CompactHashResult(tuple(sorted(wrong)), compared == len(peers))

@@ -20,7 +20,6 @@ from kvserver.member.maintenance.corruption import (
     mismatched_peers,
 )
 from kvserver.member.proposals import CallbackWaiter
-from kvserver.member.sliced_reads import Background
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
@@ -31,11 +30,8 @@ from kvserver.storage.mvcc.hash_scan import KVHash
 class CorruptionChecks:
     """The initial check of this member, and the leader's checks of all."""
 
-    def __init__(
-        self, member: MemberLoop, background: Background, peers: PeerHashes, log: Logger
-    ) -> None:
+    def __init__(self, member: MemberLoop, peers: PeerHashes, log: Logger) -> None:
         self._member = member
-        self._background = background
         self._peers = peers
         self._log = log
         self._compaction_checked = 0
@@ -75,7 +71,7 @@ class CorruptionChecks:
         """C1. Raises `FatalError`."""
         own_id = self._member.member_id
         self._log.info("starting initial corruption check", local_member_id=format_id(own_id))
-        own = await self._hash_here(0)
+        own = await hash_here(self._member, 0)
         hashes = await self._peers.ask_all(self._member.membership.members(), own.revision)
         answered = {member_id: found for member_id, found in hashes.items() if found is not None}
         wrong = mismatched_peers(_as_peer_hash(own), answered)
@@ -102,10 +98,10 @@ class CorruptionChecks:
     async def check_members(self) -> None:
         """Compare the current data of all members at one revision."""
         member = self._member
-        first = await self._hash_here(0)
+        first = await hash_here(self._member, 0)
         hashes = await self._peers.ask_all(member.membership.members(), first.revision)
         await member.reads.readable()
-        second = await self._hash_here(0)
+        second = await hash_here(self._member, 0)
         answered = {member_id: found for member_id, found in hashes.items() if found is not None}
         corrupt_id = find_corrupt_member(
             member.member_id, _as_peer_hash(first), _as_peer_hash(second), answered
@@ -160,9 +156,6 @@ class CorruptionChecks:
     def _on_alarm_raised(self, error: errors.RequestError | None) -> None:
         if error is not None:
             self._log.warn("failed to raise a CORRUPT alarm", error=error.message)
-
-    async def _hash_here(self, revision: int) -> KVHash:
-        return await hash_here(self._member, self._background, revision)
 
 
 def _as_peer_hash(own: KVHash) -> PeerHash:

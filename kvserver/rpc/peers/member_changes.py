@@ -117,7 +117,7 @@ class MemberChanges:
             await self._propose(ConfChangeType.ADD_NODE, number, context)
 
     def _check_in_sync(self, number: int) -> None:
-        status = self._member.raft_status()
+        status = self._member.node.status()
         ours, theirs = status.progress.get(status.id), status.progress.get(number)
         if ours is None or theirs is None or not is_in_sync(theirs.match, ours.match):
             raise errors.LearnerNotReady

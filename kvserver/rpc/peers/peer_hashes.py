@@ -11,7 +11,6 @@ from kvserver.errors import KeydeckError
 from kvserver.limits import PEER_HASH_SECONDS
 from kvserver.member.loop import MemberLoop
 from kvserver.member.maintenance.corruption import PeerHash
-from kvserver.member.sliced_reads import Background
 from kvserver.membership.ids import format_id
 from kvserver.membership.member import Member
 from kvserver.observability.logs import Logger
@@ -21,14 +20,14 @@ from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
 
 
-async def hash_here(member: MemberLoop, background: Background, revision: int) -> KVHash:
+async def hash_here(member: MemberLoop, revision: int) -> KVHash:
     """The hash of this member's store at a revision; 0 is the current one. Raises `RequestError`,
     also if the store has been replaced meanwhile."""
-    history = background.history
+    generation = member.sliced_reads.store_generation
     job = HashJob(member.store, revision)
     while not job.step():
-        await asyncio.sleep(0)
-        if background.history != history:
+        await member.scheduler.maintenance.next_turn()
+        if member.sliced_reads.store_generation != generation:
             raise errors.LeaderChanged
     assert job.hash is not None
     return job.hash

@@ -6,7 +6,6 @@ waits in the member's table until the entry is applied.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -18,7 +17,6 @@ from kvserver.member.loop import MemberLoop
 from kvserver.member.maintenance.compaction_runner import PhysicalWaiter
 from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import answer_late
-from kvserver.member.sliced_reads import Background
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
@@ -51,7 +49,6 @@ class KVService:
     def __init__(
         self,
         member: MemberLoop,
-        background: Background,
         interceptor: Interceptor,
         access: Access,
         txn_ops_max: int,
@@ -60,11 +57,11 @@ class KVService:
         rules: PrefixRules | None = None,
     ) -> None:
         """`rules` check what clients ask for."""
-        self._read_ahead = background.read_ahead
+        self._read_ahead = member.sliced_reads.read_ahead
         self._member = member
         self._applier = member.applier
         self._store = member.store
-        self._background = background
+        self._sliced_reads = member.sliced_reads
         self._interceptor = interceptor
         self._access = access
         self._auth = access.store
@@ -97,7 +94,7 @@ class KVService:
         # Hot, as is `range_`: nothing here but what a put needs.
         request = plain_put(body) or parse(rpc_pb2.PutRequest, body)
         if self._applier.is_near_quota:
-            self._member.check_quota(put_cost(request))
+            self._member.quota.check(put_cost(request))
         if isinstance(request, rpc_pb2.PutRequest):
             check_put(request)
         identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
@@ -128,7 +125,7 @@ class KVService:
         if self._applier.is_near_quota:
             if max(len(request.success), len(request.failure)) > self._txn_ops_max:
                 raise errors.TooManyOps  # before anything looks at each of them
-            self._member.check_quota(txn_cost(request))
+            self._member.quota.check(txn_cost(request))
         if check_txn(request, self._txn_ops_max):
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
@@ -158,7 +155,7 @@ class KVService:
             raise
         reply = self._member.header(revision) + body
         self._times.note_txn(request, arrived, reply)
-        self._turns.look()
+        self._turns.check_clock()
         return reply
 
     # -- reads
@@ -220,8 +217,8 @@ class KVService:
                 reply = member.header(revision) + found
                 times.note_range(request, arrived, began, reply)
                 return reply
-            if self._background.is_full and is_long_range(member.store, request):
-                self._background.when_free(
+            if self._sliced_reads.is_full and is_long_range(member.store, request):
+                self._sliced_reads.when_free(
                     lambda: answer_late(
                         call, lambda: self._read_range(call, request, arrived, False)
                     )
@@ -240,11 +237,11 @@ class KVService:
             return reply_or_join(call, parts, cursor.kv_count)
 
         is_complete = cursor.step()
-        self._turns.look()  # such a read may have taken as long as a hundred others
+        self._turns.check_clock()  # such a read may have taken as long as a hundred others
         if is_complete:
             return answer()
         is_long = is_long_range(member.store, request)
-        self._background.run(cursor, call, answer, is_long=is_long)
+        self._sliced_reads.run(cursor, call, answer, is_long=is_long)
         return None
 
     def _permit_read(self, call: AnyCall | AnyStream, request: Any, is_new: bool = True) -> None:
@@ -278,5 +275,6 @@ class KVService:
                 elif chunk:
                     stream.send(chunk)
                     await stream.drain()
-                await asyncio.sleep(0)  # a client that reads fast never makes `drain` wait
+                # A client that reads fast never makes `drain` wait.
+                await self._member.scheduler.requests.next_turn()
             return

@@ -91,7 +91,7 @@ class LeaseService:
     def grant(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.LeaseGrantRequest, body)
         member = self._member
-        member.check_quota(LEASE_COST_BYTES)
+        member.quota.check(LEASE_COST_BYTES)
         self._permit(call, "write", ())
         if request.ID == 0:  # picked here, so that it is the same on every member (G2)
             while request.ID == 0 or member.lessor.exists(request.ID):
@@ -113,7 +113,7 @@ class LeaseService:
         ids = member.lessor.leases()
         if self._authorize is not None:
             for lease_id in ids:
-                self._authorize(call, "read", member.lease_keys(lease_id))
+                self._authorize(call, "read", member.state.lease_keys(lease_id))
         response = rpc_pb2.LeaseLeasesResponse(
             leases=[rpc_pb2.LeaseStatus(ID=lease_id) for lease_id in ids]
         )
@@ -135,7 +135,7 @@ class LeaseService:
         ttl, granted = member.lessor.time_to_live(lease_id, member.clock.monotonic())
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=lease_id, TTL=ttl, grantedTTL=granted)
         if request.keys:
-            keys = member.lease_keys(lease_id)
+            keys = member.state.lease_keys(lease_id)
             self._permit(call, "read", keys)
             response.keys.extend(keys)
         return member.header(member.store.revision) + response.SerializeToString()
@@ -225,7 +225,7 @@ class LeaseService:
         lessor = member.lessor
         if self._authorize is not None:
             await self._interceptor.settle(stream)
-            self._authorize(stream, "write", member.lease_keys(lease_id))
+            self._authorize(stream, "write", member.state.lease_keys(lease_id))
         while True:
             ttl = await self.renew_here(lease_id) if lessor.is_primary else None
             if ttl is None and self._leader is not None:

@@ -15,7 +15,6 @@ from kvserver.apply.command import Kind
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop
 from kvserver.member.reads import answer_late
-from kvserver.member.sliced_reads import Background
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.interceptor import Interceptor, parse
@@ -36,7 +35,6 @@ class MaintenanceService:
         self,
         member: MemberLoop,
         storage: MemberStorage,
-        background: Background,
         interceptor: Interceptor,
         access: Access,
         health: Health | None = None,
@@ -45,7 +43,7 @@ class MaintenanceService:
         self._health = health
         self._member = member
         self._storage = storage
-        self._background = background
+        self._reads = member.sliced_reads
         self._interceptor = interceptor
         self._access = access
         self._defragmenting: list[AnyCall] = []
@@ -77,7 +75,7 @@ class MaintenanceService:
     def status(self, call: AnyCall, body: bytes) -> bytes:
         parse(rpc_pb2.StatusRequest, body)
         member = self._member
-        status = member.raft_status()
+        status = member.node.status()
         response = rpc_pb2.StatusResponse(
             version=SERVER_VERSION,
             dbSize=self._storage.backend.size_bytes,
@@ -147,29 +145,29 @@ class MaintenanceService:
 
     def hash(self, call: AnyCall, body: bytes) -> None:
         parse(rpc_pb2.HashRequest, body)
-        if self._background.is_full:  # each hash takes one of LMDB's 126 reader slots
-            self._background.when_free(lambda: answer_late(call, lambda: self.hash(call, body)))
+        if self._reads.is_full:  # each hash takes one of LMDB's 126 reader slots
+            self._reads.when_free(lambda: answer_late(call, lambda: self.hash(call, body)))
             return
         member = self._member
         job = BackendHash(self._storage.backend)
-        started, stats = self._background.now(), self._background.stats
+        started = member.clock.monotonic()
 
         def reply() -> bytes:
-            stats.hash_seconds.observe(self._background.now() - started)
+            self._reads.hash_seconds.observe(member.clock.monotonic() - started)
             response = rpc_pb2.HashResponse(hash=job.result())
             return member.header(member.store.revision) + response.SerializeToString()
 
-        self._background.run(job, call, reply, job.close)
+        self._reads.run(job, call, reply, job.close)
 
     def hash_kv(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.HashKVRequest, body)
         member = self._member
         job = HashJob(member.store, request.revision)
-        started, stats = self._background.now(), self._background.stats
+        started = member.clock.monotonic()
 
         def reply() -> bytes:
-            stats.hash_rev_seconds.observe(self._background.now() - started)
+            self._reads.hash_rev_seconds.observe(member.clock.monotonic() - started)
             revision, found = job.result()
             return member.header(revision) + found
 
-        self._background.run(job, call, reply)
+        self._reads.run(job, call, reply)

@@ -18,6 +18,7 @@ from kvserver import errors
 from kvserver.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_READ_BYTES, SNAPSHOT_STREAMS_MAX
 from kvserver.observability.histogram import Histogram
 from kvserver.observability.logs import NULL_LOGGER, Logger
+from kvserver.platform.scheduler import Scheduler
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyStream
@@ -33,7 +34,7 @@ class SnapshotService:
 
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
+        scheduler: Scheduler,
         open_view: Callable[[], ClosableView],
         directory: str,
         interceptor: Interceptor,
@@ -41,7 +42,8 @@ class SnapshotService:
         durations: Histogram | None = None,
     ) -> None:
         """`durations` receives the duration of each backup in seconds."""
-        self._loop = loop
+        self._loop = scheduler.loop
+        self._queue = scheduler.maintenance
         self._durations = durations
         self._open_view = open_view
         self._directory = directory
@@ -99,13 +101,11 @@ class SnapshotService:
         is_complete = False
         while not is_complete:
             is_complete = builder.step()
-            if builder.waiting_bytes < SNAPSHOT_READ_BYTES and not is_complete:
-                await asyncio.sleep(0)
-                continue
-            if writing is not None:
-                await writing
-            writing = self._in_thread(file.write, builder.take())
-            await asyncio.sleep(0)
+            if builder.waiting_bytes >= SNAPSHOT_READ_BYTES or is_complete:
+                if writing is not None:
+                    await writing
+                writing = self._in_thread(file.write, builder.take())
+            await self._queue.next_turn()
         if writing is not None:
             await writing
         await self._in_thread(file.complete, builder.metas)

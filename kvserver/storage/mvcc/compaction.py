@@ -177,7 +177,7 @@ class CompactionJob:
         )
 
     def step(self) -> bool:
-        """Go on for at most limits.SLICE_SECONDS_MAX; True when the compaction is finished."""
+        """Do one step of the scheduler; True when the compaction is finished."""
         if self.is_finished:
             return True
         compactions, index = self._compactions, self._compactions.index

@@ -84,7 +84,7 @@ class HashScan:
         only those above the compact revision. None as soon as a live one is seen."""
 
     def step(self) -> bool:
-        """Go on for at most limits.SLICE_SECONDS_MAX; True at the end."""
+        """Do one step of the scheduler; True at the end."""
         if not self._bound:
             return True  # a negative revision: the bare word (X3)
         pairs = self.last_read = self._backend.scan(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvserver.limits import SLICE_SECONDS_MAX
+from kvserver.platform.scheduler import STEP_SECONDS
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.open_reads import OpenRead
 from kvserver.storage.mvcc.range_query import RangeQuery, has_filters, interval_end
@@ -18,8 +18,8 @@ from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.responses import range_summary
 
-STEP_COST: Final = int(SLICE_SECONDS_MAX * 1_000_000 / 2)
-"""Work of one step in units of about a microsecond; half, because machines differ."""
+STEP_COST: Final = int(STEP_SECONDS * 1_000_000)
+"""Work of one step in units of about a microsecond."""
 
 LARGE_BYTES: Final = 512 * 1024
 """A response of this size, or one with already joined slices, is sent in parts."""
@@ -40,7 +40,7 @@ class RangeCursor:
         self._slices = slices(store, query, self._answer)
 
     def step(self) -> bool:
-        """Go on for at most limits.SLICE_SECONDS_MAX; True when the answer is complete. The first
+        """Do one step of the scheduler; True when the answer is complete. The first
         step belongs to the loop turn that made the cursor."""
         spent = 0
         answer = self._answer

@@ -22,6 +22,7 @@ from kvserver.limits import GRPC_OVERHEAD_BYTES
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.file_limits import connections_max, raise_limit
+from kvserver.platform.scheduler import Scheduler
 from kvserver.rpc.interceptor import error_status
 from kvserver.rpc.retries import mark_writes
 from kvserver.tls import ServerTls, TlsSettings, client_context
@@ -111,7 +112,7 @@ async def run_server(options: Options, log: Logger) -> None:
 
     methods = list(proxy.methods())
     mark_writes(methods)
-    turns = Turns(asyncio.get_running_loop(), SystemClock().monotonic)
+    turns = Turns(Scheduler(asyncio.get_running_loop(), SystemClock().monotonic))
     server = Transport(methods, proxy, limits, log_transport, error_status, turns=turns)
     monitoring = Transport(
         (), proxy, replace(limits, connections_max=shares.metrics), log_transport, turns=turns

@@ -29,7 +29,7 @@ from kvserver.transport.http_respond import (
     text_response,
 )
 from kvserver.transport.remote import Remote
-from kvserver.transport.turns import LOOK_BYTES
+from kvserver.transport.turns import CLOCK_CHECK_BYTES
 
 WEBSOCKET = "kvserver.transport.http1.websocket"
 OPTIONS_MAX = 32
@@ -94,7 +94,7 @@ class Http1Connection(asyncio.Protocol):
             return 0
         if self._stream is not None and self._stream.held_bytes > limits.stream_window_bytes:
             return 0
-        return max(self._body_left, LOOK_BYTES)
+        return max(self._body_left, CLOCK_CHECK_BYTES)
 
     def _parse(self, data: bytes) -> None:
         if self._refused:

@@ -61,7 +61,7 @@ class PacedInput:
             return
         used = 0
         while self._handled < len(self._held) and (size := self._wanted()):
-            if used and (used >= SLICE_BYTES or self._turns.look()):
+            if used and (used >= SLICE_BYTES or self._turns.check_clock()):
                 self._awaits_turn = True
                 self._turns.add(self._take_turn)
                 break

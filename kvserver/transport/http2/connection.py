@@ -28,7 +28,7 @@ from kvserver.transport.http2 import frames
 from kvserver.transport.http2.connection_control import ConnectionControl
 from kvserver.transport.http2.unary_call import UnaryCall
 from kvserver.transport.remote import Remote
-from kvserver.transport.turns import LOOK_BYTES, SLICE_BYTES
+from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES
 
 _ID: Final = frames.STREAM_ID_MAX  # without the reserved bit
 
@@ -133,7 +133,7 @@ class Http2Connection(ConnectionControl, asyncio.Protocol):
         size = len(data)
         turns = self._turns
         slice_end = position + SLICE_BYTES
-        look_at = position + LOOK_BYTES
+        check_at = position + CLOCK_CHECK_BYTES
         streams = self.streams
         while size - position >= 9:
             length = data[position] << 16 | data[position + 1] << 8 | data[position + 2]
@@ -145,11 +145,11 @@ class Http2Connection(ConnectionControl, asyncio.Protocol):
                 raise ConnectionFault(FRAME_SIZE_ERROR, "frame too long")
             if end > size:
                 break
-            if position > look_at or turns.is_over:
-                if turns.look() or position > slice_end:
+            if position > check_at or turns.is_over:
+                if turns.check_clock() or position > slice_end:
                     self._await_turn()
                     break
-                look_at = position + LOOK_BYTES
+                check_at = position + CLOCK_CHECK_BYTES
             position = end
             if self.continued_block is not None and kind != frames.CONTINUATION:
                 raise ConnectionFault(PROTOCOL_ERROR, "header block interrupted")

@@ -91,7 +91,7 @@ class Rig:
                 self.early_commit_index += [
                     message.to for message in self.commits.early_commit_hints()
                 ]
-                self.commits.look()
+                self.commits.check_commit()
             if ready.committed_entries:
                 last = ready.committed_entries[-1]
                 if last.type is not last.type.NORMAL:
@@ -112,7 +112,7 @@ class Rig:
         for member in members:
             kind, index = MessageType.APPEND_RESPONSE, self.node.last_index
             self.node.step(Message(kind, OURS, member, self.node.term, index=index))
-            self.commits.look()
+            self.commits.check_commit()
             self.turn()
 
     def wait(self, seconds: float = COMMIT_DELAY_SECONDS) -> list[tuple[int, int, int]]:

@@ -11,6 +11,7 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.member.disk.flush_thread import FlushThread, LoopPause
+from kvserver.platform.clock import SystemClock
 from kvserver.storage.backend.api import Grant, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 
@@ -31,7 +32,7 @@ class Rig:
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.fatal: list[BaseException] = []
-        self.thread = FlushThread(self.loop, self.fatal.append)
+        self.thread = FlushThread(self.loop, SystemClock(), self.fatal.append)
         self.trace: list[str] = []
         self.is_busy = True
         self.loop.call_soon(self._turn)
@@ -112,43 +113,10 @@ async def test_slice_that_raises_resumes_the_loop(rig: Rig) -> None:
     assert "end" in rig.trace
 
 
-async def test_disabled_pause_does_not_block(rig: Rig) -> None:
-    """At the end of the loop: a thread in the middle of a job must not wait for turns that never
-    come, wherever it is when the grant is freed."""
-    started, finished = threading.Event(), threading.Event()
-
-    def body(grant: Grant) -> None:
-        started.set()
-        traced_slices(rig.trace, 10)(grant)
-        finished.set()
-
-    rig.thread.submit(CallableJob(body), lambda job: None)
-    assert started.wait(PATIENCE_SECONDS)
-    rig.thread.loop_pause.disable()
-    assert finished.wait(PATIENCE_SECONDS)  # while the loop stands here
-
-
-async def test_disabling_during_a_slice_releases_both_sides(rig: Rig) -> None:
-    """Disabled between two slices: the loop doesn't wait for an end that is never reported."""
-
-    def body(grant: Grant) -> None:
-        with grant:
-            rig.trace.append("asked")
-        is_free = threading.Event()
-        rig.loop.call_soon_threadsafe(rig.thread.loop_pause.disable)
-        rig.loop.call_soon_threadsafe(is_free.set)
-        assert is_free.wait(PATIENCE_SECONDS)
-        with grant:
-            rig.trace.append("free")
-
-    await rig.run(body)
-    assert [what for what in rig.trace if what != "turn"] == ["asked", "free"]
-
-
 def test_ended_loop_does_not_block_the_thread() -> None:
     for is_closed in (True, False):
         loop = asyncio.new_event_loop()
-        thread = FlushThread(loop, lambda error: None)
+        thread = FlushThread(loop, SystemClock(), lambda error: None)
         finished = threading.Event()
 
         def body(grant: Grant, finished: threading.Event = finished) -> None:
@@ -162,8 +130,7 @@ def test_ended_loop_does_not_block_the_thread() -> None:
         thread.start()
         thread.submit(CallableJob(body), lambda job: None)
         assert finished.wait(PATIENCE_SECONDS)
-        thread.abandon()
-        assert thread.join(PATIENCE_SECONDS)
+        asyncio.run(thread.close())
         loop.close()
 
 
@@ -202,7 +169,7 @@ async def test_exception_is_fatal_and_stops_later_jobs(rig: Rig) -> None:
 
 
 async def test_close_without_start() -> None:
-    await FlushThread(asyncio.get_running_loop(), lambda error: None).close()
+    await FlushThread(asyncio.get_running_loop(), SystemClock(), lambda error: None).close()
 
 
 async def test_backend_is_flushed_and_defragmented_next_to_a_busy_loop(

@@ -1,6 +1,5 @@
 """A compaction keeps its flushes small, unless it has to keep up with heavy writes."""
 
-from collections import deque
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -11,14 +10,14 @@ import pytest
 from kvserver.limits import COMPACTION_FLUSH_BYTES
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.storage.mvcc.compaction import Step
+from tests.support.manual_loop import ManualLoop
 
 
 @pytest.mark.parametrize(("written_bytes", "steps"), [(0, 4), (10 * COMPACTION_FLUSH_BYTES, 164)])
 def test_steps_between_two_flushes_grow_with_the_writes(written_bytes: int, steps: int) -> None:
-    ready: deque[Callable[[], None]] = deque()
-    loop = SimpleNamespace(call_soon=ready.append, call_later=lambda _, step: ready.append(step))
+    loop = ManualLoop()
     config = SimpleNamespace(compaction_sleep_interval=0.01)
-    runtime: Any = SimpleNamespace(loop=loop, clock=Mock(monotonic=float), log=None, config=config)
+    runtime: Any = SimpleNamespace(scheduler=loop.scheduler, clock=loop, log=None, config=config)
     waiting: list[Callable[[], None]] = []
     storage = Mock(flushed_bytes=10**9, when_durable=waiting.append)
     storage.read_ahead.is_active = False
@@ -27,7 +26,6 @@ def test_steps_between_two_flushes_grow_with_the_writes(written_bytes: int, step
     CompactionRunner(runtime, storage).add(job)
     for flushes in (1, 2, 3):
         storage.flushed_bytes += written_bytes
-        while ready:
-            ready.popleft()()
+        loop.run()
         assert job.step.call_count == flushes * steps
         waiting.pop()()

@@ -32,8 +32,9 @@ class Served:
         self.backend = MemoryBackend()
         self.member = FakeMember()
         self.open_views = 0
-        loop = asyncio.get_running_loop()
-        self.service = SnapshotService(loop, self._view, str(directory), Interceptor(self.member))
+        self.service = SnapshotService(
+            self.member.scheduler, self._view, str(directory), Interceptor(self.member)
+        )
 
     def _view(self) -> ClosableView:
         served, view = self, self.backend.open_snapshot()

@@ -127,7 +127,7 @@ class _Nothing:
 
 
 class SimAppendThread:
-    """Replaces WalThread: same interface and order, simulated time."""
+    """Replaces the WAL's WorkerThread: same interface and order, simulated time."""
 
     def __init__(
         self,
@@ -148,9 +148,6 @@ class SimAppendThread:
 
     def stop(self) -> None:
         self._jobs.clear()
-
-    def let_run(self) -> None:
-        """There is no thread."""
 
     def submit(self, job: Callable[[], None], done: Callable[[float], None]) -> None:
         self._jobs.append((job, done))

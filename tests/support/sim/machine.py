@@ -25,6 +25,7 @@ from kvserver.limits import GRPC_OVERHEAD_BYTES
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.membership import Membership
+from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import Message, Ready, plan
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import Joined
@@ -197,6 +198,7 @@ class Process:
         self.clock = machine.clock
         self.rng = random.Random(machine.rng.getrandbits(64))
         self.loop = SimLoop(self.world, machine.clock, self.on_death, self.on_failure)
+        self.scheduler = Scheduler(self.loop, machine.clock.monotonic)
         self.deadlines = DeadlineWheel(self.loop, machine.clock.monotonic)
         self.log = Log(self.world, machine.name)
         self.steps_left: int | None = None
@@ -253,6 +255,7 @@ class Process:
         deps = Dependencies(
             loop=loop,
             clock=machine.clock,
+            scheduler=self.scheduler,
             fs=disk.fs,
             wal_thread=self.append,
             flush_thread=self.flush,  # type: ignore[arg-type]
@@ -339,10 +342,8 @@ class Process:
         )
         interval = 1.0
         times = ReadTimes(self.clock, self.log, member.request_times, member.counters, 1.0)  # type: ignore[arg-type]
-        turns = Turns(loop, self.clock.monotonic)  # type: ignore[arg-type]
-        kv = KVService(
-            member, member.background, interceptor, access, config.max_txn_ops, times, turns
-        )
+        turns = Turns(self.scheduler)
+        kv = KVService(member, interceptor, access, config.max_txn_ops, times, turns)
         queues = LockQueue(LocalClient(member, kv, leases, access))
         services = (
             kv,
@@ -369,8 +370,8 @@ class Process:
         }
         mark_writes(self.methods.values())
         hashes = PeerHashes(self.network, self.log)  # type: ignore[arg-type]
-        self.corruption = CorruptionChecks(member, member.background, hashes, self.log)  # type: ignore[arg-type]
-        side = PeerApi(member, member.background, self.network.identity, changes, leases)
+        self.corruption = CorruptionChecks(member, hashes, self.log)  # type: ignore[arg-type]
+        side = PeerApi(member, self.network.identity, changes, leases)
         self._peer_app = PeerHttpApp(
             member,
             core.recovered.cluster_id,

@@ -59,7 +59,7 @@ class Transfers:
     ) -> SnapshotSender:
         process, fs = self._process, self._fs
         return SnapshotSender(
-            process.loop,
+            process.scheduler,
             client,
             identity,
             inbox,
@@ -74,7 +74,7 @@ class Transfers:
     def receive_databases(self, core: Core) -> None:
         process = self._process
         receiver = SnapshotReceiver(
-            loop=process.loop,
+            scheduler=process.scheduler,
             network=core.network,
             flusher=process.flush,
             fs=self._fs,

@@ -1,4 +1,4 @@
-"""The WAL thread runs jobs in order, reports their duration, and reports a failure once."""
+"""A worker thread runs jobs in order, reports their duration, and reports a failure once."""
 
 import asyncio
 import sys
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvserver.member.disk.wal_thread import WalThread
+from kvserver.member.disk.worker_thread import WorkerThread
 
 
 class StepClock:
@@ -31,7 +31,9 @@ class Rig:
     def __init__(self) -> None:
         self.clock = StepClock()
         self.errors: list[BaseException] = []
-        self.thread = WalThread(asyncio.get_running_loop(), self.clock, self.errors.append)
+        self.thread = WorkerThread(
+            "test", asyncio.get_running_loop(), self.clock, self.errors.append
+        )
         self.thread.start()
 
 
@@ -77,13 +79,13 @@ async def test_duration_of_a_job_is_reported(rig: Rig) -> None:
 async def test_busy_loop_lets_a_job_run(rig: Rig) -> None:
     ran: list[str] = []
     before = sys.getswitchinterval()
-    sys.setswitchinterval(600)  # from here on only `let_run` releases the GIL
+    sys.setswitchinterval(600)  # from here on only `yield_gil` releases the GIL
     try:
         rig.thread.submit(lambda: ran.append("there"), lambda took: None)
         for _ in range(100_000):
             if ran:
                 break
-            rig.thread.let_run()
+            rig.thread.yield_gil()
     finally:
         sys.setswitchinterval(before)
     assert ran == ["there"]

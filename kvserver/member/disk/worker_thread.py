@@ -1,4 +1,4 @@
-"""The WAL's thread runs jobs that wait for the WAL's disk, in the order they are given.
+"""A thread that runs jobs which wait for a disk, in the order they are given.
 
 A job that raises is fatal, because a failed sync must never be retried: the event loop gets the
 error once and the thread ends.
@@ -16,14 +16,15 @@ from kvserver.limits import (
 )
 from kvserver.platform.clock import Clock
 
-Job = Callable[[], None]
+Job = Callable[[], object]
 
 
-class WalThread:
-    """One worker and its queue. `submit` belongs to the loop."""
+class WorkerThread:
+    """One worker and its queue. Its methods are called on the event loop."""
 
     def __init__(
         self,
+        name: str,
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
         on_fatal: Callable[[BaseException], None],
@@ -32,7 +33,7 @@ class WalThread:
         self._clock = clock
         self._on_fatal = on_fatal
         self._queue: SimpleQueue[tuple[Job, Callable[[float], None]] | None] = SimpleQueue()
-        self._worker = threading.Thread(target=self._work, name="append", daemon=True)
+        self._worker = threading.Thread(target=self._work, name=name, daemon=True)
         self._under_way = 0
         self._locked = threading.Lock()
         self._locked.acquire()
@@ -45,17 +46,17 @@ class WalThread:
         self._under_way += 1
         self._queue.put((job, done))
 
-    def let_run(self) -> None:
+    def yield_gil(self) -> None:
         """Give this thread the GIL if it has work. A loop that never waits for input releases the
         GIL often, but takes it again before the thread has woken up."""
         if self._under_way:
             self._locked.acquire(timeout=GIL_YIELD_SECONDS)
 
-    def stop(self) -> None:
-        """Finish what is queued, then end. Blocks for at most one job's time."""
+    def stop(self, timeout_seconds: float | None = 5.0) -> None:
+        """Block until the queued jobs are finished and the thread has ended."""
         self._queue.put(None)
         if self._worker.is_alive():
-            self._worker.join(timeout=5)
+            self._worker.join(timeout_seconds)
 
     def _work(self) -> None:
         while (item := self._queue.get()) is not None:
@@ -67,6 +68,7 @@ class WalThread:
                 self._post(self._on_fatal, error)
                 return
             self._post(self._finished, (done, self._clock.monotonic() - started))
+            del item, job, done  # free the job's data before the next one
 
     def _finished(self, finished: tuple[Callable[[float], None], float]) -> None:
         self._under_way -= 1

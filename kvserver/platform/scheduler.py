@@ -1,0 +1,175 @@
+"""Divides the event loop's time among all work that is too long for one callback.
+
+Such work is done in steps of at most half a slice, and waits in a `WorkQueue` between them. In each
+iteration of the loop, every queue that has work gets one turn: its steps run in the order of their
+arrival until the queue's budget is used up. So a queue never starves another one, and the delay
+that it causes doesn't grow with the number of its jobs. Sockets and timers are served between two
+iterations.
+
+Callback code uses a `Job`, a coroutine awaits `WorkQueue.next_turn`. Owner: the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+SLICE_SECONDS_MAX: Final = 0.004
+"""The time for which one kind of work may occupy the event loop."""
+STEP_SECONDS: Final = SLICE_SECONDS_MAX / 2
+"""The assumed time of a coroutine's step, which runs outside the turn and can't be measured."""
+
+
+def do_nothing() -> None:
+    """The default of optional callbacks."""
+
+
+class Scheduler:
+    """The queues of one event loop. Each server adds those of its connections."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], float],
+        yield_gil: Callable[[], None] = do_nothing,
+    ) -> None:
+        """`yield_gil` is called before each turn. It lets the WAL thread run, which a loop that
+        never waits for input would starve."""
+        self.loop = loop
+        self.clock = clock
+        self.yield_gil = yield_gil
+        self.is_stopped = False
+        self.applying = WorkQueue(self, SLICE_SECONDS_MAX)
+        """Committed entries that didn't fit into the slice in which they arrived."""
+        self.maintenance = WorkQueue(self, SLICE_SECONDS_MAX)
+        """A few jobs that must keep up with writes, such as compaction and unsynced watchers."""
+        self.requests = WorkQueue(self, SLICE_SECONDS_MAX)
+        """Long requests of clients, of which there may be any number."""
+
+    def slice_end(self, now: float) -> float:
+        """The time at which work that begins `now` must stop, if it checks the clock itself."""
+        return now + SLICE_SECONDS_MAX
+
+    def stop(self) -> None:
+        """End all jobs. Connections and coroutines still get their turns, so that they can end."""
+        self.is_stopped = True
+
+
+class WorkQueue:
+    """Steps that share a time budget in each iteration of the loop.
+
+    Invariant: `_take_turn` is scheduled while a step waits or a budget is running (`_end`).
+    """
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        budget_seconds: float,
+        before_turn: Callable[[], None] = do_nothing,
+    ) -> None:
+        """`before_turn` does work that has priority over the queue's."""
+        self.scheduler = scheduler
+        self.clock = scheduler.clock
+        self.is_over = False
+        """Whether the budget was used up when the clock was last checked."""
+        self._budget_seconds = budget_seconds
+        self._before_turn = before_turn
+        self._end: float | None = None
+        self._is_scheduled = False
+        self._waiting: deque[Callable[[], None]] = deque()
+        self._deferred: list[Callable[[], None]] = []
+
+    def add(self, step: Callable[[], None]) -> None:
+        """Call `step` once, after the steps that wait already."""
+        self._waiting.append(step)
+        self._schedule()
+
+    def defer(self, step: Callable[[], None]) -> None:
+        """Like `add`, but never call `step` in the turn that is running."""
+        self._deferred.append(step)
+        self._schedule()
+
+    async def next_turn(self) -> None:
+        """Wait until the calling coroutine may do its next step."""
+        turn: asyncio.Future[None] = self.scheduler.loop.create_future()
+        self.defer(lambda: self.resume(turn, STEP_SECONDS))
+        await turn
+
+    def resume(self, turn: asyncio.Future[None], seconds: float) -> None:
+        """Continue the coroutine that waits for `turn`, and charge `seconds` for its step."""
+        if not turn.done():  # its task may have been cancelled
+            self.charge(seconds)
+            turn.set_result(None)
+
+    def check_clock(self) -> bool:
+        """Return whether the budget is used up. Between two turns, the first call starts a separate
+        budget for work that is done on arrival."""
+        now = self.clock()
+        if self._end is None:
+            self._end = now + self._budget_seconds
+            self._schedule()
+        elif now >= self._end:
+            self.is_over = True
+        return self.is_over
+
+    def charge(self, seconds: float) -> None:
+        """Deduct the time of work that a task does later from the budget."""
+        if self._end is None:
+            self.check_clock()
+        if self._end is not None:
+            self._end -= seconds
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self.scheduler.loop.call_soon(self._take_turn)
+
+    def _take_turn(self) -> None:
+        self._is_scheduled = False
+        self.is_over = False
+        waiting = self._waiting
+        if self._deferred:
+            waiting.extend(self._deferred)
+            self._deferred.clear()
+        if waiting:
+            self.scheduler.yield_gil()
+            self._before_turn()
+            self._end = self.clock() + self._budget_seconds
+            while waiting and not self.is_over:
+                waiting.popleft()()
+                self.check_clock()
+            if waiting:
+                self._schedule()
+        self.is_over = False
+        self._end = None
+
+
+class Job:
+    """Calls `step` for as long as that returns True, which means that it has more work.
+
+    A job gets at most one step per turn: a write takes several iterations of the loop, and each of
+    them should be short.
+    """
+
+    def __init__(self, queue: WorkQueue, step: Callable[[], bool]) -> None:
+        self._queue = queue
+        self._step = step
+        self._is_scheduled = False
+
+    def wake(self, delay_seconds: float = 0.0) -> None:
+        """Schedule a step, unless one is scheduled already."""
+        if self._is_scheduled:
+            return
+        self._is_scheduled = True
+        queue = self._queue
+        if delay_seconds > 0:
+            queue.scheduler.loop.call_later(delay_seconds, queue.defer, self._run)
+        else:
+            queue.defer(self._run)
+
+    def _run(self) -> None:
+        self._is_scheduled = False
+        if not self._queue.scheduler.is_stopped and self._step():
+            self.wake()

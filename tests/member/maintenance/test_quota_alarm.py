@@ -1,0 +1,29 @@
+"""The NOSPACE alarm is proposed once at a time."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from kvserver import errors
+from kvserver.member.maintenance.quota_alarm import QuotaAlarm
+
+
+def test_alarm_is_proposed_again_only_after_its_outcome() -> None:
+    proposals = Mock()
+    alarm = QuotaAlarm(1, Mock(has_room_for=lambda cost: False), proposals, Mock())
+    for _ in range(2):
+        with pytest.raises(errors.NoSpace):
+            alarm.check(1)
+    assert proposals.propose.call_count == 1
+    proposals.propose.call_args.args[2].reply(b"")
+    alarm.activate()
+    assert proposals.propose.call_count == 2
+
+
+def test_rejected_proposal_does_not_fail_the_apply_and_is_repeated() -> None:
+    proposals = Mock()
+    proposals.propose.side_effect = [errors.RequestTooManyRequests, None]
+    alarm = QuotaAlarm(1, Mock(), proposals, Mock())
+    alarm.activate()
+    alarm.activate()
+    assert proposals.propose.call_count == 2

@@ -1,0 +1,149 @@
+"""The scheduler on virtual time, and the rule that no other code schedules sliced work."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+
+import pytest
+
+import kvserver
+from kvserver.platform.scheduler import SLICE_SECONDS_MAX, STEP_SECONDS, Job, Scheduler, WorkQueue
+from tests.support.manual_loop import ManualLoop
+
+
+class Work:
+    """Jobs that record their steps."""
+
+    def __init__(self) -> None:
+        self.steps: list[str] = []
+        self.loop = ManualLoop()
+        self.scheduler = self.loop.scheduler
+
+    def job(self, queue: WorkQueue, name: str, seconds: float = 0.0, steps: int = 99) -> Job:
+        def step() -> bool:
+            self.steps.append(name)
+            self.loop.now += seconds
+            return self.steps.count(name) < steps
+
+        return Job(queue, step)
+
+    def iterations(self, count: int) -> list[str]:
+        """The names of the steps of each iteration."""
+        found = []
+        for _ in range(count):
+            first = len(self.steps)
+            self.loop.iterate()
+            found.append("".join(self.steps[first:]))
+        return found
+
+
+@pytest.fixture
+def work() -> Work:
+    return Work()
+
+
+def test_jobs_of_one_queue_share_its_budget_round_robin(work: Work) -> None:
+    for name in "abcde":
+        work.job(work.scheduler.requests, name, 0.6 * SLICE_SECONDS_MAX).wake()
+    assert work.iterations(4) == ["ab", "cd", "ea", "bc"]
+
+
+def test_full_queue_does_not_starve_the_other_queues(work: Work) -> None:
+    for name in "abcde":
+        work.job(work.scheduler.requests, name, 2 * SLICE_SECONDS_MAX).wake()
+    work.job(work.scheduler.applying, "A", SLICE_SECONDS_MAX).wake()
+    work.job(work.scheduler.maintenance, "M", SLICE_SECONDS_MAX).wake()
+    assert work.iterations(3) == ["aAM", "bAM", "cAM"]
+
+
+def test_job_gets_one_step_per_iteration_until_it_is_done(work: Work) -> None:
+    job = work.job(work.scheduler.maintenance, "a", steps=2)
+    job.wake()
+    job.wake()
+    assert work.iterations(3) == ["a", "a", ""]
+    assert not work.loop.ready
+    job.wake()
+    assert work.iterations(2) == ["a", ""]
+
+
+def test_delayed_job_runs_only_after_its_delay(work: Work) -> None:
+    work.job(work.scheduler.maintenance, "a", steps=1).wake(1.0)
+    work.loop.now = 0.9
+    assert work.iterations(2) == ["", ""]
+    work.loop.run()
+    assert (work.steps, work.loop.now) == (["a"], 1.0)
+
+
+def test_stop_ends_jobs_but_not_other_steps(work: Work) -> None:
+    work.job(work.scheduler.requests, "a").wake()
+    work.scheduler.requests.add(lambda: work.steps.append("b"))
+    work.scheduler.stop()
+    work.loop.run()
+    assert work.steps == ["b"]
+
+
+def test_wal_thread_and_priority_work_run_before_every_turn(work: Work) -> None:
+    work.loop = ManualLoop(yield_gil=lambda: work.steps.append("W"))
+    queue = WorkQueue(work.loop.scheduler, STEP_SECONDS, lambda: work.steps.append("P"))
+    work.job(queue, "a", steps=2).wake()
+    assert work.iterations(3) == ["WPa", "WPa", ""]
+
+
+def test_work_on_arrival_has_a_new_budget_in_every_iteration() -> None:
+    loop = ManualLoop(yield_gil=lambda: pytest.fail("no step waits, so the loop must not pause"))
+    queue = loop.scheduler.requests
+    assert not queue.check_clock()
+    loop.now += SLICE_SECONDS_MAX
+    assert queue.check_clock() and queue.is_over
+    loop.iterate()
+    assert not queue.is_over and not queue.check_clock()
+
+
+async def test_coroutines_share_the_budget_and_cancelled_ones_use_none() -> None:
+    turns: list[str] = []
+    scheduler = Scheduler(asyncio.get_running_loop(), lambda: 0.0, lambda: turns.append(""))
+    by_turn: dict[int, str] = {}
+
+    async def step(name: str) -> None:
+        await scheduler.requests.next_turn()
+        by_turn[len(turns)] = by_turn.get(len(turns), "") + name
+
+    tasks = [asyncio.create_task(step(name)) for name in "abcdef"]
+    asyncio.get_running_loop().call_soon(tasks[1].cancel)
+    await asyncio.wait(tasks)
+    assert list(by_turn.values()) == ["ac", "de", "f"]
+
+
+OWN_SCHEDULING = re.compile(
+    r"\b(sleep|call_later)\(\s*0(\.0*)?\s*[,)]"
+    r"|\bSLICE_SECONDS_MAX\b|\byield_gil\(\)"
+    r"|def (?P<name>\w+)\((?:(?!\bdef ).)*?call_soon\(\s*self\.(?P=name)\b",
+    re.DOTALL,
+)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "await asyncio.sleep(0)",
+        "loop.call_later(0.0, step)",
+        "end = now + SLICE_SECONDS_MAX",
+        "def _step(self):\n    self._loop.call_soon(self._step)",
+    ],
+)
+def test_check_for_own_scheduling_finds_each_form(code: str) -> None:
+    assert OWN_SCHEDULING.search(code)
+
+
+def test_only_the_scheduler_schedules_sliced_work() -> None:
+    """Use `Job` or `WorkQueue.next_turn` instead."""
+    package = Path(kvserver.__file__).parent
+    found = [
+        f"{path.relative_to(package)}: {match[0]}"
+        for path in package.rglob("*.py")
+        if path != package / "platform" / "scheduler.py"
+        for match in OWN_SCHEDULING.finditer(path.read_text())
+    ]
+    assert found == []
