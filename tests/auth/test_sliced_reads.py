@@ -32,6 +32,12 @@ class TwoSteps:
         return [header(7), b"secret"]
 
 
+@pytest.fixture(autouse=True)
+def range_takes_two_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvserver.rpc.services.kv.open_range", lambda store, request: TwoSteps())
+    monkeypatch.setattr("kvserver.rpc.services.kv.is_long_range", lambda store, request: True)
+
+
 def begin(rig: Rig) -> Callable[[], bytes]:
     """A range begun by u; its answer, to be asked for later."""
     answers: list[Callable[[], bytes]] = []
@@ -40,11 +46,8 @@ def begin(rig: Rig) -> Callable[[], bytes]:
         read_ahead=SimpleNamespace(is_active=False),
         is_full=False,
     )
-    store = SimpleNamespace(
-        range_cursor=lambda request: TwoSteps(), is_long_range=lambda request: True
-    )
     member: Any = SimpleNamespace(
-        store=store,
+        store=None,
         sliced_reads=sliced_reads,
         header=lambda revision: b"header ",
         applier=None,
