@@ -63,7 +63,7 @@ LONGEST_FIRST = (
     "tests/compat/test_differential.py",
     "tests/console/serving/test_serve.py",
     "tests/e2e/test_cluster.py",
-    "tests/console/pages/users/test_rules_against_servers.py",
+    "tests/console/domain/users/test_permissions_against_servers.py",
     "tests/console/browser/test_users.py",
     "tests/compat/test_etcdctl_auth.py",
     "tests/console/browser/test_maintenance_three_members.py",

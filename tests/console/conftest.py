@@ -26,7 +26,7 @@ from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, kinds, program
 
-BOUNDS = (
+TIMEOUTS = (
     "cluster_api.events.HISTORY_SECONDS",
     "cluster_api.member_comparison.COMPARISON_SECONDS_MAX",
     "cluster_api.status_poller.STATUS_SECONDS",
@@ -88,7 +88,7 @@ class QuickArgon2(Argon2PasswordHasher):
 
 
 @pytest.fixture(autouse=True)
-def quick(settings) -> None:
+def fast_settings(settings) -> None:
     """Makes password hashing and static files fast. Consoles started with `manage.py serve` are not
     affected."""
     settings.PASSWORD_HASHERS = ["tests.console.conftest.QuickArgon2"]
@@ -107,9 +107,9 @@ def encryption_key(settings, encryption_key_file: Path) -> None:
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """However slow the machine is: a page under test shows what its cluster says."""
-    for bound in BOUNDS:
+    for bound in TIMEOUTS:
         monkeypatch.setattr(f"console.{bound}", CALL_SECONDS_MAX)
 
 
@@ -169,7 +169,7 @@ def fill(served: Served) -> None:
 
 
 @pytest.fixture(scope="module")
-def behind(served: Served) -> Iterator[Store]:
+def served_store(served: Served) -> Iterator[Store]:
     """The cluster of `served`, changed without the console."""
     client = Client(ClientConfig((Endpoint.parse(served.client_url),)))
     yield Store(client)
@@ -187,7 +187,7 @@ def at(chromium: Chromium, served: Served, signed_in: dict[str, object]) -> Iter
     """A page that nothing may be complained of on."""
     with visit(chromium, served.base, storage_state=signed_in) as one:
         yield one
-        one.assert_quiet()
+        one.assert_no_errors()
 
 
 @pytest.fixture

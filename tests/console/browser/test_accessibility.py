@@ -1,5 +1,5 @@
 """Every page of the URL configuration in a real browser: both themes, a phone's width, zero
-violations of accessibility or policy, zero script errors (console.md §4, §7).
+violations of accessibility or policy, zero script errors.
 
 A route that needs nothing but its cluster is here by itself. One that is about an object has its
 addresses in OBJECTS; a new one without fails, so that no page is left out.
@@ -40,13 +40,13 @@ def addresses(name: str) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def objects(chromium: Browser, served: Served, signed_in, behind: Store) -> dict[str, str]:
+def objects(chromium: Browser, served: Served, signed_in, served_store: Store) -> dict[str, str]:
     """The objects that URLs refer to; created once, partly in the console."""
-    hands = Hands(behind.client)
+    hands = Hands(served_store.client)
     hands.role("readers", (auth_pb2.Permission.READ, b"/app/", b"/app0"))
     hands.user("ada")
-    found = {"revision": str(behind.get(b"/app/config").mod_revision)}
-    found["lease"] = f"{behind.get(b'/app/leased').lease:x}"
+    found = {"revision": str(served_store.get(b"/app/config").mod_revision)}
+    found["lease"] = f"{served_store.get(b'/app/leased').lease:x}"
     with visit(chromium, served.base, storage_state=signed_in) as one:
         one.open("/c/local/maintenance")
         one.page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
@@ -109,7 +109,7 @@ def test_every_page_is_accessible_in_both_themes_and_fits_a_phone(
     name: str, admin: Visit, anonymous: Visit, objects: dict[str, str]
 ) -> None:
     one = anonymous if name == "login" else admin
-    one.complaints.clear()
+    one.errors.clear()
     for address in addresses(name):
         path = address.format(**objects)
         answer = one.page.request.get(one.base + path)
@@ -123,5 +123,5 @@ def sweep(one: Visit, path: str, *, is_refused: bool) -> None:
     # Collapsed parts are checked too; menus of the frame would cover each other.
     one.page.evaluate("document.querySelectorAll('main details').forEach(d => { d.open = true })")
     one.assert_accessible_in_all_layouts()
-    assert [text for text in one.complaints if not (is_refused and "400" in text)] == [], path
+    assert [text for text in one.errors if not (is_refused and "400" in text)] == [], path
     assert one.page.title() != "owned"

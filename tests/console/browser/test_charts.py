@@ -50,4 +50,4 @@ def test_charts_update_automatically(served: Served) -> None:
                     page.screenshot(path=str(shot), full_page=True)
             page.get_by_role("link", name="24 hours").click()
             expect(page.locator("figure.chart")).to_have_count(9)
-            one.assert_quiet()
+            one.assert_no_errors()

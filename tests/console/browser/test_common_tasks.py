@@ -39,7 +39,7 @@ def test_browse_filter_and_open_a_key(at: Visit) -> None:
     expect(page.locator("#prefix")).to_have_value("/app/")
 
 
-def test_put_edit_undo_and_delete(at: Visit, behind: Store) -> None:
+def test_put_edit_undo_and_delete(at: Visit, served_store: Store) -> None:
     page = at.page
     at.open("/c/local/keys")
     page.get_by_role("link", name="New key").click()
@@ -47,7 +47,7 @@ def test_put_edit_undo_and_delete(at: Visit, behind: Store) -> None:
     at.write_value("one\ntwo\n")
     page.get_by_role("button", name="Create key").click()
     expect_success(page, r"/made/\xff here")
-    assert behind.get(b"/made/\xff here").value == b"one\ntwo\n"
+    assert served_store.get(b"/made/\xff here").value == b"one\ntwo\n"
 
     at.press("e")
     at.write_value("one\nthree\n")
@@ -67,57 +67,56 @@ def test_put_edit_undo_and_delete(at: Visit, behind: Store) -> None:
     at.assert_accessible()
     dialog.get_by_role("link", name="Cancel").click()
     expect(dialog).to_be_hidden()
-    assert behind.get(b"/made/\xff here") is not None
+    assert served_store.get(b"/made/\xff here") is not None
     page.get_by_role("link", name="Delete key").click()
     dialog.get_by_role("button", name="Delete key").click()
     expect(page.locator(".toast")).to_contain_text("Deleted")
-    assert behind.get(b"/made/\xff here") is None
+    assert served_store.get(b"/made/\xff here") is None
 
 
-def test_edit_conflict_shows_all_three_versions(at: Visit, behind: Store) -> None:
-    """Trap 2 as a person meets it."""
-    behind.put(b"/race", b"base\n")
+def test_edit_conflict_shows_all_three_versions(at: Visit, served_store: Store) -> None:
+    served_store.put(b"/race", b"base\n")
     page = at.page
     at.open("/c/local/key/edit?key=/race")
     at.write_value("mine\n")
     page.get_by_role("button", name="Review change").click()
-    behind.put(b"/race", b"theirs\n")
+    served_store.put(b"/race", b"theirs\n")
     # The answer is 409, which the browser itself reports as a failed load.
     page.get_by_role("button", name="Save", exact=True).click()
     expect_state(page, "changed")
     for name, text in (("Base", "base\n"), ("Theirs", "theirs\n"), ("Yours", "mine\n")):
         expect(page.get_by_role("region", name=name, exact=True)).to_have_text(text)
     at.assert_accessible()
-    assert behind.get(b"/race").value == b"theirs\n"
+    assert served_store.get(b"/race").value == b"theirs\n"
     page.get_by_role("button", name="Put yours over theirs").click()
     expect(page.locator("pre.value")).to_have_text("mine\n")
-    at.forgive("409 .Conflict")
+    at.ignore_errors("409 .Conflict")
 
 
-def test_overview_updates_while_open(at: Visit, behind: Store) -> None:
+def test_overview_updates_while_open(at: Visit, served_store: Store) -> None:
     page = at.page
     at.open("/c/local")
     expect(page.locator("#live-chip")).to_have_text("live")
-    revision = behind.put(b"/live", b"v")
+    revision = served_store.put(b"/live", b"v")
     expect(page.locator("#figures")).to_contain_text(str(revision))
     expect(page.locator("#member-rows tr")).to_have_count(1)
     expect(page.locator("#member-rows td[data-label=Revision]")).to_have_text(str(revision))
     at.assert_accessible()
 
 
-def test_without_websockets_the_overview_is_polled(at: Visit, behind: Store) -> None:
+def test_without_websockets_the_overview_is_polled(at: Visit, served_store: Store) -> None:
     page = at.page
     page.route_web_socket(re.compile("/ws/"), lambda socket: socket.close(code=1011))
     page.clock.install()
     at.open("/c/local")
     expect(page.locator("#live-chip")).to_have_text("every 5 s")
-    revision = behind.put(b"/polled", b"v")
+    revision = served_store.put(b"/polled", b"v")
     page.clock.run_for(6000)
     expect(page.locator("#figures")).to_contain_text(str(revision))
 
 
 def test_everything_works_without_javascript(
-    chromium: Browser, served: Served, signed_in, behind: Store
+    chromium: Browser, served: Served, signed_in, served_store: Store
 ) -> None:
     with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
         page = one.page
@@ -131,23 +130,23 @@ def test_everything_works_without_javascript(
         page.get_by_role("button", name="Save", exact=True).click()
         toast = page.locator(".toast").last
         expect(toast).to_contain_text("Put /app/flags")
-        assert behind.get(b"/app/flags").value == b"refunds: true\n"
+        assert served_store.get(b"/app/flags").value == b"refunds: true\n"
         page.get_by_role("button", name="Undo").click()
         expect(toast).to_contain_text("Undone")
         page.get_by_role("link", name="Delete key").click()
         page.get_by_role("button", name="Delete key").click()
         expect(toast).to_contain_text("Deleted /app/flags")
-        assert behind.get(b"/app/flags") is None
+        assert served_store.get(b"/app/flags") is None
         page.get_by_role("button", name="Undo").click()
         expect(toast).to_contain_text("Undone")
-        assert behind.get(b"/app/flags").value == KEYS[b"/app/flags"]
+        assert served_store.get(b"/app/flags").value == KEYS[b"/app/flags"]
         page.locator("summary[aria-label^=Theme]").click()
         page.get_by_role("button", name="Dark").click()
         expect(page.locator("html")).to_have_attribute("data-theme", "dark")
         page.locator("summary", has_text="admin").click()
         page.get_by_role("link", name="Change password").click()
         expect(page.locator("h1")).to_have_text("Change password")
-        one.assert_quiet()
+        one.assert_no_errors()
 
 
 def test_theme_changes_without_a_reload(at: Visit) -> None:
@@ -197,4 +196,4 @@ def test_expired_session_leads_to_the_sign_in(at: Visit) -> None:
     page.context.clear_cookies()
     page.get_by_label("Prefix").fill("/app/")
     expect(page.get_by_role("button", name="Sign in")).to_be_visible()
-    at.forgive("401 .Unauthorized")
+    at.ignore_errors("401 .Unauthorized")

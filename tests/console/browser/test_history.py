@@ -16,10 +16,10 @@ KEY = b"/history/<b>key"
 
 
 @pytest.fixture(scope="module")
-def versions(behind: Store) -> list[int]:
-    made = [behind.put(KEY, b"line one\nline %d\n" % number) for number in range(3)]
-    behind.put(b"/history/gone", b"bye\n")
-    behind.delete(b"/history/gone")
+def versions(served_store: Store) -> list[int]:
+    made = [served_store.put(KEY, b"line one\nline %d\n" % number) for number in range(3)]
+    served_store.put(b"/history/gone", b"bye\n")
+    served_store.delete(b"/history/gone")
     return made
 
 
@@ -34,7 +34,7 @@ def test_two_versions_are_compared_by_mouse(at: Visit, versions) -> None:
     at.assert_accessible_in_all_layouts()
 
 
-def test_old_version_is_restored_by_keyboard_and_undone(at: Visit, behind, versions) -> None:
+def test_old_version_is_restored_by_keyboard_and_undone(at: Visit, served_store, versions) -> None:
     at.open("/c/local/key?key=/history/<b>key")
     page = at.page
     at.press("h")
@@ -44,13 +44,13 @@ def test_old_version_is_restored_by_keyboard_and_undone(at: Visit, behind, versi
     expect(page.get_by_role("button", name="Restore version 1")).to_be_focused()
     page.keyboard.press("Enter")
     expect(page.get_by_role("status")).to_contain_text("Restored /history/<b>key")
-    assert behind.get(KEY).value == b"line one\nline 0\n"
+    assert served_store.get(KEY).value == b"line one\nline 0\n"
     page.get_by_role("button", name="Undo").click()
     expect(page.get_by_role("status")).to_contain_text("Undone")
-    assert behind.get(KEY).value == b"line one\nline 2\n"
+    assert served_store.get(KEY).value == b"line one\nline 2\n"
 
 
-def test_deleted_key_is_found_and_restored(at: Visit, behind, versions) -> None:
+def test_deleted_key_is_found_and_restored(at: Visit, served_store, versions) -> None:
     at.open("/c/local/keys")
     page = at.page
     at.chord("g", "h")
@@ -61,7 +61,7 @@ def test_deleted_key_is_found_and_restored(at: Visit, behind, versions) -> None:
     page.get_by_label("Restore /history/gone").click()
     page.get_by_role("button", name="Restore version 1").click()
     expect(page.get_by_role("status")).to_contain_text("Restored /history/gone")
-    assert behind.get(b"/history/gone").value == b"bye\n"
+    assert served_store.get(b"/history/gone").value == b"bye\n"
 
 
 def test_from_revision_to_revision_by_keyboard(at: Visit, versions) -> None:

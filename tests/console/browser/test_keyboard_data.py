@@ -1,5 +1,5 @@
-"""Every flow of the data side by keyboard alone, in the dark theme (console.md §4); the tests of
-each room do the same by mouse in the light one."""
+"""Every flow of the data side by keyboard alone, in the dark theme; the tests of
+each page do the same by mouse in the light one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.console.support.browser import expect_facts, expect_job, expect_state, expect_success
-from tests.console.support.keyboard import Keyboard, hands
+from tests.console.support.keyboard import Keyboard, keyboard_visit
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
 
@@ -23,14 +23,14 @@ EXPECTED = "409 .Conflict|404 .Not Found"
 
 @pytest.fixture
 def keys(chromium: Browser, served: Served, signed_in) -> Iterator[Keyboard]:
-    with hands(chromium, served.base, signed_in) as one:
+    with keyboard_visit(chromium, served.base, signed_in) as one:
         yield one
-        one.at.forgive(EXPECTED)
-        one.at.assert_quiet()
+        one.at.ignore_errors(EXPECTED)
+        one.at.assert_no_errors()
 
 
-def test_signing_in_and_out(chromium: Browser, served: Served, behind: Store) -> None:
-    with hands(chromium, served.base) as keys:
+def test_signing_in_and_out(chromium: Browser, served: Served, served_store: Store) -> None:
+    with keyboard_visit(chromium, served.base) as keys:
         keys.open("/c/local/keys")
         keys.field("Name", "admin", exact=True)
         keys.press("Tab")
@@ -40,7 +40,7 @@ def test_signing_in_and_out(chromium: Browser, served: Served, behind: Store) ->
         keys.unfold("admin")
         keys.button("Sign out")
         expect(keys.page.get_by_role("button", name="Sign in")).to_be_visible()
-        keys.at.assert_quiet()
+        keys.at.assert_no_errors()
 
 
 def test_cluster_is_added_tested_and_removed(keys: Keyboard, served: Served) -> None:
@@ -69,10 +69,10 @@ def test_cluster_is_added_tested_and_removed(keys: Keyboard, served: Served) -> 
     expect(page.locator("main")).not_to_contain_text("by keys")
 
 
-def test_keys_are_browsed(keys: Keyboard, behind: Store) -> None:
+def test_keys_are_browsed(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     for number in range(130):
-        behind.put(b"/walk/%03d/v" % number, b"v%d" % number)
+        served_store.put(b"/walk/%03d/v" % number, b"v%d" % number)
     keys.open("/c/local/keys")
     keys.press("/")
     keys.type("/walk/")
@@ -95,7 +95,7 @@ def test_keys_are_browsed(keys: Keyboard, behind: Store) -> None:
     keys.press("ArrowRight", "Enter")
     expect(page.locator("h1")).to_have_text("/walk/001/v")
     expect(page.locator("h1")).to_be_focused()
-    old = behind.put(b"/walk/001/v", b"newer") - 1
+    old = served_store.put(b"/walk/001/v", b"newer") - 1
     keys.unfold("Latest revision")
     keys.field("As of revision", str(old))
     keys.choose("Read", "ser")
@@ -106,7 +106,7 @@ def test_keys_are_browsed(keys: Keyboard, behind: Store) -> None:
     expect(page.locator("pre.value")).to_have_text("newer")
 
 
-def test_key_is_created_edited_and_deleted(keys: Keyboard, behind: Store) -> None:
+def test_key_is_created_edited_and_deleted(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     keys.open("/c/local/keys")
     keys.press("n")
@@ -130,7 +130,7 @@ def test_key_is_created_edited_and_deleted(keys: Keyboard, behind: Store) -> Non
         keys.field("New name", name)
         keys.press("Enter")
         expect(page.locator("h1")).to_have_text(name)
-    assert behind.get(b"/hand/two") is None
+    assert served_store.get(b"/hand/two") is None
     keys.link("Delete key")
     dialog = page.get_by_role("dialog")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
@@ -140,21 +140,21 @@ def test_key_is_created_edited_and_deleted(keys: Keyboard, behind: Store) -> Non
     keys.press("Enter")
     keys.button("Delete key", within=dialog)
     expect(page.locator(".toast").last).to_contain_text("Deleted")
-    assert behind.get(b"/hand/three") is None
+    assert served_store.get(b"/hand/three") is None
     keys.press("u")
     expect(page.locator(".toast").last).to_contain_text("Undone")
-    assert behind.get(b"/hand/three").value == b"one\ntwo\n"
+    assert served_store.get(b"/hand/three").value == b"one\ntwo\n"
 
 
-def test_edit_conflict_is_resolved(keys: Keyboard, behind: Store) -> None:
+def test_edit_conflict_is_resolved(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
-    behind.put(b"/hand/race", b"a\nb\nc\nd\n")
+    served_store.put(b"/hand/race", b"a\nb\nc\nd\n")
     keys.open("/c/local/key?key=/hand/race")
     keys.press("e")
     keys.field("Value", "a\nb\nc\nmine\n")
     keys.button("Review change")
     expect(page.get_by_role("button", name="Save", exact=True)).to_be_focused()
-    behind.put(b"/hand/race", b"theirs\nb\nc\nd\n")
+    served_store.put(b"/hand/race", b"theirs\nb\nc\nd\n")
     keys.press("Enter")
     expect_state(page, "changed")
     keys.to("region", "Theirs", exact=True)
@@ -164,10 +164,10 @@ def test_edit_conflict_is_resolved(keys: Keyboard, behind: Store) -> None:
     expect(page.locator("pre.value")).to_have_text("theirs\nb\nc\nmine\n")
 
 
-def test_range_is_deleted_and_restored(keys: Keyboard, behind: Store) -> None:
+def test_range_is_deleted_and_restored(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     for number in range(3):
-        behind.put(b"/hand-range/%d" % number, b"v")
+        served_store.put(b"/hand-range/%d" % number, b"v")
     keys.open("/c/local/keys?prefix=/hand-range/")
     keys.menu("More for these keys")
     keys.link("Delete these keys")
@@ -182,14 +182,14 @@ def test_range_is_deleted_and_restored(keys: Keyboard, behind: Store) -> None:
     keys.radio("The lease it had then", "A key keeps the lease")
     keys.button("Rewind range")
     expect_job(page)
-    assert behind.get(b"/hand-range/1").value == b"v"
+    assert served_store.get(b"/hand-range/1").value == b"v"
     keys.link("Undo by a rewind")
     expect_facts(page, deleted=3)
 
 
-def test_keys_are_exported_and_imported(keys: Keyboard, behind: Store) -> None:
+def test_keys_are_exported_and_imported(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
-    behind.put(b"/hand-out/a", b"1")
+    served_store.put(b"/hand-out/a", b"1")
     page.on("filechooser", lambda _: None)  # Playwright has to know before it opens
     keys.open("/c/local/keys?prefix=/hand-out/")
     keys.menu("More for these keys")
@@ -210,12 +210,12 @@ def test_keys_are_exported_and_imported(keys: Keyboard, behind: Store) -> None:
     expect_facts(page, created=0, changed=1)
     keys.button("Import keys")
     expect_job(page)
-    assert behind.get(b"/hand-out/a").value == b"2"
+    assert served_store.get(b"/hand-out/a").value == b"2"
     keys.link("Back to the keys")
     expect(page.locator("h1")).to_have_text("Keys")
 
 
-def test_transaction_is_built(keys: Keyboard, behind: Store) -> None:
+def test_transaction_is_built(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     keys.open("/c/local/keys")
     keys.menu("More for these keys")
@@ -237,12 +237,12 @@ def test_transaction_is_built(keys: Keyboard, behind: Store) -> None:
     expect(page.get_by_role("button", name="Send transaction")).to_be_focused()
     keys.press("Enter")
     expect(page.locator("h1")).to_have_text("Transaction: then")
-    assert behind.get(b"/hand/txn").value == b"made"
+    assert served_store.get(b"/hand/txn").value == b"made"
 
 
-def test_keys_and_values_are_searched(keys: Keyboard, behind: Store) -> None:
+def test_keys_and_values_are_searched(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
-    behind.put(b"/hand/needle", b"in a haystack")
+    served_store.put(b"/hand/needle", b"in a haystack")
     keys.open("/c/local/keys?prefix=/hand/")
     keys.press("s")
     expect(page.get_by_label("Text")).to_be_focused()
@@ -258,11 +258,11 @@ def test_keys_and_values_are_searched(keys: Keyboard, behind: Store) -> None:
     expect(page.locator("h1")).to_have_text("/hand/needle")
 
 
-def test_versions_are_compared_and_put_back(keys: Keyboard, behind: Store) -> None:
+def test_versions_are_compared_and_put_back(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
-    made = [behind.put(b"/hand/old", b"line %d\n" % number) for number in range(3)]
-    behind.put(b"/hand/lost", b"bye\n")
-    behind.delete(b"/hand/lost")
+    made = [served_store.put(b"/hand/old", b"line %d\n" % number) for number in range(3)]
+    served_store.put(b"/hand/lost", b"bye\n")
+    served_store.delete(b"/hand/lost")
     keys.open("/c/local/key?key=/hand/old")
     keys.press("h")
     keys.radio(f"Compare from revision {made[0]}", f"Compare from revision {made[1]}")
@@ -282,7 +282,7 @@ def test_versions_are_compared_and_put_back(keys: Keyboard, behind: Store) -> No
     keys.link("Restore /hand/lost")
     keys.button("Restore version 1")
     expect(page.get_by_role("status")).to_contain_text("Restored /hand/lost")
-    assert behind.get(b"/hand/lost").value == b"bye\n"
+    assert served_store.get(b"/hand/lost").value == b"bye\n"
     keys.open("/c/local/history?prefix=/hand/old")
     keys.link(f"revision {made[1]}")
     expect(page.locator("h1")).to_contain_text("Revision")
@@ -292,7 +292,7 @@ def test_versions_are_compared_and_put_back(keys: Keyboard, behind: Store) -> No
     expect(page).to_have_url(re.compile(f"/revision/{made[1]}$"))
 
 
-def test_watch_is_started_paused_and_exported(keys: Keyboard, behind: Store) -> None:
+def test_watch_is_started_paused_and_exported(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     rows = page.locator("#watch-rows > li").filter(has_text=re.compile("/eye/|/ear/"))
     chip = page.locator("#watch-chips")
@@ -305,15 +305,15 @@ def test_watch_is_started_paused_and_exported(keys: Keyboard, behind: Store) -> 
         expect(page.locator(".ranges")).to_contain_text(f"{prefix}…")
         expect(chip).to_have_text("live")
         keys.press("Escape")
-    behind.put(b"/eye/a", b"old\n")
-    behind.put(b"/ear/a", b"v")
+    served_store.put(b"/eye/a", b"old\n")
+    served_store.put(b"/ear/a", b"v")
     expect(rows).to_have_count(2)
     keys.link("Stop watching /ear/…")
     expect(page.locator(".ranges")).not_to_contain_text("/ear/…")
     expect(chip).to_have_text("live")
     keys.press("p")
     expect(page.locator("#watch-counts")).to_contain_text("paused: 0 waiting")
-    behind.put(b"/eye/a", b"new\n")
+    served_store.put(b"/eye/a", b"new\n")
     expect(page.locator("#watch-counts")).to_contain_text("paused: 1 waiting")
     keys.press("p")
     expect(rows).to_have_count(3)
@@ -330,7 +330,7 @@ def test_watch_is_started_paused_and_exported(keys: Keyboard, behind: Store) -> 
     expect(chip).to_have_text("live")
 
 
-def test_lease_is_granted_renewed_and_revoked(keys: Keyboard, behind: Store) -> None:
+def test_lease_is_granted_renewed_and_revoked(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     keys.open("/c/local/keys")
     keys.go("l", "Leases")
@@ -339,7 +339,7 @@ def test_lease_is_granted_renewed_and_revoked(keys: Keyboard, behind: Store) -> 
     keys.field("Id", "5eed")
     keys.press("Enter")
     expect(page).to_have_url(re.compile("/lease/5eed$"))
-    behind.put(b"/hand/leased", b"v", 0x5EED)
+    served_store.put(b"/hand/leased", b"v", 0x5EED)
     keys.press("r")
     expect_success(page, "900 s")
     keys.link("Revoke lease")
@@ -348,7 +348,7 @@ def test_lease_is_granted_renewed_and_revoked(keys: Keyboard, behind: Store) -> 
     expect(dialog).to_contain_text("/hand/leased")
     keys.button("Revoke lease", within=dialog)
     expect_success(page, "1 key")
-    assert behind.get(b"/hand/leased") is None
+    assert served_store.get(b"/hand/leased") is None
 
 
 def test_accounts_are_managed_and_audited(keys: Keyboard, served: Served) -> None:
@@ -379,7 +379,9 @@ def test_accounts_are_managed_and_audited(keys: Keyboard, served: Served) -> Non
     assert "keyra" in download.value.path().read_text()
 
 
-def test_palette_sheet_help_theme_and_the_way_to_the_content(keys: Keyboard, behind: Store) -> None:
+def test_palette_sheet_help_theme_and_the_way_to_the_content(
+    keys: Keyboard, served_store: Store
+) -> None:
     page = keys.page
     keys.open("/c/local")
     keys.press("Tab")

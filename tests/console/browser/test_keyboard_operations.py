@@ -1,4 +1,4 @@
-"""The operations side by keyboard alone, on a cluster of three: never a click (console.md §4)."""
+"""The operations side by keyboard alone, on a cluster of three: never a click."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvserver.client import Client, ClientConfig
 from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
 from tests.console.support.browser import expect_job, expect_state, expect_success
-from tests.console.support.keyboard import Keyboard, hands
+from tests.console.support.keyboard import Keyboard, keyboard_visit
 from tests.console.support.leader import SECONDS_MAX, lead, wait_level
 from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
@@ -58,7 +58,7 @@ HAS_FOCUS = "document.activeElement !== document.body"
 
 
 class Operator(Keyboard):
-    """Hands in the content of the page; the rail has words of the same sound."""
+    """Searches only the main content, because the sidebar has links with the same names."""
 
     def to(self, role: Any, name: str, *, within: Locator | None = None, exact: bool = False):
         self.skip()
@@ -76,7 +76,7 @@ class Operator(Keyboard):
         with self.page.expect_navigation():
             self.press("Enter")
 
-    def insist(self, verb: str, *, reason: str = "") -> None:
+    def confirm_until_accepted(self, verb: str, *, reason: str = "") -> None:
         """Repeat `confirm` until the cluster accepts it: connections between members only count as
         healthy some seconds after they were established (spec/cluster.md §3.6). The page shows the
         reason and keeps the input."""
@@ -85,7 +85,7 @@ class Operator(Keyboard):
             if not self.page.get_by_role("button", name=verb).count():
                 return
             expect(self.page.locator("#checks-error")).to_contain_text("etcdserver:")
-            self.at.forgive("422 ")
+            self.at.ignore_errors("422 ")
         raise AssertionError(f"{verb} is refused for ever")
 
     def skip(self) -> None:
@@ -119,9 +119,9 @@ class Operator(Keyboard):
 
 @pytest.fixture
 def keys(chromium: Browser, served: Served, signed_in) -> Iterator[Operator]:
-    with hands(chromium, served.base, signed_in) as found:
+    with keyboard_visit(chromium, served.base, signed_in) as found:
         yield Operator(found.at)
-        found.at.assert_quiet()
+        found.at.assert_no_errors()
 
 
 @pytest.fixture
@@ -129,7 +129,7 @@ def page(keys: Operator) -> Page:
     return keys.page
 
 
-ROOMS = {
+PAGE_SHORTCUTS = {
     "o": "Overview",
     "e": "Members",
     "m": "Maintenance",
@@ -156,7 +156,7 @@ def test_focused_elements_are_visible_on_every_page(
     """From the top of each page to its end, every focused element has a visible focus ring."""
     page.emulate_media(color_scheme=scheme)
     keys.open("/c/local/access")
-    for letter, title in ROOMS.items():
+    for letter, title in PAGE_SHORTCUTS.items():
         keys.go(letter, title)
         keys.at.settle()
         page.evaluate("document.activeElement.blur()")
@@ -179,20 +179,20 @@ def test_updates_of_the_page_keep_the_focus(keys: Operator, page: Page) -> None:
     ):
         keys.open(f"/c/local{path}")
         keys.to("link", name)
-        live_on(page, 6_000)
+        wait_for_refresh(page, 6_000)
         expect(page.get_by_role("link", name=name)).to_be_focused()
     keys.open("/c/local")
     keys.unfold("As a table")
-    live_on(page, 11_000)
+    wait_for_refresh(page, 11_000)
     expect(page.locator("main details[open] summary")).to_be_focused()
     keys.press("Tab")  # what has no id of its own, too
     values = page.locator("main details[open]").get_by_role("region")
     expect(values).to_be_focused()
-    live_on(page, 11_000)
+    wait_for_refresh(page, 11_000)
     expect(values).to_be_focused()
 
 
-def live_on(page: Page, milliseconds: int) -> None:
+def wait_for_refresh(page: Page, milliseconds: int) -> None:
     """The focused element is replaced meanwhile."""
     page.evaluate("document.activeElement.dataset.before = 'yes'")
     page.clock.run_for(milliseconds)
@@ -207,7 +207,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
     keys.field("Name", "m4")
     keys.field("Peer addresses", peer)
     keys.button("Show the plan")
-    keys.insist("Add as a learner")
+    keys.confirm_until_accepted("Add as a learner")
     expect(page.locator("h1")).to_have_text("Start m4")
     flag = re.search(r"--initial-cluster=(\S+)", page.locator("pre").first.inner_text())
     assert flag
@@ -217,7 +217,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
         expect(page.get_by_role("link", name="Promote m4")).to_be_visible()
         keys.link("Promote m4")
         until_offered(page, "Promote m4")  # it has caught up
-        keys.insist("Promote m4")
+        keys.confirm_until_accepted("Promote m4")
         expect(page.locator(".toasts")).to_contain_text("m4 votes now")
         keys.link("Change the addresses of m4")
         keys.field("Peer addresses", peer)
@@ -230,7 +230,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
             expect(page.locator(".toasts")).to_contain_text(f"{name} leads now")
             expect(page.locator("tr", has_text=name)).to_contain_text("leader")
         keys.link("Remove m4")
-        keys.insist("Remove m4", reason="only an exercise")
+        keys.confirm_until_accepted("Remove m4", reason="only an exercise")
         expect_success(page, "m4")
         expect(page.locator("#membership")).not_to_contain_text("m4")
     finally:
@@ -296,7 +296,7 @@ def test_alarm_is_disarmed(keys: Operator, page: Page, store: Store) -> None:
     expect_success(page, "NOSPACE")
 
 
-def test_lens_hashes_sizes_and_compaction(keys, page: Page, store: Store, three) -> None:
+def test_members_are_compared_scanned_and_compacted(keys, page: Page, store: Store, three) -> None:
     for number in range(5):
         revision = store.put(b"/keyboard/key", b"%d" % number)
     wait_level(three)
@@ -438,8 +438,8 @@ def test_users_roles_and_authentication(keys: Operator, page: Page) -> None:
         keys.link(f"{verb} authentication")
         keys.confirm(f"{verb} authentication", reason="by keyboard")
         expect(page).to_have_url(re.compile("/users(#main)?$"))
-    for room, name, noun in (("s", "amy", "user"), ("r", "app", "role")):
-        keys.go(room, f"{noun.capitalize()}s")
+    for letter, name, noun in (("s", "amy", "user"), ("r", "app", "role")):
+        keys.go(letter, f"{noun.capitalize()}s")
         keys.link(name, exact=True, within=page.locator("tbody th"))
         keys.link(f"Delete {noun}")
         keys.confirm(f"Delete {noun}")

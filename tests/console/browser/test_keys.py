@@ -27,10 +27,10 @@ KEYS: dict[bytes, bytes] = {
 
 
 @pytest.fixture(scope="module")
-def keys(behind: Store) -> Store:
+def keys(served_store: Store) -> Store:
     for key, value in KEYS.items():
-        behind.put(key, value)
-    return behind
+        served_store.put(key, value)
+    return served_store
 
 
 def row(page: Page, name: str):
@@ -144,7 +144,7 @@ def test_phone_shows_one_pane_at_a_time(
         page.get_by_role("link", name="List", exact=True).click()
         expect(page.locator("#listing")).to_be_visible()
         expect(page.get_by_role("tree")).to_be_hidden()
-        one.assert_quiet()
+        one.assert_no_errors()
 
 
 def test_folders_are_links_without_javascript(

@@ -16,13 +16,13 @@ LEASE = 0x77
 
 
 @pytest.fixture(scope="module")
-def lease(behind: Store) -> int:
-    behind.grant_lease(3000, LEASE)
-    behind.put(b"/leased/<i>key", b"v", LEASE)
+def lease(served_store: Store) -> int:
+    served_store.grant_lease(3000, LEASE)
+    served_store.put(b"/leased/<i>key", b"v", LEASE)
     return LEASE
 
 
-def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, behind: Store) -> None:
+def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, served_store: Store) -> None:
     at.open("/c/local/keys")
     page = at.page
     at.chord("g", "l")
@@ -34,7 +34,7 @@ def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, behind: Store) -> No
     page.keyboard.press("Enter")
     expect(page).to_have_url(re.compile("/lease/[0-9a-f]+$"))
     lease = int(page.url.rsplit("/", 1)[1], 16)
-    behind.put(b"/leased/by-keyboard", b"v", lease)
+    served_store.put(b"/leased/by-keyboard", b"v", lease)
     at.press("r")
     expect_success(page, "900 s")
     page.get_by_role("link", name="Revoke lease…").focus()
@@ -45,11 +45,11 @@ def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, behind: Store) -> No
     at.assert_accessible()
     page.keyboard.press("Escape")
     expect(dialog).to_be_hidden()
-    assert behind.get(b"/leased/by-keyboard") is not None
+    assert served_store.get(b"/leased/by-keyboard") is not None
     page.get_by_role("link", name="Revoke lease…").click()
     dialog.get_by_role("button", name="Revoke lease").click()
     expect_success(page, "1 key")
-    assert behind.get(b"/leased/by-keyboard") is None
+    assert served_store.get(b"/leased/by-keyboard") is None
 
 
 def test_countdown_of_a_lease_updates(at: Visit, lease) -> None:

@@ -26,7 +26,7 @@ def served(tmp_path_factory) -> Iterator[Served]:
 
 
 @pytest.fixture(scope="module")
-def behind(served: Served) -> Iterator[Store]:
+def served_store(served: Served) -> Iterator[Store]:
     client = Client(ClientConfig((Endpoint.parse(served.client_url),)))
     store = Store(client)
     for i in range(40):
@@ -37,7 +37,7 @@ def behind(served: Served) -> Iterator[Store]:
 
 
 @pytest.fixture(scope="module")
-def signed_in(chromium: Browser, served: Served, behind: Store) -> dict[str, object]:
+def signed_in(chromium: Browser, served: Served, served_store: Store) -> dict[str, object]:
     return sign_in(chromium, served.base, served.password or "")
 
 

@@ -31,7 +31,7 @@ HERE = "/c/local/maintenance"
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory) -> Iterator[list[ServerProcess]]:
-    with running_cluster(KEYDECK, tmp_path_factory.mktemp("upkeep"), size=3) as servers:
+    with running_cluster(KEYDECK, tmp_path_factory.mktemp("maintenance"), size=3) as servers:
         wait_level(servers)
         yield servers
 
@@ -118,7 +118,7 @@ def test_compaction_is_previewed_and_done_by_keyboard(at: Visit, store) -> None:
     store.put(b"/compact/hot", b"after")
     at.open(f"{HERE}/compact?revision={revision}")
     expect(page.locator("#revision-error")).to_be_visible()
-    at.forgive("422 ")
+    at.ignore_errors("422 ")
 
 
 def disarm(store: Store) -> None:
@@ -145,12 +145,12 @@ def test_alarm_is_explained_and_disarmed_with_the_mouse(at: Visit, store, reques
 
 
 def test_key_is_read_from_every_member(at: Visit, store, three) -> None:
-    store.put(b"/lens/key", b"<script>alert(1)</script>")
+    store.put(b"/compared/key", b"<script>alert(1)</script>")
     page = at.page
     lead(three, three[0])  # who dies is not who leads, and nobody lags behind
     at.open(HERE)
     page.get_by_role("link", name="Compare a key across members").click()
-    page.get_by_role("searchbox", name="Key").fill("/lens/key")
+    page.get_by_role("searchbox", name="Key").fill("/compared/key")
     page.keyboard.press("Enter")
     at.reload_until(".sentence[data-state=ok]")
     expect(page.locator("#readings tbody tr")).to_have_count(9)
@@ -243,7 +243,7 @@ def test_schedule_survives_a_restart(at: Visit, served: Served) -> None:
     every.fill("0")
     every.press("Enter")
     expect(page.locator("#every-error")).to_be_visible()
-    at.forgive("422 ")
+    at.ignore_errors("422 ")
     every.fill("1")
     page.get_by_label("Unit").select_option("minutes")
     every.press("Enter")

@@ -104,9 +104,9 @@ def test_assistant_replaces_a_failed_member(at: Visit, three, base: Path) -> Non
     steps.get_by_role("link", name="Remove m2").click()
     expect(page.locator(".quorum")).to_contain_text("Failures survived")
     page.get_by_label(re.compile("^Reason")).fill("its disk is gone")
-    insist(page, "Remove m2")
+    confirm_until_accepted(page, "Remove m2")
     steps.get_by_role("link", name="Add m3 as a learner").click()
-    insist(page, "Add as a learner")
+    confirm_until_accepted(page, "Add as a learner")
     shown = steps.locator("pre").first.inner_text()
     flag = re.search(r"--initial-cluster=(\S+)", shown)
     assert flag and "m2=" not in flag[1]
@@ -114,14 +114,14 @@ def test_assistant_replaces_a_failed_member(at: Visit, three, base: Path) -> Non
     three.append(third)  # ended with the others
     steps.get_by_role("link", name="Promote m3").click()
     until_enabled(page, "Promote m3")
-    insist(page, "Promote m3")
+    confirm_until_accepted(page, "Promote m3")
     expect_state(page, "replaced")
     page.get_by_role("main").get_by_role("link", name="Members").first.click()
     expect_facts(page, **{"voters": 3, "voters-up": 3})
     expect(page.locator("#membership")).not_to_contain_text("m2")
     at.open("/audit")
     expect(page.locator("main")).to_contain_text("its disk is gone")
-    at.complaints = [text for text in at.complaints if "422" not in text]
+    at.errors = [text for text in at.errors if "422" not in text]
 
 
 def until_enabled(page: Page, button: str) -> None:
@@ -132,7 +132,7 @@ def until_enabled(page: Page, button: str) -> None:
         page.reload()
 
 
-def insist(page: Page, button: str) -> None:
+def confirm_until_accepted(page: Page, button: str) -> None:
     """Connections between members only count as healthy some seconds after they were established.
     Before that a change is refused (spec/cluster.md §3.6), and the page shows the reason and keeps
     the input."""

@@ -44,7 +44,7 @@ def test_command_palette_opens_on_every_page(
         expect(one.page.locator(ACTIVE)).to_have_count(1)
         one.press("Escape")
         expect(one.page.locator("#palette")).not_to_be_visible()
-        assert [text for text in one.complaints if "404" not in text] == []
+        assert [text for text in one.errors if "404" not in text] == []
 
 
 def test_key_is_opened_by_keyboard_alone(at: Visit) -> None:
@@ -118,7 +118,7 @@ def test_palette_works_with_the_mouse_and_without_scripts(
         one.page.get_by_role("button", name="Find").click()
         one.page.get_by_role("link", name="/app/config").click()
         expect(one.page.locator("h1")).to_have_text("/app/config")
-        one.assert_quiet()
+        one.assert_no_errors()
 
 
 def test_shortcut_sheet_lists_the_shortcuts_of_the_page(at: Visit) -> None:
@@ -148,10 +148,10 @@ def test_help_describes_the_page(at: Visit) -> None:
     expect(page.locator(".help-pop")).not_to_be_visible()
 
 
-def test_letters_and_brackets_lead_on(at: Visit, behind) -> None:
+def test_letters_and_brackets_lead_on(at: Visit, served_store) -> None:
     page = at.page
     for value in (b"1", b"2", b"3"):
-        behind.put(b"/steps/key", value)
+        served_store.put(b"/steps/key", value)
     at.open("/c/local/key?key=/steps/key")
     at.press("[")
     expect(page.locator("pre.value")).to_have_text("2")
@@ -225,7 +225,7 @@ def test_typing_in_a_field_triggers_no_shortcut(at: Visit) -> None:
 def test_expired_session_returns_to_the_page_after_sign_in(
     chromium: Browser,
     served: Served,
-    behind,
+    served_store,
 ) -> None:
     with visit(chromium, served.base) as one:
         page = one.page
@@ -247,4 +247,4 @@ def test_expired_session_returns_to_the_page_after_sign_in(
         expect(page.get_by_role("button", name="Sign in")).to_be_visible()
         page.go_back()
         expect(page.get_by_role("button", name="Sign in")).to_be_visible()
-        assert [text for text in one.complaints if "401" not in text] == []
+        assert [text for text in one.errors if "401" not in text] == []

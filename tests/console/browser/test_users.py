@@ -43,7 +43,7 @@ def client(three: list[ServerProcess], user: str | None = None, password: str = 
 
 
 @pytest.fixture(scope="module")
-def behind(three: list[ServerProcess]) -> Iterator[Store]:
+def served_store(three: list[ServerProcess]) -> Iterator[Store]:
     one = client(three)
     store = Store(one)
     for key in (b"/app/config", b"/apple", b"/pub/a"):
@@ -53,9 +53,9 @@ def behind(three: list[ServerProcess]) -> Iterator[Store]:
 
 
 @pytest.fixture
-def hands(behind: Store) -> Hands:
+def hands(served_store: Store) -> Hands:
     """No users, no roles, no authentication."""
-    one = Hands(behind.client)
+    one = Hands(served_store.client)
     one.clear()
     return one
 
@@ -196,8 +196,8 @@ def test_signing_in_to_etcd_as_oneself(
     try:
         with visit(chromium, served.base, storage_state=signed_in) as one:
             as_rita(one, three)
-            one.forgive("status of 40[13] ")
-            one.assert_quiet()
+            one.ignore_errors("status of 40[13] ")
+            one.assert_no_errors()
     finally:
         root = client(three, "root")
         disabled = rpc_pb2.AuthDisableRequest()

@@ -57,7 +57,7 @@ class Flooding:
             self.events += 1000
 
 
-def test_events_appear_and_open_by_keyboard(at: Visit, behind) -> None:
+def test_events_appear_and_open_by_keyboard(at: Visit, served_store) -> None:
     at.open("/c/local/keys")
     page = at.page
     at.chord("g", "w")
@@ -67,15 +67,15 @@ def test_events_appear_and_open_by_keyboard(at: Visit, behind) -> None:
     page.keyboard.press("Enter")
     expect(page.locator(RANGES)).to_have_text(["/live/…"])
     expect(page.locator(CHIP)).to_have_text("live")
-    behind.put(b"/live/<u>one", b"old\n")
-    behind.put(b"/live/<u>one", b"new\n")
+    served_store.put(b"/live/<u>one", b"old\n")
+    served_store.put(b"/live/<u>one", b"new\n")
     expect(page.locator(f"{ROWS}:has-text('/live/')")).to_have_count(2)
     expect(page.locator(ROWS).first).to_contain_text("/live/<u>one")
     page.locator(f"{ROWS} summary").first.focus()
     page.keyboard.press("Enter")
     expect(page.locator(".diff .add").first).to_have_text("+new")
     at.assert_accessible()
-    behind.delete(b"/live/<u>one")
+    served_store.delete(b"/live/<u>one")
     expect(page.locator(f"{ROWS}:has-text('/live/')")).to_have_count(3)
     expect(page.locator(".diff .add").first).to_be_visible()
     expect(page.locator("#watch-counts")).to_contain_text("1 deleted")
@@ -84,25 +84,25 @@ def test_events_appear_and_open_by_keyboard(at: Visit, behind) -> None:
     assert len(download.value.path().read_text().splitlines()) == 3
 
 
-def test_adding_and_removing_ranges_keeps_the_list(at: Visit, behind) -> None:
+def test_adding_and_removing_ranges_keeps_the_list(at: Visit, served_store) -> None:
     at.open("/c/local/watch?prefix=/one/")
     page = at.page
     expect(page.locator(CHIP)).to_have_text("live")
-    first = behind.put(b"/one/a", b"v")
+    first = served_store.put(b"/one/a", b"v")
     expect(page.locator(ROWS)).to_have_count(1)
     page.get_by_label("Add a prefix").fill("/two/")
     page.keyboard.press("Enter")
     expect(page.locator(RANGES)).to_have_text(["/one/…", "/two/…"])
     expect(page.locator(CHIP)).to_have_text("live")
-    behind.put(b"/two/a", b"v")
-    last = behind.put(b"/one/b", b"v")
+    served_store.put(b"/two/a", b"v")
+    last = served_store.put(b"/one/b", b"v")
     expect(page.locator(ROWS)).to_have_count(3)
     at.assert_accessible()
     page.get_by_role("link", name="Stop watching /one/…").click()
     expect(page.locator(RANGES)).to_have_text(["/two/…"])
     expect(page.locator(CHIP)).to_have_text("live")
-    behind.put(b"/one/c", b"v")
-    behind.put(b"/two/b", b"v")
+    served_store.put(b"/one/c", b"v")
+    served_store.put(b"/two/b", b"v")
     expect(page.locator(ROWS)).to_have_count(4)
     expect(page.locator(ROWS).first).to_contain_text("/two/b")
     expect(page.locator("#watch-counts")).to_contain_text("4 events")
@@ -115,12 +115,12 @@ def test_invalid_new_range_keeps_the_watch_running(
     chromium: Browser,
     served: Served,
     signed_in,
-    behind: Store,
+    served_store: Store,
 ) -> None:
     with visit(chromium, served.base, storage_state=signed_in) as one:
         one.open("/c/local/watch?prefix=/slip/")
         expect(one.page.locator(CHIP)).to_have_text("live")
-        behind.put(b"/slip/a", b"v")
+        served_store.put(b"/slip/a", b"v")
         expect(one.page.locator(ROWS)).to_have_count(1)
         one.page.get_by_label("Add a prefix").fill("\\")
         one.page.keyboard.press("Enter")
@@ -128,16 +128,16 @@ def test_invalid_new_range_keeps_the_watch_running(
         expect(one.page.get_by_label("Add a prefix")).to_have_value("\\")
         one.assert_accessible_in_all_layouts()
         expect(one.page.locator(CHIP)).to_have_text("live")
-        behind.put(b"/slip/b", b"v")
+        served_store.put(b"/slip/b", b"v")
         expect(one.page.locator(ROWS)).to_have_count(2)
-        assert [text for text in one.complaints if "400" not in text] == []
+        assert [text for text in one.errors if "400" not in text] == []
 
 
 def test_expired_session_keeps_the_shown_events(
     chromium: Browser,
     served: Served,
     signed_in,
-    behind: Store,
+    served_store: Store,
 ) -> None:
     with visit(chromium, served.base, storage_state=signed_in) as one:
         one.page.route_web_socket(re.compile("/watch"), lambda ws: sockets.append(ws))
@@ -148,7 +148,7 @@ def test_expired_session_keeps_the_shown_events(
         sockets[0].close(code=4401)
         expect(one.page.locator(f"{CHIP} [data-live=off]")).to_contain_text("sign in")
         assert one.page.locator(ROWS).count() == shown > 0
-        one.assert_quiet()
+        one.assert_no_errors()
 
 
 def test_watch_beyond_the_account_limit_says_why(
@@ -162,17 +162,17 @@ def test_watch_beyond_the_account_limit_says_why(
         one.open("/c/local/watch?prefix=/app/")
         expect(one.page.locator(f"{CHIP} [data-live=poll]")).to_contain_text("close one")
         one.assert_fits()
-        one.assert_quiet()
+        one.assert_no_errors()
 
 
-def test_paused_view_keeps_new_events_in_a_buffer(at: Visit, behind) -> None:
+def test_paused_view_keeps_new_events_in_a_buffer(at: Visit, served_store) -> None:
     at.open("/c/local/watch?prefix=/paused/")
     page = at.page
     expect(page.locator(CHIP)).to_have_text("live")
     at.press("p")
     expect(page.locator("#watch-counts")).to_contain_text("paused: 0 waiting")
-    behind.put(b"/paused/a", b"v")
-    behind.put(b"/paused/b", b"v")
+    served_store.put(b"/paused/a", b"v")
+    served_store.put(b"/paused/b", b"v")
     expect(page.locator("#watch-counts")).to_contain_text("paused: 2 waiting")
     expect(page.locator(ROWS)).to_have_count(0)
     at.assert_accessible()
@@ -182,7 +182,7 @@ def test_paused_view_keeps_new_events_in_a_buffer(at: Visit, behind) -> None:
 
 def test_page_stays_responsive_with_very_many_events(
     at: Visit,
-    behind: Store,
+    served_store: Store,
     served: Served,
 ) -> None:
     """40 000 events and more as fast as they go: 10 000 a second and more on a usual machine."""
@@ -191,10 +191,10 @@ def test_page_stays_responsive_with_very_many_events(
     expect(page.locator(CHIP)).to_have_text("live")
     before = served.console_rss_bytes()
     count = page.locator("#watch-counts b").first
-    with Flooding(behind) as flooding:
+    with Flooding(served_store) as flooding:
         for _ in range(3):  # the page does not stand still while it lasts
             expect(count).not_to_have_text(count.inner_text())
-    behind.put(b"/flood/last", b"v")
+    served_store.put(b"/flood/last", b"v")
     expect(count).to_have_text(str(flooding.events + 1))
     expect(page.locator(f"{ROWS}:has-text('/flood/last')")).to_have_count(1)
     assert page.locator(ROWS).count() <= 300
@@ -202,7 +202,7 @@ def test_page_stays_responsive_with_very_many_events(
     assert served.console_rss_bytes() - before < 48 * 1024 * 1024
 
 
-def test_reconnected_socket_shows_missed_events(at: Visit, behind) -> None:
+def test_reconnected_socket_shows_missed_events(at: Visit, served_store) -> None:
     sockets: list[WebSocketRoute] = []
 
     def through(ws: WebSocketRoute) -> None:
@@ -212,11 +212,11 @@ def test_reconnected_socket_shows_missed_events(at: Visit, behind) -> None:
     page = at.page
     page.route_web_socket(re.compile("/watch"), through)
     at.open("/c/local/watch?prefix=/broken/")
-    behind.put(b"/broken/1", b"v")
+    served_store.put(b"/broken/1", b"v")
     expect(page.locator(ROWS)).to_have_count(1)
     sockets[0].close(code=1012)
     expect(page.locator(CHIP)).to_contain_text(re.compile("resuming from|connecting|live"))
-    behind.put(b"/broken/2", b"v")
+    served_store.put(b"/broken/2", b"v")
     expect(page.locator(ROWS)).to_have_count(2)
     assert len(sockets) > 1
     expect(page.locator(CHIP)).to_have_text("live")
@@ -226,14 +226,14 @@ def test_without_scripts_it_is_a_page_of_the_newest_events(
     chromium: Browser,
     served: Served,
     signed_in,
-    behind: Store,
+    served_store: Store,
 ) -> None:
-    behind.put(b"/plain/a", b"v")
+    served_store.put(b"/plain/a", b"v")
     with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
         one.open("/c/local/watch?prefix=/plain/")
         expect(one.page.locator(ROWS)).to_have_count(1)
         expect(one.page.get_by_role("button", name="Pause")).to_be_hidden()
-        behind.put(b"/plain/b", b"v")
+        served_store.put(b"/plain/b", b"v")
         one.page.get_by_role("link", name="Look again").click()
         expect(one.page.locator(ROWS)).to_have_count(2)
-        one.assert_quiet()
+        one.assert_no_errors()

@@ -133,7 +133,7 @@ def test_operands_and_flags_are_quoted_for_the_shell() -> None:
 
 
 def test_lease_ids_are_decimal_in_json(tool, store: Store, prefix) -> None:
-    lease = store.grant_lease(3600, 0x7FFF_FFFF_FFFF_FF01)  # trap 3: every digit
+    lease = store.grant_lease(3600, 0x7FFF_FFFF_FFFF_FF01)  # every digit
     [answer] = by_curl(tool.line("lease timetolive", lease, keys=True))
     assert answer["ID"] == str(lease)
     by_python(tool.line("lease revoke", lease))

@@ -1,4 +1,4 @@
-"""Ranges and pages (console.md §3 traps 5, 6 and 13; spec/kv.md §3)."""
+"""Ranges and pages (spec/kv.md §3)."""
 
 import pytest
 from hypothesis import given

@@ -41,18 +41,18 @@ AXE = (Path(axe_core_python.__file__).parent / "axe.min.js").read_text(encoding=
 WAIT_MS = 60_000
 """For what a page is expected to come to: an upper bound, also of a busy machine."""
 
-READY = """{
+BLOCK_CLICKS_UNTIL_LOADED = """{
   // Until its scripts have run a page is the one without scripts, which tests of its own look at.
-  const veil = new CSSStyleSheet();
-  veil.replaceSync("html { pointer-events: none }");
-  document.adoptedStyleSheets = [veil];
+  const blocker = new CSSStyleSheet();
+  blocker.replaceSync("html { pointer-events: none }");
+  document.adoptedStyleSheets = [blocker];
   const lift = () => { document.adoptedStyleSheets = []; };
   if (document.readyState === "complete") lift();
   else addEventListener("load", lift);
 }"""
 """Clicks wait until then, because without scripts a link to a dialog would open a page."""
 
-AT_REST = """document.getAnimations()
+FINISH_ANIMATIONS = """document.getAnimations()
   .filter(each => each.effect.getComputedTiming().endTime !== Infinity)
   .forEach(each => each.finish())"""
 """Finishes animations, because colours in the middle of a transition fail the contrast check."""
@@ -75,7 +75,7 @@ class Visit:
 
     page: Page
     base: str
-    complaints: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
 
     def open(self, path: str) -> None:
         self.page.goto(self.base + path)
@@ -84,12 +84,12 @@ class Visit:
         """Replace the text in the code editor, once the editor has taken the text field's place."""
         self.page.locator(".cm-content").fill(text)
 
-    def hear(self, message: ConsoleMessage) -> None:
+    def record_error(self, message: ConsoleMessage) -> None:
         # htmx reports the cancellation of an outdated search as an error. It depends on the
         # machine's speed and is ignored.
         replaced = message.text.startswith(("htmx:sendAbort", "htmx:afterRequest"))
         if message.type == "error" and not replaced:
-            self.complaints.append(message.text)
+            self.errors.append(message.text)
 
     def settle(self) -> None:
         """Wait until scripts have run and the initial focus is set, which happens one frame after
@@ -136,20 +136,20 @@ class Visit:
 
         wait_until(is_shown, WAIT_MS / 1000, selector)
 
-    def forgive(self, expected: str) -> None:
+    def ignore_errors(self, expected: str) -> None:
         """Answers that a test asks for, and which the browser itself reports as failed loads."""
         is_expected = re.compile(expected).search
-        self.complaints = [text for text in self.complaints if not is_expected(text)]
+        self.errors = [text for text in self.errors if not is_expected(text)]
 
-    def assert_quiet(self) -> None:
+    def assert_no_errors(self) -> None:
         """No console error, no uncaught exception, no violation of the policy."""
-        assert self.complaints == []
+        assert self.errors == []
 
     def assert_accessible(self, only: str | None = None) -> None:
         """Zero axe violations, of one rule or of all. Evaluated over the debugging protocol,
         which no policy binds."""
         self.settle()
-        self.page.evaluate(AT_REST)
+        self.page.evaluate(FINISH_ANIMATIONS)
         if not self.page.evaluate("!!window.axe"):
             self.page.evaluate(AXE)
         # Passes are a hundred times longer than violations: they stay in the browser.
@@ -218,11 +218,11 @@ def visit(browser: Browser, base: str, **options: Any) -> Iterator[Visit]:
     context: BrowserContext = browser.new_context(**{"reduced_motion": "reduce", **options})
     context.set_default_timeout(WAIT_MS)
     if options.get("java_script_enabled", True):
-        context.add_init_script(READY)
+        context.add_init_script(BLOCK_CLICKS_UNTIL_LOADED)
     page = context.new_page()
     one = Visit(page, base)
-    page.on("console", lambda message: one.hear(message))
-    page.on("pageerror", lambda error: one.complaints.append(str(error)))
+    page.on("console", lambda message: one.record_error(message))
+    page.on("pageerror", lambda error: one.errors.append(str(error)))
     try:
         yield one
     finally:

@@ -19,7 +19,7 @@ TABS_MAX = 250
 ARROWS_MAX = 40
 
 NO_MOUSE = "addEventListener('pointerdown', () => console.error('a mouse was used'), true)"
-LOOKS = """e => {
+FOCUS_STYLE = """e => {
   const s = getComputedStyle(e.getRootNode().host ?? e);
   return [s.outlineStyle, s.outlineWidth, s.outlineColor, s.boxShadow, s.borderColor,
           s.backgroundColor].join('|');
@@ -78,7 +78,7 @@ class Keyboard:
     def _tab_to(self, target: Locator, name: str) -> None:
         if target.evaluate(HAS_FOCUS):
             return
-        unfocused = target.evaluate(LOOKS)
+        unfocused = target.evaluate(FOCUS_STYLE)
         steps, is_skipped = target.evaluate(STEPS)
         if is_skipped and steps > 4:
             self.press("Tab")
@@ -94,7 +94,7 @@ class Keyboard:
             self.page.keyboard.press(key)
         else:
             raise AssertionError(f"{key} never comes to {name!r}")
-        assert target.evaluate(LOOKS) != unfocused, f"nobody sees that {name!r} has the focus"
+        assert target.evaluate(FOCUS_STYLE) != unfocused, f"nobody sees that {name!r} has the focus"
 
     def enter(self, role: Any, name: str, **how: Any) -> None:
         self.to(role, name, **how)
@@ -149,7 +149,7 @@ class Keyboard:
 
 
 @contextmanager
-def hands(browser: Browser, base: str, state: Any = None) -> Iterator[Keyboard]:
+def keyboard_visit(browser: Browser, base: str, state: Any = None) -> Iterator[Keyboard]:
     """The dark theme: tests by mouse look at the light one."""
     options = {"color_scheme": "dark"}
     if state is not None:

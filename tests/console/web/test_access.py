@@ -1,4 +1,4 @@
-"""Role × route, generated from the URLconf (console.md §2).
+"""Role × route, generated from the URLconf.
 
 A route without a rule fails, a route missing from RULES fails, and so does any answer that the
 rule does not say.

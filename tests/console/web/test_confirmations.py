@@ -47,7 +47,7 @@ CONSOLES_OWN = 0
 
 PASSWORDS = {"password": "secret words", "again": "secret words"}
 
-LADDER: dict[str, Action] = {
+DANGER_LEVELS: dict[str, Action] = {
     **dict.fromkeys(
         (
             *("login", "logout", "password", "theme", "etcd_sign_in", "etcd_sign_out"),
@@ -62,30 +62,30 @@ LADDER: dict[str, Action] = {
         Action(CONSOLES_OWN),
     ),
     # 1: what one step takes back
-    "new_key": Action(1, fields={"key": "/ladder/new", "value": "v"}),
-    "edit_key": Action(1, "?key=/ladder/key", {"value": "v2", "step": "put"}),
-    "upload_value": Action(1, fields={"key": "/ladder/file"}),
-    "restore_key": Action(1, "?key=/ladder/key&rev={revision}"),
-    "snapshot_key": Action(1, "?file=none.db&key=/ladder/key"),
-    "undo_put": Action(1, "?key=/ladder/key"),
-    "rename_key": Action(1, "?key=/ladder/key"),
-    "duplicate_key": Action(1, "?key=/ladder/key"),
+    "new_key": Action(1, fields={"key": "/guarded/new", "value": "v"}),
+    "edit_key": Action(1, "?key=/guarded/key", {"value": "v2", "step": "put"}),
+    "upload_value": Action(1, fields={"key": "/guarded/file"}),
+    "restore_key": Action(1, "?key=/guarded/key&rev={revision}"),
+    "snapshot_key": Action(1, "?file=none.db&key=/guarded/key"),
+    "undo_put": Action(1, "?key=/guarded/key"),
+    "rename_key": Action(1, "?key=/guarded/key"),
+    "duplicate_key": Action(1, "?key=/guarded/key"),
     "grant_lease": Action(1, fields={"seconds": "600"}),
     "keep_alive": Action(1),
     "new_user": Action(1, fields={"name": "eve", "with": "password", **PASSWORDS}),
     "new_role": Action(1, fields={"name": "writers"}),
     "try_passwords": Action(1),
     # 2: a dialog that names the object
-    "delete_key": Action(2, "?key=/ladder/key"),
+    "delete_key": Action(2, "?key=/guarded/key"),
     "revoke_lease": Action(2),
     "end_client": Action(2, "?address=127.0.0.1:1"),
     "user_role": Action(2, "?user=ada&role=readers"),
     "grant_permission": Action(2, "?name=readers&kind=write&shape=prefix&key=/b/"),
     "revoke_permission": Action(2, "?name=readers&key=/app/&range_end=/app0"),
     # 3: a plan page
-    "delete_range": Action(3, "?prefix=/ladder/"),
-    "delete_selected": Action(3, "?key=/ladder/key"),
-    "rewind": Action(3, "?prefix=/ladder/&to={revision}"),
+    "delete_range": Action(3, "?prefix=/guarded/"),
+    "delete_selected": Action(3, "?key=/guarded/key"),
+    "rewind": Action(3, "?prefix=/guarded/&to={revision}"),
     "import_keys": Action(3),
     "build_txn": Action(3),
     "compact": Action(3, "?revision={revision}"),
@@ -106,29 +106,29 @@ LADDER: dict[str, Action] = {
     "disable_auth": Action(4),
 }
 
-TXN = {"then_op": "delete", "then_key": "/ladder/", "then_span": "prefix"}
+TXN = {"then_op": "delete", "then_key": "/guarded/", "then_span": "prefix"}
 TXN |= {"then_value": "", "then_lease": ""}
 
 IN_BATCHES = {"rewind"}
 """It writes many guarded transactions, each with its own audit row and command."""
 
-ON_THE_PAGE = [name for name, one in LADDER.items() if one.level >= 2]
-PLANS = [name for name, one in LADDER.items() if one.level >= 3]
+ON_THE_PAGE = [name for name, one in DANGER_LEVELS.items() if one.level >= 2]
+PLANS = [name for name, one in DANGER_LEVELS.items() if one.level >= 3]
 
 
 def test_every_post_route_has_a_danger_level() -> None:
     posted = {name for name in ROUTES if "POST" in rule_of(name).methods}
-    assert posted == LADDER.keys()
+    assert posted == DANGER_LEVELS.keys()
 
 
 def test_every_write_to_a_cluster_has_a_danger_level_above_zero() -> None:
     writing = {name for name in ROUTES if rule_of(name).writes}
-    assert writing == {name for name, one in LADDER.items() if one.level > CONSOLES_OWN}
+    assert writing == {name for name, one in DANGER_LEVELS.items() if one.level > CONSOLES_OWN}
 
 
 @pytest.fixture(scope="module")
 def member(tmp_path_factory) -> Iterator[ServerProcess]:
-    directory = tmp_path_factory.mktemp("ladder")
+    directory = tmp_path_factory.mktemp("confirmations")
     with running_cluster(KEYDECK, directory, flags=["--bcrypt-cost=4"]) as [one]:
         yield one
         clients.close()
@@ -139,10 +139,10 @@ def objects(member: ServerProcess) -> Iterator[dict[str, str]]:
     """The objects that URLs refer to. The alarm comes last, because it prevents writes."""
     client = member.client()
     store, write = Store(client), client.write
-    revision = store.put(b"/ladder/key", b"v")
-    store.put(b"/ladder/key", b"w")
+    revision = store.put(b"/guarded/key", b"v")
+    store.put(b"/guarded/key", b"w")
     lease = store.grant_lease(3600)
-    store.put(b"/ladder/leased", b"v", lease)
+    store.put(b"/guarded/leased", b"v", lease)
     for name in ("ada", "root", "lim"):
         write(
             lambda s: s.auth.UserAdd,
@@ -212,14 +212,14 @@ def enabled(production: Cluster, member: ServerProcess, objects) -> Iterator[Non
 
 def address(name: str, objects: dict[str, str]) -> str:
     args = ["one", objects["lease"]] if name in {"revoke_lease", "keep_alive"} else ["one"]
-    return reverse(name, args=args) + LADDER[name].query.format(**objects)
+    return reverse(name, args=args) + DANGER_LEVELS[name].query.format(**objects)
 
 
 def shown(browser: Browser, name: str, objects: dict[str, str]) -> str:
     """The page that asks, as it is before anything is confirmed."""
     url = address(name, objects)
     if name == "import_keys":
-        file = SimpleUploadedFile("keys.ndjson", b'{"key": "/ladder/new", "value": "v"}\n')
+        file = SimpleUploadedFile("keys.ndjson", b'{"key": "/guarded/new", "value": "v"}\n')
         answer = browser.post(url, {"file": file})
     elif name == "build_txn":
         answer = browser.post(url, {**TXN, "step": "review"})
@@ -239,7 +239,7 @@ def confirming(text: str) -> str:
 def fields_of(form: str, name: str, objects: dict[str, str]) -> dict[str, str]:
     """As a browser would send them with the button that acts."""
     step = {"step": "start"} if 'name="step" value="start"' in form else {}
-    more = {k: v.format(**objects) for k, v in LADDER[name].fields.items()}
+    more = {k: v.format(**objects) for k, v in DANGER_LEVELS[name].fields.items()}
     return {**hidden(form), **step, **more}
 
 
@@ -254,7 +254,7 @@ def auth_as_it_takes(request, name: str) -> None:
 def test_page_requires_the_confirmation_of_its_danger_level(
     name: str, admin, objects, production
 ) -> None:
-    level = LADDER[name].level
+    level = DANGER_LEVELS[name].level
     form = confirming(shown(admin, name, objects))
     has_focus = re.search(r"<a[^>]* autofocus[^>]*>Cancel</a>", form) is not None
     assert has_focus == (level >= 3)
@@ -282,7 +282,7 @@ def test_production_cluster_requires_its_name(name: str, admin, objects) -> None
     assert not AuditRow.objects.exists()
 
 
-@pytest.mark.parametrize("name", [name for name in PLANS if LADDER[name].level == 4])
+@pytest.mark.parametrize("name", [name for name in PLANS if DANGER_LEVELS[name].level == 4])
 @pytest.mark.usefixtures("auth_as_it_takes")
 def test_highest_danger_level_requires_a_reason(name: str, admin, objects) -> None:
     fields = fields_of(confirming(shown(admin, name, objects)), name, objects)
@@ -299,13 +299,13 @@ NO_FORM = {
     # Routes that need no object, don't depend on the cluster's permissions, or need several
     # requests.
     *("undo_put", "keep_alive", "snapshot_key", "restore_key", "grant_lease", "import_keys"),
-    # Jobs: their steps are audited one by one (test_jobs.py, test_key_jobs.py).
+    # Jobs: their steps are audited one by one (tests/console/jobs).
     *("defragment", "defragment_all", "rewind"),
     # A check of the console stands before what the cluster would say (test_members.py).
     *("add_member", "promote_member", "move_leader", "remove_member"),
     *("enable_auth", "disable_auth"),
 }
-REFUSABLE = [name for name, one in LADDER.items() if one.level and name not in NO_FORM]
+REFUSABLE = [name for name, one in DANGER_LEVELS.items() if one.level and name not in NO_FORM]
 
 
 @pytest.mark.parametrize("name", REFUSABLE)

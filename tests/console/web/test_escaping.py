@@ -1,4 +1,4 @@
-"""Keys, values and names are hostile input everywhere they are shown (console.md §7): every page
+"""Keys, values and names are hostile input everywhere they are shown: every page
 of the data side, with each of them on it."""
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.console.support.store import Store
 MORE = {b"large": b"0123456789abcdef" * 65536, b"/" + b"long-segment-" * 300: b"long"}
 MARKUP = ("<script>alert", "<img src=x")
 UNSEEN = ("\u202e", "\x00", "\ufffd")
-"""The mark that turns text round, NUL, and the sign of bytes that were replaced (trap 4)."""
+"""The mark that turns text round, NUL, and the sign of bytes that were replaced."""
 
 ABOUT_A_KEY = (
     *("key", "edit_key", "delete_key", "rename_key", "duplicate_key", "key_access", "watch"),

@@ -1,4 +1,4 @@
-"""Every page says what it is (console.md §4 Keyboard, §7)."""
+"""Every page says what it is."""
 
 from __future__ import annotations
 

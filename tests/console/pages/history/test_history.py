@@ -1,0 +1,374 @@
+"""History pages against real servers: versions, revisions, deleted keys, putting back."""
+
+from __future__ import annotations
+
+import html
+import re
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console import cluster_api as gateway
+from console.cluster_api import events
+from console.domain.byte_text import show
+from console.domain.history.versions import versions, window
+from console.domain.records import Event, History, Key
+from console.models import AuditRow, Cluster
+from console.web.key_urls import key_url
+from kvserver.kubernetes.objects import encode
+from kvserver.proto import rpc_pb2
+from tests.console.support.hostile import HOSTILE
+from tests.console.support.pages import (
+    fact,
+    numbers,
+    revisions,
+    select,
+    states,
+    text_of,
+    texts,
+    words,
+)
+from tests.console.support.store import CALL_SECONDS_MAX, Store
+
+pytestmark = pytest.mark.also_on_etcd
+
+
+def get(browser: Browser, key: bytes, view: str = "key_history", **params: object) -> str:
+    answer = browser.get(key_url(Cluster(slug="one"), key, view, **params))
+    assert answer.status_code == 200, words(answer.text)
+    return answer.text
+
+
+"""Keydeck's members know its address (`words`)."""
+
+
+# --- versions of a key --------------------------------------------------------------------------
+
+
+def version_rows(page: str) -> list[tuple[str, str, list[str], bool]]:
+    """Each row's state, kind of change, version and size, and whether it links to a diff."""
+    return [
+        (
+            row["data-state"],
+            row["data-kind"],
+            texts(row, "th :is(a, .muted), .n"),
+            bool(select(row, "a[href$='#compare']")),
+        )
+        for row in select(page, "table.held tbody tr")
+    ]
+
+
+def test_every_version_and_both_lives_are_listed(as_viewer, store: Store, prefix) -> None:
+    first = store.put(prefix, b"one")
+    second = store.put(prefix, b"two")
+    gone = store.delete(prefix)
+    again = store.put(prefix, b"three")
+    store.put(prefix + b"other", b"v")
+    text = get(as_viewer, prefix)
+    assert version_rows(text) == [
+        ("current", "create", ["1", "5 B"], True),
+        ("deleted", "delete", ["–", "–"], True),
+        ("old", "put", ["2", "3 B"], True),
+        ("old", "create", ["1", "3 B"], False),
+    ]
+    assert revisions(text) == [again, gone, second, first]
+    assert len(select(text, "tbody .changed")) == 4
+
+
+def test_compacted_cluster_has_a_history(as_viewer, store: Store, prefix) -> None:
+    old = store.put(prefix, b"one")
+    other = store.put(prefix + b"x", b"v")
+    new = store.put(prefix, b"two")
+    store.compact(other)
+    text = get(as_viewer, prefix)
+    assert version_rows(text) == [
+        ("current", "put", ["2", "3 B"], True),
+        ("old", "kept", ["1", "3 B"], False),
+    ]
+    assert revisions(text) == [new, old]
+    assert fact(text, "compacted") == str(other)
+    assert other in numbers(text_of(text, "[data-state=compacted]"))
+
+
+def test_state_of_a_key_deleted_before_the_history_is_unknown(as_viewer, store, prefix) -> None:
+    store.put(prefix, b"one")
+    store.delete(prefix)
+    store.compact(store.revision())
+    assert states(get(as_viewer, prefix)) == ["no-history", "compacted"]
+
+
+def test_deleted_key_has_a_history(as_viewer, as_editor, store, prefix) -> None:
+    store.put(prefix, b"one")
+    store.delete(prefix)
+    assert version_rows(get(as_viewer, prefix))[0] == ("deleted", "delete", ["–", "–"], True)
+    assert "restore…" in get(as_editor, prefix)
+    assert "restore…" not in get(as_viewer, prefix)
+
+
+def test_any_two_versions_can_be_compared(as_viewer, store, prefix) -> None:
+    a = store.put(prefix, b"same\nold\n")
+    store.put(prefix, b"between\n")
+    b = store.put(prefix, b"same\nnew\n")
+    for pair in ({"a": a, "b": b}, {"a": b, "b": a}):
+        text = words(get(as_viewer, prefix, **pair))
+        assert f"Revision {a} → {b}" in text
+        assert "same −old +new" in text
+
+
+def test_comparison_with_a_deletion_is_explained(as_viewer, store, prefix) -> None:
+    a, b = store.put(prefix, b"one"), store.delete(prefix)
+    text = get(as_viewer, prefix, a=a, b=b)
+    assert texts(text, "[data-state=absent-in-comparison] b") == [str(b)]
+
+
+@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
+def test_hostile_keys_have_a_history_that_is_only_text(as_viewer, store, prefix, key, value):
+    name = prefix + key
+    a, b = store.put(name, b"x"), store.put(name, value)
+    text = get(as_viewer, name, a=a, b=b)
+    for page in (text, as_viewer.get(reverse("revision", args=["one", b])).text):
+        assert show(name) in html.unescape(page)
+        assert "<script>alert" not in page
+        assert "<img src=x" not in page
+        assert "\u202e" not in page
+
+
+def test_oldest_events_are_left_out_if_there_are_too_many(
+    as_viewer, store, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr(events, "EVENTS_MAX", 3)
+    made = [store.put(prefix, b"%d" % number) for number in range(5)]
+    text = get(as_viewer, prefix)
+    assert revisions(text) == made[:1:-1]
+    assert fact(text, "left-out") == "2"
+
+
+def test_incomplete_reading_shows_its_progress(as_viewer, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
+    store.put(prefix, b"one")
+    store.delete(prefix)
+    shown = states(get(as_viewer, prefix))
+    assert "timed-out" in shown and "current" not in shown
+
+
+# --- putting back -------------------------------------------------------------------------------
+
+
+def restore(browser: Browser, key: bytes, rev: int, fields: dict[str, object]):
+    return browser.post(key_url(Cluster(slug="one"), key, "restore_key", rev=rev), fields)
+
+
+def test_old_version_is_restored_by_a_guarded_transaction(as_editor, store: Store, prefix) -> None:
+    old, base = store.put(prefix, b"\x00\xff old"), store.put(prefix, b"new")
+    assert states(get(as_editor, prefix, "restore_key", rev=old)) == ["overwrites"]
+    assert store.get(prefix).value == b"new", "a GET writes nothing"
+    assert restore(as_editor, prefix, old, {"base": base, "lease": "none"}).status_code == 302
+    assert store.get(prefix).value == b"\x00\xff old"
+    row = AuditRow.objects.latest("id")
+    assert (row.action, row.outcome, row.revision_before) == ("put back key", "done", base)
+    assert row.revision_after == base + 1
+    assert 'mod("' in row.command
+
+
+def test_putting_back_over_a_newer_write_writes_nothing(as_editor, store, prefix) -> None:
+    old, base = store.put(prefix, b"old"), store.put(prefix, b"new")
+    store.put(prefix, b"newer")
+    answer = restore(as_editor, prefix, old, {"base": base, "lease": "none"})
+    assert answer.status_code == 409
+    assert "conflict" in states(answer)
+    assert store.get(prefix).value == b"newer"
+    assert AuditRow.objects.latest("id").outcome == "conflict"
+
+
+def test_deleted_key_is_restored_as_a_new_one(as_editor, store, prefix) -> None:
+    old = store.put(prefix, b"old")
+    store.delete(prefix)
+    assert states(get(as_editor, prefix, "restore_key", rev=old)) == ["creates"]
+    restore(as_editor, prefix, old, {"base": 0, "lease": "none"})
+    assert store.get(prefix).value == b"old"
+    assert restore(as_editor, prefix, old, {"base": 0, "lease": "none"}).status_code == 409
+
+
+@pytest.mark.parametrize("choice", ["keep", "old", "none"])
+def test_lease_of_a_restored_version_is_chosen_explicitly(as_editor, store, prefix, choice) -> None:
+    first, second = store.grant_lease(600), store.grant_lease(600)
+    old = store.put(prefix, b"old", first)
+    base = store.put(prefix, b"new", second)
+    text = get(as_editor, prefix, "restore_key", rev=old)
+    assert f"{first:x}" in text
+    assert f"{second:x}" in text
+    restore(as_editor, prefix, old, {"base": base, "lease": choice})
+    assert store.get(prefix).lease == {"keep": second, "old": first, "none": 0}[choice]
+
+
+def test_nonexistent_version_cannot_be_restored(as_editor, store, prefix) -> None:
+    before = store.revision()
+    store.put(prefix, b"v")
+    url = key_url(Cluster(slug="one"), prefix, "restore_key", rev=before)
+    assert as_editor.get(url).status_code == 404
+
+
+# --- ranges and revisions -----------------------------------------------------------------------
+
+
+def range_page(browser: Browser, prefix: bytes, **params: object) -> str:
+    answer = browser.get(reverse("history", args=["one"]), {"prefix": show(prefix), **params})
+    assert answer.status_code == 200
+    return answer.text
+
+
+def test_changes_of_a_range_are_grouped_by_key(as_viewer, store, prefix) -> None:
+    store.put(prefix + b"a", b"1\n")
+    store.put(prefix + b"b", b"22\n")
+    store.put(prefix + b"b", b"23\n")
+    store.delete(prefix + b"a")
+    text = range_page(as_viewer, prefix)
+    assert (fact(text, "changes"), fact(text, "keys")) == ("4", "2")
+    first, second = select(text, ".group")
+    assert (text_of(first, ".grow"), states(first), fact(first, "key-changes")) == (
+        "a",
+        ["deleted"],
+        "2",
+    )
+    assert fact(first, "last-size") == "2 B"
+    assert [numbers(line) for line in texts(second, ".del, .add")[:2]] == [[22], [23]]
+    assert states(second) == ["current"]
+
+
+def test_changes_are_found_however_much_else_is_written(as_viewer, store, prefix, monkeypatch):
+    """The search ends early, and the keys themselves say when they changed last."""
+    store.put(prefix + b"old", b"v")
+    for number in range(5):
+        store.put(b"/elsewhere", b"%d" % number)
+    store.put(prefix + b"new", b"v")
+    monkeypatch.setattr("console.cluster_api.recent_changes.FIRST_WINDOW_REVISIONS", 2)
+    monkeypatch.setattr("console.cluster_api.recent_changes.SEARCH_SECONDS", 0.0)
+    text = range_page(as_viewer, prefix)
+    new, old = select(text, ".group")
+    assert (states(new), states(old)) == (["current"], [])
+    assert "last-changes-only" in states(text)
+
+
+def test_values_of_secrets_stay_hidden_in_the_history(as_viewer, store, prefix) -> None:
+    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db"}}
+    revision = store.put(prefix + b"db", encode(secret | {"data": {"password": "aHVudGVyMg=="}}))
+    pages = [
+        range_page(as_viewer, prefix),
+        as_viewer.get(reverse("revision", args=["one", revision])).text,
+    ]
+    for page in pages:
+        assert "kind: Secret" in page
+        assert "hunter2" not in page
+        assert "68 75 6e 74" not in page
+
+
+def test_keys_say_when_they_changed_if_the_history_takes_too_long(
+    as_viewer, store, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
+    store.put(prefix + b"a", b"v")
+    text = range_page(as_viewer, prefix)
+    assert len(select(text, ".group")) == 1
+    assert "Earlier changes" not in text
+
+
+def test_earlier_changes_follow_page_by_page(as_viewer, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr("console.cluster_api.recent_changes.FIRST_WINDOW_REVISIONS", 3)
+    monkeypatch.setattr("console.cluster_api.recent_changes.CHANGES_WANTED", 3)
+    made = [store.put(prefix + b"%d" % number, b"v") for number in range(7)]
+    seen: list[int] = []
+    text = range_page(as_viewer, prefix)
+    seen += dict.fromkeys(revisions(text))
+    while len(seen) < len(made):
+        url = html.unescape(re.search(r'href="([^"]*)" rel="next"', text)[1])
+        text = as_viewer.get(url).text
+        seen += dict.fromkeys(revisions(text))
+    assert seen == made[::-1]
+
+
+def test_deleted_keys_are_found_unless_they_are_back(as_editor, store, prefix) -> None:
+    for name in (b"back", b"gone", b"stays"):
+        store.put(prefix + name, b"value")
+    store.delete(prefix + b"gone")
+    store.delete(prefix + b"back")
+    store.put(prefix + b"back", b"v")
+    text = range_page(as_editor, prefix, show="deleted")
+    assert texts(text, "table.deleted tbody :is(th, .n)") == [f"{show(prefix)}gone", "5 B"]
+    link = html.unescape(re.search(r'<a href="([^"]*restore[^"]*)"', text)[1])
+    assert as_editor.post(link, {"base": 0, "lease": "none"}).status_code == 302
+    assert store.get(prefix + b"gone").value == b"value"
+    assert "no-deleted-keys" in states(range_page(as_editor, prefix, show="deleted"))
+
+
+def test_revision_page_shows_all_keys_before_and_after(as_viewer, store, prefix) -> None:
+    store.put(prefix + b"a", b"old\n")
+    store.put(prefix + b"c", b"gone\n")
+    ops = [
+        rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=prefix + b"a", value=b"new\n")),
+        rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=prefix + b"b", value=b"made\n")),
+        rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=prefix + b"c")),
+    ]
+    request = rpc_pb2.TxnRequest(success=ops)
+    revision = store.client.write(lambda s: s.kv.Txn, request, CALL_SECONDS_MAX).header.revision
+    store.put(prefix + b"d", b"later")
+    page = as_viewer.get(reverse("revision", args=["one", revision]))
+    text = words(page.text)
+    assert fact(page, "keys") == "3"
+    for piece in ("put " + show(prefix) + "a", "−old +new", "+made", "−gone"):
+        assert piece in text
+    assert "later" not in text
+
+
+def test_missing_revisions_are_explained(as_viewer, store, prefix) -> None:
+    store.put(prefix, b"v")
+    newest = store.put(prefix, b"v")
+    store.compact(newest - 1)
+    for revision, status, shown in (
+        (newest, 200, ".change"),
+        (newest + 1, 404, "[data-state=future]"),
+        (newest - 1, 410, "[data-state=compacted]"),
+        (1, 410, "[data-state=compacted]"),
+        (2**63, 400, "#error-page"),
+        (0, 400, "#error-page"),
+    ):
+        answer = as_viewer.get(reverse("revision", args=["one", revision]))
+        assert (answer.status_code, len(select(answer, shown))) == (status, 1), revision
+
+
+# --- pure ---------------------------------------------------------------------------------------
+
+
+def key_at(revision: int, version: int = 1) -> Key:
+    return Key(b"k", b"v", revision - version + 1, revision, version, 0)
+
+
+def covered(*found: Event, left_out: int = 0) -> History:
+    return History(found, 5, 4, 9, 9, left_out, True)
+
+
+def test_oldest_retained_version_is_not_compared_with_missing_ones() -> None:
+    event = Event(9, b"k", False, key_at(9, 5), None)
+    assert [row.older for row in versions(covered(event), key_at(3), is_newest_known=True)] == [
+        3,
+        0,
+    ]
+    cut = versions(covered(event, left_out=2), key_at(3), is_newest_known=True)
+    assert [row.older for row in cut] == [0]
+
+
+def test_incomplete_history_marks_no_version_as_current() -> None:
+    event = Event(9, b"k", False, key_at(9), None)
+    [row] = versions(covered(event), None, is_newest_known=False)
+    assert row.state == "old"
+
+
+@pytest.mark.parametrize(("compacted", "newest"), [(0, 1), (0, 10**12), (7, 7), (7, 8)])
+def test_all_changes_are_inside_the_bar(compacted: int, newest: int) -> None:
+    bar = window(compacted, newest, range(max(1, newest - 3), newest + 2))
+    assert all(bar.bar_start <= tick < 1000 for tick in bar.ticks)
+    assert bool(bar.ticks) == (newest > compacted)
+
+
+def test_viewer_sees_no_restore_button() -> None:
+    assert not hasattr(gateway.Reader, "put")

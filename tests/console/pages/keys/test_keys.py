@@ -1,0 +1,541 @@
+"""Listing, reading and writing keys against a real cluster."""
+
+from __future__ import annotations
+
+import html
+import re
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console.cluster_api import Reader, Writer
+from console.domain.byte_text import show
+from console.domain.paging import PAGE_KEYS
+from console.models import AuditRow
+from kvserver.client import CallFailed, Client
+from kvserver.errors import Code
+from tests.console.support.hostile import HOSTILE
+from tests.console.support.keys import page_of, page_url, post_to
+from tests.console.support.pages import (
+    compact,
+    errors,
+    fact,
+    links,
+    numbers,
+    plain,
+    select,
+    states,
+    text_of,
+    texts,
+    toast,
+)
+from tests.console.support.store import Store
+
+
+def listed(browser: Browser, prefix: bytes = b"", **params: object) -> str:
+    query = {"prefix": show(prefix), **params}
+    answer = browser.get(reverse("keys", args=["one"]), query)
+    assert answer.status_code == 200
+    return answer.text
+
+
+def keys_on(text: str) -> list[str]:
+    return [
+        html.unescape(found)
+        for found in re.findall(
+            r'<th scope="row"><a class="mono" href="[^"]*" title="([^"]*)"', compact(text)
+        )
+    ]
+
+
+# --- listing ----------------------------------------------------------------------------------
+
+
+def test_keys_without_a_slash_are_listed_too(as_viewer, store, prefix) -> None:
+    store.put(b"\x00" + prefix, b"v")
+    store.put(b"no-slash" + prefix, b"v")
+    text = listed(as_viewer)
+    assert show(b"\x00" + prefix) in keys_on(text)
+    assert show(b"no-slash" + prefix) in keys_on(listed(as_viewer, b"no-slash"))
+
+
+def test_pages_show_one_revision(as_viewer, store: Store, prefix) -> None:
+    """limit and key + NUL on the server; every page after the first at its revision."""
+    names = [prefix + b"%03d" % number for number in range(2 * PAGE_KEYS + 5)]
+    for name in names:
+        store.put(name, b"v")
+    seen: list[str] = []
+    url = reverse("keys", args=["one"]) + f"?prefix={show(prefix)}"
+    while url:
+        text = as_viewer.get(url).text
+        assert f"of {len(names)}" in plain(text)
+        seen += keys_on(text)
+        store.put(prefix + b"050-late-%d" % len(seen), b"v")
+        store.delete(names[-1])
+        link = re.search(r'href="([^"]*)" rel="next"', text)
+        url = html.unescape(link[1]) if link else ""
+    assert seen == [show(name) for name in names]
+
+
+def test_pinned_revision_is_shown_with_a_link_to_the_newest(as_viewer, store, prefix):
+    for number in range(PAGE_KEYS + 1):
+        store.put(prefix + b"%03d" % number, b"v")
+    first = listed(as_viewer, prefix)
+    link = html.unescape(re.search(r'href="([^"]*)" rel="next"', first)[1])
+    pinned = parse_qs(urlsplit(link).query)["pin"][0]
+    assert pinned == str(store.revision())
+    store.put(prefix + b"zzz", b"v")
+    second = as_viewer.get(link).text
+    assert f"at revision {pinned}" in plain(second)
+    assert ">newest</a>" in second
+    assert "zzz" not in second
+    assert "101 – 101 of 101" in plain(second)
+
+
+@pytest.mark.also_on_etcd
+def test_page_of_a_compacted_revision_is_explained(as_viewer, store: Store, prefix) -> None:
+    for number in range(3):
+        store.put(prefix + b"%d" % number, b"v")
+    old = store.revision() - 1
+    store.compact(store.revision())
+    answer = as_viewer.get(
+        reverse("keys", args=["one"]),
+        {"prefix": show(prefix), "after": show(prefix + b"0"), "rev": old, "seen": 1},
+    )
+    assert answer.status_code == 410
+    assert "OUT_OF_RANGE" in answer.text
+    [restart] = select(answer, "#failure a.primary")
+    assert "rev=" not in restart["href"]
+
+
+def test_prefix_shows_its_exact_range_and_count(as_viewer, store, prefix) -> None:
+    stem = prefix + b"app"
+    for name in (stem, stem + b"/x", stem + b"le"):
+        store.put(name, b"v")
+    text = listed(as_viewer, stem)
+    assert f'title="[{show(stem)}, {show(stem[:-1])}q)"' in text
+    assert f"3 keys under {show(stem)}" in plain(text)
+    assert "1 key under" in plain(listed(as_viewer, stem + b"/"))
+
+
+@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
+def test_keys_with_arbitrary_bytes_are_shown_and_found(
+    as_viewer, store, prefix, key, value
+) -> None:
+    name = prefix + key
+    store.put(name, value)
+    text = compact(listed(as_viewer, prefix))
+    assert keys_on(text) == [show(name)]
+    assert "<script>alert" not in text
+    assert "<img src=x" not in text
+    link = re.search(r'<th scope="row"><a class="mono" href="([^"]*)"', text)[1]
+    page = as_viewer.get(html.unescape(link))
+    assert page.status_code == 200
+    assert "<script>alert" not in page.text
+    assert "<img src=x" not in page.text
+    raw = page_of(as_viewer, name, "key_raw")
+    assert raw.content == value
+
+
+def test_empty_lists_are_explained(as_viewer, as_editor, store, prefix) -> None:
+    text = listed(as_viewer, prefix)
+    assert "No matches" in text
+    assert "create this key" not in text
+    assert "create this key" in listed(as_editor, prefix)
+
+
+def test_invalid_prefix_is_explained(as_viewer) -> None:
+    answer = as_viewer.get(reverse("keys", args=["one"]), {"prefix": "\\"})
+    assert answer.status_code == 400
+    assert errors(answer) == {"prefix"}
+
+
+@pytest.mark.parametrize("rev", ["x", "-1", "99999999999999999999", "١"])
+def test_invalid_revision_is_rejected(as_viewer, rev) -> None:
+    assert as_viewer.get(reverse("keys", args=["one"]), {"rev": rev}).status_code == 400
+
+
+@pytest.mark.also_on_etcd
+def test_keys_are_listed_without_values_that_are_too_large(as_viewer, store, prefix) -> None:
+    for number in range(33):
+        store.put(prefix + b"%02d" % number, b"x" * 1_040_000)
+    text = listed(as_viewer, prefix)
+    assert len(keys_on(text)) == 33
+    assert "keys only" in text
+    for number in range(33):
+        store.delete(prefix + b"%02d" % number)
+
+
+# --- one key ----------------------------------------------------------------------------------
+
+
+@pytest.mark.also_on_etcd
+def test_key_page_shows_metadata(as_viewer, server, store, prefix) -> None:
+    is_keydeck = "kvserver" in server.command  # etcd doesn't record who changed a key
+    created = store.put(prefix, b"one")
+    modified = store.put(prefix, b'{"a": [1]}')
+    text = page_of(as_viewer, prefix).text
+    [changed] = select(text, ".meta .changed")
+    assert modified in numbers(changed["title"])
+    assert texts(changed, "b") == (["127.0.0.1"] if is_keydeck else [])
+    assert (fact(text, "version"), fact(text, "size")) == ("2", "10 B")
+    [version] = select(text, "[data-fact=version]")
+    assert numbers(version["title"]) == [created, modified]
+    assert '"a": [' in plain(text)
+
+
+def test_key_page_shows_an_older_revision(as_viewer, as_editor, store, prefix) -> None:
+    old = store.put(prefix, b"first")
+    store.put(prefix, b"second")
+    text = page_of(as_editor, prefix, rev=old).text
+    assert "first" in text
+    assert "second" not in text
+    assert page_url(prefix, "key") in links(select(text, "[data-state=past-revision]")[0])
+    assert page_url(prefix, "restore_key", rev=old) in links(text)
+    assert reverse("delete_key", args=["one"]) not in text
+
+
+def test_value_can_be_shown_with_another_decoder(as_viewer, store, prefix) -> None:
+    store.put(prefix, b'{"a":1}')
+    assert "7b 22 61" in page_of(as_viewer, prefix, **{"as": "hex"}).text
+    assert '{"a":1}' in plain(page_of(as_viewer, prefix, **{"as": "text"}).text)
+
+
+def test_64_bit_numbers_keep_all_digits(as_viewer, store, prefix) -> None:
+    lease = store.grant_lease(3600, 0x7FFF_FFFF_FFFF_FFF1)
+    store.put(prefix, b'{"id":9007199254740993}', lease)
+    text = page_of(as_viewer, prefix).text
+    assert "7ffffffffffffff1" in text
+    assert "9007199254740993" in plain(text)
+
+
+def test_remaining_time_of_a_lease_is_shown(as_viewer, store, prefix) -> None:
+    store.put(prefix, b"v", store.grant_lease(3600))
+    assert re.search(r'data-countdown="3[56]\d\d"', page_of(as_viewer, prefix).text)
+
+
+def test_missing_key_page_suggests_a_next_step(as_viewer, prefix) -> None:
+    answer = page_of(as_viewer, prefix)
+    assert answer.status_code == 404
+    assert "not-found" in states(answer)
+    assert f"/c/one/keys?prefix={show(prefix)}" in links(
+        select(answer, "[data-state=not-found]")[0]
+    )
+
+
+def test_downloads_are_attachments_in_a_sandbox(as_viewer, store, prefix) -> None:
+    store.put(prefix + b'a"b\r\n<x>.html', b"<script>alert(1)</script>")
+    answer = page_of(as_viewer, prefix + b'a"b\r\n<x>.html', "key_raw")
+    assert answer["Content-Disposition"] == 'attachment; filename="a_b___x_.html"'
+    assert answer["Content-Type"] == "application/octet-stream"
+    assert answer["Content-Security-Policy"] == "default-src 'none'; sandbox"
+    assert answer["X-Content-Type-Options"] == "nosniff"
+
+
+def test_equivalent_command_is_shown(as_viewer, server, store, prefix) -> None:
+    store.put(prefix, b"v")
+    text = plain(page_of(as_viewer, prefix).text)
+    assert f"etcdctl --endpoints={server.client_url} get {show(prefix)}" in text
+
+
+# --- writing ----------------------------------------------------------------------------------
+
+
+@pytest.mark.also_on_etcd
+def test_rejected_form_keeps_its_input(as_editor, store, prefix) -> None:
+    value = "x" * 1_600_000
+    answer = as_editor.post(reverse("new_key", args=["one"]), {"key": show(prefix), "value": value})
+    assert answer.status_code == 502
+    assert "request is too large" in answer.text
+    assert value in answer.text
+    assert AuditRow.objects.get().outcome == "refused"
+
+
+def test_put_without_a_response_has_an_unknown_outcome(as_editor, prefix, monkeypatch) -> None:
+    """It may have happened. Sending it again is safe: the txn compares the revision."""
+
+    def no_answer(self, pick, request, seconds):
+        raise CallFailed(
+            Code.DEADLINE_EXCEEDED, "Deadline Exceeded", "h", was_sent=True, is_write=True
+        )
+
+    monkeypatch.setattr(Client, "write", no_answer)
+    fields = {"key": show(prefix), "value": "typed"}
+    answer = as_editor.post(reverse("new_key", args=["one"]), fields)
+    assert answer.status_code == 504
+    assert "DEADLINE_EXCEEDED" in text_of(answer, "#failure")
+    assert "typed" in answer.text
+    assert AuditRow.objects.get().outcome == "sent"
+
+
+FORMS = {
+    "rename_key": {"new": "/typed", "choice": "keep"},
+    "duplicate_key": {"new": "/typed", "choice": "keep"},
+    "grant_lease": {"ttl": "4711", "id": b"typed".hex()},
+    "new_user": {"name": "typed", "password": "long enough", "again": "long enough"},
+    "new_role": {"name": "typed"},
+}
+
+
+@pytest.mark.parametrize(("was_sent", "status"), [(False, 503), (True, 504)])
+@pytest.mark.parametrize("view", FORMS)
+def test_unanswered_form_keeps_its_input(
+    as_admin, store, prefix, monkeypatch, view: str, was_sent: bool, status: int
+) -> None:
+    """Between two leaders, for instance: who waits a moment need not type it again."""
+    base = store.put(prefix, b"v")
+    address = reverse(view, args=["one"])
+    if view.endswith("_key"):
+        address += f"?key={show(prefix)}"
+
+    def no_answer(self, pick, request, seconds):
+        raise CallFailed(Code.UNAVAILABLE, "no leader", "e", was_sent=was_sent, is_write=True)
+
+    monkeypatch.setattr(Client, "write", no_answer)
+    answer = as_admin.post(address, {**FORMS[view], "base": base})
+    assert answer.status_code == status
+    for name, text in FORMS[view].items():
+        if name not in ("choice", "password", "again"):
+            assert f'value="{text}"' in answer.text
+    assert "no leader" in answer.text
+    assert AuditRow.objects.latest("id").outcome == ("sent" if was_sent else "failed")
+
+
+def test_putting_a_new_key(as_editor, store, prefix) -> None:
+    before = store.revision()
+    fields = {"key": show(prefix), "value": "one\r\ntwo\r\n"}
+    answer = as_editor.post(reverse("new_key", args=["one"]), fields, follow=True)
+    assert store.get(prefix).value == b"one\ntwo\n"
+    assert show(prefix) in toast(answer) and before + 1 in numbers(toast(answer))
+    row = AuditRow.objects.get()
+    assert (row.account_name, row.cluster_name, row.action) == ("eddie", "one", "put key")
+    assert (row.target, row.outcome) == (show(prefix), "done")
+    assert (row.revision_before, row.revision_after) == (None, before + 1)
+    assert row.command.startswith("etcdctl ")
+
+
+def test_new_key_can_have_any_bytes(as_editor, store, prefix) -> None:
+    name = prefix + b"\xff\x00\\x"
+    as_editor.post(reverse("new_key", args=["one"]), {"key": show(name), "value": "v"})
+    assert store.get(name).value == b"v"
+
+
+def test_creating_a_key_never_overwrites_one(as_editor, store, prefix) -> None:
+    store.put(prefix, b"theirs")
+    fields = {"key": show(prefix), "value": "mine"}
+    answer = as_editor.post(reverse("new_key", args=["one"]), fields)
+    assert answer.status_code == 409
+    assert "exists" in states(answer)
+    assert store.get(prefix).value == b"theirs"
+    assert AuditRow.objects.get().outcome == "conflict"
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        ({"key": "", "value": "v"}, "key"),
+        ({"key": "a\\", "value": "v"}, "key"),
+        ({"key": "a", "value": "v", "lease": "xyz"}, "lease"),
+        ({"key": "a", "value": "v", "lease": "7f00000000000001"}, "lease"),
+    ],
+)
+def test_invalid_form_is_rejected(as_editor, fields, field: str) -> None:
+    answer = as_editor.post(reverse("new_key", args=["one"]), fields)
+    assert answer.status_code == 422
+    assert errors(answer) == {field}
+
+
+def edit(browser: Browser, key: bytes, value: str, base: int, step: str = "put", **more: object):
+    fields = {"value": value, "base": base, "step": step, **more}
+    return post_to(browser, key, "edit_key", fields)
+
+
+def test_editing_shows_the_diff_and_then_puts(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"one\ntwo\n")
+    form = page_of(as_editor, prefix, "edit_key").text
+    assert f'name="base" value="{base}"' in form
+    review = edit(as_editor, prefix, "one\r\nthree\r\n", base, "review")
+    assert "two" in review.text
+    assert "three" in review.text
+    assert store.get(prefix).value == b"one\ntwo\n"  # nothing is written by looking
+    assert edit(as_editor, prefix, "one\r\nthree\r\n", base).status_code == 302
+    assert store.get(prefix).value == b"one\nthree\n"
+
+
+@pytest.mark.parametrize(
+    "value", [b"\nleading newline", b"</textarea><script>", b"&amp; &lt;", b"\t"]
+)
+def test_unchanged_edit_changes_no_byte(as_editor, store, prefix, value) -> None:
+    base = store.put(prefix, value)
+    form = page_of(as_editor, prefix, "edit_key").text
+    area = re.search(r"<textarea[^>]*>\n(.*?)</textarea>", form, re.S)[1]
+    edit(as_editor, prefix, html.unescape(area).replace("\n", "\r\n"), base)
+    assert store.get(prefix).value == value
+
+
+@pytest.mark.parametrize("value", [b"\xff", b"a\x00b", b"a\r\nb"])
+def test_value_that_cannot_be_converted_back_is_not_editable(
+    as_editor, store, prefix, value
+) -> None:
+    store.put(prefix, value)
+    assert "not-editable" in states(page_of(as_editor, prefix))
+    answer = page_of(as_editor, prefix, "edit_key")
+    assert answer.status_code == 409
+    assert "<textarea" not in answer.text
+
+
+def test_edit_keeps_the_lease(as_editor, store, prefix) -> None:
+    lease = store.grant_lease(3600)
+    base = store.put(prefix, b"one", lease)
+    edit(as_editor, prefix, "two", base)
+    found = store.get(prefix)
+    assert (found.value, found.lease) == (b"two", lease)
+
+
+def test_lease_is_detached_only_if_selected(as_editor, store, prefix) -> None:
+    lease = store.grant_lease(3600)
+    base = store.put(prefix, b"one", lease)
+    assert "Detach it" in page_of(as_editor, prefix, "edit_key").text
+    review = edit(as_editor, prefix, "two", base, "review", detach="1")
+    assert "is detached" in review.text
+    edit(as_editor, prefix, "two", base, detach="1")
+    assert store.get(prefix).lease == 0
+
+
+def test_concurrent_change_is_a_conflict_with_three_versions(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"base line\n")
+    theirs = store.put(prefix, b"their line\n")
+    answer = edit(as_editor, prefix, "your line\n", base)
+    assert answer.status_code == 409
+    assert store.get(prefix).value == b"their line\n"
+    text = plain(answer.text)
+    for line in ("base line", "their line", "your line"):
+        assert line in text
+    assert "changed" in states(answer)
+    assert fact(answer, "their-revision") == str(theirs)
+    row = AuditRow.objects.get()
+    assert (row.outcome, row.revision_before) == ("conflict", base)
+
+
+def test_overwriting_after_a_conflict_is_guarded_too(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"base\n")
+    store.put(prefix, b"theirs\n")
+    text = edit(as_editor, prefix, "yours\n", base).text
+    over = int(re.search(r'name="base" value="(\d+)"', text)[1])
+    store.put(prefix, b"third\n")
+    assert edit(as_editor, prefix, "yours\n", over).status_code == 409
+    assert store.get(prefix).value == b"third\n"
+
+
+def test_key_deleted_meanwhile_is_not_recreated(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"one")
+    store.delete(prefix)
+    answer = edit(as_editor, prefix, "two", base)
+    assert answer.status_code == 409
+    assert "deleted" in states(answer)
+    assert store.get(prefix) is None
+
+
+@pytest.mark.also_on_etcd
+def test_conflict_with_a_compacted_original_is_shown(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"base")
+    store.put(prefix, b"theirs")
+    store.compact(store.revision())
+    answer = edit(as_editor, prefix, "yours", base)
+    assert answer.status_code == 409
+    assert "base-compacted" in states(answer)
+
+
+def test_deletion_requires_a_confirmation_with_the_key(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"v")
+    page = page_of(as_editor, prefix, "delete_key")
+    assert show(prefix) in page.text
+    assert f'name="base" value="{base}"' in page.text
+    assert store.get(prefix) is not None
+    assert post_to(as_editor, prefix, "delete_key", {}).status_code == 400
+    assert store.get(prefix) is not None
+    post_to(as_editor, prefix, "delete_key", {"base": base})
+    assert store.get(prefix) is None
+    assert AuditRow.objects.get().action == "delete key"
+
+
+def test_key_that_was_not_deleted_is_still_shown(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"v")
+    store.put(prefix, b"changed")
+    answer = post_to(as_editor, prefix, "delete_key", {"base": base})
+    assert answer.status_code == 409
+    assert "Nothing was deleted" in answer.text
+    assert keys_on(listed(as_editor, prefix)) == [show(prefix)]
+
+
+def undo(browser: Browser, page: str):
+    """Press Undo in the toast on a page."""
+    return browser.post(html.unescape(re.search(r'action="([^"]*/key/undo[^"]*)"', page)[1]))
+
+
+def test_undoing_an_edit_puts_the_old_value_back(as_editor, store, prefix) -> None:
+    lease = store.grant_lease(3600)
+    base = store.put(prefix, b"one", lease)
+    edit(as_editor, prefix, "two", base, detach="1")
+    undo(as_editor, page_of(as_editor, prefix).text)
+    found = store.get(prefix)
+    assert (found.value, found.lease) == (b"one", lease)
+
+
+def test_undoing_a_new_key_and_a_delete(as_editor, store, prefix) -> None:
+    as_editor.post(reverse("new_key", args=["one"]), {"key": show(prefix), "value": "v"})
+    undo(as_editor, page_of(as_editor, prefix).text)
+    assert store.get(prefix) is None
+    as_editor.get(reverse("keys", args=["one"]))  # the toasts are read
+    base = store.put(prefix, b"\xff binary")
+    post_to(as_editor, prefix, "delete_key", {"base": base})
+    undo(as_editor, listed(as_editor))
+    assert store.get(prefix).value == b"\xff binary"
+
+
+def test_undo_does_nothing_after_another_change(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"one")
+    edit(as_editor, prefix, "two", base)
+    page = page_of(as_editor, prefix).text
+    store.put(prefix, b"three")
+    undo(as_editor, page)
+    assert store.get(prefix).value == b"three"
+    assert "nothing was undone" in page_of(as_editor, prefix).text
+
+
+def test_get_requests_never_write(as_admin, store: Store, prefix) -> None:
+    """Not a revision and not even a raft entry: asking for alarms would be one."""
+    store.put(prefix, b"v")
+    urls = [reverse("overview", args=["one"]), reverse("overview_live", args=["one"])]
+    bare = ("keys", "new_key", "key_search", "import_keys", "export_keys", "build_txn")
+    urls += [reverse(name, args=["one"]) for name in bare]
+    about = ("key", "key_raw", "edit_key", "delete_key", "rename_key", "duplicate_key")
+    urls += [page_url(prefix, name) for name in about]
+    ranges = ("delete_range", "rewind", "key_search")
+    tail = f"?prefix={show(prefix)}&q=x&to={store.revision()}"
+    urls += [reverse(name, args=["one"]) + tail for name in ranges]
+    before = store.raft_index()
+    for url in urls:
+        assert as_admin.get(url).status_code == 200
+    assert store.raft_index() == before
+
+
+def test_viewer_has_no_access_to_writes() -> None:
+    writes = set(vars(Writer)) - set(vars(Reader)) - {"__doc__", "__module__"}
+    assert {"put", "delete"} <= writes
+    assert not any(hasattr(Reader, name) for name in ("put", "delete", "_guarded"))
+    import inspect
+
+    assert ".write(" not in inspect.getsource(Reader)
+
+
+def test_rules_and_owner_of_a_key_are_shown(as_viewer, store: Store, prefix) -> None:
+    rule = b"keydeck/rules/shown"
+    store.put(prefix + b"a", b"1")
+    store.put(rule, b"{prefix: %s, format: json, owner: payments, note: ask first}" % prefix)
+    page = as_viewer.get(reverse("key", args=["one"]), {"key": (prefix + b"a").decode()}).text
+    store.delete(rule)
+    assert "valid JSON" in page
+    assert "payments" in page and "ask first" in page

@@ -1,0 +1,117 @@
+"""A connection whose etcd user may read only a part."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from django.urls import reverse
+
+from console import encryption as secrets
+from console.cluster_api import Reader
+from console.cluster_api.client_pool import clients
+from console.domain.roles import Role
+from console.models import Cluster
+from kvserver.client.key_ranges import prefix_range
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import states, text_of, texts
+from tests.console.support.store import Store
+from tests.support.auth import enable_auth
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module", params=kinds())
+def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("denied")) as [one]:
+        client = one.client()
+        Store(client).put(b"/pub/a", b"v")
+        enable_auth(client)
+        client.close()
+        yield one
+        clients.close()
+
+
+@pytest.fixture
+def browser(db, guarded: ServerProcess, tmp_path, settings):
+    settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
+    secrets._box.cache_clear()
+    cluster = Cluster.objects.create(
+        slug="g",
+        name="g",
+        endpoints=guarded.client_url,
+        etcd_user="rita",
+        etcd_password_encrypted=secrets.encrypt("pw"),
+    )
+    yield browser_of(make_account("eddie", cluster, Role.EDITOR))
+    secrets._box.cache_clear()
+
+
+def test_unreadable_keys_are_explained_and_others_shown(browser) -> None:
+    answer = browser.get(reverse("keys", args=["g"]), {"prefix": "/other/"})
+    assert answer.status_code == 403
+    assert "denied" in states(answer)
+    assert "PERMISSION_DENIED" in answer.text
+    assert "rita" in answer.text
+    assert "/pub/a" in browser.get(reverse("keys", args=["g"]), {"prefix": "/pub/"}).text
+
+
+def test_denied_put_keeps_the_input(browser) -> None:
+    answer = browser.post(reverse("new_key", args=["g"]), {"key": "/pub/b", "value": "typed"})
+    assert answer.status_code == 403
+    assert "PERMISSION_DENIED" in text_of(answer, "#failure")
+    assert "typed" in answer.text
+
+
+def test_overview_works_with_limited_permissions(browser) -> None:
+    answer = browser.get(reverse("overview", args=["g"]))
+    assert answer.status_code == 200
+    assert "m0" in answer.text
+
+
+def test_lost_encryption_key_is_explained(browser, settings, tmp_path) -> None:
+    clients.close()
+    settings.ENCRYPTION_KEY_FILE = tmp_path / "another"
+    secrets._box.cache_clear()
+    answer = browser.get(reverse("keys", args=["g"]))
+    assert answer.status_code == 500
+    with pytest.raises(secrets.SecretLost) as lost:
+        secrets.decrypt(Cluster.objects.get().etcd_password_encrypted)
+    assert str(lost.value) in text_of(answer, "#error-page")
+
+
+def test_denied_watch_is_explained(browser) -> None:
+    answer = browser.get(reverse("watch", args=["g"]), {"prefix": "/secret/"})
+    assert answer.status_code == 403
+    assert "denied" in states(answer)
+    answer = browser.get(reverse("watch", args=["g"]), {"prefix": "/pub/"})
+    assert answer.status_code == 200
+    assert "/pub/a" in answer.text
+
+
+def test_watch_that_loses_its_permission_stops_with_a_reason(browser) -> None:
+    feed = Reader(Cluster.objects.get()).feed(
+        [(prefix_range(b"/secret/"), 1)], puts=True, deletes=True, kept_max=10
+    )
+    feed.start()
+    [part] = feed.parts
+    part.thread.join(20)
+    assert (part.connection.state, part.connection.why) == ("stopped", "permission denied")
+
+
+def test_only_the_denied_one_of_several_ranges_is_skipped(browser) -> None:
+    path = reverse("watch", args=["g"]) + "?prefix=/secret/&prefix=/pub/"
+    answer = browser.get(path)
+    assert answer.status_code == 200
+    assert "/pub/a" in answer.text
+    assert texts(answer, ".range.refused .mono") == ["/secret/…"]
+
+
+def test_history_needs_no_additional_permissions(browser) -> None:
+    """Sentinels watch the whole keyspace: without that right the replay ends all the same."""
+    answer = browser.get(reverse("history", args=["g"]), {"prefix": "/pub/"})
+    assert answer.status_code == 200
+    assert "/pub/a" in answer.text
+    assert browser.get(reverse("history", args=["g"])).status_code == 403

@@ -1,0 +1,182 @@
+"""One key from every member, side by side: what differs is marked (spec/kv.md R12, §13)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console.cluster_api.client_pool import clients
+from console.cluster_api.member_comparison import look
+from console.domain.cluster.health import Member, MemberStatus, assess
+from console.domain.maintenance.member_comparison import MemberAnswer, Reading, judged, marked
+from console.domain.maintenance.plan import MemberHash
+from console.domain.maintenance.preflight import data_checks, space_checks
+from console.domain.records import Key
+from console.domain.roles import Role
+from console.models import Cluster
+from kvserver.client import EndpointResult
+from kvserver.proto import rpc_pb2
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.leader import lead, wait_level
+from tests.console.support.pages import cell, numbers, states, text_of
+from tests.console.support.store import Store
+from tests.support.clusters import running_cluster
+from tests.support.servers import ServerProcess, kinds
+
+
+def said(revision: int, value: bytes | None, mod: int = 5) -> MemberAnswer:
+    return MemberAnswer(revision, None if value is None else Key(b"k", value, 2, mod, 3, 0))
+
+
+def reading(
+    label: str, linear: MemberAnswer, serial: MemberAnswer, pinned: MemberAnswer | None = None
+) -> Reading:
+    return Reading(label, linear, serial, pinned or serial)
+
+
+def members_in(sentence: str) -> list[str]:
+    return re.findall(r"\bm\d\b", sentence)
+
+
+def test_equal_values_are_consistent() -> None:
+    one = said(9, b"v")
+    rows = marked([reading("a", one, one), reading("b", one, one)])
+    assert not any(row.differs or row.is_old or row.behind for row in rows)
+    assert judged(rows, 9)[0] == "ok"
+
+
+def test_different_value_at_the_same_revision_is_marked() -> None:
+    good, bad = said(9, b"v"), said(9, b"w")
+    rows = marked([reading("a", good, good), reading("b", good, bad), reading("c", good, good)])
+    assert [row.differs for row in rows] == [False, True, False]
+    assert not any(row.is_old for row in rows)  # different, and not because it is behind
+    level, sentence = judged(rows, 9)
+    assert level == "danger"
+    assert "at revision 9" in sentence
+
+
+def test_outdated_serializable_value_is_not_marked_as_different() -> None:
+    new, old = said(9, b"w", 9), said(7, b"v", 5)
+    at_seven = said(9, b"v", 5)
+    rows = marked([reading("m1", new, new, at_seven), reading("m2", new, old, at_seven)])
+    assert [(row.differs, row.is_old, row.behind) for row in rows] == [
+        (False, False, 0),
+        (False, True, 2),
+    ]
+    level, sentence = judged(rows, 7)
+    assert (level, numbers(sentence), members_in(sentence)) == ("warn", [7, 2], ["m2"])
+
+
+def test_deletion_that_one_member_lacks_is_shown_as_outdated() -> None:
+    rows = marked(
+        [
+            reading("a", said(9, None), said(9, None), said(8, b"v")),
+            reading("b", said(9, None), said(8, b"v")),
+        ]
+    )
+    assert [row.is_old for row in rows] == [False, True]
+
+
+def test_member_with_a_lower_revision_and_the_same_key_is_current() -> None:
+    rows = marked(
+        [reading("a", said(9, b"v"), said(9, b"v")), reading("b", said(9, b"v"), said(8, b"v"))]
+    )
+    assert [(row.is_old, row.behind) for row in rows] == [(False, 0), (False, 1)]
+
+
+def test_silent_and_unconfirmed_members_are_named() -> None:
+    one, gone = said(9, b"v"), MemberAnswer(failure="connection refused")
+    rows = marked([reading("m1", gone, one), reading("m2", gone, gone)])
+    level, sentence = judged(rows, 9)
+    assert level == "warn"
+    assert members_in(sentence) == ["m1", "m2"]
+    assert judged(marked([reading("m2", gone, gone)]), 0)[0] == "danger"
+
+
+def test_space_is_checked_member_by_member() -> None:
+    def member(i: int, size: int, quota: int) -> Member:
+        status = MemberStatus("3.6.0", size, size, quota, 1, 2, 50, 50, 9, False, ())
+        return Member(i, f"m{i}", False, (), status)
+
+    silent = Member(5, "m5", False, (), None, "gone")
+    members = [member(1, 10, 100), member(2, 96, 100), member(3, 10, 0), member(4, 10, -1), silent]
+    checks = space_checks(assess(members))
+    assert [check.level for check in checks] == ["ok", "danger", "warn", "ok", "warn"]
+    hashes = [MemberHash("a", 1, 5), MemberHash("b", 2, 5)]
+    assert [check.level for check in data_checks(hashes)] == ["danger"]
+
+
+def test_members_are_compared_at_their_lowest_revision() -> None:
+    asked: list[rpc_pb2.RangeRequest] = []
+
+    class Fake:
+        def fan_out(self, endpoints, pick, request, seconds):
+            asked.append(request)
+            header = [rpc_pb2.ResponseHeader(revision=revision) for revision in (9, 7)]
+            answers = [rpc_pb2.RangeResponse(header=one) for one in header]
+            return [
+                EndpointResult(e, a, None, 0.0) for e, a in zip(endpoints, answers, strict=True)
+            ]
+
+    members = [Member(i, f"m{i}", False, (), None, reached_at=f"http://m{i}:1") for i in (1, 2)]
+    silent = Member(3, "m3", False, (), None, "gone")
+    readings, at = look(SimpleNamespace(_client=Fake()), [members[0], silent, members[1]], b"k")
+    assert at == 7
+    assert [(r.serializable, r.revision) for r in asked] == [(False, 0), (True, 0), (True, 7)]
+    assert [r.label for r in readings] == ["m1", "m3", "m2"]
+    assert readings[1].pinned.failure == "gone"
+
+
+@pytest.fixture(scope="module", params=kinds())
+def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("comparison"), size=3) as servers:
+        yield servers
+        clients.close()
+
+
+@pytest.fixture
+def olga(db, three: list[ServerProcess]) -> Browser:
+    sampler_forgets()
+    endpoints = "\n".join(server.client_url for server in three)
+    cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
+    return browser_of(make_account("olga", cluster, Role.OPERATOR))
+
+
+@pytest.mark.processes
+def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
+    client = three[0].client()
+    store = Store(client)
+    revision = store.put(prefix, b"<script>alert(1)</script>")
+    lead(three, three[0])  # who dies is not who leads, and nobody lags behind
+    url = reverse("lens", args=["three"])
+    text = olga.get(url, {"key": prefix.decode()}).text
+    assert cell(text, "Read") == ["linearizable", "serializable", "at one revision"] * 3
+    assert cell(text, "Mod") == [str(revision)] * 9
+    assert "<script>alert" not in text
+    assert states(text) == ["ok"]
+    assert f"--endpoints={three[1].client_url} get --consistency=s" in text.replace("&#x27;", "'")
+    three[2].kill()
+    try:
+        sampler_forgets()
+        text = olga.get(url, {"key": prefix.decode()}).text
+        assert (states(text), members_in(text_of(text, ".said"))) == (["warn"], ["m2"])
+        assert "connection refused" in text
+    finally:
+        three[2].spawn()
+        wait_level(three)
+        client.close()
+
+
+@pytest.mark.processes
+def test_absent_and_missing_keys_are_explained(olga, three) -> None:
+    url = reverse("lens", args=["three"])
+    assert "Which key?" in olga.get(url).text
+    assert olga.get(url, {"key": "\\xzz"}).status_code == 400
+    text = olga.get(url, {"key": "/nothing/here"}).text
+    assert cell(text, "Key") == ["does not exist"] * 9

@@ -1,0 +1,346 @@
+"""Members by point and click, on clusters of three (spec/cluster.md §3)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console.cluster_api import FateUnknown
+from console.cluster_api.client_pool import clients
+from console.domain.cluster.membership_plan import Quorum
+from console.domain.roles import Role
+from console.models import AuditRow, Cluster
+from kvserver.client import CallFailed
+from kvserver.proto import rpc_pb2
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.console.support.leader import wait_level
+from tests.console.support.pages import Page, counts, errors, fact, plain, select, states, text_of
+from tests.console.support.store import CALL_SECONDS_MAX
+from tests.support.clusters import join, running_cluster
+from tests.support.ports import free_port, free_ports
+from tests.support.servers import ServerProcess, kinds, wait_until
+
+pytestmark = pytest.mark.processes
+
+SECONDS_MAX = 60
+
+
+@pytest.fixture(scope="module", params=kinds())
+def kind(request) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def base(kind: str, tmp_path_factory) -> Path:
+    return tmp_path_factory.mktemp(kind)
+
+
+@pytest.fixture(scope="module")
+def three(kind: str, base: Path) -> Iterator[list[ServerProcess]]:
+    with running_cluster(kind, base, size=3) as servers:
+        wait_level(servers)
+        yield servers
+        clients.close()
+
+
+@pytest.fixture(scope="module")
+def settled(three: list[ServerProcess]) -> None:
+    """Links between members count as healthy some seconds after they came up: before that every
+    change is refused (spec/cluster.md §3.6)."""
+    client = three[0].client()
+    urls = [f"http://127.0.0.1:{free_ports(1)[0]}"]
+
+    def accepts() -> bool:
+        request = rpc_pb2.MemberAddRequest(peerURLs=urls, isLearner=True)
+        try:
+            added = client.write(lambda s: s.cluster.MemberAdd, request, CALL_SECONDS_MAX).member
+        except CallFailed as error:
+            assert error.message == "etcdserver: unhealthy cluster"
+            return False
+        remove = rpc_pb2.MemberRemoveRequest(ID=added.ID)
+        client.write(lambda s: s.cluster.MemberRemove, remove, CALL_SECONDS_MAX)
+        return True
+
+    wait_until(accepts, SECONDS_MAX, "the members know each other well")
+    client.close()
+
+
+@pytest.fixture(autouse=True)
+def fresh_looks() -> None:
+    sampler_forgets()
+
+
+@pytest.fixture
+def cluster(db, three: list[ServerProcess]) -> Cluster:
+    endpoints = "\n".join(server.client_url for server in three)
+    return Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
+
+
+@pytest.fixture
+def as_operator(cluster: Cluster) -> Browser:
+    return browser_of(make_account("olga", cluster, Role.OPERATOR))
+
+
+def page(name: str, /, **query: str) -> str:
+    url = reverse(name, args=["three"])
+    return url + ("?" + "&".join(f"{k}={v}" for k, v in query.items()) if query else "")
+
+
+def ids(three: list[ServerProcess]) -> dict[str, str]:
+    """Hexadecimal ids by name; of a member without a name, by its first peer URL."""
+    client = three[0].client()
+    request = rpc_pb2.MemberListRequest()
+    answer = client.read(lambda s: s.cluster.MemberList, request, SECONDS_MAX)
+    client.close()
+    return {m.name or m.peerURLs[0]: f"{m.ID:x}" for m in answer.members}
+
+
+def leader_name(three: list[ServerProcess]) -> str:
+    return wait_level(three).name
+
+
+def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[str, str]):
+    """The page's form, sent until the cluster takes it: a link between members that broke off for
+    a moment counts as unhealthy for some seconds (spec/cluster.md §3.6)."""
+    answers: list = []
+
+    def is_taken() -> bool:
+        sampler_forgets()
+        form = browser.get(page).text
+        hidden = dict(re.findall(r'name="(\w+)" value="([^"]*)"', form))
+        answers.append(browser.post(address, {**hidden, **fields}))
+        if answers[-1].status_code != 302:
+            assert "unhealthy cluster" in answers[-1].text, plain(answers[-1].text)
+        return answers[-1].status_code == 302
+
+    wait_until(is_taken, SECONDS_MAX, f"{address} is taken")
+    return answers[-1]
+
+
+def audit() -> list[tuple[str, str]]:
+    return list(AuditRow.objects.order_by("id").values_list("action", "outcome"))
+
+
+def unmet(page: Page) -> list[str]:
+    """The names of the required checks that fail."""
+    return [check["data-state"] for check in select(page, ".checks .unmet")]
+
+
+def test_member_list_shows_roles(as_operator, three) -> None:
+    text = as_operator.get(page("members")).text
+    assert counts(text) == {"voters": 3, "voters-up": 3}
+    assert fact(text, "next-failure") == Quorum(3, 3).next_failure
+    for server in three:
+        assert server.peer_url in text and server.client_url in text
+
+
+def test_viewer_can_see_members_but_not_change_them(cluster, three) -> None:
+    viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
+    text = viewer.get(page("members")).text
+    assert page("remove_member") not in text and select(text, "button[disabled][title*=operator]")
+    assert viewer.get(page("add_member")).status_code == 403
+
+
+def test_leadership_moves_and_moves_back(as_operator, three) -> None:
+    before = leader_name(three)
+    target = next(name for name in ids(three) if name != before)
+    url = page("move_leader", member=ids(three)[target])
+    shown = as_operator.get(url)
+    assert target in text_of(shown, "h1") and not unmet(shown)
+    assert f"move-leader {ids(three)[target]}" in shown.text
+    answer = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
+    assert answer.headers["Location"] == page("members")
+    wait_until(lambda: leader_name(three) == target, SECONDS_MAX, "the new leader")
+    assert audit() == [("move leader", "done")]
+    sampler_forgets()
+    again = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
+    assert (again.status_code, unmet(again)) == (422, ["is-not-leader"])
+
+
+@pytest.mark.usefixtures("settled")
+def test_member_is_added_started_promoted_and_removed(
+    as_operator, three, kind: str, base: Path
+) -> None:
+    """The whole life of a fourth member, and every page on the way."""
+    peer = f"http://127.0.0.1:{free_port()}"
+    asked = as_operator.get(page("add_member", name="m9", peer_urls=peer))
+    assert "m9" in text_of(asked, ".confirm h2") and not unmet(asked)
+    assert f"member add m9 --peer-urls={peer} --learner" in asked.text
+    answer = as_operator.post(page("add_member"), {"name": "m9", "peer_urls": peer})
+    assert answer.status_code == 302, plain(answer.text)
+    number = ids(three)[peer]
+    start = as_operator.get(answer.headers["Location"]).text
+    cluster_flag = re.search(r"--initial-cluster=(\S+)", start)
+    assert cluster_flag and f"m9={peer}" in cluster_flag[1]
+    # Not started: nothing else may be added, and it cannot be promoted.
+    second = as_operator.post(page("add_member"), {"peer_urls": "http://127.0.0.1:1"})
+    assert (second.status_code, unmet(second)) == (422, ["all-started"])
+    early = as_operator.post(page("promote_member"), {"member": number})
+    assert early.status_code == 422
+    fourth = join(kind, base / "m9", peer, cluster_flag[1])
+    try:
+
+        def may_be_promoted() -> bool:
+            sampler_forgets()
+            shown = as_operator.get(page("promote_member", member=number))
+            return shown.status_code == 200 and not unmet(shown)
+
+        wait_until(may_be_promoted, SECONDS_MAX, "the learner has caught up")
+        assert as_operator.post(page("promote_member"), {"member": number}).status_code == 302
+        sampler_forgets()
+        assert counts(as_operator.get(page("members"))) == {"voters": 4, "voters-up": 4}
+        moved = f"http://127.0.0.1:{free_ports(1)[0]}"
+        changed = as_operator.post(
+            page("update_member"), {"member": number, "peer_urls": f"{peer}\n{moved}"}
+        )
+        assert changed.status_code == 302
+        sampler_forgets()
+        without = as_operator.post(page("remove_member"), {"member": number})
+        assert (without.status_code, errors(without)) == (422, {"reason"})
+        gone = as_operator.post(
+            page("remove_member"), {"member": number, "reason": "the test is over"}
+        )
+        assert gone.status_code == 302
+        assert number not in ids(three).values()
+    finally:
+        fourth.terminate()
+    assert audit() == [
+        ("add member as learner", "done"),
+        ("promote member", "done"),
+        ("update member", "done"),
+        ("remove member", "done"),
+    ]
+    assert "the test is over" in AuditRow.objects.get(action="remove member").detail
+
+
+@pytest.mark.usefixtures("settled")
+def test_error_of_the_server_is_shown_as_a_refusal(as_operator, three, monkeypatch) -> None:
+    """Another change was faster: the server's state differs from what the console checked."""
+    from console.domain.cluster import membership_plan as plan
+
+    monkeypatch.setattr(plan, "IN_SYNC_PERCENT", 0)
+    peer = f"http://127.0.0.1:{free_ports(1)[0]}"
+    as_operator.post(page("add_member"), {"peer_urls": peer})
+    number = ids(three)[peer]
+    try:
+        monkeypatch.setattr(
+            "console.pages.members.views_change.plan_promote",
+            lambda health, row: plan.Plan(plan.Quorum(3, 3), plan.Quorum(4, 3), ()),
+        )
+        sampler_forgets()
+        answer = as_operator.post(page("promote_member"), {"member": number})
+        assert answer.status_code == 422
+        assert "FAILED_PRECONDITION" in text_of(answer, "#checks-error")
+        assert "in sync with leader" in answer.text
+        assert audit()[-1] == ("promote member", "refused")
+    finally:
+        sampler_forgets()
+        as_operator.post(page("remove_member"), {"member": number, "reason": "test"})
+    assert number not in ids(three).values()
+
+
+def test_change_with_unknown_outcome_is_explained_on_its_plan(
+    as_operator, three, monkeypatch
+) -> None:
+    """The leader died with it: the outcome is unknown, and the page doesn't suggest to repeat
+    it."""
+
+    def no_answer(*_: object) -> None:
+        raise FateUnknown("UNAVAILABLE", "etcdserver: request timed out", "h:1")
+
+    monkeypatch.setattr("console.pages.members.views_change.membership.remove", no_answer)
+    follower = next(n for name, n in ids(three).items() if name != leader_name(three))
+    answer = as_operator.post(page("remove_member"), {"member": follower, "reason": "it is old"})
+    assert answer.status_code == 504
+    assert "UNAVAILABLE" in text_of(answer, "#checks-error")
+    assert "it is old" in answer.text, "what was typed is kept"
+    assert audit()[-1] == ("remove member", "sent")
+    assert follower in ids(three).values()
+
+
+def test_invalid_input_is_reported(as_operator, three) -> None:
+    for peer_urls in ("", "nonsense", "http://h"):
+        answer = as_operator.post(page("add_member"), {"peer_urls": peer_urls})
+        assert answer.status_code == 422, peer_urls
+    assert as_operator.get(page("remove_member", member="zz")).status_code == 404
+    assert as_operator.get(page("remove_member", member="1234")).status_code == 404
+    taken = as_operator.get(page("add_member", peer_urls=three[0].peer_url))
+    assert unmet(taken) == ["urls-unused"] and "m0" in text_of(taken, ".unmet")
+    assert audit() == []
+
+
+def test_production_cluster_requires_its_name(as_operator, cluster, three) -> None:
+    cluster.environment = Cluster.Environment.PRODUCTION
+    cluster.save()
+    number = next(iter(ids(three).values()))
+    fields = {"member": number, "reason": "why not", "confirm": "four"}
+    answer = as_operator.post(page("remove_member"), fields)
+    assert answer.status_code == 422 and "confirm" in errors(answer)
+    assert len(ids(three)) == 3
+
+
+def test_read_only_connection_cannot_change_members(as_operator, cluster, three) -> None:
+    cluster.is_read_only = True
+    cluster.save()
+    number = next(iter(ids(three).values()))
+    answer = as_operator.post(page("remove_member"), {"member": number, "reason": "x"})
+    assert answer.status_code == 403
+    assert "remove…" not in as_operator.get(page("members")).text
+
+
+def test_next_page_is_always_a_page_of_the_console(as_operator, three) -> None:
+    shown = as_operator.get(
+        page("add_member", next="https://evil.example/", peer_urls="http://h:1")
+    )
+    assert 'name="next" value="https://evil' not in shown.text
+    assert f'href="{page("members")}" autofocus>Cancel' in shown.text
+
+
+@pytest.mark.usefixtures("settled")
+def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, base: Path) -> None:
+    """The assistant, followed by its links."""
+    leader = leader_name(three)
+    victim = next(s for s in three if s.name != leader)
+    number = ids(three)[victim.name]
+    victim.kill()
+    peer = f"http://127.0.0.1:{free_port()}"
+    asked = page("replace_member", member=number, name="m8", peer_urls=peer)
+
+    def link(step: str) -> str:
+        [found] = select(as_operator.get(asked), f"#step-{step}")
+        return found["href"]
+
+    def follow(step: str, **fields: str) -> None:
+        target = link(step)
+        answer = post_until_accepted(as_operator, target.partition("?")[0], target, fields)
+        assert "/members/replace?" in answer.headers["Location"]
+
+    follow("remove", reason="it is dead")
+    follow("add")
+    sampler_forgets()
+    flag = re.search(r"--initial-cluster=(\S+)", as_operator.get(asked).text)
+    assert flag
+    eighth = join(kind, base / "m8", peer, flag[1])
+    three.append(eighth)  # stopped with the others
+
+    def is_promotable() -> bool:
+        sampler_forgets()
+        return bool(select(as_operator.get(asked), "#step-promote"))
+
+    wait_until(is_promotable, SECONDS_MAX, "the learner has started")
+
+    def is_ready() -> bool:
+        sampler_forgets()
+        return not unmet(as_operator.get(link("promote")))
+
+    wait_until(is_ready, SECONDS_MAX, "the learner has caught up")
+    follow("promote")
+    sampler_forgets()
+    assert "replaced" in states(as_operator.get(asked))
+    assert "m8" in ids([s for s in three if s is not victim])

@@ -1,0 +1,98 @@
+"""The overview's socket: who may hold one, how it ends, what it sends."""
+
+from __future__ import annotations
+
+import asyncio
+from importlib import import_module
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.conf import settings
+
+from console.models import Account
+from console.pages.overview import consumer
+from console.web import live
+from tests.console.support.accounts import make_account
+from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
+from tests.support.servers import ServerProcess
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+async def test_viewer_receives_updates(server: ServerProcess) -> None:
+    communicator = socket(await viewer(server))
+    await communicator.connect(timeout=SECONDS_MAX)
+    blocks = await communicator.receive_from(timeout=SECONDS_MAX)
+    rows = await communicator.receive_from(timeout=SECONDS_MAX)
+    assert 'id="health-sentence" hx-swap-oob="true"' in blocks
+    assert 'id="figures" hx-swap-oob="true"' in blocks
+    assert '<tbody id="member-rows" hx-swap-oob="true">' in rows
+    await communicator.disconnect(timeout=SECONDS_MAX)
+
+
+async def test_only_changed_parts_are_sent(
+    server: ServerProcess, store, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr(consumer, "TICK_SECONDS", 0.01)
+    monkeypatch.setattr("console.monitoring.sampler.SHARED_SECONDS", 0.0)
+    communicator = socket(await viewer(server))
+    await communicator.connect(timeout=SECONDS_MAX)
+    await communicator.receive_from(timeout=SECONDS_MAX)
+    assert "<tbody" in await communicator.receive_from(timeout=SECONDS_MAX)
+    revision = await sync_to_async(store.put)(prefix, b"v")
+    frame = ""
+    async with asyncio.timeout(SECONDS_MAX):
+        while "figures" not in frame or str(revision)[-3:] not in frame:  # 12,345 or 87
+            frame = await communicator.receive_from(timeout=SECONDS_MAX)
+            assert "health-sentence" not in frame  # the sentence stayed as it was
+            assert "<tbody" not in frame
+    await communicator.disconnect(timeout=SECONDS_MAX)
+
+
+async def test_without_a_session_it_ends_with_4401(server: ServerProcess) -> None:
+    await viewer(server)
+    assert await closed_with(socket(None)) == 4401
+    assert await closed_with(socket("x" * 32)) == 4401
+
+
+@pytest.mark.parametrize("origin", ["https://evil.example", "http://testserver:81", "null", ""])
+async def test_request_from_a_foreign_origin_is_closed_with_4403(
+    server: ServerProcess, origin: str
+) -> None:
+    assert await closed_with(socket(await viewer(server), origin=origin)) == 4403
+
+
+async def test_without_a_role_it_ends_with_4403(server: ServerProcess) -> None:
+    await viewer(server)
+    session = await sync_to_async(lambda: session_of(make_account("nobody")))()
+    assert await closed_with(socket(session)) == 4403
+
+
+@pytest.mark.parametrize("path", ["/ws/c/other/overview", "/ws/nothing"])
+async def test_unknown_socket_is_closed_with_4403(server: ServerProcess, path: str) -> None:
+    assert await closed_with(socket(await viewer(server), path)) == 4403
+
+
+@pytest.mark.parametrize("loss", ["signed out", "role taken", "may not sign in"])
+async def test_revoked_role_closes_the_socket(
+    server: ServerProcess, monkeypatch, loss: str
+) -> None:
+    monkeypatch.setattr(live, "RECHECK_SECONDS", 0.05)
+    session = await viewer(server)
+    communicator = socket(session)
+    await communicator.connect(timeout=SECONDS_MAX)
+
+    @sync_to_async
+    def lose() -> None:
+        if loss == "signed out":
+            import_module(settings.SESSION_ENGINE).SessionStore(session).delete()
+        elif loss == "role taken":
+            Account.objects.get(username="vera").grants.all().delete()
+        else:
+            Account.objects.filter(username="vera").update(is_active=False)
+
+    await lose()
+    message = await communicator.receive_output(timeout=SECONDS_MAX)
+    while message["type"] != "websocket.close":
+        message = await communicator.receive_output(timeout=SECONDS_MAX)
+    assert message["code"] == (4403 if loss == "role taken" else 4401)

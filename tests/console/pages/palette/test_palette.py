@@ -1,0 +1,184 @@
+"""The palette: what can be reached from where, by whom."""
+
+from __future__ import annotations
+
+import html
+import re
+
+import pytest
+from django.test import Client as Browser
+from django.urls import reverse
+
+from console.domain.roles import Role
+from console.models import Account, Cluster
+from console.pages.palette.targets import groups
+from console.web.visits import RECENT_MAX, remember, visited_keys
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.hostile import HOSTILE
+from tests.console.support.pages import compact, links, numbers, text_of
+from tests.console.support.store import Store
+
+pytestmark = pytest.mark.django_db
+
+
+def options(browser: Browser, query: str = "", name: str = "palette") -> dict[str, str]:
+    """Label and address of each option, in order."""
+    args = ["one"] if name == "palette_keys" else []
+    answer = browser.get(reverse(name, args=args), {"q": query}, headers={"HX-Request": "true"})
+    assert answer.status_code == 200
+    found = re.findall(
+        r'role="option"[^>]*href="([^"]*)".*?<span[^>]*>(.*?)</span>', compact(answer.text)
+    )
+    return {html.unescape(label): html.unescape(url) for url, label in found}
+
+
+def test_palette_lists_the_permitted_pages(as_viewer, cluster) -> None:
+    other = Cluster.objects.create(slug="two", name="two", endpoints="http://127.0.0.1:1")
+    found = options(as_viewer)
+    assert found["Keys"] == reverse("keys", args=["one"])
+    assert found["Watch"] == reverse("watch", args=["one"])
+    assert not {"Maintenance", "Accounts", "New key", other.name} & found.keys()
+
+
+def test_palette_offers_what_the_role_allows(as_editor, as_admin) -> None:
+    assert "New key" in options(as_editor)
+    assert {"Maintenance", "Accounts", "New connection"} <= options(as_admin).keys()
+    Cluster.objects.update(is_read_only=True)
+    assert "New key" not in options(as_editor)
+
+
+def test_every_word_has_to_match(as_admin) -> None:
+    assert list(options(as_admin, "new lease")) == []
+    assert list(options(as_admin, "lea gr")) == ["Grant lease"]
+
+
+@pytest.mark.parametrize(
+    ("query", "label", "route", "number"),
+    [
+        ("42", "Revision 42", "revision", 42),
+        ("rev 42", "Revision 42", "revision", 42),
+        ("revision 007", "Revision 7", "revision", 7),
+        ("694d71ddacfda227", "Lease 694d71ddacfda227", "lease", "694d71ddacfda227"),
+        ("lease 1F", "Lease 1f", "lease", "1f"),
+        ("9223372036854775807", "Revision 9223372036854775807", "revision", 2**63 - 1),
+    ],
+)
+def test_numbers_lead_to_revisions_and_leases(as_viewer, query, label, route, number) -> None:
+    assert options(as_viewer, query)[label] == reverse(route, args=["one", number])
+
+
+@pytest.mark.parametrize("query", ["0", "9223372036854775808", "beef", "lease 0", "r", "1" * 30])
+def test_text_that_is_no_number_has_no_revision_target(as_viewer, query) -> None:
+    assert not [label for label in options(as_viewer, query) if label.startswith(("Rev", "Lease "))]
+
+
+def test_other_clusters_are_found_by_name(as_admin, cluster) -> None:
+    Cluster.objects.create(slug="two", name="second", endpoints="http://127.0.0.1:1")
+    assert options(as_admin, "second") == {"second": reverse("overview", args=["two"])}
+    assert "one" not in options(as_admin, "switch")
+
+
+def test_keys_by_exact_name_and_by_prefix(as_viewer, store: Store, prefix: bytes) -> None:
+    text = prefix.decode()
+    for key in (b"a", b"a/1", b"a/2", b"b"):
+        store.put(prefix + key, b"v")
+    found = options(as_viewer, text + "a", "palette_keys")
+    *keys, everything = found
+    assert keys == [text + "a", text + "a/1", text + "a/2"]
+    assert found[everything] == reverse("keys", args=["one"]) + f"?prefix={text}a"
+    assert 3 in numbers(everything)
+    assert found[text + "a"].startswith(reverse("key", args=["one"]))
+    assert options(as_viewer, text + "zzz", "palette_keys").keys() == {"Search values"}
+
+
+def test_keys_are_found_by_any_part_of_their_name(as_viewer, store: Store, prefix: bytes) -> None:
+    store.put(prefix + b"pool/Max-Conn", b"v")
+    part = f"{prefix.decode()[3:]}pool/max-conn"
+    assert list(options(as_viewer, part, "palette_keys")) == [f"{prefix.decode()}pool/Max-Conn"]
+
+
+@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
+def test_hostile_keys_are_only_text(as_viewer, store, prefix, key, value) -> None:
+    store.put(prefix + key, value)
+    answer = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": prefix.decode()})
+    for bad in ("<script>alert", "<img src=x", "\u202e", "\x00"):
+        assert bad not in answer.text
+    page = as_viewer.get(reverse("palette"), {"q": "<script>alert(1)</script>"})
+    assert "<script>alert" not in page.text
+
+
+def test_unreachable_cluster_does_not_delay_the_palette(as_admin, cluster) -> None:
+    Cluster.objects.update(endpoints="http://127.0.0.1:1")
+    assert "Audit log" in options(as_admin, "audit")
+    answer = as_admin.get(reverse("palette_keys", args=["one"]), {"q": "a"})
+    assert "UNAVAILABLE" in answer.text
+    page = as_admin.get(reverse("palette"), {"q": "a"})
+    assert page.status_code == 200
+    assert "UNAVAILABLE" in page.text
+    assert "Retry" in page.text
+
+
+def test_invalid_key_is_explained(as_viewer) -> None:
+    answer = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": "\\"})
+    assert "\\" in text_of(answer, ".nothing") and not links(answer)
+
+
+def test_without_scripts_it_is_a_page(as_viewer, store: Store, prefix: bytes) -> None:
+    store.put(prefix + b"a", b"v")
+    text = as_viewer.get(reverse("palette"), {"q": prefix.decode()}).text
+    assert "<h1>Go to</h1>" in text
+    assert f"{prefix.decode()}a</a>" in text
+    assert "No matches" not in text
+    assert "No matches" in as_viewer.get(reverse("palette"), {"q": prefix.decode() + "zz"}).text
+
+
+def test_palette_without_a_cluster_has_few_entries(db) -> None:
+    account = make_account("nobody")
+    assert [group.label for group in groups(account, [], None, "")] == ["Pages"]
+    assert list(options(browser_of(account))) == ["Clusters", "Change password"]
+
+
+def test_cluster_without_a_role_is_not_queried(as_viewer, cluster) -> None:
+    Cluster.objects.create(slug="two", name="two", endpoints="http://127.0.0.1:1")
+    answer = as_viewer.get(reverse("palette_keys", args=["two"]), {"q": "a"})
+    assert answer.status_code == 404
+    found = as_viewer.get(reverse("palette"), {"cluster": "two"}, headers={"HX-Request": "1"})
+    assert reverse("keys", args=["one"]) in found.text
+    assert Account.objects.get(username="vera").role_on(cluster) is Role.VIEWER
+
+
+def test_recent_keys_and_favourites_come_first(as_viewer, store: Store, prefix: bytes) -> None:
+    first, second = prefix + b"first", prefix + b"second"
+    for key in (first, second):
+        store.put(key, b"v")
+        assert as_viewer.get(reverse("key", args=["one"]), {"key": key.decode()}).status_code == 200
+    assert list(options(as_viewer))[:2] == [second.decode(), first.decode()]
+
+    mark = f"{reverse('favourite', args=['one'])}?key={first.decode()}&is=key"
+    assert as_viewer.post(mark).status_code == 302
+    folder = f"{reverse('favourite', args=['one'])}?key={prefix.decode()}&is=prefix"
+    assert as_viewer.post(folder).status_code == 302
+    found = options(as_viewer)
+    assert list(found)[:3] == [prefix.decode(), first.decode(), second.decode()]
+    assert found[prefix.decode()].startswith(reverse("keys", args=["one"]))
+
+    assert as_viewer.post(mark).status_code == 302
+    assert list(options(as_viewer, "first")) == []
+    assert first.decode() not in options(as_viewer)
+
+
+def test_only_the_last_keys_are_remembered(cluster: Cluster) -> None:
+    viewer = make_account("vera", cluster, Role.VIEWER)
+    for number in range(RECENT_MAX + 3):
+        remember(viewer, cluster, b"/%d" % number)
+    remember(viewer, cluster, b"/5")
+    keys = [one.key for one in visited_keys(viewer, cluster)]
+    assert len(keys) == RECENT_MAX
+    assert keys[:2] == ["/5", f"/{RECENT_MAX + 2}"]
+
+
+def test_others_do_not_see_recent_keys(as_viewer, as_editor, store: Store, prefix: bytes) -> None:
+    store.put(prefix + b"mine", b"v")
+    as_viewer.get(reverse("key", args=["one"]), {"key": (prefix + b"mine").decode()})
+    assert (prefix + b"mine").decode() in options(as_viewer)
+    assert (prefix + b"mine").decode() not in options(as_editor)
