@@ -1,6 +1,32 @@
+"""The console as a Django application."""
+
+from typing import Any
+
 from django.apps import AppConfig
+from django.core.management import CommandError
+from django.db import connections
+from django.db.models.signals import pre_migrate
 
 
 class ConsoleConfig(AppConfig):
     name = "console"
     verbose_name = "Keydeck console"
+
+    def ready(self) -> None:
+        pre_migrate.connect(reject_outdated_database, sender=self)
+
+
+def reject_outdated_database(using: str, **kwargs: Any) -> None:
+    """Reject a database whose `0001_initial` was an earlier, smaller migration of the same name.
+
+    Django would consider it up to date. The migrations that it lacks no longer exist; the last of
+    them created the table of visited keys.
+    """
+    connection = connections[using]
+    tables = connection.introspection.table_names()
+    if "console_account" in tables and "console_visitedkey" not in tables:
+        raise CommandError(
+            f"The console's database {connection.settings_dict['NAME']} was created by an early"
+            " development version and can't be upgraded. Start commit 48ab9e6 with it once, or"
+            " delete it to lose only the console's accounts, connections, audit log and charts."
+        )

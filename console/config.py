@@ -53,13 +53,6 @@ def read_or_random(path: Path) -> str:
         return secrets.token_urlsafe(64)
 
 
-SCHEMES = {
-    "postgres": "django.db.backends.postgresql",
-    "postgresql": "django.db.backends.postgresql",
-    "mysql": "django.db.backends.mysql",
-}
-
-
 def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
     """Django's database settings: SQLite in `directory` unless `url` names something else."""
     if not url:
@@ -67,11 +60,12 @@ def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
     parts = urlsplit(url)
     if parts.scheme == "sqlite":
         return sqlite(Path(unquote(parts.path)))
-    if parts.scheme not in SCHEMES:
-        known = ", ".join(["sqlite", *SCHEMES])
-        raise ValueError(f"KEYDECK_DATABASE_URL: unknown scheme {parts.scheme!r}, use {known}")
+    if parts.scheme not in {"postgres", "postgresql"}:
+        raise ValueError(
+            f"KEYDECK_DATABASE_URL: {parts.scheme!r} is not supported; use sqlite or postgresql"
+        )
     return {
-        "ENGINE": SCHEMES[parts.scheme],
+        "ENGINE": "django.db.backends.postgresql",
         "NAME": unquote(parts.path.lstrip("/")),
         "USER": unquote(parts.username or ""),
         "PASSWORD": unquote(parts.password or ""),

@@ -5,8 +5,7 @@ database, never in it; `manage.py serve` creates them, and without them a proces
 random secret that ends with it.
 
     KEYDECK_DATA_DIR          where everything is kept (./data)
-    KEYDECK_DATABASE_URL      sqlite:///path, postgresql://..., mysql://... (SQLite in the data dir)
-    KEYDECK_REDIS_URL         channel layer for several console processes (in memory)
+    KEYDECK_DATABASE_URL      sqlite:///path or postgresql://... (SQLite in the data dir)
     KEYDECK_HTTPS             1 behind TLS: secure cookies, HSTS, redirect
     KEYDECK_BEHIND_PROXY      1 when X-Forwarded-Proto comes from a proxy that sets it itself
     KEYDECK_TRUSTED_PROXIES   addresses or networks whose X-Forwarded-For is believed, with commas
@@ -113,17 +112,6 @@ TEMPLATES = [
 DATABASES = {"default": database_from_url(os.environ.get("KEYDECK_DATABASE_URL"), CONSOLE_DIR)}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-REDIS_URL = os.environ.get("KEYDECK_REDIS_URL")
-CHANNEL_LAYERS = {
-    "default": (
-        {
-            "BACKEND": "channels_redis.core.RedisChannelLayer",
-            "CONFIG": {"hosts": [REDIS_URL]},
-        }
-        if REDIS_URL
-        else {"BACKEND": "channels.layers.InMemoryChannelLayer"}
-    )
-}
 
 AUTH_USER_MODEL = "console.Account"
 PASSWORD_HASHERS = ["console.pages.accounts.hashing.BoundedArgon2Hasher"]

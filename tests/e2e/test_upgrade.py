@@ -31,14 +31,20 @@ from tests.support.servers import KEYDECK_COMMAND, keydeck_server, running
 pytestmark = pytest.mark.processes
 
 ARCHIVES = sorted((REPOSITORY / "tests" / "fixtures").glob("data-*.tar.xz"))
+OUTDATED_CONSOLE = REPOSITORY / "tests" / "fixtures" / "data-e3f63ad.tar.xz"
+"""Its console database is older than the initial migration."""
 CALL_SECONDS_MAX = 60
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 def old_data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    archive = lzma.decompress(request.param.read_bytes())  # tar would need the program xz
-    subprocess.run(("tar", "-x", "-C", tmp_path), input=archive, check=True)
-    return tmp_path / "data"
+    return unpack(request.param, tmp_path)
+
+
+def unpack(archive: Path, directory: Path) -> Path:
+    data = lzma.decompress(archive.read_bytes())  # tar would need the program xz
+    subprocess.run(("tar", "-x", "-C", directory), input=data, check=True)
+    return directory / "data"
 
 
 @pytest.fixture
@@ -82,6 +88,22 @@ def test_server_ignores_the_archive_of_an_earlier_version(
         assert describe(channel) == expected
 
 
+def test_console_rejects_a_database_older_than_the_initial_migration(tmp_path: Path) -> None:
+    migrate = subprocess.run(
+        [sys.executable, "manage.py", "migrate"],
+        cwd=REPOSITORY,
+        env={**os.environ, "KEYDECK_DATA_DIR": str(unpack(OUTDATED_CONSOLE, tmp_path))},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert migrate.returncode == 1
+    assert "console.sqlite3 was created by an early development version" in migrate.stderr
+
+
+@pytest.mark.parametrize(
+    "old_data", [path for path in ARCHIVES if path != OUTDATED_CONSOLE], indirect=True
+)
 def test_console_on_old_data_directory_keeps_accounts_connections_and_audit(
     old_data: Path, expected: dict[str, Any]
 ) -> None:

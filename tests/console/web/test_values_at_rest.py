@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import json
 
-import pytest
 from django.core import serializers
-from django.db import connection
-from django.db.migrations.executor import MigrationExecutor
 from django.urls import reverse
 
 from console.domain.byte_text import show
@@ -57,43 +54,3 @@ def test_compared_values_are_not_in_a_job(
     assert "aHVudGVyM" not in database(), "in base64"
     plan = as_editor.get(reverse("import_keys", args=["one"]), {"plan": job.pk})
     assert "hunter2" in plan.text
-
-
-OLD = r"""etcdctl --endpoints=http://127.0.0.1:2379 txn <<'END'
-mod("a \"b\"") = "7"
-value("k") = "hunter2"
-
-put --lease=1f "a \"b\"" "hunter2 \"and\\ \x00\n"
-put -- "-k" "-hunter2"
-put "big" "... 5000 bytes ..."
-get "k"
-
-
-END"""
-
-NEW = r"""etcdctl --endpoints=http://127.0.0.1:2379 txn <<'END'
-mod("a \"b\"") = "7"
-value("k") = "... 7 bytes ..."
-
-put --lease=1f "a \"b\"" "... 16 bytes ..."
-put -- "-k" "... 8 bytes ..."
-put "big" "... 5000 bytes ..."
-get "k"
-
-
-END"""
-
-
-@pytest.mark.django_db(transaction=True)
-def test_migration_takes_values_out_of_existing_rows() -> None:
-    executor = MigrationExecutor(connection)
-    executor.migrate([("console", "0007_key_jobs")])
-    try:
-        old = executor.loader.project_state([("console", "0007_key_jobs")]).apps
-        old.get_model("console", "Cluster").objects.create(slug="pay", name="Pay", endpoints="x")
-        old.get_model("console", "AuditRow").objects.create(action="txn", command=OLD)
-    finally:
-        executor = MigrationExecutor(connection)
-        executor.migrate(executor.loader.graph.leaf_nodes())
-    assert AuditRow.objects.get().command == NEW
-    assert Cluster.objects.get().snapshot_directory == "pay", "its snapshots are found as before"

@@ -1,0 +1,24 @@
+"""The console's settings from the environment."""
+
+from pathlib import Path
+
+import pytest
+
+from console.config import database_from_url
+
+
+def test_postgresql_url_selects_the_postgresql_backend() -> None:
+    database = database_from_url("postgresql://ann:p%40ss@db:5433/keydeck", Path())
+    assert database == {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": "keydeck",
+        "USER": "ann",
+        "PASSWORD": "p@ss",
+        "HOST": "db",
+        "PORT": "5433",
+    }
+
+
+def test_mysql_url_is_rejected_with_the_supported_schemes() -> None:
+    with pytest.raises(ValueError, match="'mysql' is not supported; use sqlite or postgresql"):
+        database_from_url("mysql://db/keydeck", Path())
