@@ -13,7 +13,7 @@ from django.conf import settings
 from django.http import HttpRequest
 
 from console import config
-from console.cluster_api import ClusterError, Denied, FateUnknown
+from console.cluster_api import ClusterError, Denied, OutcomeUnknown
 from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
 from console.models import Account, AuditRow, Cluster
@@ -120,7 +120,7 @@ def _row(request: HttpRequest, action: str, target: str, cluster: Cluster | None
 
 
 def _outcome(error: ClusterError) -> AuditRow.Outcome:
-    if isinstance(error, FateUnknown):
+    if isinstance(error, OutcomeUnknown):
         return Outcome.SENT
     if isinstance(error, Denied) or error.code in REFUSALS:
         return Outcome.REFUSED

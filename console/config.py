@@ -1,4 +1,4 @@
-"""Reading the console's configuration from environment and files. No Django in here."""
+"""Reading the console's configuration from environment and files."""
 
 import os
 import secrets

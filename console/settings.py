@@ -85,7 +85,7 @@ MIDDLEWARE = [
 
 ROOT_URLCONF = "console.urls"
 APPEND_SLASH = False
-ASGI_APPLICATION = "console.asgi.application"
+ASGI_APPLICATION = "console.serving.asgi.application"
 
 TEMPLATES = [
     {

@@ -77,7 +77,7 @@
   // htmx itself keeps the focus in a swap of its own if the element has an id, and not in what comes
   // over a socket. What has none is known by what it is, where it leads and what it says.
   const STOPS = "a[href], button, summary, [tabindex]";
-  const looks = (element) =>
+  const signature = (element) =>
     [element.tagName, element.getAttribute("href"), element.ariaLabel ?? element.textContent].join("\n");
   let held = null;
   function hold() {
@@ -89,11 +89,11 @@
   }
   function finder(focused) {
     if (focused.id) return () => document.getElementById(focused.id);
-    const said = looks(focused);
+    const wanted = signature(focused);
     const around = focused.parentElement?.closest("[id]")?.id;
     return () => {
       const stops = all(STOPS, document.getElementById(around) ?? document);
-      return stops.find((each) => looks(each) === said);
+      return stops.find((each) => signature(each) === wanted);
     };
   }
   function restore() {
@@ -112,7 +112,7 @@
   // --- theme: changed in place, so that nothing typed on the page is lost -----------------------
   document.addEventListener("submit", async (event) => {
     const form = event.target;
-    if (!form.matches("[data-in-place]") || !event.submitter) return;
+    if (!form.matches("[data-no-reload]") || !event.submitter) return;
     event.preventDefault();
     const theme = event.submitter.value;
     if (theme === "system") delete document.documentElement.dataset.theme;
@@ -161,7 +161,7 @@
       if (!document.hidden) htmx.trigger(element.dataset.livePoll, "poll");
     }, POLL_MS);
   }
-  // A room that drives its socket itself has no `data-live-source`.
+  // A page that drives its socket itself has no `data-live-source`.
   document.addEventListener("htmx:wsOpen", (event) => {
     if (!event.target.matches("[data-live-source]")) return;
     clearInterval(pollTimer);
@@ -224,6 +224,6 @@
   }));
 
   // On a phone the navigation is a row that scrolls.
-  document.querySelector(".rail [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+  document.querySelector(".sidebar [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
   reveal(document);
 })();

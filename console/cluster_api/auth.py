@@ -1,7 +1,7 @@
 """Calls about users, roles and authentication.
 
-Functions that change something take a `Writer`, which a GET request doesn't have (console.md §3
-trap 12). No record here ever holds a password or a hash.
+Functions that change something take a `Writer`, which a GET request doesn't have. No record here
+ever holds a password or a hash.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ __all__ = ["BackupError", "Kept", "key_at", "read"]
 class Kept:
     """One record of a file: a version of a key, or its deletion (`held` is None)."""
 
-    place: bytes
+    revision_key: bytes
     key: bytes
     revision: int
     held: Key | None
@@ -28,9 +28,9 @@ def read(path: str) -> Iterator[list[Kept]]:
         yield [_kept(record) for record in page]
 
 
-def key_at(path: str, place: bytes) -> Key | None:
+def key_at(path: str, revision_key: bytes) -> Key | None:
     """One version with its value."""
-    record = backup_record(path, place)
+    record = backup_record(path, revision_key)
     return conversion.key(record.kv, has_value=True) if record else None
 
 

@@ -40,14 +40,14 @@ class Certificates:
             for address in addresses:
                 if time.monotonic() - self._asked_at.get(address, float("-inf")) > REFRESH_SECONDS:
                     self._asked_at[address] = time.monotonic()
-                    self._pool.submit(self._look, address)
+                    self._pool.submit(self._refresh, address)
             known = [(end, one) for one in addresses if (end := self._ends.get(one))]
         if not known:
             return None
         end, address = min(known)
         return address, end, (end - datetime.now(UTC)).days
 
-    def _look(self, address: str) -> None:
+    def _refresh(self, address: str) -> None:
         """If an address doesn't answer, the previous result stays."""
         try:
             end = certificate_end(address)

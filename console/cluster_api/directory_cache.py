@@ -80,7 +80,7 @@ class Directories:
         whose = (cluster.pk, cluster.user_name, cluster.changed_at)
         with self._lock:
             known = self._known.pop(whose, None)
-            if known is None or known.revision != revision or _is_doubtful(known, now):
+            if known is None or known.revision != revision or _is_stale(known, now):
                 known = _Known(revision, now)
             self._known[whose] = known  # the one used last stands last
             while len(self._known) > DIRECTORIES_MAX:
@@ -88,10 +88,10 @@ class Directories:
             return known
 
 
-def _is_doubtful(known: _Known, now: float) -> bool:
+def _is_stale(known: _Known, now: float) -> bool:
     """Without an auth revision, only an incomplete result is continued."""
-    is_told = known.revision[0] is not None
-    return not is_told and (known.is_whole or now - known.began_at > KEPT_SECONDS)
+    has_revision = known.revision[0] is not None
+    return not has_revision and (known.is_whole or now - known.began_at > KEPT_SECONDS)
 
 
 def _fill(

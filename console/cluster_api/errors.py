@@ -37,14 +37,14 @@ class TooLarge(ClusterError):
     """The answer is larger than the console takes in one message."""
 
 
-class FateUnknown(ClusterError):
+class OutcomeUnknown(ClusterError):
     """A write was sent and no response came, so it may or may not have been executed."""
 
 
 def domain_error(error: CallFailed) -> ClusterError:
     kind: type[ClusterError] = ClusterError
     if error.is_outcome_unknown:
-        kind = FateUnknown
+        kind = OutcomeUnknown
     elif error.message in DEFINITE_FAILURES:
         kind = ClusterError
     elif error.code in {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED}:

@@ -1,8 +1,8 @@
 """Maintenance calls: defragment, compact, disarm, compare hashes.
 
-Functions that change something take a `Writer`, which a GET request doesn't have (console.md §3
-trap 12). Calls about one member are only sent to that member, and it is checked that the right one
-answers (trap 9).
+Functions that change something take a `Writer`, which a GET request doesn't have. Calls about one
+member are only sent to that member, and it is checked that the right one
+answers.
 """
 
 from __future__ import annotations
@@ -93,15 +93,17 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
         rpc_pb2.HashKVRequest(revision=revision),
         HASH_SECONDS_MAX,
     )
-    told = {}
+    by_member = {}
     for member, answer in zip(reached, answers, strict=True):
         if answer.response is not None:
             response = answer.response
-            told[member.id] = MemberHash(member.label, response.hash, response.compact_revision)
+            by_member[member.id] = MemberHash(
+                member.label, response.hash, response.compact_revision
+            )
         else:
             why = f"{answer.failure.code.name}: {answer.failure.message}" if answer.failure else ""
-            told[member.id] = MemberHash(member.label, None, 0, why)
+            by_member[member.id] = MemberHash(member.label, None, 0, why)
     silent = [m for m in members if not m.reached_at]
-    return [told[m.id] for m in reached] + [
+    return [by_member[m.id] for m in reached] + [
         MemberHash(m.label, None, 0, m.failure or "no answer") for m in silent
     ]

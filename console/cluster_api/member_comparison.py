@@ -15,18 +15,20 @@ COMPARISON_SECONDS_MAX = 2.0
 """A read without a quorum would wait for seven seconds (spec/kv.md E1)."""
 
 
-def look(reader: Reader, members: Sequence[Member], key: bytes) -> tuple[list[Reading], int]:
+def read_on_members(
+    reader: Reader, members: Sequence[Member], key: bytes
+) -> tuple[list[Reading], int]:
     """A row for every member, in their order, and the revision all were compared at."""
     asked = [Endpoint.parse(member.reached_at) for member in members if member.reached_at]
     linearizable = _ask(reader, asked, rpc_pb2.RangeRequest(key=key))
     serializable = _ask(reader, asked, rpc_pb2.RangeRequest(key=key, serializable=True))
-    at = min((said.revision for said in serializable if said.is_answer), default=0)
+    at = min((answer.revision for answer in serializable if answer.is_answer), default=0)
     pinned = _ask(reader, asked, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at))
-    told = zip(linearizable, serializable, pinned, strict=True)
+    answers = zip(linearizable, serializable, pinned, strict=True)
     readings = []
     for member in members:
         if member.reached_at:
-            readings.append(Reading(member.label, *next(told)))
+            readings.append(Reading(member.label, *next(answers)))
         else:
             silent = MemberAnswer(failure=member.failure or "no answer")
             readings.append(Reading(member.label, silent, silent, silent))
@@ -39,10 +41,10 @@ def _ask(
     answers = reader._client.fan_out(
         endpoints, lambda stubs: stubs.kv.Range, request, COMPARISON_SECONDS_MAX
     )
-    return [_said(answer) for answer in answers]
+    return [_member_answer(answer) for answer in answers]
 
 
-def _said(answer: EndpointResult) -> MemberAnswer:
+def _member_answer(answer: EndpointResult) -> MemberAnswer:
     if answer.response is None:
         assert answer.failure is not None
         return MemberAnswer(failure=f"{answer.failure.code.name}: {answer.failure.message}")

@@ -11,7 +11,7 @@ from console.cluster_api.identity import own_name
 from console.domain.byte_text import show
 from console.domain.users.directory import WRITE, EtcdRole, EtcdUser, decide, readable
 from console.domain.users.roots import Root, roots_of
-from console.domain.users.spans import Span, span_of, wire_of
+from console.domain.users.spans import Span, request_range, span_of
 from kvserver.client.key_ranges import KeyRange
 
 
@@ -105,7 +105,7 @@ def roots_within(reader: Reader, keys: KeyRange) -> list[tuple[Root, int | None]
 def _count(reader: Reader, span: Span, deadline: float) -> int | None:
     if time.monotonic() > deadline:
         return None
-    key, range_end = wire_of(span)
+    key, range_end = request_range(span)
     try:
         if span.is_one_key:
             return int(reader.key(key)[0] is not None)

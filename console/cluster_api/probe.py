@@ -43,7 +43,7 @@ class ProbeResult:
 
     endpoint: str
     is_good: bool
-    said: str
+    description: str
     hint: str = ""
     version: str = ""
     cluster_id: str = ""
@@ -81,14 +81,14 @@ def probe(cluster: Cluster) -> Probe:
             rpc_pb2.StatusRequest(),
             PROBE_SECONDS,
         )
-        tried = tuple(_tried(answer) for answer in answers)
+        results = tuple(_result(answer) for answer in answers)
         reading, members = _read(client, answers)
-        return Probe(tried, reading, cluster.user_name, members)
+        return Probe(results, reading, cluster.user_name, members)
     finally:
         client.close()
 
 
-def _tried(answer: EndpointResult) -> ProbeResult:
+def _result(answer: EndpointResult) -> ProbeResult:
     endpoint = str(answer.endpoint)
     if answer.response is not None:
         header = answer.response.header
@@ -105,10 +105,10 @@ def _tried(answer: EndpointResult) -> ProbeResult:
     if _is_refusal(answer.failure):
         # It speaks etcd and does not want this user: the connection itself is good.
         return ProbeResult(endpoint, True, f"answers, and refuses: {answer.failure.message}")
-    said = why_silent(answer.failure)
-    whole = f"{answer.failure.message} {said}"
+    description = why_silent(answer.failure)
+    whole = f"{answer.failure.message} {description}"
     hint = next((words for part, words in HINTS if part in whole), "")
-    return ProbeResult(endpoint, False, said, hint)
+    return ProbeResult(endpoint, False, description, hint)
 
 
 def _is_refusal(failure: CallFailed) -> bool:

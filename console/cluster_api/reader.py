@@ -138,8 +138,8 @@ class Reader:
         return [conversion.key(kvs[0], has_value=True) if kvs else None for kvs in found]
 
     def newest_revision(self, keys: KeyRange) -> int:
-        """The store's newest revision, asked over a range the connection may read. (The header of
-        MemberList would say 0: console.md §3 trap 14.)"""
+        """The store's newest revision, asked over a range the connection may read. The header of
+        MemberList would say 0."""
         request = rpc_pb2.RangeRequest(key=keys.start, count_only=True)
         return int(self._range(request).header.revision)
 

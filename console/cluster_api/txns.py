@@ -10,13 +10,15 @@ from kvserver.proto import rpc_pb2
 
 def txn_result(txn: Txn, response: rpc_pb2.TxnResponse) -> TxnResult:
     done = txn.then if response.succeeded else txn.otherwise
-    answers = [_answer(one, said) for one, said in zip(done, response.responses, strict=True)]
+    answers = [
+        _answer(one, op_response) for one, op_response in zip(done, response.responses, strict=True)
+    ]
     return TxnResult(response.succeeded, response.header.revision, tuple(answers))
 
 
-def _answer(one: Operation, said: rpc_pb2.ResponseOp) -> Answer:
+def _answer(one: Operation, op_response: rpc_pb2.ResponseOp) -> Answer:
     if isinstance(one, Get):
-        found = said.response_range
+        found = op_response.response_range
         keys = tuple(conversion.key(kv, has_value=not one.keys_only) for kv in found.kvs)
         return Answer(one, keys, found.count)
-    return Answer(one, (), said.response_delete_range.deleted)
+    return Answer(one, (), op_response.response_delete_range.deleted)

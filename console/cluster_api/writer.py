@@ -18,7 +18,7 @@ WRITE_SECONDS = 8.0
 
 
 class Writer(Reader):
-    """A reader that may also write. Every write of a key is one guarded txn (traps 1 and 2)."""
+    """A reader that may also write. Every write of a key is one guarded txn."""
 
     def put(
         self,

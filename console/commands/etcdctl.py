@@ -1,4 +1,4 @@
-"""The etcdctl command that does what a page does. No Django in here.
+"""The etcdctl command that does what a page does.
 
 A guarded write is an `etcdctl txn` with its requests on standard input, quoted the way etcdctl
 reads them (Go string literals); anything else is a plain command quoted for a shell. A key with

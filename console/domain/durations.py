@@ -1,4 +1,4 @@
-"""Durations as people write them: `90`, `90s`, `10m`, `2h`, `1d`. Without Django."""
+"""Durations as people write them: `90`, `90s`, `10m`, `2h`, `1d`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Results of calls to a cluster, as frozen records for views and templates. Without Django and
-gRPC."""
+"""Results of calls to a cluster, as frozen records for views and templates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The console's four roles on a cluster, each including the ones before it. No Django in here."""
+"""The console's four roles on a cluster, each including the ones before it."""
 
 from enum import IntEnum
 

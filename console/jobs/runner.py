@@ -35,7 +35,7 @@ def launch(job: Job) -> threading.Thread:
     return thread
 
 
-def launch_and_see(job: Job) -> None:
+def launch_and_wait(job: Job) -> None:
     """The same, and wait briefly, so that the next page shows the result of a quick job."""
     thread = launch(job)
     if thread is not None:  # a launch of its own kind, in tests

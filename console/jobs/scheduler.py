@@ -27,11 +27,11 @@ log = logging.getLogger(__name__)
 def scheduler() -> Ticker:
     """Saves scheduled snapshots and deletes expired files."""
 
-    def turn() -> None:
-        take_turns()
+    def run_tasks() -> None:
+        start_due_snapshots()
         remove_past_uploads()
 
-    return Ticker("scheduler", lambda: TICK_SECONDS, turn)
+    return Ticker("scheduler", lambda: TICK_SECONDS, run_tasks)
 
 
 def remove_past_uploads(at: datetime | None = None) -> int:
@@ -45,12 +45,12 @@ def remove_past_uploads(at: datetime | None = None) -> int:
     return removed
 
 
-def take_turns(at: datetime | None = None) -> list[Job]:
+def start_due_snapshots(at: datetime | None = None) -> list[Job]:
     """Start every snapshot that is due. Each runs in its own thread."""
-    moment = at or now()
+    at = at or now()
     begun = []
-    for schedule in SnapshotSchedule.objects.filter(is_on=True, next_at__lte=moment):
-        following = moment + timedelta(minutes=schedule.every_minutes)
+    for schedule in SnapshotSchedule.objects.filter(is_on=True, next_at__lte=at):
+        following = at + timedelta(minutes=schedule.every_minutes)
         won = SnapshotSchedule.objects.filter(pk=schedule.pk, next_at=schedule.next_at).update(
             next_at=following
         )
@@ -59,6 +59,6 @@ def take_turns(at: datetime | None = None) -> list[Job]:
         try:
             begun.append(start(schedule.cluster, None, is_scheduled=True))
         except worker.Busy:
-            again = moment + timedelta(seconds=BUSY_SECONDS)
+            again = at + timedelta(seconds=BUSY_SECONDS)
             SnapshotSchedule.objects.filter(pk=schedule.pk).update(next_at=again)
     return begun

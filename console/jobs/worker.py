@@ -28,7 +28,7 @@ HEARTBEAT_SECONDS = 3.0
 SILENT_SECONDS_MAX = 30.0
 """A running job without a heartbeat for this long has lost its console process."""
 
-TELL_SECONDS = 0.5
+PROGRESS_SECONDS = 0.5
 """Interval in which a counting step stores its progress."""
 
 LANES = {
@@ -159,7 +159,7 @@ def is_silent(job: Job) -> bool:
 
 def close(job: Job, state: str, detail: str) -> None:
     for step in job.steps:
-        if step["state"] in {"waiting", "gate"}:
+        if step["state"] in {"waiting", "blocked"}:
             step["state"] = "not run"
     job.state, job.detail, job.ended_at = state, detail, now()
     job.save(update_fields=["state", "detail", "ended_at", "steps", "result", "heartbeat_at"])
@@ -172,7 +172,7 @@ class Worker:
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self._told_at = 0.0
+        self._saved_at = 0.0
 
     def run(self) -> None:
         try:
@@ -188,7 +188,7 @@ class Worker:
     def work(self) -> tuple[str, str]:
         raise NotImplementedError
 
-    def may_not_go_on(self) -> tuple[str, str] | None:
+    def reason_to_stop(self) -> tuple[str, str] | None:
         """Asked again before every step: a lost role or a read-only connection ends the job."""
         fresh = Job.objects.select_related("cluster", "account").get(pk=self.job.pk)
         if fresh.abort_asked:
@@ -210,10 +210,10 @@ class Worker:
     def count(self, step: Step, done: int) -> tuple[str, str] | None:
         """Store the progress from time to time. A returned text ends the job."""
         step["done"] = done
-        if time.monotonic() - self._told_at < TELL_SECONDS:
+        if time.monotonic() - self._saved_at < PROGRESS_SECONDS:
             return None
         self.save()
-        return self.may_not_go_on()
+        return self.reason_to_stop()
 
     def finish(self, step: Step, detail: str = "") -> None:
         step["state"], step["detail"] = "done", detail
@@ -230,6 +230,6 @@ class Worker:
                     self.save()
 
     def save(self) -> None:
-        self._told_at = time.monotonic()
+        self._saved_at = time.monotonic()
         self.job.heartbeat_at = now()
         self.job.save(update_fields=["steps", "heartbeat_at"])

@@ -79,11 +79,11 @@ class Timeline:
     def change(self, revision: int) -> Change:
         """At the end of the sample that saw the revision first."""
         with self._lock:
-            place = bisect_left(self._revisions, revision)
-            if place == len(self._revisions):
+            index = bisect_left(self._revisions, revision)
+            if index == len(self._revisions):
                 return Change(datetime.now(UTC))  # newer than the last sample
-            at = datetime.fromtimestamp(self._ends[place], UTC)
-            return Change(at, is_older=place == 0)
+            at = datetime.fromtimestamp(self._ends[index], UTC)
+            return Change(at, is_older=index == 0)
 
 
 _timelines: dict[int, Timeline] = {}

@@ -12,7 +12,7 @@ from console.models import Cluster, LeaderChange
 HOUR, DAY = 3600, 24 * 3600
 
 
-def leads_words(cluster: Cluster, health: Health, now: float | None = None) -> str:
+def leader_tenure(cluster: Cluster, health: Health, now: float | None = None) -> str:
     """Such as "for 6 d", "for at least 3 h" where the console came later than the leader, in the
     first hour "since 13:20 UTC"; "" when it is not known. None changes more than once an hour."""
     if health.leader is None:

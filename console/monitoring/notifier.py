@@ -21,8 +21,8 @@ from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
 from console.monitoring.ticker import Ticker
 
-LOOK_SECONDS = 10.0
-LOOKS_MIN = 3
+CHECK_SECONDS = 10.0
+CHECKS_MIN = 3
 """A problem is reported when this number of checks in a row have found it."""
 
 log = logging.getLogger(__name__)
@@ -52,21 +52,23 @@ class Notifier:
             return
         for cluster in Cluster.objects.filter(asks_sign_in=False):
             verdict = verdict_of(sampler.latest(cluster))
-            if verdict.is_known and self._is_news(cluster, verdict):
-                self._pool.submit(self._tell, cluster, verdict, targets)
+            if verdict.is_known and self._should_report(cluster, verdict):
+                self._pool.submit(self._notify, cluster, verdict, targets)
 
-    def _is_news(self, cluster: Cluster, verdict: Verdict) -> bool:
+    def _should_report(self, cluster: Cluster, verdict: Verdict) -> bool:
         """Whether this process is the one that reports a lasting change."""
         problem = verdict.title if verdict.level is not Level.OK else ""
         before, count = self._seen.get(cluster.pk, ("", 0))
         count = count + 1 if problem == before else 1
         self._seen[cluster.pk] = (problem, count)
-        if count < LOOKS_MIN or problem == cluster.reported_problem:
+        if count < CHECKS_MIN or problem == cluster.reported_problem:
             return False
         same = Cluster.objects.filter(pk=cluster.pk, reported_problem=cluster.reported_problem)
         return same.update(reported_problem=problem) == 1
 
-    def _tell(self, cluster: Cluster, verdict: Verdict, targets: list[NotificationTarget]) -> None:
+    def _notify(
+        self, cluster: Cluster, verdict: Verdict, targets: list[NotificationTarget]
+    ) -> None:
         try:
             for target in targets:
                 # An end is reported to everybody: it may be that of a graver problem.
@@ -87,7 +89,7 @@ class Notifier:
 
 
 def notifications() -> Ticker:
-    return Ticker("notifications", lambda: LOOK_SECONDS, Notifier())
+    return Ticker("notifications", lambda: CHECK_SECONDS, Notifier())
 
 
 def message(cluster: Cluster, verdict: Verdict, base_url: str) -> tuple[str, str]:

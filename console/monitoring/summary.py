@@ -19,7 +19,7 @@ from console.models import Snapshot as Backup
 from console.monitoring.sampler import Snapshot, sampler
 from console.monitoring.thinning import FINE_SECONDS
 
-PATIENCE_SECONDS = 0.8
+WAIT_SECONDS = 0.8
 HOUR_SECONDS = 3600
 SLOT_SECONDS = 120
 SPARK_WIDTH, SPARK_HEIGHT = 84, 20
@@ -73,7 +73,7 @@ class Summary:
 
 def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     """The summary of each cluster, the one with the most serious problem first."""
-    snapshots = sampler.all_within(clusters, PATIENCE_SECONDS)
+    snapshots = sampler.all_within(clusters, WAIT_SECONDS)
     verified = Backup.objects.filter(state=Backup.State.VERIFIED, cluster__in=clusters)
     backups = dict(verified.values_list("cluster").annotate(Max("taken_at")))
     writes = _writes(clusters)

@@ -17,10 +17,10 @@ class Ticker:
     """`seconds` says how long to wait for the next turn. What a turn raises is logged, and the
     next one tries again: a database that is locked or away for a moment ends nothing."""
 
-    def __init__(self, name: str, seconds: Callable[[], float], turn: Callable[[], None]) -> None:
+    def __init__(self, name: str, seconds: Callable[[], float], task: Callable[[], None]) -> None:
         self._name = name
         self._seconds = seconds
-        self._turn = turn
+        self._task = task
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
@@ -36,7 +36,7 @@ class Ticker:
         try:
             while not self._stopping.wait(self._seconds()):
                 try:
-                    self._turn()
+                    self._task()
                 except Exception:
                     log.exception("%s", self._name)
         finally:

@@ -15,11 +15,11 @@ from django.db.models import QuerySet
 
 from console.models import Cluster, Sample
 
-LOOK_SECONDS = 3
+SAMPLE_AGE_SECONDS_MAX = 3
 """Maximum age of the members' responses in a sample (monitoring/sampler.py)."""
 
 
-class NoMoment(Exception):
+class NoRevisionAtTime(Exception):
     """No revision is known for this time; the text says why."""
 
 
@@ -38,13 +38,13 @@ class RevisionAtTime:
         return self.revision == self.latest
 
     @property
-    def said(self) -> str:
-        text = f"{told(self.asked)} is revision {self.revision}"
+    def description(self) -> str:
+        text = f"{utc_text(self.asked)} is revision {self.revision}"
         if self.is_exact:
             return f"{text}: nothing was written between the samples around it."
         more = self.latest - self.revision
         return (
-            f"{text}, sampled by {told(self.seen_at)}. Up to {more} later "
+            f"{text}, sampled by {utc_text(self.seen_at)}. Up to {more} later "
             f"revision{'s' if more > 1 else ''} may belong before that time too, "
             f"the last of them {self.latest}."
         )
@@ -53,27 +53,27 @@ class RevisionAtTime:
 def revision_at_time(
     cluster: Cluster, asked: datetime, now: datetime, *, newest: int, compacted: int
 ) -> RevisionAtTime:
-    """`newest` and `compacted`: the window the store keeps now. Raises NoMoment."""
+    """`newest` and `compacted`: the window the store keeps now. Raises NoRevisionAtTime."""
     if asked > now:
-        raise NoMoment(f"{told(asked)} has not come yet: it is {told(now)}.")
+        raise NoRevisionAtTime(f"{utc_text(asked)} has not come yet: it is {utc_text(now)}.")
     samples = _samples(cluster)
     before = _ended_by(cluster, int(asked.timestamp()))
     if before is None:
         first = samples.order_by("second").first()
         since = (
-            f"The first sample of this cluster is of {told(_ends(first))}."
+            f"The first sample of this cluster is of {utc_text(_ends(first))}."
             if first
             else "No sample was taken of this cluster yet, and none is of a connection that asks "
             "people for their own credentials."
         )
-        raise NoMoment(f"What the store was at {told(asked)} is not known. {since}")
+        raise NoRevisionAtTime(f"What the store was at {utc_text(asked)} is not known. {since}")
     if before.revision < compacted:
-        raise NoMoment(
-            f"At {told(asked)} the store was at revision {before.revision} or a little later, "
+        raise NoRevisionAtTime(
+            f"At {utc_text(asked)} the store was at revision {before.revision} or a little later, "
             f"which is compacted: it keeps what was from revision {compacted} on"
             f"{_kept_since(cluster, compacted)}."
         )
-    surely_later = math.ceil(asked.timestamp()) + LOOK_SECONDS
+    surely_later = math.ceil(asked.timestamp()) + SAMPLE_AGE_SECONDS_MAX
     later = samples.filter(second__gte=surely_later).order_by("second", "-revision").first()
     latest = later.revision if later else newest
     return RevisionAtTime(asked, before.revision, max(before.revision, latest), _ends(before))
@@ -93,7 +93,7 @@ def _ended_by(cluster: Cluster, second: int) -> Sample | None:
 
 def _kept_since(cluster: Cluster, compacted: int) -> str:
     first = _samples(cluster).filter(revision__gte=compacted).order_by("second").first()
-    return f", reached by {told(_ends(first))}" if first else ""
+    return f", reached by {utc_text(_ends(first))}" if first else ""
 
 
 def when(cluster: Cluster, revision: int) -> tuple[datetime | None, datetime] | None:
@@ -106,9 +106,9 @@ def when(cluster: Cluster, revision: int) -> tuple[datetime | None, datetime] | 
     last = samples.filter(second__lt=reached.second).order_by("-second").first()
     if last is None:
         return None, _ends(reached)
-    return datetime.fromtimestamp(last.second, UTC) - timedelta(seconds=LOOK_SECONDS), _ends(
-        reached
-    )
+    return datetime.fromtimestamp(last.second, UTC) - timedelta(
+        seconds=SAMPLE_AGE_SECONDS_MAX
+    ), _ends(reached)
 
 
 def _samples(cluster: Cluster) -> QuerySet[Sample]:
@@ -119,5 +119,5 @@ def _ends(sample: Sample) -> datetime:
     return datetime.fromtimestamp(sample.second + sample.grain_seconds, UTC)
 
 
-def told(moment: datetime) -> str:
-    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+def utc_text(at: datetime) -> str:
+    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"

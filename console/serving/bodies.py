@@ -83,7 +83,7 @@ class BodyRequest(WebRequest):
     refusal: Refusal | None = None
     content: Any
     kept_body: IO[bytes] | None = None
-    _look_up: asyncio.Task[None] | None = None
+    _limit_task: asyncio.Task[None] | None = None
 
     def gotLength(self, length: int | None) -> None:
         super().gotLength(length)
@@ -97,7 +97,7 @@ class BodyRequest(WebRequest):
         key = self.received_cookies.get(settings.SESSION_COOKIE_NAME.encode(), b"")
         reading = self.channel._networkProducer
         reading.pauseProducing()
-        self._look_up = asyncio.ensure_future(
+        self._limit_task = asyncio.ensure_future(
             self._find_limit(path, key.decode("latin-1"), reading)
         )
 

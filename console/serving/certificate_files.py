@@ -11,7 +11,7 @@ from console.encryption import decrypt, encrypt
 from console.models import LOCAL, Cluster
 from console.monitoring.ticker import Ticker
 
-LOOK_SECONDS = 60.0
+RELOAD_SECONDS = 60.0
 CA, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
 
 
@@ -30,4 +30,4 @@ def read_certificates() -> None:
 
 
 def certificate_files() -> Ticker:
-    return Ticker("certificates", lambda: LOOK_SECONDS, read_certificates)
+    return Ticker("certificates", lambda: RELOAD_SECONDS, read_certificates)

@@ -46,8 +46,8 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
     from daphne.endpoints import build_endpoint_description_strings
     from twisted.internet import reactor
 
-    from console.asgi import application
     from console.pages.watch.consumer import MESSAGE_BYTES_MAX
+    from console.serving.asgi import application
 
     tickers = (scheduler(), recorder(), notifications(), certificate_files())
     for ticker in tickers:

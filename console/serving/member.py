@@ -35,7 +35,7 @@ class ChildFailed(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LocalMember:
     """Directory and ports of one member."""
 
     name: str
@@ -52,13 +52,15 @@ class Place:
         return f"http://{HOST}:{self.peer_port}"
 
 
-def places(data_dir: Path, count: int, client_port: int, peer_port: int) -> list[Place]:
+def local_members(
+    data_dir: Path, count: int, client_port: int, peer_port: int
+) -> list[LocalMember]:
     """One member alone keeps what `data_dir`/member holds; several are another cluster, whose
     ports lie ten apart."""
     if count == 1:
-        return [Place(NAME, data_dir / "member", client_port, peer_port)]
+        return [LocalMember(NAME, data_dir / "member", client_port, peer_port)]
     return [
-        Place(
+        LocalMember(
             f"{NAME}-{number + 1}",
             data_dir / f"cluster-of-{count}" / f"{NAME}-{number + 1}",
             client_port + PORTS_APART * number,
@@ -68,18 +70,18 @@ def places(data_dir: Path, count: int, client_port: int, peer_port: int) -> list
     ]
 
 
-def command_line(place: Place, cluster: Sequence[Place]) -> list[str]:
+def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[str]:
     """KEYDECK_MEMBER_COMMAND may name another etcd-compatible program with etcd's flags."""
     program = os.environ.get("KEYDECK_MEMBER_COMMAND")
     initial = ",".join(f"{other.name}={other.peer_url}" for other in cluster)
     return [
         *(program.split() if program else [sys.executable, "-P", "-m", "kvserver"]),
-        f"--name={place.name}",
-        f"--data-dir={place.data_dir}",
-        f"--listen-client-urls={place.client_url}",
-        f"--advertise-client-urls={place.client_url}",
-        f"--listen-peer-urls={place.peer_url}",
-        f"--initial-advertise-peer-urls={place.peer_url}",
+        f"--name={member.name}",
+        f"--data-dir={member.data_dir}",
+        f"--listen-client-urls={member.client_url}",
+        f"--advertise-client-urls={member.client_url}",
+        f"--listen-peer-urls={member.peer_url}",
+        f"--initial-advertise-peer-urls={member.peer_url}",
         f"--initial-cluster={initial}",
     ]
 
@@ -161,14 +163,14 @@ class Supervisor:
     """The members of one cluster and the console over them."""
 
     def __init__(
-        self, cluster: Sequence[Place], console: Child, tell: Callable[[str], None]
+        self, cluster: Sequence[LocalMember], console: Child, report: Callable[[str], None]
     ) -> None:
         self._members = [
-            Child(_name(place, cluster), command_line(place, cluster), place.client_port)
-            for place in cluster
+            Child(_name(member, cluster), command_line(member, cluster), member.client_port)
+            for member in cluster
         ]
         self._console = console
-        self._tell = tell
+        self._report = report
         self._compiler: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -197,9 +199,9 @@ class Supervisor:
                 ended = f"{member.name} ended by itself with status {member.status()}"
                 if not running:
                     raise ChildFailed(ended)
-                self._tell(f"{ended}; the others go on.")
+                self._report(f"{ended}; the others go on.")
             if self._console.status() is not None:
-                self._tell(
+                self._report(
                     f"the console ended with status {self._console.status()} and is started again."
                 )
                 time.sleep(RESTART_SECONDS)
@@ -215,8 +217,8 @@ class Supervisor:
             member.stop()
 
 
-def _name(place: Place, cluster: Sequence[Place]) -> str:
-    return "the member" if len(cluster) == 1 else place.name
+def _name(member: LocalMember, cluster: Sequence[LocalMember]) -> str:
+    return "the member" if len(cluster) == 1 else member.name
 
 
 def _die_with_parent() -> None:

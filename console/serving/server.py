@@ -22,7 +22,7 @@ from console.serving.handler import SCOPE_KEY
 
 
 @implementer(IPushProducer)
-class Gate:
+class FlowControl:
     """Blocks the sender while the transport has too much data in its buffer."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Gate:
         """The connection is closed: wake up the sender."""
         self._open.set()
 
-    async def passed(self) -> None:
+    async def wait(self) -> None:
         await self._open.wait()
 
 
@@ -68,14 +68,14 @@ class ConsoleServer(Server):
             return
         details = self.connections.get(protocol, {})
         has_more = message.get("more_body", False)
-        if has_more and "gate" not in details and protocol.channel is not None:
-            details["gate"] = Gate()
-            protocol.registerProducer(details["gate"], True)
-        if not has_more and details.pop("gate", None) and protocol.channel is not None:
+        if has_more and "flow" not in details and protocol.channel is not None:
+            details["flow"] = FlowControl()
+            protocol.registerProducer(details["flow"], True)
+        if not has_more and details.pop("flow", None) and protocol.channel is not None:
             protocol.unregisterProducer()
         await super().handle_reply(protocol, message)
-        if has_more and "gate" in details:
-            await details["gate"].passed()
+        if has_more and "flow" in details:
+            await details["flow"].wait()
 
 
 def _break_off(protocol: Any, task: asyncio.Future[Any]) -> None:

@@ -2,8 +2,8 @@
 
 `@allow(...)` attaches the rule to the view and enforces it; `AccessMiddleware` refuses views
 without one, and tests/console/web/test_access.py lists all of them. A view of a cluster gets
-`request.cluster`, `request.role` and `request.gateway`: a `Reader`, or a `Writer` if the rule says
-that the view writes, the method isn't GET and the connection isn't read-only.
+`request.cluster`, `request.role` and `request.reader`. It gets `request.writer` only if the rule
+says that the view writes, the method isn't GET and the connection isn't read-only.
 """
 
 from __future__ import annotations
@@ -55,13 +55,19 @@ class ReadOnly(PermissionDenied):
 
 class ConsoleRequest(HttpRequest):
     """A request as views of a cluster get it. `allow` sets these attributes; the class exists for
-    type checkers. `gateway` is a `Reader` unless the view's rule says that it writes."""
+    type checkers."""
 
     cluster: Cluster
     role: Role
-    gateway: Writer
+    reader: Reader
     user: Account
     htmx: HtmxDetails
+
+
+class WriteRequest(ConsoleRequest):
+    """The request of a view whose rule has `writes=True`. A GET has no `writer`."""
+
+    writer: Writer
 
 
 View = Callable[..., HttpResponseBase]
@@ -128,7 +134,7 @@ def enter_cluster(
     if cluster is None or role is None:
         raise Http404("There is no such cluster, or you have no role on it.")
     request.cluster, request.role = cluster, role  # type: ignore[attr-defined]
-    request.gateway = Reader(cluster)  # type: ignore[attr-defined]
+    request.reader = Reader(cluster)  # type: ignore[attr-defined]
     if request.session.get("cluster") != slug:
         request.session["cluster"] = slug
     if role < rule.who:
@@ -138,7 +144,7 @@ def enter_cluster(
     if rule.writes and request.method not in {"GET", "HEAD"}:
         if cluster.is_read_only:
             raise ReadOnly(f"The connection {cluster.name} is read-only.")
-        request.gateway = Writer(cluster)  # type: ignore[attr-defined]
+        request.writer = Writer(cluster)  # type: ignore[attr-defined]
     if cluster.asks_sign_in:
         cluster.own = recall(request.session, cluster)
         if cluster.own is None and not rule.before_etcd_sign_in:

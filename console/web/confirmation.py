@@ -1,4 +1,4 @@
-"""Confirmation of actions of level 3 of the danger ladder (console.md §5)."""
+"""Confirmation of destructive actions."""
 
 from __future__ import annotations
 

@@ -11,8 +11,8 @@ from console.cluster_api import (
     ClusterError,
     Compacted,
     Denied,
-    FateUnknown,
     NoLeader,
+    OutcomeUnknown,
     TooLarge,
     Unreachable,
 )
@@ -44,7 +44,7 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         502,
         "The cluster answered with more than the console takes in one message.",
     ),
-    FateUnknown: (
+    OutcomeUnknown: (
         "It is not known whether this was written",
         504,
         "The write was sent and no answer came. Look at what is there before sending it again.",
@@ -132,15 +132,15 @@ def _tried(request: HttpRequest) -> str:
 
 
 def bad_request(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
-    return plain(request, "This request makes no sense here", _said(exception), 400)
+    return plain(request, "This request makes no sense here", _message(exception), 400)
 
 
 def permission_denied(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
-    return plain(request, "You don't have permission to do this", _said(exception), 403)
+    return plain(request, "You don't have permission to do this", _message(exception), 403)
 
 
 def not_found(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
-    text = _said(exception)
+    text = _message(exception)
     # An unresolved URL's exception is a dump of the URLconf.
     return plain(request, "Page not found", "" if "tried" in text else text, 404)
 
@@ -159,17 +159,17 @@ def plain(
     request: HttpRequest, headline: str, text: str, status: int, *, back: str = ""
 ) -> HttpResponse:
     """A simple error page. `back` is the address of a page of the console to continue with."""
-    is_look = request.method in {"GET", "HEAD"}
+    is_get = request.method in {"GET", "HEAD"}
     context = {
         "title": headline,
         "headline": headline,
         "text": text,
         "status": status,
         "back": back,
-        "retry": request.get_full_path() if status >= 500 and is_look else None,
+        "retry": request.get_full_path() if status >= 500 and is_get else None,
     }
     return render(request, "errors/plain.html", context, status=status)
 
 
-def _said(exception: Exception | None) -> str:
+def _message(exception: Exception | None) -> str:
     return str(exception) if exception else ""

@@ -1,4 +1,4 @@
-"""A short help text for each page. Without Django.
+"""A short help text for each page.
 
 A page has its own text or that of its area; a route is a name in console/urls.py, an area is a
 package of views. tests/console/web/test_help.py checks that it is complete.
@@ -106,7 +106,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "Each batch is one transaction. It is skipped if one of its keys has changed since the "
         "comparison.",
     ),
-    "at_moment": (
+    "at_time": (
         "etcd stores revisions, not times. The console has recorded when each revision was "
         "current, so it can find the revisions for a time.",
     ),
@@ -131,7 +131,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "The search field (Ctrl K) lists your favourites and the keys you opened last. Other "
         "accounts don't see them.",
     ),
-    "connected": (
+    "clients": (
         "All gRPC connections to the members, those with the most traffic first. The figures "
         "count from the start of each connection. kvctl top shows them per second.",
     ),
@@ -178,7 +178,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "Members with the same data at the same revision have the same hash. A different hash "
         "means that a member has different data.",
     ),
-    "lens": (
+    "compare_key": (
         "One key as each member returns it, confirmed by the quorum and from the member's own "
         "state. This shows which member lags.",
     ),

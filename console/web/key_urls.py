@@ -33,7 +33,7 @@ def key_of(request: HttpRequest) -> bytes:
 
 def page_of(request: HttpRequest, view_options: ViewOptions) -> tuple[bytes, Page]:
     """The prefix and the page of its listing that a URL names. `pin` is the revision of page one
-    of a listing of the newest keys; where the lens has a revision, that is the one."""
+    of a listing of the newest keys; where the view options have a revision, that is the one."""
     query = request.GET
     prefix = bytes_of(query.get("prefix", ""))
     last_key = bytes_of(query["after"]) if query.get("after") else None
@@ -77,7 +77,7 @@ def path_parts(key: bytes, separator: bytes = SEPARATOR) -> list[tuple[bytes, by
     """The key, split after each separator: (part, the prefix that ends with it, or None for the
     last part).
 
-    Folders are only a view (console.md §3 trap 5): the joined parts are the key.
+    Folders are only a view: the joined parts are the key.
     """
     parts: list[tuple[bytes, bytes | None]] = []
     start = 0

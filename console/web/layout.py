@@ -45,7 +45,7 @@ CLUSTER_PAGES = (
         ),
     ),
 )
-"""Groups of the rail: route, words, the letter behind `g`."""
+"""Groups of the sidebar: route, words, the letter behind `g`."""
 
 ABOUT_ALL_CLUSTERS = {"clusters", "new_cluster"}
 """Pages without a current cluster."""
@@ -77,20 +77,20 @@ def context(request: HttpRequest) -> dict[str, Any]:
     """Template context processor."""
     theme = request.COOKIES.get(THEME_COOKIE, "system")
     match = request.resolver_match
-    frame: dict[str, Any] = {
+    page: dict[str, Any] = {
         "theme": theme if theme in THEMES else "system",
         "help": help_of(match.url_name or "", match.func.__module__) if match else (),
         "sso_name": settings.OIDC_NAME if settings.OIDC_ISSUER else "",
     }
     account = getattr(request, "user", None)
     if not isinstance(account, Account):
-        return frame
+        return page
     clusters = visible_clusters(account)
     cluster = getattr(request, "cluster", None)
     if cluster is None and not (match and match.url_name in ABOUT_ALL_CLUSTERS):
         cluster = remembered(request, clusters)
     role = getattr(request, "role", None) or (account.role_on(cluster) if cluster else None)
-    return frame | {
+    return page | {
         "clusters": clusters,
         "cluster": cluster,
         "role": role,

@@ -1,8 +1,8 @@
 """WebSockets that update a part of a page: access control, and the end of a connection.
 
 A socket is accepted and then closed with 4401 (sign in) or 4403 (not allowed): a refusal before
-accepting looks like a broken network to the browser, and the extension would retry for ever
-(console.md §7). Origin is checked like CSRF's; session, account and role are looked up again
+accepting looks like a broken network to the browser, and the extension would retry for ever.
+Origin is checked like CSRF's; session, account and role are looked up again
 while the socket is open, so a sign-out or a lost role ends it.
 """
 
@@ -44,7 +44,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
         if not origin_is_ours(self.scope):
             await self.close(CLOSE_FORBIDDEN)
             return
-        refusal = await self._look_again()
+        refusal = await self._check_access()
         if refusal:
             await self.close(refusal)
             return
@@ -64,7 +64,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
         async def loop() -> None:
             while True:
                 await asyncio.sleep(RECHECK_SECONDS)
-                refusal = await self._look_again()
+                refusal = await self._check_access()
                 if refusal:
                     await self.close(refusal)
                     return
@@ -85,7 +85,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
     def session_key(self) -> str | None:
         return self.scope["cookies"].get(settings.SESSION_COOKIE_NAME)
 
-    async def _look_again(self) -> int | None:
+    async def _check_access(self) -> int | None:
         """The code with which to close the connection, or None if the session is still valid."""
         slug = self.scope["url_route"]["kwargs"]["cluster"]
         refusal, cluster = await database_sync_to_async(admit)(self.session_key, slug, self.needs)

@@ -1,4 +1,4 @@
-"""Sign-in tries, counted before the password is checked so that parallel ones count too."""
+"""Sign-in attempts, counted before the password is checked so that parallel ones count too."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from console.domain.accounts import throttle
 from console.models import LoginFailure
 
 
-class TooMany(Exception):
-    """The next try is allowed in `seconds`."""
+class TooManyAttempts(Exception):
+    """The next attempt is allowed in `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__(f"Too many tries. Wait {seconds:.0f} s.")
@@ -21,8 +21,8 @@ class TooMany(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Try:
-    """A try that counts as a failure until it is settled."""
+class Attempt:
+    """An attempt that counts as a failure until it is settled."""
 
     row: LoginFailure
 
@@ -31,12 +31,12 @@ class Try:
         LoginFailure.objects.filter(username=self.row.username, address=self.row.address).delete()
 
     def withdraw(self) -> None:
-        """Don't count the try, because the password was never checked."""
+        """Don't count the attempt, because the password was never checked."""
         self.row.delete()
 
 
-def begin(username: str, source: str, *, is_known: bool = False) -> Try:
-    """Count a try to sign in as `username`. Raises TooMany.
+def begin(username: str, source: str, *, is_known: bool = False) -> Attempt:
+    """Count an attempt to sign in as `username`. Raises TooManyAttempts.
 
     `source` is a network address, or the identity of a browser or an account. Failures from
     elsewhere do not count against a source that is known to belong to the account's owner.
@@ -48,24 +48,24 @@ def begin(username: str, source: str, *, is_known: bool = False) -> Try:
     try:
         # Again, with those that began at the same time.
         _check(LoginFailure.objects.filter(pk__lt=row.pk), username, source, is_known)
-    except TooMany:
+    except TooManyAttempts:
         row.delete()
         raise
-    return Try(row)
+    return Attempt(row)
 
 
 def _check(rows: QuerySet[LoginFailure], username: str, source: str, is_known: bool) -> None:
     by_account, by_source = rows.filter(username=username), rows.filter(address=source)
     limits = [
-        (by_account.filter(address=source), throttle.FREE_TRIES),
-        (by_source, throttle.FREE_TRIES_ADDRESS),
+        (by_account.filter(address=source), throttle.FREE_ATTEMPTS),
+        (by_source, throttle.FREE_ATTEMPTS_ADDRESS),
     ]
     if not is_known:
-        limits.append((by_account, throttle.FREE_TRIES_ACCOUNT))
+        limits.append((by_account, throttle.FREE_ATTEMPTS_ACCOUNT))
     now = timezone.now().timestamp()
     wait = max(
         throttle.wait_seconds([at.timestamp() for at in found.values_list("at", flat=True)], now, n)
         for found, n in limits
     )
     if wait:
-        raise TooMany(wait)
+        raise TooManyAttempts(wait)

@@ -14,6 +14,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 
 from console.cluster_api import Event
+from console.domain.byte_size import bytesize
 from console.domain.byte_text import range_words
 from console.domain.byte_text import show as show_bytes
 from console.domain.cluster.verdict import Verdict
@@ -23,13 +24,14 @@ from console.models import Cluster
 from console.monitoring.authors import Change
 from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
-from console.monitoring.time_lookup import told, when
+from console.monitoring.time_lookup import utc_text, when
 from console.web import key_urls
 from console.web.icons import PATHS
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from kvserver.client.txn import Guard, Operation, Put
 
 register = template.Library()
+register.filter(bytesize)
 
 NAME_END_CHARACTERS = 8
 GROUPS_OPEN = 5
@@ -129,22 +131,6 @@ def num(value: object) -> SafeString | str:
 
 
 @register.filter
-def bytesize(size: int | None) -> str:
-    """1536 → 1.5 KiB. A no-break space, so that number and unit stay together."""
-    if size is None:
-        return "–"
-    if size < 1024:
-        return f"{size}\N{NO-BREAK SPACE}B"
-    amount = float(size)
-    for unit in ("KiB", "MiB", "GiB", "TiB"):
-        amount /= 1024
-        if amount < 1024 or unit == "TiB":
-            break
-    digits = 0 if amount >= 100 else 1
-    return f"{amount:.{digits}f}\N{NO-BREAK SPACE}{unit}"
-
-
-@register.filter
 def duration(seconds: float | None) -> str:
     """42 → 42 s, 192 → 3:12, 7500 → 2 h 05 min, 200000 → 2 d 7 h."""
     if seconds is None:
@@ -206,10 +192,10 @@ def reached_when(cluster: Cluster, revision: int) -> str:
         return ""
     since, until = found
     if since is None:
-        return f"reached by {told(until)}"
+        return f"reached by {utc_text(until)}"
     if since.date() == until.date():
         return f"reached {since:%Y-%m-%d}, {since:%H:%M:%S} to {until:%H:%M:%S} UTC"
-    return f"reached between {told(since)} and {told(until)}"
+    return f"reached between {utc_text(since)} and {utc_text(until)}"
 
 
 @register.filter
@@ -219,8 +205,8 @@ def milliseconds(seconds: float | None) -> str:
     return f"{seconds * 1000:.1f}\N{NO-BREAK SPACE}ms"
 
 
-LENS_VIEWS = {"key", "key_raw", "key_history"}
-"""Pages about a key that are looked at through a lens."""
+VIEW_OPTION_PAGES = {"key", "key_raw", "key_history"}
+"""Pages about a key whose links keep the view options."""
 
 
 @register.simple_tag(takes_context=True)
@@ -229,7 +215,7 @@ def key_url(
 ) -> str:
     """The URL of a page about a key. Empty parameters are left out."""
     view_options = context.get("view_options")
-    params = view_options.params() if view_options and view in LENS_VIEWS else {}
+    params = view_options.params() if view_options and view in VIEW_OPTION_PAGES else {}
     params |= {name.rstrip("_"): value for name, value in more.items()}
     return key_urls.key_url(cluster, key, view, **{k: v for k, v in params.items() if v})
 
@@ -265,7 +251,7 @@ def op_name(operation: Operation) -> str:
 
 @register.filter
 def op_range(operation: Operation) -> str:
-    """The key, or the exact range (console.md §3 trap 13)."""
+    """The key, or the exact range."""
     end = b"" if isinstance(operation, Put) else operation.end
     if not end:
         return show_bytes(operation.key)

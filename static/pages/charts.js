@@ -14,16 +14,16 @@
     const view = plot.viewBox.baseVal;
     const x = view.x + ((event.clientX - box.left) / box.width) * view.width;
     const times = plot.dataset.times.split("|");
-    const place = Math.min(times.length - 1, Math.max(0, Math.floor((x / WIDTH) * times.length)));
+    const index = Math.min(times.length - 1, Math.max(0, Math.floor((x / WIDTH) * times.length)));
     const tip = chart.querySelector(".tip") ?? chart.appendChild(document.createElement("div"));
     tip.className = "tip";
     const lines = [...plot.querySelectorAll("path[data-values]")].map(
-      (line) => `${line.dataset.name}  ${line.dataset.values.split("|")[place]}`,
+      (line) => `${line.dataset.name}  ${line.dataset.values.split("|")[index]}`,
     );
-    tip.textContent = [times[place], ...lines].join("\n");
-    const frame = chart.getBoundingClientRect();
-    const left = event.clientX - frame.left;
-    tip.style.left = `${left + (left > frame.width / 2 ? -12 - tip.offsetWidth : 12)}px`;
-    tip.style.top = `${event.clientY - frame.top + 12}px`;
+    tip.textContent = [times[index], ...lines].join("\n");
+    const bounds = chart.getBoundingClientRect();
+    const left = event.clientX - bounds.left;
+    tip.style.left = `${left + (left > bounds.width / 2 ? -12 - tip.offsetWidth : 12)}px`;
+    tip.style.top = `${event.clientY - bounds.top + 12}px`;
   });
 })();

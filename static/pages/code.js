@@ -27,7 +27,7 @@
     { tag: [tags.keyword, tags.heading], color: "var(--warn)" },
     { tag: tags.invalid, color: "var(--danger)" },
   ]);
-  const look = EditorView.theme({
+  const theme = EditorView.theme({
     "&": { backgroundColor: "var(--surface)", color: "var(--text)", fontSize: "12.5px", height: "100%" },
     "&.cm-focused": { outline: "none" },
     ".cm-scroller": { fontFamily: "var(--mono)", lineHeight: "1.55" },
@@ -83,7 +83,7 @@
       extensions: [
         lineNumbers(), foldGutter(), lintGutter(), history(), drawSelection(), highlightSpecialChars(),
         highlightActiveLine(), highlightSelectionMatches(), indentOnInput(), bracketMatching(), search({ top: true }),
-        EditorView.lineWrapping, look, syntaxHighlighting(colours), linter(problems, { delay: 500 }),
+        EditorView.lineWrapping, theme, syntaxHighlighting(colours), linter(problems, { delay: 500 }),
         EditorView.contentAttributes.of({ "aria-label": "Value", spellcheck: "false" }),
         keymap.of([{ key: "Mod-Enter", run: send }, ...defaultKeymap, ...historyKeymap, ...searchKeymap, ...foldKeymap]),
         ...(language ? [language()] : []),

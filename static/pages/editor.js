@@ -3,11 +3,11 @@
 "use strict";
 
 (() => {
-  const place = (name) => `keydeck-draft:${name}`;
-  const read = (name) => JSON.parse(sessionStorage.getItem(place(name)) ?? "null");
+  const storageKey = (name) => `keydeck-draft:${name}`;
+  const read = (name) => JSON.parse(sessionStorage.getItem(storageKey(name)) ?? "null");
   const write = (name, draft) => {
     try {
-      sessionStorage.setItem(place(name), JSON.stringify(draft));
+      sessionStorage.setItem(storageKey(name), JSON.stringify(draft));
       return true;
     } catch {
       return false;  // too large for the browser
@@ -19,7 +19,7 @@
   for (const name of shown ? [shown.dataset.saved, `${shown.dataset.cluster}:new`] : []) {
     const draft = read(name);
     if (draft?.isSent && Number(draft.base) < Number(shown.dataset.revision)) {
-      sessionStorage.removeItem(place(name));
+      sessionStorage.removeItem(storageKey(name));
     }
   }
 
@@ -52,7 +52,7 @@
   }
 
   function forget() {
-    sessionStorage.removeItem(place(name));
+    sessionStorage.removeItem(storageKey(name));
     isLeaving = true;
   }
   value.addEventListener("input", () => {

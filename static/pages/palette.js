@@ -43,7 +43,7 @@
     // What somebody has moved to stays when keys arrive below it.
     choose((moved && active()) || options()[0]);
     const count = options().length;
-    document.getElementById("palette-said").textContent =
+    document.getElementById("palette-status").textContent =
       `${count} place${count === 1 ? "" : "s"}`;
     if (!entered || isBusy()) return;
     entered = false;
@@ -124,14 +124,14 @@
       for (const [keys, label] of lines) {
         const row = document.createElement("div");
         const term = document.createElement("dt");
-        const said = document.createElement("dd");
-        said.textContent = label;
+        const description = document.createElement("dd");
+        description.textContent = label;
         keys.forEach((key) => {
           const cap = document.createElement("kbd");
           cap.textContent = key;
           term.append(cap, " ");
         });
-        row.append(term, said);
+        row.append(term, description);
         table.append(row);
       }
       box.append(head, table);

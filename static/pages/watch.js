@@ -23,7 +23,7 @@
   let socket = null;
   let had = null;
 
-  htmx.config.wsReconnectDelay = (tries) => Math.min(250 * 2 ** tries, 8000) * (0.5 + Math.random() / 2);
+  htmx.config.wsReconnectDelay = (attempts) => Math.min(250 * 2 ** attempts, 8000) * (0.5 + Math.random() / 2);
 
   const all = (selector) => [...document.querySelectorAll(selector)];
   const of = (event) => event.target instanceof Element && event.target.matches("[data-watch]");
@@ -45,7 +45,7 @@
     socket = event.detail.socketWrapper;
     if (!isFull) chip("poll", "connecting");
     all("[data-without-script]").forEach((element) => { element.hidden = true; });
-    socket.send(JSON.stringify({ page: counts().dataset.place, had, pause: isPaused() }));
+    socket.send(JSON.stringify({ page: counts().dataset.position, had, pause: isPaused() }));
   });
   document.addEventListener("htmx:wsClose", (event) => {
     if (!of(event) || !event.target.isConnected) return;
@@ -60,14 +60,14 @@
       setTimeout(event.detail.socketWrapper.reconnect, RETRY_FULL_MS);
       return;
     }
-    const from = JSON.parse(had || counts().dataset.place).at.map(([, , revision]) => BigInt(revision));
+    const from = JSON.parse(had || counts().dataset.position).at.map(([, , revision]) => BigInt(revision));
     chip("poll", `resuming from ${from.reduce((a, b) => (a < b ? a : b))}`);
     if (!RETRIED.includes(code)) setTimeout(event.detail.socketWrapper.reconnect, RETRY_MS);
   });
   document.addEventListener("htmx:wsAfterMessage", (event) => {
     if (!of(event)) return;
     isFull = false;
-    had = counts().dataset.place;
+    had = counts().dataset.position;
     while (rows().children.length > ROWS_MAX) rows().lastElementChild.remove();
     event.detail.socketWrapper.send('{"ack": 1}');
   });
@@ -92,12 +92,12 @@
   });
 
   // Rows are not read out one by one: a summary is, when there is something to tell.
-  let told = 0n;
+  let announced = 0n;
   setInterval(() => {
     if (!had) return;
     const seen = JSON.parse(had).counted.reduce((sum, each) => sum + BigInt(each), 0n);
-    const said = document.getElementById("watch-said");
-    if (said && seen > told) said.textContent = `${seen - told} new events`;
-    told = seen;
+    const status = document.getElementById("watch-status");
+    if (status && seen > announced) status.textContent = `${seen - announced} new events`;
+    announced = seen;
   }, SAY_MS);
 })();

@@ -36,7 +36,7 @@ TIMEOUTS = (
     "pages.keys.views_tree.LEVEL_SECONDS_MAX",
     "pages.maintenance.views_compact.PREVIEW_SECONDS",
     "monitoring.sampler.LEADER_SECONDS",
-    "pages.overview.views.PATIENCE_SECONDS",
+    "pages.overview.views.WAIT_SECONDS",
     "cluster_api.own_access.COUNT_SECONDS_MAX",
 )
 """For how long at most a page asks before it says that it could not."""

@@ -1,4 +1,4 @@
-"""Roles that follow from the groups of a single sign-on. Without Django.
+"""Roles that follow from the groups of a single sign-on.
 
     KEYDECK_OIDC_ROLES="platform=admin, shop=editor@prod, *=viewer"
 

@@ -10,21 +10,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 WINDOW_SECONDS = 900.0
-FREE_TRIES = 5
-FREE_TRIES_ADDRESS = 30
-FREE_TRIES_ACCOUNT = 60
+FREE_ATTEMPTS = 5
+FREE_ATTEMPTS_ADDRESS = 30
+FREE_ATTEMPTS_ACCOUNT = 60
 WAIT_SECONDS_FIRST = 10.0
 WAIT_SECONDS_MAX = 300.0
 
 
-def wait_seconds(failures: Sequence[float], now: float, free_tries: int = FREE_TRIES) -> float:
+def wait_seconds(
+    failures: Sequence[float], now: float, free_attempts: int = FREE_ATTEMPTS
+) -> float:
     """Seconds until the next try is let through; 0 for at once. `failures` in any order.
 
-    The first `free_tries` in the window cost nothing; each further one doubles the wait, counted
+    The first `free_attempts` in the window cost nothing; each further one doubles the wait, counted
     from the latest failure.
     """
     recent = [at for at in failures if now - at < WINDOW_SECONDS]
-    over = len(recent) - free_tries
+    over = len(recent) - free_attempts
     if over < 0:
         return 0.0
     wait = min(WAIT_SECONDS_FIRST * 2.0 ** min(over, 10), WAIT_SECONDS_MAX)

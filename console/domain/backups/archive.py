@@ -1,4 +1,4 @@
-"""The directory of saved snapshots: `<directory>/<connection>/<file>`. Without Django.
+"""The directory of saved snapshots: `<directory>/<connection>/<file>`.
 
 A file is written under a temporary name, synced, verified and then renamed, so a file with a
 snapshot's name is complete. Only the console has access (0600, 0700), because a snapshot contains
@@ -123,6 +123,6 @@ def to_remove(kept: list[Kept], keep_count: int, keep_days: int, now: datetime) 
     limit = now - timedelta(days=keep_days) if keep_days else None
     return [
         one.id
-        for place, one in enumerate(newest_first)
-        if place and (place >= max(1, keep_count) or (limit is not None and one.taken_at < limit))
+        for rank, one in enumerate(newest_first)
+        if rank and (rank >= max(1, keep_count) or (limit is not None and one.taken_at < limit))
     ]

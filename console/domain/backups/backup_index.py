@@ -1,4 +1,4 @@
-"""An index of the keys in a snapshot, in a small SQLite file. Without Django.
+"""An index of the keys in a snapshot, in a small SQLite file.
 
 A snapshot is ordered by revision, so finding a key requires reading all of it. That is done once;
 the index contains the position of the record of each live key, and values stay in the snapshot. It
@@ -19,7 +19,7 @@ from kvserver.client.key_ranges import KeyRange
 DIRECTORY = ".index"
 SCHEMA = """
 CREATE TABLE keys (
-    key BLOB PRIMARY KEY, place BLOB NOT NULL, create_revision INTEGER NOT NULL,
+    key BLOB PRIMARY KEY, revision_key BLOB NOT NULL, create_revision INTEGER NOT NULL,
     mod_revision INTEGER NOT NULL, version INTEGER NOT NULL, lease INTEGER NOT NULL,
     size INTEGER NOT NULL
 ) WITHOUT ROWID;
@@ -32,7 +32,7 @@ class Entry:
     """A key that was live when the snapshot was taken."""
 
     key: bytes
-    place: bytes
+    revision_key: bytes
     create_revision: int
     mod_revision: int
     version: int
@@ -57,9 +57,10 @@ def index_path(snapshot: Path) -> Path:
 def build(
     path: Path,
     pages: Iterable[Iterable[tuple[int, Entry | None, bytes]]],
-    tell: Callable[[int], None],
+    on_progress: Callable[[int], None],
 ) -> None:
-    """`pages` of (revision, entry or None for a deletion, key), oldest first. `tell` is called with
+    """`pages` of (revision, entry or None for a deletion, key), oldest first. `on_progress` is
+    called with
     the number of records so far and may raise an exception to cancel."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     part = path.with_suffix(".part")
@@ -81,7 +82,7 @@ def build(
                         database.execute(
                             "REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", _row(one)
                         )
-                tell(records)
+                on_progress(records)
             database.execute("INSERT INTO facts VALUES (?, ?)", (revision, records))
             database.execute("COMMIT")
         drop(path.parent.parent / path.name.rsplit(".", 2)[0])
@@ -92,7 +93,7 @@ def build(
 
 def _row(one: Entry) -> tuple[object, ...]:
     revisions = (one.create_revision, one.mod_revision, one.version)
-    return (one.key, one.place, *revisions, one.lease, one.size_bytes)
+    return (one.key, one.revision_key, *revisions, one.lease, one.size_bytes)
 
 
 def drop(snapshot: Path) -> None:

@@ -1,5 +1,5 @@
 """Uploaded backups: files next to the saved snapshots, recognised by their names and deleted after
-some days. Without Django."""
+some days."""
 
 from __future__ import annotations
 

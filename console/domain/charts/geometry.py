@@ -1,4 +1,4 @@
-"""Charts as plain geometry: what the template draws as SVG. No Django in here.
+"""Charts as plain geometry: what the template draws as SVG.
 
 Units of the drawing: WIDTH × HEIGHT, the plot without margins; the template adds those.
 """
@@ -66,12 +66,13 @@ def draw(
     title: str,
     lines: Sequence[Line],
     span: Span,
-    say: Callable[[float], str],
+    format_value: Callable[[float], str],
     thresholds: Sequence[tuple[float, str]] = (),
     *,
     is_binary: bool = False,
 ) -> Chart:
-    """`say` writes a value. A threshold is drawn when it is near enough to matter: never so far
+    """`format_value` writes a value. A threshold is drawn when it is near enough to matter: never
+    so far
     above the values that they would lie flat on the floor."""
     shown = list(lines)[:LINES_MAX]
     largest = max((line.largest for line in shown), default=0.0)
@@ -82,21 +83,21 @@ def draw(
     def y(value: float) -> float:
         return round(HEIGHT - HEIGHT * value / top, 1)
 
-    ticks = [Tick(y(step * i), say(step * i)) for i in range(round(top / step) + 1)]
+    ticks = [Tick(y(step * i), format_value(step * i)) for i in range(round(top / step) + 1)]
     return Chart(
         title=title,
         lines=tuple(
             Drawn(
                 line.name,
                 path_of(line.points, span, y),
-                _said(line.newest, say),
-                "|".join(_said(value, say) for _, value in line.points),
+                _label(line.newest, format_value),
+                "|".join(_label(value, format_value) for _, value in line.points),
             )
             for line in shown
         ),
         ticks=tuple(ticks),
         thresholds=tuple(Threshold(y(value), words) for value, words in near),
-        rows=_table(shown, span, say),
+        rows=_table(shown, span, format_value),
         is_empty=not any(value is not None for line in shown for _, value in line.points),
     )
 
@@ -148,14 +149,16 @@ def time_ticks(span: Span, wanted: int = 7) -> list[int]:
     return list(range(first, span.until, step))
 
 
-def _said(value: float | None, say: Callable[[float], str]) -> str:
-    return "–" if value is None else say(value)
+def _label(value: float | None, format_value: Callable[[float], str]) -> str:
+    return "–" if value is None else format_value(value)
 
 
 def _table(
-    lines: Sequence[Line], span: Span, say: Callable[[float], str]
+    lines: Sequence[Line], span: Span, format_value: Callable[[float], str]
 ) -> tuple[tuple[int, tuple[str, ...]], ...]:
     slots = list(span.slots)
     every = max(1, ceil(len(slots) / TABLE_ROWS))
     picked = range(len(slots) - 1, -1, -every)
-    return tuple((slots[i], tuple(_said(line.points[i][1], say) for line in lines)) for i in picked)
+    return tuple(
+        (slots[i], tuple(_label(line.points[i][1], format_value) for line in lines)) for i in picked
+    )

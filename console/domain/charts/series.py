@@ -1,6 +1,6 @@
 """Turns samples into series for charts, and evaluates the official alert rules.
 
-Without Django. A point is (second, value); None is a gap without an answer or a sample
+A point is (second, value); None is a gap without an answer or a sample
 (spec/observability.md §2.8).
 """
 
@@ -24,7 +24,7 @@ SLOW_MS = 150.0
 """etcdMemberCommunicationSlow, applied to the way from here to a member."""
 SLOW_FSYNC_MS, SLOW_COMMIT_MS = 500.0, 250.0
 """etcdHighFsyncDurations and etcdHighCommitDurations."""
-GROWTH_LOOK_SECONDS = 4 * 3600
+GROWTH_WINDOW_SECONDS = 4 * 3600
 """etcdExcessiveDatabaseGrowth: the line of the last four hours, four hours on."""
 
 
@@ -136,14 +136,14 @@ def rate(line: Line, slot_seconds: int) -> Line:
 
 
 def predicted(line: Line, seconds_on: int) -> float | None:
-    """The least-squares line through the points of the last GROWTH_LOOK_SECONDS, that much later.
+    """The least-squares line through the points of the last GROWTH_WINDOW_SECONDS, that much later.
     None with too little to draw a line through."""
     known = [(second, value) for second, value in line.points if value is not None]
     if not known:
         return None
     newest = known[-1][0]
-    recent = [(s - newest, v) for s, v in known if s >= newest - GROWTH_LOOK_SECONDS]
-    if len(recent) < 3 or recent[0][0] > -GROWTH_LOOK_SECONDS / 4:
+    recent = [(s - newest, v) for s, v in known if s >= newest - GROWTH_WINDOW_SECONDS]
+    if len(recent) < 3 or recent[0][0] > -GROWTH_WINDOW_SECONDS / 4:
         return None
     count = len(recent)
     mean_x = sum(x for x, _ in recent) / count
@@ -169,7 +169,7 @@ def findings(seen: Sequence[Seen], span: Span, leader_changes: Sequence[int]) ->
     found = [*_down(seen), *_full(newest), *_fragmented(newest)]
     size = over_members("size", seen, span, lambda one: one.db_size_bytes)
     quota = max((one.db_quota_bytes for one in newest), default=0)
-    ahead = predicted(size, GROWTH_LOOK_SECONDS)
+    ahead = predicted(size, GROWTH_WINDOW_SECONDS)
     if quota > 0 and ahead is not None and ahead > quota and not _full(newest):
         words = "At the growth of the last hours the database reaches its quota within 4 hours."
         found.append(Finding("etcdExcessiveDatabaseGrowth", words, "maintenance"))

@@ -1,7 +1,7 @@
 """Judges the health of a cluster by the Status of its members. Without Django and gRPC.
 
 A figure is taken from the member it belongs to, never from one endpoint for all, and never from
-a MemberList header, whose revision is always 0 (console.md §3 traps 9 and 14). Alarms come out
+a MemberList header, whose revision is always 0. Alarms come out
 of Status texts: asking for them with Alarm GET would be a raft proposal, and opening a page
 writes nothing (spec/maintenance.md A5, trap 12).
 """

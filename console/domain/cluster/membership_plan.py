@@ -1,6 +1,6 @@
 """Effects of a membership change on the quorum, and reasons against it.
 
-Without Django and gRPC. The server checks the request again (spec/cluster.md §3.6); this page
+The server checks the request again (spec/cluster.md §3.6); this page
 explains it before, including the effect of the next failure.
 """
 

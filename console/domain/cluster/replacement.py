@@ -3,7 +3,7 @@ state.
 
 Nothing is stored: the URL contains the old and the new member, and the member list shows the
 progress. So the page survives a closed tab, a restart of the console, and a step done by someone
-else. Without Django and gRPC.
+else.
 
 The failed member is removed first: as long as it is listed, it counts as a voter that is down, and
 another voter would increase the quorum (spec/cluster.md §3.6).

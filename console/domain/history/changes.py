@@ -1,4 +1,4 @@
-"""The change of a key by one event. Without Django."""
+"""The change of a key by one event."""
 
 from __future__ import annotations
 

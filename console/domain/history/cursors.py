@@ -1,4 +1,4 @@
-"""The positions of a watch of several ranges: each range has its own next revision. Without Django.
+"""The positions of a watch of several ranges: each range has its own next revision.
 
 Ranges can be added, removed or merged while a watch is open. The cursors remember what was shown,
 so that no event is missing or shown twice.
@@ -16,7 +16,7 @@ NUMBER_MAX = 2**63 - 1
 CURSORS_MAX = 64
 
 
-class NoPlace(ValueError):
+class InvalidPosition(ValueError):
     """The browser has sent an invalid position."""
 
 
@@ -29,7 +29,7 @@ class Cursor:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Position:
     """The state that a browser sends when it reconnects. `since`: its first revision. `counted`:
     the numbers of creates, puts and deletes that it has shown."""
 
@@ -85,34 +85,36 @@ def was_seen(key: bytes, revision: int, seen: Iterable[Cursor]) -> bool:
     return any(revision < one.revision and key in one.keys for one in seen)
 
 
-def pack(place: Place) -> str:
+def pack(position: Position) -> str:
     """For an attribute of the page; a browser hands it back as it is."""
     return json.dumps(
         {
-            "at": [[c.keys.start.hex(), c.keys.end.hex(), str(c.revision)] for c in place.cursors],
-            "since": str(place.since),
-            "counted": [str(number) for number in place.counted],
+            "at": [
+                [c.keys.start.hex(), c.keys.end.hex(), str(c.revision)] for c in position.cursors
+            ],
+            "since": str(position.since),
+            "counted": [str(number) for number in position.counted],
         },
         separators=(",", ":"),
     )
 
 
-def unpack(text: object) -> Place:
-    """NoPlace when it is nothing that `pack` wrote."""
+def unpack(text: object) -> Position:
+    """InvalidPosition when it is nothing that `pack` wrote."""
     try:
-        said = json.loads(text)  # type: ignore[arg-type]
+        data = json.loads(text)  # type: ignore[arg-type]
         cursors = tuple(
             Cursor(KeyRange(bytes.fromhex(start), bytes.fromhex(end)), _number(revision))
-            for start, end, revision in said["at"][:CURSORS_MAX]
+            for start, end, revision in data["at"][:CURSORS_MAX]
         )
-        creates, puts, deletes = map(_number, said["counted"])
-        return Place(cursors, _number(said["since"]), (creates, puts, deletes))
+        creates, puts, deletes = map(_number, data["counted"])
+        return Position(cursors, _number(data["since"]), (creates, puts, deletes))
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
-        raise NoPlace("not a place in a watch") from None
+        raise InvalidPosition("not a position in a watch") from None
 
 
 def _number(text: object) -> int:
-    """64-bit numbers travel as strings (console.md §3 trap 3)."""
+    """64-bit numbers travel as strings."""
     if not (isinstance(text, str) and text.isascii() and text.isdecimal() and len(text) < 20):
         raise ValueError("no number")
     return min(int(text), NUMBER_MAX)

@@ -1,4 +1,4 @@
-"""The versions of one key and the window the store keeps, ready for a page. No Django in here."""
+"""The versions of one key and the window the store keeps, ready for a page."""
 
 from __future__ import annotations
 
@@ -71,5 +71,5 @@ def window(compacted: int, newest: int, revisions: Iterable[int] = ()) -> Window
     start = COMPACTED_WIDTH if compacted else 0
     span = max(1, newest - compacted)
     inside = (r for r in revisions if compacted < r <= newest)
-    places = {start + (r - compacted) * (BAR_WIDTH - start - 4) // span for r in inside}
-    return Window(compacted, newest, tuple(sorted(places))[-TICKS_MAX:])
+    positions = {start + (r - compacted) * (BAR_WIDTH - start - 4) // span for r in inside}
+    return Window(compacted, newest, tuple(sorted(positions))[-TICKS_MAX:])

@@ -1,4 +1,4 @@
-"""A put that is being edited: the data that the form carries from page to page. Without Django."""
+"""A put that is being edited: the data that the form carries from page to page."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Draft:
 
     @property
     def keeps_lease(self) -> bool:
-        """An edit leaves the lease as it is unless something else is chosen (trap 1)."""
+        """An edit leaves the lease as it is unless something else is chosen."""
         return bool(self.base) and self.choice == "keep"
 
     @property

@@ -1,7 +1,6 @@
 """Searches by reading keys, because etcd has no index except the order of the keys.
 
-One step reads a limited number of keys at one revision, and the next step continues after them
-(console.md §3 trap 6). No Django, no gRPC.
+One step reads a limited number of keys at one revision, and the next step continues after them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keys as a tree of folders, read one level at a time. Without Django and gRPC.
+"""Keys as a tree of folders, read one level at a time.
 
 Folders are only a view: nothing is stored for them. A level is read by skipping: read a few keys,
 and if they are in a folder, continue at the first key after it. A limited range returns the number

@@ -41,7 +41,7 @@ def is_range(operation: Delete | Get | Guard) -> bool:
 
 
 def danger(txn: Txn) -> int:
-    """The level of the transaction on the danger ladder (console.md §5), which depends on the most
+    """The risk level of the transaction, which depends on the most
     dangerous operation of both branches."""
     level = 0
     for operation in txn.operations:

@@ -1,4 +1,4 @@
-"""A transaction in a form: rows of text and their errors. Without Django."""
+"""A transaction in a form: rows of text and their errors."""
 
 from __future__ import annotations
 

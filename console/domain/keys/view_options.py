@@ -1,7 +1,7 @@
 """How keys are displayed. The options are part of every URL, so a link shows the same view.
 
 `sep` separates folders, `rev` is the revision to show, `read` says whether one member answers from
-its own state. Without Django.
+its own state.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compares one key on all members. Without Django and gRPC.
+"""Compares one key on all members.
 
 A linearizable read is confirmed by a quorum and is the same on all members; a serializable one
 returns what a member has applied, which may be out of date (spec/kv.md R12). Whether members have
@@ -58,44 +58,44 @@ class Marked:
 
 def marked(readings: Sequence[Reading]) -> list[Marked]:
     newest = max(
-        (said for r in readings for said in (r.linearizable, r.serializable)),
-        key=lambda said: said.revision,
+        (answer for r in readings for answer in (r.linearizable, r.serializable)),
+        key=lambda answer: answer.revision,
         default=MemberAnswer(),
     )
-    told = [r.pinned.state for r in readings if r.pinned.is_answer]
-    most = max(told, key=told.count, default=None)
+    answered = [r.pinned.state for r in readings if r.pinned.is_answer]
+    most = max(answered, key=answered.count, default=None)
     return [_mark(r, newest, most) for r in readings]
 
 
 def _mark(reading: Reading, newest: MemberAnswer, most: tuple[object, ...] | None) -> Marked:
-    said = reading.serializable
-    behind = newest.revision - said.revision if said.is_answer else 0
+    answer = reading.serializable
+    behind = newest.revision - answer.revision if answer.is_answer else 0
     return Marked(
         reading=reading,
         differs=reading.pinned.is_answer and reading.pinned.state != most,
-        is_old=behind > 0 and said.state != newest.state,
+        is_old=behind > 0 and answer.state != newest.state,
         behind=behind,
     )
 
 
 def judged(rows: Sequence[Marked], pinned_at: int) -> tuple[str, str]:
     """The result as a level and a sentence."""
-    told = [row for row in rows if row.reading.pinned.is_answer]
+    answered = [row for row in rows if row.reading.pinned.is_answer]
     silent = [row.reading.label for row in rows if not row.reading.serializable.is_answer]
     unconfirmed = [
         row.reading.label
         for row in rows
         if row.reading.serializable.is_answer and not row.reading.linearizable.is_answer
     ]
-    if not told:
+    if not answered:
         return "danger", "No member answered."
-    if any(row.differs for row in told):
+    if any(row.differs for row in answered):
         return "danger", (
             f"The members tell different things about this key at revision {pinned_at}. "
             "Compare the hashes before anything else."
         )
-    level, words = "ok", [f"At revision {pinned_at} all {len(told)} members tell the same."]
-    if len(told) == 1:
+    level, words = "ok", [f"At revision {pinned_at} all {len(answered)} members tell the same."]
+    if len(answered) == 1:
         words = [f"One member told of this key at revision {pinned_at}."]
     old = [row.reading.label for row in rows if row.is_old]
     if old:

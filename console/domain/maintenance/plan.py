@@ -1,8 +1,8 @@
-"""Decisions about maintenance of members. Without Django and gRPC.
+"""Decisions about maintenance of members.
 
 Defragmenting all members starts with learners and followers and ends with the leader, one at a
 time, because a member neither reads nor writes meanwhile (spec/maintenance.md D1). In between, the
-cluster must be healthy again: `gate` returns what is missing.
+cluster must be healthy again: `blockers` returns what is missing.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def successor(health: Health, leader: Member) -> Member | None:
     return min(fit, key=lambda row: row.raft_lag).member if fit else None
 
 
-def gate(health: Health) -> tuple[str, ...]:
+def blockers(health: Health) -> tuple[str, ...]:
     """Reasons against stopping one member now; none if the cluster is healthy."""
     reasons = [] if health.leader else ["there is no leader"]
     for row in health.rows:
@@ -116,15 +116,15 @@ class MemberHash:
 def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
     """A level and a sentence. Hashes compare only at one compact revision (spec/maintenance.md
     §5), so members elsewhere are undecided, not different."""
-    told = [one for one in hashes if one.hash is not None]
-    if not told:
+    answered = [one for one in hashes if one.hash is not None]
+    if not answered:
         return "danger", "No member gave a hash."
-    if len({one.compacted for one in told}) > 1:
+    if len({one.compacted for one in answered}) > 1:
         return "warn", "Members compacted at different revisions: their hashes do not compare yet."
-    if len({one.hash for one in told}) > 1:
+    if len({one.hash for one in answered}) > 1:
         return "danger", "The members hold different data."
-    if len(told) < len(hashes):
-        return "warn", f"{len(told)} of {len(hashes)} members gave a hash; those agree."
-    if len(told) == 1:
+    if len(answered) < len(hashes):
+        return "warn", f"{len(answered)} of {len(hashes)} members gave a hash; those agree."
+    if len(answered) == 1:
         return "ok", "One member: there is nothing to compare it with."
-    return "ok", f"All {len(told)} members hold the same data."
+    return "ok", f"All {len(answered)} members hold the same data."

@@ -1,4 +1,4 @@
-"""Keys in groups by their beginnings, as deep as is asked for. No Django in here.
+"""Keys in groups by their beginnings, as deep as is asked for.
 
 A folder is only a way to look at keys: the group of a key is its beginning up to and with the
 n-th slash that follows a segment, or what there is of it. `/registry/pods/default/a` is in the

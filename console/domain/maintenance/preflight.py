@@ -1,4 +1,4 @@
-"""Checks before an alarm is disarmed. Without Django and gRPC."""
+"""Checks before an alarm is disarmed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Check:
 
     name: str
     level: str
-    said: str
+    description: str
 
 
 def space_checks(health: Health) -> list[Check]:
@@ -48,10 +48,10 @@ def _space(row: Row) -> Check:
         return Check(label, "warn", f"{mebibytes(size)}; this release does not tell its quota")
     if quota < 0:
         return Check(label, "ok", f"{mebibytes(size)}, no quota")
-    said = f"{mebibytes(size)} of {mebibytes(quota)}, {100 * size // quota} %"
+    description = f"{mebibytes(size)} of {mebibytes(quota)}, {100 * size // quota} %"
     if size > quota * SPACE_SHARE_MAX:
-        return Check(label, "danger", f"{said}: it would be raised again")
-    return Check(label, "ok", said)
+        return Check(label, "danger", f"{description}: it would be raised again")
+    return Check(label, "ok", description)
 
 
 def data_checks(hashes: Sequence[MemberHash]) -> list[Check]:

@@ -1,4 +1,4 @@
-"""Estimates what a compaction frees. Without Django.
+"""Estimates what a compaction frees.
 
 Of each key, a compaction at C keeps the records after C and the newest one up to C, unless that is
 a tombstone (spec/kv.md Z3). So every change up to C frees the record it replaced, and a deletion

@@ -1,4 +1,4 @@
-"""Explains the size of a database: sums by prefix, and findings. No Django in here.
+"""Explains the size of a database: sums by prefix, and findings.
 
 Live keys come from a walk over the keyspace, history from a replay of the retained window. Bytes
 are what records take in the file (reclaim.py), so that both halves compare with the file's size.
@@ -112,7 +112,7 @@ class Finding:
     """
 
     level: str
-    said: str
+    description: str
     action: str = ""
     prefix: bytes = b""
 
@@ -136,16 +136,18 @@ def _largest(groups: Sequence[tuple[bytes, Weight]]) -> list[Finding]:
     percent = 100 * weight.all_bytes // whole.all_bytes
     if percent < LARGEST_PERCENT_MIN:
         return []
-    said = f"has {percent} % of the data, in {weight.live_keys} keys."
-    return [Finding("warn", said, "keys", prefix)]
+    description = f"has {percent} % of the data, in {weight.live_keys} keys."
+    return [Finding("warn", description, "keys", prefix)]
 
 
 def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
     found = []
     for file in files:
         if file.quota_share > QUOTA_SHARE:
-            said = f"{file.label} is at {file.quota_percent} % of its quota: at 100 % writes stop."
-            found.append(Finding("danger", said, "compact"))
+            description = (
+                f"{file.label} is at {file.quota_percent} % of its quota: at 100 % writes stop."
+            )
+            found.append(Finding("danger", description, "compact"))
     loose = [
         file
         for file in files
@@ -154,12 +156,12 @@ def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
     ]
     if loose:
         most = max(loose, key=lambda file: file.sizes.free_bytes)
-        said = (
+        description = (
             f"{most.sizes.free_percent} % of the file of {most.label} is free space"
             f"{f', and {len(loose) - 1} more files are loose' if len(loose) > 1 else ''}: "
             "it is freed to the disk by a defragmentation only."
         )
-        found.append(Finding("warn", said, "defragment_all"))
+        found.append(Finding("warn", description, "defragment_all"))
     return found
 
 
@@ -168,12 +170,12 @@ def _of_history(groups: Sequence[tuple[bytes, Weight]], window_revisions: int) -
     if whole.retained < FEW or whole.old_bytes < HISTORY_SHARE * whole.all_bytes:
         return []
     percent = 100 * whole.old_bytes // whole.all_bytes
-    said = (
+    description = (
         f"{percent} % of the records are history: {whole.old_versions} old versions and "
         f"{whole.tombstones} tombstones in {window_revisions} retained revisions. "
         "A compaction frees it; auto-compaction keeps it short."
     )
-    return [Finding("warn", said, "compact")]
+    return [Finding("warn", description, "compact")]
 
 
 def _of_prefix(
@@ -183,21 +185,21 @@ def _of_prefix(
     found = []
     if weight.old_versions >= FEW and weight.old_versions >= CHURN_MIN * max(1, weight.live_keys):
         each = weight.old_versions // max(1, weight.live_keys)
-        said = (
+        description = (
             f"is rewritten often: {weight.old_versions} old versions of {weight.live_keys} keys"
             f"{f', {each} each' if weight.live_keys else ''}. Write less often, or retain less."
         )
-        found.append(Finding("info", said, "compact", prefix))
+        found.append(Finding("info", description, "compact", prefix))
     if (
         weight.untouched_keys >= FEW
         and weight.untouched_keys >= UNTOUCHED_SHARE * whole.live_keys
         and weight.untouched_keys * 2 > weight.live_keys
     ):
-        said = (
+        description = (
             f"holds {weight.untouched_keys} keys that were written once and have no lease: "
             "if they are temporary, a lease would remove them."
         )
-        found.append(Finding("info", said, "keys", prefix))
+        found.append(Finding("info", description, "keys", prefix))
     return found
 
 

@@ -1,5 +1,5 @@
 """The changes of an import or a rewind: their number and a sample. It is made during the request if
-that is quick, else by a job that stores it. Without Django and gRPC."""
+that is quick, else by a job that stores it."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Plan:
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "base": str(self.base),  # no 64-bit number goes through JSON as one (trap 3)
+            "base": str(self.base),  # no 64-bit number goes through JSON as one
             "counts": dict(self.counts),
             "with_lease": self.with_lease,
             "sample": [_sampled_to_json(one) for one in self.sample],

@@ -1,4 +1,4 @@
-"""Computes the changes that restore a prefix to an earlier revision. Without Django and gRPC.
+"""Computes the changes that restore a prefix to an earlier revision.
 
 It reads the range at the old revision and at the revision of the plan in parallel, in key order.
 Equal mod_revisions mean equal keys (spec/kv.md M4), so values are only read where they differ.
@@ -86,7 +86,7 @@ class Rewind:
     to: int
 
     @property
-    def said(self) -> str:
+    def description(self) -> str:
         return range_words(self.keys.start, self.keys.end if self.keys.has_end else None)
 
     def to_json(self) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Users, roles, permissions, and what they allow. No Django, no gRPC in here.
+"""Users, roles, permissions, and what they allow.
 
 `decide` makes the same decision as the server and explains it (spec/auth.md §4 "Evaluation of a
 user's rights"): the union of all roles' intervals has to cover the range, write never implies read,

@@ -1,4 +1,4 @@
-"""Findings about a cluster's users and roles, each with a recommendation. Without Django and gRPC.
+"""Findings about a cluster's users and roles, each with a recommendation.
 
 A finding isn't necessarily a mistake. Its text says how the server behaves.
 """

@@ -1,6 +1,6 @@
 """Checks before authentication is enabled or disabled, and who would lose access.
 
-Without Django and gRPC. If authentication is enabled with credentials that don't work, the console
+If authentication is enabled with credentials that don't work, the console
 is locked out; if it is disabled, everybody who reaches an endpoint has access (spec/auth.md §3).
 """
 

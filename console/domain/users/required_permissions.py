@@ -1,4 +1,4 @@
-"""The permissions that a request requires. Without Django and gRPC.
+"""The permissions that a request requires.
 
 A request is allowed if all required permissions are granted (spec/auth.md §3). A transaction
 requires those of both branches, whichever runs, and read access for every compare.

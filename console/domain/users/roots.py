@@ -1,5 +1,4 @@
-"""Starting points of the key browser for a user who may only read some keys. Without Django and
-gRPC.
+"""Starting points of the key browser for a user who may only read some keys.
 
 The browser opens prefixes and keys, but a permitted range may be neither. It is divided into
 several prefixes and keys, or only named if there would be too many.

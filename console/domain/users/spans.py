@@ -1,4 +1,4 @@
-"""Intervals of keys, as permissions and requests name them. No Django, no gRPC in here.
+"""Intervals of keys, as permissions and requests name them.
 
 A `Span` is `[start, end)` of byte strings, `end` None for no end. What the wire writes as
 `key` and `range_end` becomes a span in `span_of` and nowhere else (spec/auth.md §1).
@@ -44,7 +44,7 @@ def span_of(key: bytes, range_end: bytes) -> Span:
     return Span(key, None if range_end == FROM_NUL else range_end)
 
 
-def wire_of(span: Span) -> tuple[bytes, bytes]:
+def request_range(span: Span) -> tuple[bytes, bytes]:
     """The `key` and `range_end` that mean this span; no server takes an empty key."""
     if span.is_one_key:
         return span.start, b""
@@ -110,7 +110,7 @@ def shape_of(key: bytes, range_end: bytes) -> str:
 
 def shape_fields(span: Span) -> dict[str, bytes | str]:
     """The values of a form's `shape`, `key` and `end` for this span."""
-    key, range_end = wire_of(span)
+    key, range_end = request_range(span)
     shape = shape_of(key, range_end)
     fields: dict[str, bytes | str] = {"shape": shape}
     if shape != "all":

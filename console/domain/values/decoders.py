@@ -1,8 +1,8 @@
-"""Decoders that make values readable, the most informative one first. No Django in here.
+"""Decoders that make values readable, the most informative one first.
 
 A decoder never changes the value: its output is for reading only, and editing starts from the
 bytes themselves. Each says whether it fits; the first that does is shown, the others are a click
-away (console.md §4).
+away.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def editable_text(value: bytes) -> str | None:
     """The value as text, if a browser's text area gives back exactly these bytes; else None.
 
     Form submission rewrites line ends and an HTML parser replaces NUL, so a value with a carriage
-    return or a NUL would be saved back changed (console.md §3 trap 4).
+    return or a NUL would be saved back changed.
     """
     if b"\r" in value or b"\0" in value:
         return None

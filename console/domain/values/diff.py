@@ -1,4 +1,4 @@
-"""Line differences of two texts, as rows for a template. No Django in here."""
+"""Line differences of two texts, as rows for a template."""
 
 from __future__ import annotations
 

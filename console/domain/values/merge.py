@@ -1,4 +1,4 @@
-"""Merges two edits of a text if they don't concern the same lines. No Django in here."""
+"""Merges two edits of a text if they don't concern the same lines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decodes protobuf without a schema. No Django.
+"""Decodes protobuf without a schema.
 
 The wire says field numbers and shapes only, so the reading is a guess and says so: a length-
 delimited field is shown as a message where its bytes are one, else as text, else in hex.

@@ -1,4 +1,4 @@
-"""Whether an edited value is still valid JSON, YAML or TOML. Without Django."""
+"""Whether an edited value is still valid JSON, YAML or TOML."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def _yaml(text: str) -> Problem | None:
             pass
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        place = (mark.line + 1, mark.column + 1) if mark else (1, 1)
-        return Problem("YAML", (error.problem or "invalid").capitalize(), *place)
+        position = (mark.line + 1, mark.column + 1) if mark else (1, 1)
+        return Problem("YAML", (error.problem or "invalid").capitalize(), *position)
     except yaml.YAMLError as error:
         return Problem("YAML", str(error).splitlines()[0].capitalize(), 1, 1)
     return None
@@ -72,8 +72,10 @@ def _toml(text: str) -> Problem | None:
     try:
         tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        place = re.search(r"\(at line (\d+), column (\d+)\)", str(error))
-        line, column = (int(place[1]), int(place[2])) if place else (text.count("\n") + 1, 1)
+        position = re.search(r"\(at line (\d+), column (\d+)\)", str(error))
+        line, column = (
+            (int(position[1]), int(position[2])) if position else (text.count("\n") + 1, 1)
+        )
         return Problem("TOML", str(error).partition(" (at ")[0], line, column)
     return None
 

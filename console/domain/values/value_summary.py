@@ -1,4 +1,4 @@
-"""What a value is, in a few words for a list. Without Django."""
+"""What a value is, in a few words for a list."""
 
 from __future__ import annotations
 

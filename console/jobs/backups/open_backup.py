@@ -44,19 +44,19 @@ class OpenJob(Worker):
 
     def work(self) -> tuple[str, str]:
         [step] = self.job.steps
-        refusal = self.may_not_go_on()
+        refusal = self.reason_to_stop()
         if refusal:
             return refusal
         self.begin(step)
 
-        def tell(records: int) -> None:
+        def on_progress(records: int) -> None:
             refusal = self.count(step, records)
             if refusal:
                 raise Stopped(*refusal)
 
         try:
             path = file_of(self.job.cluster, step["member"])
-            build(index_path(path), _entries(self.dependencies.read(str(path))), tell)
+            build(index_path(path), _entries(self.dependencies.read(str(path))), on_progress)
         except Stopped as stopped:
             return stopped.state, stopped.words
         except (ArchiveError, BackupError, OSError) as error:
@@ -82,7 +82,7 @@ def _entry(kept: Kept) -> Entry | None:
         return None
     return Entry(
         key.key,
-        kept.place,
+        kept.revision_key,
         key.create_revision,
         key.mod_revision,
         key.version,

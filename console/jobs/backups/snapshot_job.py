@@ -98,16 +98,16 @@ class SnapshotJob(Worker):
         if self.is_scheduled and self.job.state == Job.State.STOPPED:
             retry_sooner(self.job.cluster)
 
-    def may_not_go_on(self) -> tuple[str, str] | None:
+    def reason_to_stop(self) -> tuple[str, str] | None:
         """A schedule is the console's own: it does not end with the account that set it."""
         if not self.is_scheduled:
-            return super().may_not_go_on()
+            return super().reason_to_stop()
         asked = Job.objects.filter(pk=self.job.pk, abort_asked=True).exists()
         return (Job.State.ABORTED, self.aborted_words()) if asked else None
 
     def work(self) -> tuple[str, str]:
         discard_unfinished(self.job.cluster)
-        refusal = self.may_not_go_on()
+        refusal = self.reason_to_stop()
         if refusal:
             return refusal
         save, verify, retain = self.job.steps

@@ -8,21 +8,28 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError, Denied, FateUnknown, Writer, maintenance, membership
+from console.cluster_api import (
+    ClusterError,
+    Denied,
+    OutcomeUnknown,
+    Writer,
+    maintenance,
+    membership,
+)
 from console.domain.cluster.health import Health, Member, Row, assess
-from console.domain.maintenance.plan import Sizes, gate, is_due, next_of, successor
+from console.domain.maintenance.plan import Sizes, blockers, is_due, next_of, successor
 from console.jobs.worker import Actor, Step, Worker
 from console.models import Cluster, Job
 
-GATE_LOOKS_MAX = 120
-GATE_LOOK_SECONDS = 1.0
+HEALTH_CHECKS_MAX = 120
+HEALTH_CHECK_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Dependencies:
     """The job's dependencies, which tests replace."""
 
-    look: Callable[[], Health]
+    read_health: Callable[[], Health]
     defragment: Callable[[Member], Sizes]
     move: Callable[[Member, Member], None]
     """From the leader to another member."""
@@ -32,7 +39,7 @@ class Dependencies:
 def dependencies_for(cluster: Cluster) -> Dependencies:
     writer = Writer(cluster)
     return Dependencies(
-        look=lambda: assess(*writer.members()),
+        read_health=lambda: assess(*writer.members()),
         defragment=lambda one: maintenance.defragment(writer, one),
         move=lambda leader, target: membership.move_leader(writer, leader, target),
     )
@@ -74,8 +81,8 @@ class Defragmentation(Worker):
         return self.job.kind != Job.Kind.DEFRAGMENT
 
     def work(self) -> tuple[str, str]:
-        while waiting := [step for step in self.members if step["state"] in {"waiting", "gate"}]:
-            health, refusal = self._pass_gate()
+        while waiting := [step for step in self.members if step["state"] in {"waiting", "blocked"}]:
+            health, refusal = self._wait_until_healthy()
             if refusal:
                 return refusal
             row = next_of(health, {int(step["id"], 16) for step in waiting})
@@ -87,7 +94,7 @@ class Defragmentation(Worker):
                 stop = self._hand_over(step, row.member, target)
                 if stop:
                     return Job.State.STOPPED, stop
-                continue  # the gate again: everybody has to know the new leader
+                continue  # wait again, until all members know the new leader
             stop = self._take(step, row)
             if stop:
                 return Job.State.STOPPED, stop
@@ -95,21 +102,21 @@ class Defragmentation(Worker):
             return Job.State.DONE, "No member was defragmented."
         return Job.State.DONE, ""
 
-    def _pass_gate(self) -> tuple[Health, tuple[str, str] | None]:
+    def _wait_until_healthy(self) -> tuple[Health, tuple[str, str] | None]:
         """Wait until the cluster is healthy, the job is aborted, or the time is over."""
-        for _ in range(GATE_LOOKS_MAX):
-            health = self.dependencies.look()
-            refusal = self.may_not_go_on()
-            reasons = gate(health) if self._is_rolling else ()
+        for _ in range(HEALTH_CHECKS_MAX):
+            health = self.dependencies.read_health()
+            refusal = self.reason_to_stop()
+            reasons = blockers(health) if self._is_rolling else ()
             if refusal or not reasons:
                 return health, refusal
-            self._note_gate(reasons)
-            self.dependencies.pause(GATE_LOOK_SECONDS)
+            self._note_blocked(reasons)
+            self.dependencies.pause(HEALTH_CHECK_SECONDS)
         return health, (Job.State.STOPPED, f"The cluster did not become whole: {reasons[0]}.")
 
-    def _note_gate(self, reasons: tuple[str, ...]) -> None:
-        step = next(s for s in self.members if s["state"] in {"waiting", "gate"})
-        step["state"], step["detail"] = "gate", "waits: " + ", ".join(reasons)
+    def _note_blocked(self, reasons: tuple[str, ...]) -> None:
+        step = next(s for s in self.members if s["state"] in {"waiting", "blocked"})
+        step["state"], step["detail"] = "blocked", "waits: " + ", ".join(reasons)
         self.save()
 
     def _successor(self, health: Health, row: Row) -> Member | None:
@@ -126,7 +133,7 @@ class Defragmentation(Worker):
         defragmented as the leader."""
         self._has_moved = True
         words = f"{leader.label} to {target.label}"
-        step["state"], step["detail"] = "gate", f"hands the leadership over to {target.label}"
+        step["state"], step["detail"] = "blocked", f"hands the leadership over to {target.label}"
         self.save()
         command = etcdctl_for(self.job.cluster).at(leader.reached_at)
         line = command.line("move-leader", target.id)
@@ -184,6 +191,6 @@ def defragment_command(cluster: Cluster, member: Member) -> str:
 
 
 def failed_as(error: ClusterError) -> str:
-    if isinstance(error, FateUnknown):
+    if isinstance(error, OutcomeUnknown):
         return "unknown"
     return "refused" if isinstance(error, Denied) else "failed"

@@ -10,6 +10,7 @@ from typing import Any
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Writer, maintenance
+from console.domain.byte_size import bytesize
 from console.domain.cluster.health import Alarm, Health, Member
 from console.domain.maintenance.preflight import SPACE_SHARE_MAX
 from console.domain.maintenance.sizes import Forecast, forecast
@@ -22,7 +23,6 @@ from console.jobs.maintenance.defragmentation import (
 from console.jobs.worker import Actor, Step, stage
 from console.models import Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
-from console.web.template_tags import bytesize
 
 COMPACT, DISARM, TEST = "compact", "disarm", "test"
 TITLES = {
@@ -55,7 +55,7 @@ def free_space_dependencies(cluster: Cluster) -> FreeSpaceDependencies:
         writer.revoke_lease(writer.grant_lease(TEST_LEASE_SECONDS).id)
 
     return FreeSpaceDependencies(
-        look=common.look,
+        read_health=common.read_health,
         defragment=common.defragment,
         move=common.move,
         compact=lambda revision: maintenance.compact(writer, revision, is_physical=True),
@@ -90,7 +90,7 @@ class FreeSpace(Defragmentation):
         return next(step for step in self.job.steps if step["id"] == name)
 
     def work(self) -> tuple[str, str]:
-        refusal = self.may_not_go_on() or self._timed(COMPACT, self._compact)
+        refusal = self.reason_to_stop() or self._timed(COMPACT, self._compact)
         if refusal:
             return refusal
         state, detail = super().work()
@@ -135,7 +135,7 @@ class FreeSpace(Defragmentation):
         return ""
 
     def _disarm(self, step: Step) -> str:
-        health = self.dependencies.look()
+        health = self.dependencies.read_health()
         if full := _still_full(health):
             return (
                 f"The database is still {full} % full. Delete keys or raise --quota-backend-bytes, "
@@ -162,7 +162,7 @@ class FreeSpace(Defragmentation):
             for step in self.members
             if step["before"] and step["after"]
         )
-        health = self.dependencies.look()
+        health = self.dependencies.read_health()
         self.job.result |= days_left(health, self._growth)
         return f"{self.job.cluster.name} accepts writes. Freed {bytesize(freed)}."
 

@@ -33,7 +33,7 @@ Refusal = tuple[str, str] | None
 class Dependencies:
     """The job's dependencies, which tests replace."""
 
-    look: Callable[[], Health]
+    read_health: Callable[[], Health]
     walk: Callable[[], Walk]
     window: Callable[[], tuple[int, int]]
     """The newest revision and the compact revision."""
@@ -54,7 +54,7 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
         return scan, scan.covered
 
     return Dependencies(
-        look=lambda: assess(*reader.members()),
+        read_health=lambda: assess(*reader.members()),
         walk=lambda: Walk(reader),
         window=window,
         replay=replay,
@@ -86,7 +86,7 @@ class SizesJob(Worker):
     def _stages(self) -> tuple[str, str]:
         does = (self._files, self._live, self._history, self._leases)
         for step, do in zip(self.job.steps, does, strict=True):
-            refusal = self.may_not_go_on()
+            refusal = self.reason_to_stop()
             if refusal:
                 return refusal
             self.begin(step)
@@ -102,7 +102,7 @@ class SizesJob(Worker):
         return Job.State.DONE, ""
 
     def _files(self, step: Step) -> Refusal:
-        health = self.dependencies.look()
+        health = self.dependencies.read_health()
         self.job.result["members"] = [
             {
                 "label": row.member.label,
@@ -113,8 +113,8 @@ class SizesJob(Worker):
             for row in health.rows
             if row.member.status
         ]
-        told = len(self.job.result["members"])
-        self.finish(step, f"{told} of {len(health.rows)} members")
+        answered = len(self.job.result["members"])
+        self.finish(step, f"{answered} of {len(health.rows)} members")
         return None
 
     def _live(self, step: Step) -> Refusal:

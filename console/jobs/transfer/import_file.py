@@ -124,7 +124,7 @@ def _change(entry: Entry, now: Key | None, lease: int, only_new: bool) -> Change
     is_same = now.value == entry.value and (not lease or lease == now.lease)
     if only_new or is_same:
         return None
-    # A key keeps the lease it has unless the file's is taken (trap 1).
+    # A key keeps the lease it has unless the file's is taken.
     keeps = bool(now.lease) and not lease
     return Change(entry.key, now.mod_revision, entry.value, lease, keeps_lease=keeps)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError, FateUnknown, Writer
+from console.cluster_api import ClusterError, OutcomeUnknown, Writer
 from console.commands.command import Command
 from console.domain.transfer.batches import BatchResult, failed, result_of
 from console.models import Cluster
@@ -19,16 +19,16 @@ def write_batch(
     actor: Any, writer: Writer, action: str, target: str, number: int, batch: list[Change]
 ) -> BatchResult:
     """`actor`: the request, or what stands for it in a job."""
-    said = f"{target} · batch {number}, {len(batch)} key{'s' if len(batch) > 1 else ''}"
+    text = f"{target} · batch {number}, {len(batch)} key{'s' if len(batch) > 1 else ''}"
     command = command_of(actor.cluster, batch, len(batch))
     try:
-        with recorded(actor, action, said, command=command) as row:
+        with recorded(actor, action, text, command=command) as row:
             result = result_of(number, batch, writer.txn(txn_of(batch)))
             row.outcome = Outcome.DONE if result.state == "done" else Outcome.CONFLICT
             row.revision_after = result.revision
             return result
     except ClusterError as error:
-        state = "unknown" if isinstance(error, FateUnknown) else "failed"
+        state = "unknown" if isinstance(error, OutcomeUnknown) else "failed"
         return failed(number, batch, state, f"{error.code}: {error.message}")
 
 

@@ -54,13 +54,13 @@ class _KeysJob(Worker):
         self.about: dict[str, Any] = job.result
 
     def work(self) -> Ended:
-        refusal = self.may_not_go_on()
+        refusal = self.reason_to_stop()
         if refusal:
             return refusal
         [step] = self.job.steps
         self.begin(step, step["total"])
         try:
-            return self.go_through(step) or (Job.State.DONE, "")
+            return self.process(step) or (Job.State.DONE, "")
         except KeyFileError as error:
             return Job.State.STOPPED, f"The file: {error}."
         except FileNotFoundError:
@@ -68,14 +68,14 @@ class _KeysJob(Worker):
         except ClusterError as error:
             return Job.State.STOPPED, f"Reading failed: {error.code}: {error.message}"
 
-    def go_through(self, step: Step) -> Ended | None:
+    def process(self, step: Step) -> Ended | None:
         raise NotImplementedError
 
 
 class CompareJob(_KeysJob):
     """Changes nothing: the plan of an import or of a rewind, kept with the job."""
 
-    def go_through(self, step: Step) -> Ended | None:
+    def process(self, step: Step) -> Ended | None:
         plan = self.job_plan(step)
         if not isinstance(plan, Plan):
             return plan
@@ -143,14 +143,14 @@ class _WriteJob(_KeysJob):
     def target(self) -> str:
         raise NotImplementedError
 
-    def go_through(self, step: Step) -> Ended | None:
+    def process(self, step: Step) -> Ended | None:
         writer = _RetryingReader(self.job.cluster)
         actor = Actor.of(self.job)
         for number, batch in enumerate(batched(self.changes(writer)), 1):
             result = write_batch(actor, writer, self.action, self.target, number, batch)
             keep_result(self.job, result)
             if result.state in {"failed", "unknown"}:
-                return Job.State.STOPPED, _said(result)
+                return Job.State.STOPPED, _failure_text(result)
             refusal = self.count(step, step["done"] + len(batch))
             if refusal:
                 return refusal
@@ -158,9 +158,9 @@ class _WriteJob(_KeysJob):
         return None
 
 
-def _said(result: BatchResult) -> str:
-    fate = " Whether it was written is not known." if result.state == "unknown" else ""
-    return f"Batch {result.number} failed: {result.detail}.{fate}"
+def _failure_text(result: BatchResult) -> str:
+    outcome = " Whether it was written is not known." if result.state == "unknown" else ""
+    return f"Batch {result.number} failed: {result.detail}.{outcome}"
 
 
 def keep_result(job: Job, result: BatchResult) -> None:
@@ -202,7 +202,7 @@ class RewindJob(_WriteJob):
     @property
     def target(self) -> str:
         rewind = Rewind.from_json(self.about["rewind"])
-        return f"{rewind.said} to revision {rewind.to}"
+        return f"{rewind.description} to revision {rewind.to}"
 
     def changes(self, reader: Reader) -> Iterator[Change]:
         rewind = Rewind.from_json(self.about["rewind"])

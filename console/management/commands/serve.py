@@ -17,7 +17,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from console.serving.first_start import create_files
-from console.serving.member import HOST, Child, ChildFailed, Place, Supervisor, places
+from console.serving.member import HOST, Child, ChildFailed, LocalMember, Supervisor, local_members
 from console.serving.ports import taken
 
 
@@ -64,7 +64,7 @@ class Command(BaseCommand):
             self.stdout.write("Stopped.")
 
     def _run(self, options: dict[str, Any]) -> None:
-        cluster = [] if options["no_member"] else self._places(options)
+        cluster = [] if options["no_member"] else self._members(options)
         endpoints = self._endpoints(options, cluster)
         self._check_ports(options, cluster)
         create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
@@ -83,7 +83,7 @@ class Command(BaseCommand):
         )
 
     def _supervise(
-        self, options: dict[str, Any], cluster: list[Place], endpoints: list[str]
+        self, options: dict[str, Any], cluster: list[LocalMember], endpoints: list[str]
     ) -> None:
         """Members and the console as processes of their own, until SIGINT or SIGTERM or until the
         last member has ended: a console that is killed takes no member with it."""
@@ -100,7 +100,7 @@ class Command(BaseCommand):
             f"--console-port={port}",
             f"--supervised-as={'local' if count == 1 else f'local, {count} members'}",
         ]
-        supervisor = Supervisor(cluster, Child("the console", command, port, host), self._tell)
+        supervisor = Supervisor(cluster, Child("the console", command, port, host), self._report)
         try:
             supervisor.start()
             supervisor.watch()
@@ -109,19 +109,21 @@ class Command(BaseCommand):
         finally:
             supervisor.stop()
 
-    def _tell(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         self.stdout.write(f"  {text}")
         self.stdout.flush()
 
-    def _places(self, options: dict[str, Any]) -> list[Place]:
+    def _members(self, options: dict[str, Any]) -> list[LocalMember]:
         directory = Path(settings.DATA_DIR)
-        return places(directory, options["members"], options["client_port"], options["peer_port"])
+        return local_members(
+            directory, options["members"], options["client_port"], options["peer_port"]
+        )
 
-    def _endpoints(self, options: dict[str, Any], cluster: list[Place]) -> list[str]:
+    def _endpoints(self, options: dict[str, Any], cluster: list[LocalMember]) -> list[str]:
         if cluster:
             if options["endpoints"]:
                 raise CommandError("--endpoints goes with --no-member")
-            return [place.client_url for place in cluster]
+            return [member.client_url for member in cluster]
         from console.cluster_api import check_endpoint
 
         words = options["endpoints"].replace(",", " ").split()
@@ -132,12 +134,12 @@ class Command(BaseCommand):
         except ValueError as error:
             raise CommandError(f"--endpoints: {error}") from None
 
-    def _check_ports(self, options: dict[str, Any], cluster: list[Place]) -> None:
+    def _check_ports(self, options: dict[str, Any], cluster: list[LocalMember]) -> None:
         wanted = [("--console-port", options["console_host"], options["console_port"])]
-        for place in cluster:
+        for member in cluster:
             wanted += [
-                ("--client-port", HOST, place.client_port),
-                ("--peer-port", HOST, place.peer_port),
+                ("--client-port", HOST, member.client_port),
+                ("--peer-port", HOST, member.peer_port),
             ]
         for flag, host, port in wanted:
             if taken(host, port):

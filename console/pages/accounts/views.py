@@ -35,16 +35,16 @@ def sign_in(request: HttpRequest) -> HttpResponse:
     username = request.POST.get("username", "")[:150]
     browser = known_browser.identity(request, username)
     try:
-        this = sign_in_attempts.begin(
+        attempt = sign_in_attempts.begin(
             username, browser or client_address(request), is_known=bool(browser)
         )
-    except sign_in_attempts.TooMany as error:
+    except sign_in_attempts.TooManyAttempts as error:
         return _refused(request, username, after, str(error), 429)
     account = authenticate(request, username=username, password=request.POST.get("password", ""))
     if account is None:
         note(request, "sign in", username, outcome=Outcome.REFUSED)
         return _refused(request, username, after, "Incorrect username or password.", 401)
-    this.succeeded()
+    attempt.succeeded()
     login(request, account)
     # A fixed date: a maximum age would start again with every change of the session.
     request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
@@ -93,12 +93,12 @@ def _change_password(request: HttpRequest) -> dict[str, list[str]]:
     account = cast(Account, request.user)  # `allow` requires a signed-in user
     fresh = request.POST.get("new", "")
     try:
-        this = sign_in_attempts.begin(account.username, f"account:{account.pk}", is_known=True)
-    except sign_in_attempts.TooMany as error:
+        attempt = sign_in_attempts.begin(account.username, f"account:{account.pk}", is_known=True)
+    except sign_in_attempts.TooManyAttempts as error:
         return {"current": [str(error)]}
     if not account.check_password(request.POST.get("current", "")):
         return {"current": ["This is not your present password."]}
-    this.succeeded()
+    attempt.succeeded()
     if fresh != request.POST.get("again", ""):
         return {"again": ["The two new passwords differ."]}
     try:

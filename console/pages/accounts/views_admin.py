@@ -22,7 +22,7 @@ CRUMBS = [("Console", None), ("Accounts", "accounts")]
 def accounts(request: HttpRequest) -> HttpResponse:
     context = {
         "title": "Accounts",
-        "rail_current": "accounts",
+        "section": "accounts",
         "crumbs": [("Console", None), ("Accounts", None)],
         "accounts": Account.objects.prefetch_related("grants__cluster"),
     }
@@ -117,7 +117,7 @@ def _form(request: HttpRequest, account: Account | None, errors: dict[str, str])
     title = account.username if account else "New account"
     context = {
         "title": title,
-        "rail_current": "accounts",
+        "section": "accounts",
         "crumbs": [*CRUMBS, (title, None)],
         "account": account,
         "errors": errors,
@@ -132,7 +132,7 @@ def _show_password(request: HttpRequest, account: Account, fresh: str) -> HttpRe
     """Shown once, in the response to the POST. It isn't stored in readable form."""
     context = {
         "title": account.username,
-        "rail_current": "accounts",
+        "section": "accounts",
         "crumbs": [*CRUMBS, (account.username, None)],
         "account": account,
         "password": fresh,

@@ -152,7 +152,7 @@ def audit(request: HttpRequest) -> HttpResponse:
         "audit/list.html",
         {
             "title": "Audit log",
-            "rail_current": "audit",
+            "section": "audit",
             "crumbs": [("Console", None), ("Audit", None)],
             "rows": page[:PAGE_ROWS],
             "older": page[PAGE_ROWS - 1].id if len(page) > PAGE_ROWS else None,

@@ -25,8 +25,8 @@ from console.jobs.backups import open_backup
 from console.jobs.backups.open_backup import file_of
 from console.models import Job
 from console.pages.keys.views_write import note_outcome, toast
-from console.pages.maintenance.views import frame
-from console.web.access import ConsoleRequest, allow
+from console.pages.maintenance.views import section_context
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, key_of, key_url, number_of, query_url
 from kvserver.client.key_ranges import prefix_range
@@ -47,7 +47,7 @@ def browse(request: ConsoleRequest) -> HttpResponse:
         seen = number_of(request.GET.get("seen", "")) if after else 0
     except (ArchiveError, BadAddress) as error:
         return plain(request, GONE, f"{error}.", 404)
-    context = frame(name) | {"file": name, "prefix_text": prefix_text, "prefix": prefix}
+    context = section_context(name) | {"file": name, "prefix_text": prefix_text, "prefix": prefix}
     context["is_upload"] = uploads.is_upload(name)
     index = index_path(path)
     if not index.exists():
@@ -88,7 +88,7 @@ def _key_url(request: ConsoleRequest, file: str, key: bytes) -> str:
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
-def snapshot_key(request: ConsoleRequest) -> HttpResponse:
+def snapshot_key(request: WriteRequest) -> HttpResponse:
     """One key of `file` and its current value. POST restores it, guarded by `base`."""
     name = request.GET.get("file", "")
     try:
@@ -100,26 +100,26 @@ def snapshot_key(request: ConsoleRequest) -> HttpResponse:
     if kept is None:
         text = f"The snapshot holds no key {show(key)}, or has not been opened yet."
         return plain(request, "There is no such key in it", text, 404)
-    context = frame(show(key)) | {"file": name, "key": key, "kept": kept}
+    context = section_context(show(key)) | {"file": name, "key": key, "kept": kept}
     try:
         if request.method == "POST":
             return _put(request, kept, base, name, context)
         return _plan(request, kept, context)
     except ClusterError as error:
         tried = f"Looking at the key {show(key)}"
-        return cluster_error(request, error, tried, **frame("Snapshots"))
+        return cluster_error(request, error, tried, **section_context("Snapshots"))
 
 
 def _kept(path: Path, key: bytes) -> Key | None:
     index = index_path(path)
     entry = backup_index.entry_of(index, key) if index.exists() else None
-    return backups.key_at(str(path), entry.place) if entry else None
+    return backups.key_at(str(path), entry.revision_key) if entry else None
 
 
 def _plan(
     request: ConsoleRequest, kept: Key, context: dict[str, Any], conflict: int | None = None
 ) -> HttpResponse:
-    now, newest = request.gateway.key(kept.key)
+    now, newest = request.reader.key(kept.key)
     context |= {
         "now": now,
         "newest": newest,
@@ -136,7 +136,7 @@ def _plan(
 
 
 def _put(
-    request: ConsoleRequest, kept: Key, base: int, file: str, context: dict[str, Any]
+    request: WriteRequest, kept: Key, base: int, file: str, context: dict[str, Any]
 ) -> HttpResponse:
     """The key keeps its current lease, because the lease in the snapshot probably doesn't exist any
     more."""
@@ -149,7 +149,7 @@ def _put(
         command=_command(request, kept, base, keeps_lease),
         revision_before=base or None,
     ) as row:
-        written = request.gateway.put(
+        written = request.writer.put(
             kept.key, kept.value, base_mod_revision=base, keeps_lease=keeps_lease
         )
         note_outcome(row, written)

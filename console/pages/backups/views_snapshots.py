@@ -24,7 +24,7 @@ from console.jobs import worker
 from console.jobs.backups import snapshot_job
 from console.models import Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import frame
+from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.file_download import FileDownload
@@ -50,7 +50,7 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
     there = snapshot_job.archive()
     member = snapshot_job.source(health)
     tool = etcdctl_for(request.cluster)
-    context = frame("Snapshots") | {
+    context = section_context("Snapshots") | {
         "rows": [
             (row, LEVELS.get(row.state, ""), _is_there(row), row.file.rpartition("/")[2])
             for row in rows
@@ -190,9 +190,11 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     if member is None:
         return plain(request, "No such member", "It does not answer, or is not there.", 409)
     try:
-        stream = SnapshotStream(request.gateway, member)
+        stream = SnapshotStream(request.reader, member)
     except ClusterError as error:
-        return cluster_error(request, error, "Downloading a snapshot", **frame("Snapshots"))
+        return cluster_error(
+            request, error, "Downloading a snapshot", **section_context("Snapshots")
+        )
     name = f"{request.cluster.slug}-{now():%Y%m%dT%H%M%SZ}-rev{stream.revision}.db"
     command = etcdctl_for(request.cluster).at(member.reached_at).line("snapshot save", name)
     row = begun(request, "download snapshot", f"{name} from {member.label}", command=command)

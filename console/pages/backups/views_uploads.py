@@ -19,7 +19,7 @@ from console.jobs.backups import open_backup
 from console.jobs.backups.open_backup import file_of
 from console.jobs.backups.snapshot_job import archive
 from console.models import Job
-from console.pages.maintenance.views import frame
+from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.key_urls import query_url
@@ -86,7 +86,7 @@ def remove_upload(request: ConsoleRequest) -> HttpResponse:
         note(request, "remove upload", path.name, cluster=request.cluster)
         messages.success(request, f"Removed {path.name}.")
         return redirect("snapshots", request.cluster.slug)
-    context = frame("Remove backup") | {
+    context = section_context("Remove backup") | {
         "file": path.name,
         "size_bytes": path.stat().st_size,
         "ends_at": uploads.ends_at(path.name),

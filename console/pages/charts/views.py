@@ -11,13 +11,13 @@ from django.db.models import Count, F, Max, Q
 from django.http import HttpResponse
 from django.shortcuts import render
 
+from console.domain.byte_size import bytesize
 from console.domain.charts import geometry, series
 from console.domain.charts.series import Seen, Span
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster, LeaderChange, Sample
 from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS
 from console.web.access import ConsoleRequest, allow
-from console.web.template_tags import bytesize
 
 SPANS = {
     "1h": ("1 hour", 3600, 30),
@@ -36,7 +36,7 @@ CHANGES_SHOWN = 8
 def over_time(request: ConsoleRequest) -> HttpResponse:
     context = {
         "title": "Health over time",
-        "rail_current": "overview",
+        "section": "overview",
         "crumbs": [("Cluster", None), ("Overview", "overview"), ("Over time", None)],
         **chart_context(request.cluster, request.GET.get("span", DEFAULT_SPAN)),
     }
@@ -68,9 +68,9 @@ def chart_context(cluster: Cluster, wanted: str) -> dict[str, Any]:
         "width": geometry.WIDTH,
         "height": geometry.HEIGHT,
         "charts": drawn(seen, span, size),
-        "times": "|".join(moment(second, seconds) for second in span.slots),
+        "times": "|".join(time_label(second, seconds) for second in span.slots),
         "time_ticks": [
-            geometry.Tick(geometry.x_of(second, span), moment(second, seconds))
+            geometry.Tick(geometry.x_of(second, span), time_label(second, seconds))
             for second in geometry.time_ticks(span)
         ],
         "marks": marks(cluster, span, changes),
@@ -94,7 +94,7 @@ def samples(cluster: Cluster, span: Span) -> list[Seen]:
         .annotate(slot=F("second") / span.slot_seconds)
         .values("slot", "member")
         .annotate(
-            looks=Count("pk"),
+            count=Count("pk"),
             up=Count("pk", filter=Q(is_up=True)),
             label=Max("name"),
             size=Max("db_size_bytes"),
@@ -124,7 +124,7 @@ def samples(cluster: Cluster, span: Span) -> list[Seen]:
             row["fsync"],
             row["commit"],
             row["apply"],
-            row["up"] < row["looks"],
+            row["up"] < row["count"],
         )
         for row in rows
     ]
@@ -209,7 +209,7 @@ def plain_number(value: float) -> str:
     return f"{value:,.0f}" if value >= 10 or value == int(value) else f"{value:.2g}"
 
 
-def moment(second: int, span_seconds: int) -> str:
+def time_label(second: int, span_seconds: int) -> str:
     """In UTC, as everywhere."""
     at = datetime.fromtimestamp(second, UTC)
     return at.strftime("%H:%M") if span_seconds <= 86400 else at.strftime("%m-%d")

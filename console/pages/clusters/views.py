@@ -38,7 +38,7 @@ def clusters(request: HttpRequest) -> HttpResponse:
     """All clusters that the account has a role on, the worst first."""
     context = {
         "title": "Clusters",
-        "rail_current": "clusters",
+        "section": "clusters",
         "crumbs": [],
         "summaries": _summaries(request),
     }
@@ -89,7 +89,7 @@ def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
-    """Level 2 of the danger ladder: the cluster itself is untouched, roles on it are lost."""
+    """Remove a connection. The cluster itself is untouched, roles on it are lost."""
     found = get_object_or_404(Cluster, slug=slug)
     if request.method == "POST":
         note(request, "remove connection", found.name, detail=_what(found))
@@ -99,7 +99,7 @@ def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     directory = settings.SNAPSHOT_DIR / found.snapshot_directory
     context = {
         "title": f"Remove {found.name}",
-        "rail_current": "clusters",
+        "section": "clusters",
         "crumbs": [*CRUMBS, (found.name, None)],
         "connection": found,
         "grants": found.grants.select_related("account"),
@@ -139,7 +139,7 @@ def _form(
     title = cluster.name if cluster else "New connection"
     context = {
         "title": title,
-        "rail_current": "clusters",
+        "section": "clusters",
         "crumbs": [*CRUMBS, (title, None)],
         "form": form,
         "connection": cluster,

@@ -32,22 +32,22 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     # Limits attempts, so that the console can't be used to guess passwords. They are counted per
     # console account, so that none locks the others out.
     try:
-        this = sign_in_attempts.begin(
+        attempt = sign_in_attempts.begin(
             f"etcd:{cluster.pk}:{name}"[:150], f"account:{request.user.pk}", is_known=True
         )
-    except sign_in_attempts.TooMany as error:
+    except sign_in_attempts.TooManyAttempts as error:
         return _form(request, name, after, str(error), 429)
     cluster.own = own = PersonalCredentials(name, request.POST.get("password", ""))
     try:
         auth.try_sign_in(cluster)
     except Unreachable as error:
-        this.withdraw()
+        attempt.withdraw()
         return cluster_error(request, error, "Signing in to etcd")
     except ClusterError as error:
         note(request, "sign in to etcd", name, outcome=Outcome.REFUSED, cluster=cluster)
-        said = f"{cluster.name} refused: {error.message.removeprefix('etcdserver: ')}."
-        return _form(request, name, after, said, 401)
-    this.succeeded()
+        text = f"{cluster.name} refused: {error.message.removeprefix('etcdserver: ')}."
+        return _form(request, name, after, text, 401)
+    attempt.succeeded()
     remember(request.session, cluster, own)
     note(request, "sign in to etcd", name, cluster=cluster)
     return redirect(after) if after else redirect("keys", cluster.slug)

@@ -7,7 +7,7 @@ from console.pages.history import views_key, views_range, views_restore, views_t
 pages = [
     path("/key/history", views_key.key_history, name="key_history"),
     path("/key/restore", views_restore.restore_key, name="restore_key"),
-    path("/at", views_time.at_moment, name="at_moment"),
+    path("/at", views_time.at_time, name="at_time"),
     path("/history", views_range.history, name="history"),
     path("/revision/<int:revision>", views_range.revision, name="revision"),
 ]

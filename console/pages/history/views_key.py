@@ -14,7 +14,7 @@ from console.domain.history.versions import Version, versions, window
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.monitoring.authors import changes_of
-from console.pages.keys.views_key import key_frame
+from console.pages.keys.views_key import key_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, key_of, key_url, number_of
@@ -28,7 +28,7 @@ def key_history(request: ConsoleRequest) -> HttpResponse:
         wanted = [number_of(request.GET.get(side, "")) for side in ("a", "b")]
     except BadAddress as error:
         return plain(request, "This address names no history", str(error), 400)
-    frame = key_frame(name) | {"tab": "history"}
+    page = key_context(name) | {"tab": "history"}
     try:
         context = _history(request, name)
         if all(wanted):
@@ -36,18 +36,18 @@ def key_history(request: ConsoleRequest) -> HttpResponse:
             context |= _beside(name, request, context["rows"], max(wanted))
     except ClusterError as error:
         tried = f"Reading the history of the key {show(name)}"
-        return cluster_error(request, error, tried, **frame)
-    return render(request, "history/key.html", frame | context)
+        return cluster_error(request, error, tried, **page)
+    return render(request, "history/key.html", page | context)
 
 
 def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     """Read from the compact revision on, which the watch reports."""
-    found, newest = request.gateway.key(name)
+    found, newest = request.reader.key(name)
     last = found.mod_revision if found else 0
-    history = request.gateway.history(one_key(name), start=1, until=newest, known_last=last)
+    history = request.reader.history(one_key(name), start=1, until=newest, known_last=last)
     baseline = None
     if history.compacted:
-        baseline, _ = request.gateway.key(name, history.compacted)
+        baseline, _ = request.reader.key(name, history.compacted)
     rows = versions(history, baseline, is_newest_known=history.is_complete)
     return {
         "found": found,
@@ -83,7 +83,7 @@ def _beside(
 def _comparison(request: ConsoleRequest, name: bytes, a: int, b: int) -> dict[str, Any]:
     """The value of the key at two revisions, the older one first."""
     old, new = sorted((a, b))
-    sides: list[Key | None] = [request.gateway.key(name, revision)[0] for revision in (old, new)]
+    sides: list[Key | None] = [request.reader.key(name, revision)[0] for revision in (old, new)]
     before, after = (side.value if side else None for side in sides)
     return {
         "old": old,

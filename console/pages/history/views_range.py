@@ -35,40 +35,40 @@ DIFF_BYTES_MAX = 64 * 1024
 @allow(Role.VIEWER)
 def history(request: ConsoleRequest) -> HttpResponse:
     shows = "deleted" if request.GET.get("show") == "deleted" else "changes"
-    frame: dict[str, Any] = {
+    page: dict[str, Any] = {
         "title": "History",
-        "rail_current": "history",
+        "section": "history",
         "crumbs": [("History", None)],
         "prefix_text": request.GET.get("prefix", ""),
         "shows": shows,
         "tabs": [("changes", "Changes"), ("deleted", "Deleted keys")],
     }
     try:
-        prefix = bytes_of(frame["prefix_text"])
+        prefix = bytes_of(page["prefix_text"])
         position = number_of(request.GET.get("at", ""))
     except BadAddress as error:
-        return render(request, "history/range.html", {**frame, "bad_prefix": error}, status=400)
+        return render(request, "history/range.html", {**page, "bad_prefix": error}, status=400)
     keys = prefix_range(prefix)
-    frame |= {"prefix": prefix, "range": keys, "folder": prefix[: prefix.rfind(b"/") + 1]}
-    look = _deleted if shows == "deleted" else _changes
+    page |= {"prefix": prefix, "range": keys, "folder": prefix[: prefix.rfind(b"/") + 1]}
+    read = _deleted if shows == "deleted" else _changes
     try:
         sampler.check_quorum(request.cluster)
-        context = look(request, keys, position)
+        context = read(request, keys, position)
     except Denied as error:
-        return render(request, "history/range.html", {**frame, "denied": error}, status=403)
+        return render(request, "history/range.html", {**page, "denied": error}, status=403)
     except ClusterError as error:
         tried = f"Reading the history of the keys {show(prefix)}"
-        more = {k: frame[k] for k in ("rail_current", "crumbs")}
+        more = {k: page[k] for k in ("section", "crumbs")}
         return cluster_error(request, error, tried, **more)
-    return render(request, "history/range.html", frame | context)
+    return render(request, "history/range.html", page | context)
 
 
 def _changes(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
     """The changes up to `position`, 0 for the newest, by key."""
-    newest = request.gateway.newest_revision(keys)
-    compacted = request.gateway.compacted(keys, newest)
+    newest = request.reader.newest_revision(keys)
+    compacted = request.reader.compacted(keys, newest)
     until = min(position or newest, newest)
-    found = recent_changes(request.gateway, keys, compacted=compacted, until=until)
+    found = recent_changes(request.reader, keys, compacted=compacted, until=until)
     groups = grouped(found)
     revisions = [event.revision for event in found.events]
     revisions += [group.revision for group in groups]
@@ -124,8 +124,8 @@ class Gone:
 
 def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
     """Keys deleted within the window, read from `position` on when a reading ran out of time."""
-    newest = request.gateway.newest_revision(keys)
-    scan = request.gateway.scan(keys, start=max(1, position), until=newest)
+    newest = request.reader.newest_revision(keys)
+    scan = request.reader.scan(keys, start=max(1, position), until=newest)
     gone: dict[bytes, Gone] = {}
     dropped = 0
     for event in scan:
@@ -137,7 +137,7 @@ def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
             del gone[next(iter(gone))]
             dropped += 1
     covered = scan.covered()
-    compacted = covered.compacted or request.gateway.compacted(keys, newest)
+    compacted = covered.compacted or request.reader.compacted(keys, newest)
     rows = list(gone.values())[::-1]
     more = not covered.is_complete and covered.read_to >= covered.first
     return {
@@ -167,9 +167,9 @@ class Change:
 @allow(Role.VIEWER)
 def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
     """All changes of one revision."""
-    frame: dict[str, Any] = {
+    page: dict[str, Any] = {
         "title": f"Revision {revision}",
-        "rail_current": "history",
+        "section": "history",
         "crumbs": [("History", "history"), (f"Revision {revision}", None)],
         "revision": revision,
     }
@@ -177,18 +177,16 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
         return plain(request, "This is no revision", "Revisions are numbered from 1.", 400)
     everything = KeyRange(FROM_NUL, FROM_NUL)
     try:
-        newest = request.gateway.newest_revision(everything)
-        compacted = request.gateway.compacted(everything, newest)
+        newest = request.reader.newest_revision(everything)
+        compacted = request.reader.compacted(everything, newest)
         is_there = compacted < revision <= newest
         found = (
-            request.gateway.history(everything, start=revision, until=revision)
-            if is_there
-            else None
+            request.reader.history(everything, start=revision, until=revision) if is_there else None
         )
     except ClusterError as error:
-        return cluster_error(request, error, f"Reading revision {revision}", **frame)
+        return cluster_error(request, error, f"Reading revision {revision}", **page)
     context = {
-        **frame,
+        **page,
         "window": window(compacted, newest, (revision,)),
         "changes": _described(found.events) if found else [],
         "history": found,

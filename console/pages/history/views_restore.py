@@ -12,44 +12,44 @@ from console.cluster_api import ClusterError, Key, LeaseTime, Written
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
-from console.pages.keys.views_key import key_frame, lease_of
+from console.pages.keys.views_key import key_context, lease_of
 from console.pages.keys.views_write import note_outcome, toast
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, key_of, key_url, number_of
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def restore_key(request: ConsoleRequest) -> HttpResponse:
-    """Level 1: the diff first, then the put, a toast with Undo."""
+def restore_key(request: WriteRequest) -> HttpResponse:
+    """Show the diff, then write the old value and offer an undo."""
     try:
         name, revision = key_of(request), number_of(request.GET.get("rev", ""))
         base = number_of(request.POST.get("base", ""))
     except BadAddress as error:
         return plain(request, "This address names no version", str(error), 400)
-    frame = key_frame(name) | {"tab": "history", "revision": revision}
+    page = key_context(name) | {"tab": "history", "revision": revision}
     try:
-        old, newest = request.gateway.key(name, revision)
+        old, newest = request.reader.key(name, revision)
         if old is None or not revision:
-            return render(request, "keys/absent.html", {**frame, "newest": newest}, status=404)
+            return render(request, "keys/absent.html", {**page, "newest": newest}, status=404)
         if request.method != "POST":
-            return _plan(request, old, frame)
-        return _put_back(request, old, base, frame)
+            return _plan(request, old, page)
+        return _put_back(request, old, base, page)
     except ClusterError as error:
         tried = f"Putting back the key {show(name)} as of revision {revision}"
         more = {"newest_url": key_url(request.cluster, name)}
-        return cluster_error(request, error, tried, **frame, **more)
+        return cluster_error(request, error, tried, **page, **more)
 
 
 def _plan(
-    request: ConsoleRequest, old: Key, frame: dict[str, Any], conflict: int | None = None
+    request: ConsoleRequest, old: Key, page: dict[str, Any], conflict: int | None = None
 ) -> HttpResponse:
     """`conflict`: the revision that the user had seen before the key was changed by someone
     else."""
-    now, newest = request.gateway.key(old.key)
+    now, newest = request.reader.key(old.key)
     lease = lease_of(request, old)
     context = {
-        **frame,
+        **page,
         "old": old,
         "now": now,
         "newest": newest,
@@ -71,7 +71,7 @@ def _default(now: Key | None) -> tuple[int, bool]:
     return (0, bool(now and now.lease))
 
 
-def _put_back(request: ConsoleRequest, old: Key, base: int, frame: dict[str, Any]) -> HttpResponse:
+def _put_back(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -> HttpResponse:
     """`lease` chooses: keep (the current lease of the key), old (that of the version), none."""
     choice = request.POST.get("lease", "none")
     keeps_lease = choice == "keep" and base > 0
@@ -80,16 +80,16 @@ def _put_back(request: ConsoleRequest, old: Key, base: int, frame: dict[str, Any
     with recorded(
         request,
         "put back key",
-        f"{show(old.key)} as of revision {frame['revision']}",
+        f"{show(old.key)} as of revision {page['revision']}",
         command=_command(request, old, base, (lease, keeps_lease)),
         revision_before=base or None,
     ) as row:
-        written: Written = request.gateway.put(
+        written: Written = request.writer.put(
             old.key, old.value, base_mod_revision=base, lease=lease, keeps_lease=keeps_lease
         )
         note_outcome(row, written)
     if not written.is_done:
-        return _plan(request, old, frame, conflict=base)
+        return _plan(request, old, page, conflict=base)
     toast(request, "Restored", old.key, mod=written.revision, to=base)
     return redirect(key_url(request.cluster, old.key))
 

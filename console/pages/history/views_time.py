@@ -12,47 +12,49 @@ from django.utils.timezone import now
 
 from console.cluster_api import Denied
 from console.domain.roles import Role
-from console.monitoring.time_lookup import NoMoment, revision_at_time
+from console.monitoring.time_lookup import NoRevisionAtTime, revision_at_time
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.key_urls import query_url
 from kvserver.client.key_ranges import prefix_range
 
-PLACES = {"keys": "rev", "key": "rev", "keys/search": "rev", "history": "at"}
+REVISION_FIELDS = {"keys": "rev", "key": "rev", "keys/search": "rev", "history": "at"}
 """Pages of a cluster that can be shown as of a revision, and the name of their field for it."""
 
 
 @allow(Role.VIEWER)
-def at_moment(request: ConsoleRequest) -> HttpResponse:
+def at_time(request: ConsoleRequest) -> HttpResponse:
     """`time`, of UTC where it names no zone, and `page`, an address of this cluster."""
     try:
         parts = urlsplit(request.GET.get("page", ""))
     except ValueError:
         parts = urlsplit("")
     here = f"/c/{request.cluster.slug}/"
-    field = PLACES.get(parts.path.removeprefix(here)) if parts.path.startswith(here) else None
+    field = (
+        REVISION_FIELDS.get(parts.path.removeprefix(here)) if parts.path.startswith(here) else None
+    )
     if field is None or parts.netloc:
         return plain(request, "This page is not shown as of a time", "", 400)
     try:
-        asked = _moment(request.GET.get("time", ""))
+        asked = _parse_time(request.GET.get("time", ""))
         found = revision_at_time(request.cluster, asked, now(), **_window(request))
-    except NoMoment as error:
+    except NoRevisionAtTime as error:
         back = query_url(parts.path, **dict(parse_qsl(parts.query)))
         return plain(request, "There is no revision of that time", str(error), 404, back=back)
-    messages.info(request, found.said)
+    messages.info(request, found.description)
     query = dict(parse_qsl(parts.query)) | {field: str(found.revision)}
     # Another time is another listing: its first page.
     kept = {name: value for name, value in query.items() if name not in {"after", "seen", "pin"}}
     return redirect(query_url(parts.path, **kept))
 
 
-def _moment(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     try:
         asked = datetime.fromisoformat(text.strip())
     except ValueError:
-        raise NoMoment(f"{text[:40]!r} is no time: 2026-11-29 12:30:00 is one.") from None
+        raise NoRevisionAtTime(f"{text[:40]!r} is no time: 2026-11-29 12:30:00 is one.") from None
     if not 1970 < asked.year < 9998:
-        raise NoMoment(f"There was no store in the year {asked.year}.")
+        raise NoRevisionAtTime(f"There was no store in the year {asked.year}.")
     return asked.astimezone(UTC) if asked.tzinfo else asked.replace(tzinfo=UTC)
 
 
@@ -60,8 +62,8 @@ def _window(request: ConsoleRequest) -> dict[str, int]:
     """The retained history, as far as this connection may read it."""
     everything = prefix_range(b"")
     try:
-        newest = request.gateway.newest_revision(everything)
-        return {"newest": newest, "compacted": request.gateway.compacted(everything, newest)}
+        newest = request.reader.newest_revision(everything)
+        return {"newest": newest, "compacted": request.reader.compacted(everything, newest)}
     except Denied:
         # The page that follows says when its revision is compacted.
         return {"newest": 0, "compacted": 0}

@@ -13,31 +13,31 @@ from console.cluster_api import ClusterError, Key
 from console.domain.byte_text import show
 from console.domain.keys.draft import lease_error
 from console.domain.roles import Role
-from console.pages.keys.views_key import key_frame, lease_of
+from console.pages.keys.views_key import key_context, lease_of
 from console.pages.keys.views_write import toast
-from console.web.access import ConsoleRequest, allow
+from console.web.access import WriteRequest, allow
 from console.web.errors import cluster_error, form_again, plain
 from console.web.key_urls import BadAddress, bytes_of, key_of, key_url, number_of
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def rename_key(request: ConsoleRequest) -> HttpResponse:
+def rename_key(request: WriteRequest) -> HttpResponse:
     return _copy(request, is_rename=True)
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def duplicate_key(request: ConsoleRequest) -> HttpResponse:
+def duplicate_key(request: WriteRequest) -> HttpResponse:
     return _copy(request, is_rename=False)
 
 
-def _copy(request: ConsoleRequest, *, is_rename: bool) -> HttpResponse:
+def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
     try:
         name, base = key_of(request), number_of(request.POST.get("base", ""))
     except BadAddress as error:
         return plain(request, "This address names no key", str(error), 400)
     verb = "Rename" if is_rename else "Duplicate"
-    frame: dict[str, Any] = key_frame(name) | {
+    page: dict[str, Any] = key_context(name) | {
         "is_rename": is_rename,
         "verb": verb,
         "new_text": request.POST.get("new", show(name)),
@@ -46,37 +46,37 @@ def _copy(request: ConsoleRequest, *, is_rename: bool) -> HttpResponse:
         "errors": {},
     }
     try:
-        found, _ = request.gateway.key(name)
+        found, _ = request.reader.key(name)
         if found is None:
-            return render(request, "keys/absent.html", frame, status=404)
+            return render(request, "keys/absent.html", page, status=404)
         to_be_named = copy_txn(found, b"NEW-NAME", found.mod_revision, 0, is_rename=is_rename)
-        frame |= {
+        page |= {
             "found": found,
             "lease": lease_of(request, found),
             "command": etcdctl_for(request.cluster).txn(to_be_named),
         }
         if request.method != "POST":
-            return render(request, "keys/copy.html", frame)
+            return render(request, "keys/copy.html", page)
         if not base:
             return plain(request, "This form is incomplete", "It says no revision.", 400)
-        return _apply(request, found, base, frame)
+        return _apply(request, found, base, page)
     except ClusterError as error:
         if error.code == "NOT_FOUND":  # spec/kv.md P2: nothing was written
-            frame["errors"] = {"lease": "There is no lease with this id on the cluster."}
-            return render(request, "keys/copy.html", frame, status=422)
-        if request.method == "POST" and "found" in frame:
-            return form_again(request, "keys/copy.html", error, frame)
-        return cluster_error(request, error, f"{verb} {show(name)}", **frame)
+            page["errors"] = {"lease": "There is no lease with this id on the cluster."}
+            return render(request, "keys/copy.html", page, status=422)
+        if request.method == "POST" and "found" in page:
+            return form_again(request, "keys/copy.html", error, page)
+        return cluster_error(request, error, f"{verb} {show(name)}", **page)
 
 
-def _apply(request: ConsoleRequest, found: Key, base: int, frame: dict[str, Any]) -> HttpResponse:
-    new, errors = _new_name(frame["new_text"], found.key)
-    if frame["lease_choice"] == "attach" and (why := lease_error(frame["lease_text"])):
+def _apply(request: WriteRequest, found: Key, base: int, page: dict[str, Any]) -> HttpResponse:
+    new, errors = _new_name(page["new_text"], found.key)
+    if page["lease_choice"] == "attach" and (why := lease_error(page["lease_text"])):
         errors["lease"] = why
     if errors:
-        return render(request, "keys/copy.html", frame | {"errors": errors}, status=422)
-    txn = copy_txn(found, new, base, _lease(found, frame), is_rename=frame["is_rename"])
-    action = "rename key" if frame["is_rename"] else "duplicate key"
+        return render(request, "keys/copy.html", page | {"errors": errors}, status=422)
+    txn = copy_txn(found, new, base, _lease(found, page), is_rename=page["is_rename"])
+    action = "rename key" if page["is_rename"] else "duplicate key"
     with recorded(
         request,
         action,
@@ -84,16 +84,16 @@ def _apply(request: ConsoleRequest, found: Key, base: int, frame: dict[str, Any]
         command=etcdctl_for(request.cluster).txn(txn),
         revision_before=base,
     ) as row:
-        result = request.gateway.txn(txn)
+        result = request.writer.txn(txn)
         row.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
         row.revision_after = result.revision
     if not result.succeeded:
         source, target = (answer.keys[0] if answer.keys else None for answer in result.answers)
-        context = frame | {"conflict": True, "source": source, "target": target, "new": new}
+        context = page | {"conflict": True, "source": source, "target": target, "new": new}
         return render(request, "keys/copy.html", context, status=409)
-    if frame["is_rename"]:
-        said = f"Renamed {show(found.key)} to {show(new)} at revision {result.revision}."
-        messages.success(request, said)
+    if page["is_rename"]:
+        text = f"Renamed {show(found.key)} to {show(new)} at revision {result.revision}."
+        messages.success(request, text)
     else:
         toast(request, "Put", new, mod=result.revision, to=0)
     return redirect(key_url(request.cluster, new))
@@ -109,10 +109,10 @@ def copy_txn(found: Key, new: bytes, base: int, lease: int, *, is_rename: bool) 
     return Txn((unchanged(found.key, base), unchanged(new, 0)), tuple(then), reads)
 
 
-def _lease(found: Key, frame: dict[str, Any]) -> int:
-    if frame["lease_choice"] == "attach":
-        return int(frame["lease_text"], 16)
-    return found.lease if frame["lease_choice"] == "keep" else 0
+def _lease(found: Key, page: dict[str, Any]) -> int:
+    if page["lease_choice"] == "attach":
+        return int(page["lease_text"], 16)
+    return found.lease if page["lease_choice"] == "keep" else 0
 
 
 def _new_name(text: str, old: bytes) -> tuple[bytes, dict[str, str]]:

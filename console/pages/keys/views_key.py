@@ -25,7 +25,7 @@ from console.domain.values.decoders import (
 )
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
-from console.pages.keys.views_list import lens_context
+from console.pages.keys.views_list import view_options_context
 from console.pages.keys.views_tree import tree_url
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
@@ -39,16 +39,16 @@ def key(request: ConsoleRequest) -> HttpResponse:
         name, view_options = key_of(request), ViewOptions.from_query(request.GET)
     except BadAddress as error:
         return plain(request, "This address names no key", str(error), 400)
-    frame = key_frame(name, view_options)
-    reader = request.gateway.reading(is_serializable=view_options.is_serializable)
+    page = key_context(name, view_options)
+    reader = request.reader.reading(is_serializable=view_options.is_serializable)
     try:
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
         found, newest = reader.key(name, view_options.revision)
     except ClusterError as error:
-        more = {**frame, "newest_url": key_url(request.cluster, name)}
+        more = {**page, "newest_url": key_url(request.cluster, name)}
         return cluster_error(request, error, f"Reading the key {show(name)}", **more)
-    frame |= {
+    page |= {
         "revision": view_options.revision,
         "newest": newest,
         "newest_url": key_url(request.cluster, name, **view_options.at(0).params()),
@@ -60,20 +60,20 @@ def key(request: ConsoleRequest) -> HttpResponse:
         ),
     }
     if request.role >= Role.EDITOR and not request.cluster.is_read_only:
-        frame |= write_limits(request.gateway, span_of(name, b""))
+        page |= write_limits(request.reader, span_of(name, b""))
     if found is None:
-        return render(request, "keys/absent.html", frame, status=404)
-    frame["rules"] = [] if view_options.revision else rules_for(reader, name)
+        return render(request, "keys/absent.html", page, status=404)
+    page["rules"] = [] if view_options.revision else rules_for(reader, name)
     remember(request.user, request.cluster, name)
-    frame["is_favourite"] = is_favourite(request.user, request.cluster, name, is_prefix=False)
-    return render(request, "keys/key.html", {**frame, **_value_context(request, found)})
+    page["is_favourite"] = is_favourite(request.user, request.cluster, name, is_prefix=False)
+    return render(request, "keys/key.html", {**page, **_value_context(request, found)})
 
 
-def key_frame(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any]:
+def key_context(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any]:
     """The common content of all pages about this key."""
-    return lens_context(view_options) | {
+    return view_options_context(view_options) | {
         "title": show(name),
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", "keys"), (show(name), None)],
         "key": name,
         "parts": path_parts(name, view_options.separator),
@@ -108,7 +108,7 @@ def lease_of(request: ConsoleRequest, found: Key) -> LeaseTime | None:
     if not found.lease:
         return None
     try:
-        return request.gateway.lease_time(found.lease)
+        return request.reader.lease_time(found.lease)
     except ClusterError:
         return None
 
@@ -120,7 +120,7 @@ def raw(request: ConsoleRequest) -> HttpResponse:
         name, view_options = key_of(request), ViewOptions.from_query(request.GET)
     except BadAddress as error:
         return plain(request, "This address names no key", str(error), 400)
-    reader = request.gateway.reading(is_serializable=view_options.is_serializable)
+    reader = request.reader.reading(is_serializable=view_options.is_serializable)
     found, _ = reader.key(name, view_options.revision)
     if found is None:
         return plain(request, "There is no such key", show(name), 404)

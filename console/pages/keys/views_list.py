@@ -35,9 +35,9 @@ SEPARATORS = ("/", ":", ".", "none")
 
 @allow(Role.VIEWER)
 def keys(request: ConsoleRequest) -> HttpResponse:
-    frame: dict[str, Any] = {
+    common: dict[str, Any] = {
         "title": "Keys",
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", None)],
         "prefix_text": request.GET.get("prefix", ""),
         "page_keys": PAGE_KEYS,
@@ -48,14 +48,14 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         prefix, page = page_of(request, view_options)
         start = bytes_of(request.GET.get("start", "")) or None
     except BadAddress as error:
-        context = frame | {
+        context = common | {
             "bad_prefix": str(error),
             "shows": "list",
             "view_options": PLAIN,
             "range": prefix_range(b""),
         }
         return render(request, "keys/list.html", context, status=_status(request, 400))
-    frame |= lens_context(view_options) | {
+    common |= view_options_context(view_options) | {
         "prefix": prefix,
         "range": page.range,
         "is_first": page.is_first,
@@ -74,17 +74,17 @@ def keys(request: ConsoleRequest) -> HttpResponse:
     }
     if request.role >= Role.EDITOR and not request.cluster.is_read_only:
         span = span_of(page.range.start, page.range.end)
-        frame |= write_limits(request.gateway, span, whole=False)
-    reader = request.gateway.reading(is_serializable=view_options.is_serializable)
+        common |= write_limits(request.reader, span, whole=False)
+    reader = request.reader.reading(is_serializable=view_options.is_serializable)
     try:
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
         listing = reader.keys(page)
-        if frame["is_by_change"]:
+        if common["is_by_change"]:
             listing = _changed_last(reader, page, listing)
     except Denied as error:
-        roots = roots_within(request.gateway, page.range)
-        context = {**frame, "denied": error, "shows": "list", "roots": roots}
+        roots = roots_within(request.reader, page.range)
+        context = {**common, "denied": error, "shows": "list", "roots": roots}
         if roots and not prefix:
             context["tree"] = tree_of_roots(roots)
         # If the user may only read some ranges, they are listed as starting points.
@@ -94,18 +94,18 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         tried = f"Reading a page of {PAGE_KEYS} keys"
         if page.revision:
             tried += f" at revision {page.revision}"
-        more = {k: frame[k] for k in ("rail_current", "crumbs", "newest_url")}
+        more = {k: common[k] for k in ("section", "crumbs", "newest_url")}
         return cluster_error(request, error, tried, **more)
-    frame |= _listing_context(request, view_options, prefix, listing, page)
+    common |= _listing_context(request, view_options, prefix, listing, page)
     if prefix:
-        frame["is_favourite"] = is_favourite(request.user, request.cluster, prefix, is_prefix=True)
+        common["is_favourite"] = is_favourite(request.user, request.cluster, prefix, is_prefix=True)
     if not listing.total:
-        frame["shows"] = "list"
+        common["shows"] = "list"
     if not (view_options.is_flat or request.headers.get("X-Without-Tree")):
-        frame["tree"] = read_tree(
+        common["tree"] = read_tree(
             reader, view_options, prefix, request.cluster, start=start, pin=listing.revision
         )
-    return render(request, "keys/list.html", frame)
+    return render(request, "keys/list.html", common)
 
 
 def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
@@ -115,7 +115,7 @@ def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
     return replace(listing, keys=tuple(key for key in found if key), has_more=False)
 
 
-def lens_context(view_options: ViewOptions) -> dict[str, Any]:
+def view_options_context(view_options: ViewOptions) -> dict[str, Any]:
     """Data for the bar with the display options."""
     offered: tuple[str, ...] = SEPARATORS
     if view_options.separator_text not in offered:

@@ -1,7 +1,7 @@
-"""A whole range deleted. Level 3. (Bringing one back: views_rewind.py.)
+"""Deletes a range of keys.
 
 The plan page shows the exact `[key, range_end)`, the count and a sample at one revision, and what
-is applied is guarded by that revision (console.md §3 trap 13, §5).
+is applied is guarded by that revision.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from console.domain.byte_text import range_words, show
 from console.domain.keys.txn import none_newer
 from console.domain.keys.view_options import PLAIN
 from console.domain.roles import Role
-from console.pages.keys.views_list import lens_context
-from console.web.access import ConsoleRequest, allow
+from console.pages.keys.views_list import view_options_context
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
@@ -29,10 +29,10 @@ from kvserver.client.txn import Delete, Txn
 SAMPLE = 20
 
 
-def range_frame(title: str) -> dict[str, Any]:
-    return lens_context(PLAIN) | {
+def keys_context(title: str) -> dict[str, Any]:
+    return view_options_context(PLAIN) | {
         "title": title,
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", "keys"), (title, None)],
     }
 
@@ -53,40 +53,40 @@ def range_of(request: ConsoleRequest) -> tuple[KeyRange, dict[str, str], bytes]:
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def delete_range(request: ConsoleRequest) -> HttpResponse:
-    frame = range_frame("Delete range")
+def delete_range(request: WriteRequest) -> HttpResponse:
+    page = keys_context("Delete range")
     try:
         keys, fields, prefix = range_of(request)
         base = number_of(request.POST.get("base", ""))
     except BadAddress as error:
         return plain(request, "This address names no range", str(error), 400)
-    frame |= {"range": keys, "fields": fields, "prefix": prefix}
+    page |= {"range": keys, "fields": fields, "prefix": prefix}
     try:
         if request.method == "POST" and base and request.POST.get("step") == "start":
             if is_confirmed(request):
                 is_guarded = "anyway" not in request.POST
-                return _delete(request, keys, base, fields, frame, is_guarded=is_guarded)
-            return _delete_plan(request, keys, frame, confirm_error=WRONG_NAME)
-        return _delete_plan(request, keys, frame)
+                return _delete(request, keys, base, fields, page, is_guarded=is_guarded)
+            return _delete_plan(request, keys, page, confirm_error=WRONG_NAME)
+        return _delete_plan(request, keys, page)
     except ClusterError as error:
-        return cluster_error(request, error, f"Deleting the range {said(keys)}", **frame)
+        return cluster_error(request, error, f"Deleting the range {range_text(keys)}", **page)
 
 
-def said(keys: KeyRange) -> str:
+def range_text(keys: KeyRange) -> str:
     return range_words(keys.start, keys.end if keys.has_end else None)
 
 
 def _delete_plan(
-    request: ConsoleRequest, keys: KeyRange, frame: dict[str, Any], **more: Any
+    request: ConsoleRequest, keys: KeyRange, page: dict[str, Any], **more: Any
 ) -> HttpResponse:
     # With values, because without them servers from 3.7 on don't return the lease (spec/kv.md R11).
-    part = request.gateway.part(keys, SAMPLE, has_values=True)
+    part = request.reader.part(keys, SAMPLE, has_values=True)
     context = {
-        **frame,
+        **page,
         "count": part.count,
         "base": part.newest,
         "sample": part.keys,
-        "cancel_url": list_url(request.cluster, frame["prefix"]),
+        "cancel_url": list_url(request.cluster, page["prefix"]),
         "command": etcdctl_for(request.cluster).txn(_delete_txn(keys, part.newest)),
         **more,
     }
@@ -99,28 +99,28 @@ def _delete_txn(keys: KeyRange, base: int) -> Txn:
 
 
 def _delete(
-    request: ConsoleRequest,
+    request: WriteRequest,
     keys: KeyRange,
     base: int,
     fields: dict[str, str],
-    frame: dict[str, Any],
+    page: dict[str, Any],
     *,
     is_guarded: bool,
 ) -> HttpResponse:
     txn = _delete_txn(keys, base) if is_guarded else Txn((), (Delete(keys.start, keys.end),))
     command = etcdctl_for(request.cluster).txn(txn)
     with recorded(
-        request, "delete range", said(keys), command=command, revision_before=base
+        request, "delete range", range_text(keys), command=command, revision_before=base
     ) as row:
-        result = request.gateway.txn(txn)
+        result = request.writer.txn(txn)
         row.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
         row.revision_after = result.revision
         if result.succeeded:
             row.detail = f"{result.answers[0].count} keys deleted"
     if not result.succeeded:
-        return _delete_plan(request, keys, frame, was_conflict=base)
+        return _delete_plan(request, keys, page, was_conflict=base)
     context = {
-        **frame,
+        **page,
         "deleted": result.answers[0].count,
         "revision": result.revision,
         "undo_url": query_url(_rewind_path(request), **fields, to=result.revision - 1),

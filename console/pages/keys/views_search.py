@@ -16,7 +16,7 @@ from console.domain.keys.search import Needle, Step, scan
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import PLAIN, ViewOptions
 from console.domain.roles import Role
-from console.pages.keys.views_list import lens_context
+from console.pages.keys.views_list import view_options_context
 from console.pages.keys.views_tree import tree_url
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
@@ -29,9 +29,9 @@ STEP_SECONDS_MAX = 3.0
 @allow(Role.VIEWER)
 def search(request: ConsoleRequest) -> HttpResponse:
     query = request.GET
-    frame: dict[str, Any] = {
+    page: dict[str, Any] = {
         "title": "Search keys",
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", "keys"), ("Search", None)],
         "prefix_text": query.get("prefix", ""),
         "needle_text": query.get("q", ""),
@@ -40,15 +40,15 @@ def search(request: ConsoleRequest) -> HttpResponse:
     }
     try:
         view_options = ViewOptions.from_query(query)
-        prefix, text = bytes_of(frame["prefix_text"]), bytes_of(frame["needle_text"])
+        prefix, text = bytes_of(page["prefix_text"]), bytes_of(page["needle_text"])
         last_key = bytes_of(query["after"]) if query.get("after") else None
         pin, before, found = (number_of(query.get(n, "")) for n in ("pin", "scanned", "found"))
     except BadAddress as error:
-        context = {**frame, **lens_context(PLAIN), "bad_search": str(error)}
+        context = {**page, **view_options_context(PLAIN), "bad_search": str(error)}
         return render(request, "keys/search.html", context, status=400)
     keys = prefix_range(prefix)
     folder = base_of(prefix, view_options.separator)
-    frame |= lens_context(view_options) | {
+    page |= view_options_context(view_options) | {
         "prefix": prefix,
         "range": keys,
         "found_before": found,
@@ -56,18 +56,18 @@ def search(request: ConsoleRequest) -> HttpResponse:
         "tree_url": tree_url(request.cluster, view_options, folder),
     }
     if not text:
-        return render(request, "keys/search.html", frame)
-    needle = Needle(text, frame["ignores_case"], frame["in_values"])
+        return render(request, "keys/search.html", page)
+    needle = Needle(text, page["ignores_case"], page["in_values"])
     try:
         step = _step(request, view_options, keys, needle, last_key, view_options.revision or pin)
     except ClusterError as error:
         tried = f"Searching the keys {show(prefix)} after {before} of them"
         more = {
             "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
-            **{name: frame[name] for name in ("rail_current", "crumbs")},
+            **{name: page[name] for name in ("section", "crumbs")},
         }
         return cluster_error(request, error, tried, **more)
-    context = frame | _context(request, view_options, step, before, found)
+    context = page | _context(request, view_options, step, before, found)
     return render(request, "keys/search.html", context)
 
 
@@ -79,7 +79,7 @@ def _step(
     last_key: bytes | None,
     revision: int,
 ) -> Step:
-    reader = request.gateway.reading(is_serializable=view_options.is_serializable)
+    reader = request.reader.reading(is_serializable=view_options.is_serializable)
     deadline = time.monotonic() + STEP_SECONDS_MAX
 
     def ask(part: KeyRange, limit: int, at: int) -> Part:

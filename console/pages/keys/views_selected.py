@@ -1,4 +1,4 @@
-"""The keys selected in a list: deleted together, in one transaction. Level 3."""
+"""Deletes the keys that are selected in a list, in one transaction."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from console.cluster_api import ClusterError
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.transfer.batches import result_of
-from console.pages.keys.views_range import range_frame
-from console.web.access import ConsoleRequest, allow
+from console.pages.keys.views_range import keys_context
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
@@ -34,24 +34,24 @@ def selected_keys(request: ConsoleRequest) -> list[bytes]:
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def delete_selected(request: ConsoleRequest) -> HttpResponse:
+def delete_selected(request: WriteRequest) -> HttpResponse:
     """The plan, and with `step=start` the deletion of exactly what the plan showed."""
-    frame = range_frame("Delete keys")
+    page = keys_context("Delete keys")
     try:
         keys = selected_keys(request)
         bases = [number_of(text) for text in request.POST.getlist("base")]
     except BadAddress as error:
         return plain(request, "Nothing to delete", f"{error}.".capitalize(), 400)
-    frame["cancel_url"] = list_url(request.cluster, folder_of(keys))
+    page["cancel_url"] = list_url(request.cluster, folder_of(keys))
     try:
         if request.POST.get("step") != "start" or len(bases) != len(keys):
-            return _plan(request, keys, frame)
+            return _plan(request, keys, page)
         if not is_confirmed(request):
-            return _plan(request, keys, frame, confirm_error=WRONG_NAME)
+            return _plan(request, keys, page, confirm_error=WRONG_NAME)
         changes = [Change(key, base, None) for key, base in zip(keys, bases, strict=True)]
-        return _delete(request, changes, frame)
+        return _delete(request, changes, page)
     except ClusterError as error:
-        return cluster_error(request, error, f"Deleting {len(keys)} keys", **frame)
+        return cluster_error(request, error, f"Deleting {len(keys)} keys", **page)
 
 
 def folder_of(keys: list[bytes]) -> bytes:
@@ -65,12 +65,12 @@ def folder_of(keys: list[bytes]) -> bytes:
 
 
 def _plan(
-    request: ConsoleRequest, keys: list[bytes], frame: dict[str, Any], **more: Any
+    request: ConsoleRequest, keys: list[bytes], page: dict[str, Any], **more: Any
 ) -> HttpResponse:
-    found = [key for key in request.gateway.keys_at(keys, 0) if key]
+    found = [key for key in request.reader.keys_at(keys, 0) if key]
     changes = [Change(key.key, key.mod_revision, None) for key in found]
     context = {
-        **frame,
+        **page,
         "found": found,
         "missing": len(keys) - len(found),
         "command": etcdctl_for(request.cluster).txn(txn_of(changes)) if found else "",
@@ -80,25 +80,25 @@ def _plan(
     return render(request, "keys/delete_selected.html", context, status=status)
 
 
-def _delete(request: ConsoleRequest, changes: list[Change], frame: dict[str, Any]) -> HttpResponse:
+def _delete(request: WriteRequest, changes: list[Change], page: dict[str, Any]) -> HttpResponse:
     txn = txn_of(changes)
     command = etcdctl_for(request.cluster).txn(txn)
     keys = [change.key for change in changes]
-    said = ", ".join(show(key) for key in keys)
-    with recorded(request, "delete keys", said, command=command) as row:
-        result = request.gateway.txn(txn)
+    text = ", ".join(show(key) for key in keys)
+    with recorded(request, "delete keys", text, command=command) as row:
+        result = request.writer.txn(txn)
         row.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
         row.revision_after = result.revision
     if not result.succeeded:
         conflicts = result_of(1, changes, result).conflicts
-        return _plan(request, keys, frame, conflicts=conflicts)
+        return _plan(request, keys, page, conflicts=conflicts)
     undo = {"start": show(keys[0]), "end": show(after(keys[-1])), "to": result.revision - 1}
     context = {
-        **frame,
+        **page,
         "deleted": len(keys),
         "revision": result.revision,
         "undo_url": query_url(reverse("rewind", args=[request.cluster.slug]), **undo),
-        "back_url": frame["cancel_url"],
+        "back_url": page["cancel_url"],
         "command": command,
     }
     return render(request, "keys/delete_range_done.html", context)

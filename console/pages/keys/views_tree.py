@@ -58,7 +58,7 @@ def tree(request: ConsoleRequest) -> HttpResponse:
         return HttpResponse(str(error), status=400, content_type="text/plain")
     if not request.headers.get("HX-Request"):
         return redirect(list_url(request.cluster, prefix, view_options=view_options))
-    reader = request.gateway.reading(is_serializable=view_options.is_serializable)
+    reader = request.reader.reading(is_serializable=view_options.is_serializable)
     found = read_tree(reader, view_options, prefix, request.cluster, start=start, pin=pin)
     context = {"view_options": view_options, "tree": found, "chosen": chosen, "prefix": prefix}
     if level:

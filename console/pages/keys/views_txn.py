@@ -14,8 +14,8 @@ from console.domain.keys.txn import SIGNS, TARGETS, TxnResult, danger
 from console.domain.keys.txn_form import OPS, SPANS, TxnForm
 from console.domain.keys.view_options import PLAIN
 from console.domain.roles import Role
-from console.pages.keys.views_list import lens_context
-from console.web.access import ConsoleRequest, allow
+from console.pages.keys.views_list import view_options_context
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import form_again
 from console.web.key_urls import list_url
@@ -31,11 +31,11 @@ LEVELS = (
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def build_txn(request: ConsoleRequest) -> HttpResponse:
+def build_txn(request: WriteRequest) -> HttpResponse:
     form = TxnForm.from_lists(request.POST.getlist)
-    frame: dict[str, Any] = lens_context(PLAIN) | {
+    page: dict[str, Any] = view_options_context(PLAIN) | {
         "title": "Transaction",
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", "keys"), ("Transaction", None)],
         "targets": TARGETS,
         "signs": SIGNS,
@@ -46,54 +46,54 @@ def build_txn(request: ConsoleRequest) -> HttpResponse:
     step = request.POST.get("step", "edit")
     txn = form.txn()
     if step not in {"review", "start"}:
-        return _form(request, form, frame)
+        return _form(request, form, page)
     too_many = max(len(txn.guards), len(txn.then), len(txn.otherwise)) > OPS_MAX
     if form.has_errors or too_many:
-        said = f"More than {OPS_MAX} lines." if too_many else ""
-        return _form(request, form, frame | {"error": said}, 422)
+        text = f"More than {OPS_MAX} lines." if too_many else ""
+        return _form(request, form, page | {"error": text}, 422)
     if not txn.operations:
-        return _form(request, form, frame | {"error": "There is nothing to do yet."}, 422)
+        return _form(request, form, page | {"error": "There is nothing to do yet."}, 422)
     if step == "review":
-        return _review(request, form, txn, frame)
+        return _review(request, form, txn, page)
     if danger(txn) >= 3 and not is_confirmed(request):
-        return _review(request, form, txn, frame, confirm_error=WRONG_NAME)
-    return _send(request, form, txn, frame)
+        return _review(request, form, txn, page, confirm_error=WRONG_NAME)
+    return _send(request, form, txn, page)
 
 
 def _form(
-    request: ConsoleRequest, form: TxnForm, frame: dict[str, Any], status: int = 200
+    request: ConsoleRequest, form: TxnForm, page: dict[str, Any], status: int = 200
 ) -> HttpResponse:
-    context = {**frame, "form": form.with_blanks()}
+    context = {**page, "form": form.with_blanks()}
     return render(request, "keys/txn.html", context, status=status)
 
 
 def _review(
-    request: ConsoleRequest, form: TxnForm, txn: Txn, frame: dict[str, Any], **more: Any
+    request: ConsoleRequest, form: TxnForm, txn: Txn, page: dict[str, Any], **more: Any
 ) -> HttpResponse:
     level = danger(txn)
     context = {
-        **frame,
+        **page,
         "form": form,
         "txn": txn,
         "level": level,
-        "level_said": LEVELS[level],
+        "level_text": LEVELS[level],
         "command": etcdctl_for(request.cluster).txn(txn),
         **more,
     }
     return render(request, "keys/txn_review.html", context, status=422 if more else 200)
 
 
-def _send(request: ConsoleRequest, form: TxnForm, txn: Txn, frame: dict[str, Any]) -> HttpResponse:
+def _send(request: WriteRequest, form: TxnForm, txn: Txn, page: dict[str, Any]) -> HttpResponse:
     command = etcdctl_for(request.cluster).txn(txn)
     keys = list(dict.fromkeys(show(one.key) for one in txn.operations))
     target = ", ".join(keys[:5]) + (f" and {len(keys) - 5} more" if len(keys) > 5 else "")
     try:
         with recorded(request, "txn", target, command=command) as row:
-            result: TxnResult = request.gateway.txn(txn)
+            result: TxnResult = request.writer.txn(txn)
             row.outcome = Outcome.DONE
             row.detail = "then" if result.succeeded else "else"
             row.revision_after = result.revision
     except ClusterError as error:
-        return form_again(request, "keys/txn.html", error, frame | {"form": form.with_blanks()})
-    context = {**frame, "form": form, "result": result, "command": command}
+        return form_again(request, "keys/txn.html", error, page | {"form": form.with_blanks()})
+    context = {**page, "form": form, "result": result, "command": command}
     return render(request, "keys/txn_done.html", context)

@@ -25,24 +25,24 @@ from console.domain.values.decoders import editable_text, visible, why_not_edita
 from console.domain.values.diff import Diff, compare
 from console.domain.values.merge import merge
 from console.domain.values.value_check import check, format_of, problem_of
-from console.pages.keys.views_key import key_frame, lease_of
-from console.web.access import ConsoleRequest, allow
+from console.pages.keys.views_key import key_context, lease_of
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import cluster_error, form_again, plain
 from console.web.key_urls import BadAddress, key_of, key_url, list_url, number_of
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def new_key(request: ConsoleRequest) -> HttpResponse:
-    frame: dict[str, Any] = {
+def new_key(request: WriteRequest) -> HttpResponse:
+    page: dict[str, Any] = {
         "title": "New key",
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", "keys"), ("New key", None)],
     }
     if request.method != "POST":
         draft = Draft(key_text=request.GET.get("key", ""))
         tool = etcdctl_for(request.cluster)
         command = tool.put(b"KEY", b"VALUE", base=0, lease=0, keeps_lease=False)
-        context = {**frame, "draft": draft, "errors": {}, "command": command}
+        context = {**page, "draft": draft, "errors": {}, "command": command}
         return render(request, "keys/form.html", context)
     draft = Draft.from_post(request.POST)
     errors = draft.errors()
@@ -50,9 +50,9 @@ def new_key(request: ConsoleRequest) -> HttpResponse:
     if not errors and "anyway" not in request.POST:
         problem = problem_of(draft.key, None, draft.value_text)
     if errors or problem:
-        context = {**frame, "draft": draft, "errors": errors, "problem": problem}
+        context = {**page, "draft": draft, "errors": errors, "problem": problem}
         return render(request, "keys/form.html", context, status=422)
-    return _put(request, draft, frame)
+    return _put(request, draft, page)
 
 
 @allow(Role.EDITOR, "POST")
@@ -63,37 +63,37 @@ def check_value(request: ConsoleRequest) -> HttpResponse:
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def edit_key(request: ConsoleRequest) -> HttpResponse:
+def edit_key(request: WriteRequest) -> HttpResponse:
     try:
         name = key_of(request)
     except BadAddress as error:
         return plain(request, "This address names no key", str(error), 400)
-    frame = key_frame(name) | {"is_edit": True}
+    page = key_context(name) | {"is_edit": True}
     if request.method == "POST":
         draft = Draft.from_post(request.POST, key_text=show(name))
-        frame["format"] = format_of(name, draft.value)
+        page["format"] = format_of(name, draft.value)
         errors = draft.errors()
         if errors or request.POST.get("step") == "edit":
-            context = {**frame, "draft": draft, "errors": errors}
+            context = {**page, "draft": draft, "errors": errors}
             return render(request, "keys/form.html", context, status=422 if errors else 200)
         step = _put if request.POST.get("step") == "put" else _review
-        return step(request, draft, frame)
+        return step(request, draft, page)
     try:
-        found, _ = request.gateway.key(name)
+        found, _ = request.reader.key(name)
     except ClusterError as error:
-        return cluster_error(request, error, f"Reading the key {show(name)}", **frame)
+        return cluster_error(request, error, f"Reading the key {show(name)}", **page)
     if found is None:
-        return render(request, "keys/absent.html", frame, status=404)
+        return render(request, "keys/absent.html", page, status=404)
     text = editable_text(found.value or b"")
     if text is None:
         why = why_not_editable(found.value or b"")
-        context = {**frame, "found": found, "why": why}
+        context = {**page, "found": found, "why": why}
         return render(request, "keys/not_editable.html", context, status=409)
     draft = Draft(
         key_text=show(name), value_text=text, base=found.mod_revision, held_lease=found.lease
     )
     context = {
-        **frame,
+        **page,
         "draft": draft,
         "errors": {},
         "lease": lease_of(request, found),
@@ -103,16 +103,16 @@ def edit_key(request: ConsoleRequest) -> HttpResponse:
     return render(request, "keys/form.html", context)
 
 
-def _review(request: ConsoleRequest, draft: Draft, frame: dict[str, Any]) -> HttpResponse:
+def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     """Shows the changes; writes nothing."""
     try:
-        current, newest = request.gateway.key(draft.key)
+        current, newest = request.reader.key(draft.key)
     except ClusterError as error:
-        return cluster_error(request, error, f"Reading the key {draft.key_text}", **frame)
+        return cluster_error(request, error, f"Reading the key {draft.key_text}", **page)
     if current is None or current.mod_revision != draft.base:
-        return _conflict(request, draft, current, newest, frame)
+        return _conflict(request, draft, current, newest, page)
     context = {
-        **frame,
+        **page,
         "draft": draft,
         "found": current,
         "diff": compare(_text(current), visible(draft.value_text)),
@@ -122,13 +122,13 @@ def _review(request: ConsoleRequest, draft: Draft, frame: dict[str, Any]) -> Htt
     return render(request, "keys/review.html", context)
 
 
-def _put(request: ConsoleRequest, draft: Draft, frame: dict[str, Any]) -> HttpResponse:
+def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     action = "edit key" if draft.base else "put key"
     if draft.lasts_text:
         try:
             draft = _with_lease(request, draft)
         except ClusterError as error:
-            return _failed(request, draft, error, frame)
+            return _failed(request, draft, error, page)
     try:
         with recorded(
             request,
@@ -137,7 +137,7 @@ def _put(request: ConsoleRequest, draft: Draft, frame: dict[str, Any]) -> HttpRe
             command=_command(request, draft),
             revision_before=draft.base or None,
         ) as row:
-            written = request.gateway.put(
+            written = request.writer.put(
                 draft.key,
                 draft.value,
                 base_mod_revision=draft.base,
@@ -148,31 +148,31 @@ def _put(request: ConsoleRequest, draft: Draft, frame: dict[str, Any]) -> HttpRe
     except ClusterError as error:
         if error.code == "NOT_FOUND":  # spec/kv.md P2: nothing was written
             errors = {"lease": "There is no lease with this id on the cluster."}
-            context = {**frame, "draft": draft, "errors": errors}
+            context = {**page, "draft": draft, "errors": errors}
             return render(request, "keys/form.html", context, status=422)
-        return _failed(request, draft, error, frame)
+        return _failed(request, draft, error, page)
     if not written.is_done:
-        return _conflict(request, draft, written.found, written.revision, frame)
+        return _conflict(request, draft, written.found, written.revision, page)
     toast(request, "Put", draft.key, mod=written.revision, to=draft.base)
     return redirect(key_url(request.cluster, draft.key))
 
 
-def _with_lease(request: ConsoleRequest, draft: Draft) -> Draft:
+def _with_lease(request: WriteRequest, draft: Draft) -> Draft:
     """Grants the lease that ends after the time that was entered."""
     seconds = parse_seconds(draft.lasts_text)
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     with recorded(request, "grant lease", "", command=command) as row:
-        granted = request.gateway.grant_lease(seconds)
+        granted = request.writer.grant_lease(seconds)
         row.target, row.outcome = granted.id_hex, Outcome.DONE
     return replace(draft, lease_text=granted.id_hex, lasts_text="")
 
 
 def _failed(
-    request: ConsoleRequest, draft: Draft, error: ClusterError, frame: dict[str, Any]
+    request: ConsoleRequest, draft: Draft, error: ClusterError, page: dict[str, Any]
 ) -> HttpResponse:
     """The form with its input. It can be sent again even if the outcome of the first put is
     unknown, because the transaction compares the original revision."""
-    return form_again(request, "keys/form.html", error, {**frame, "draft": draft, "errors": {}})
+    return form_again(request, "keys/form.html", error, {**page, "draft": draft, "errors": {}})
 
 
 def _command(request: ConsoleRequest, draft: Draft) -> str:
@@ -197,7 +197,7 @@ def toast(request: ConsoleRequest, what: str, key: bytes, *, mod: int, to: int) 
 
 
 def _conflict(
-    request: ConsoleRequest, draft: Draft, theirs: Key | None, newest: int, frame: dict[str, Any]
+    request: ConsoleRequest, draft: Draft, theirs: Key | None, newest: int, page: dict[str, Any]
 ) -> HttpResponse:
     """The key was changed by someone else. Shows the original, the other change and this one;
     nothing is written."""
@@ -207,7 +207,7 @@ def _conflict(
     yours = visible(draft.value_text)
     now = theirs.mod_revision if theirs else 0
     context = {
-        **frame,
+        **page,
         "command": _command(request, replace(draft, base=now)),
         "draft": draft,
         "base": base,
@@ -228,7 +228,7 @@ def _key_at(request: ConsoleRequest, key: bytes, revision: int) -> Key | None:
     if not revision:
         return None
     try:
-        return request.gateway.key(key, revision)[0]
+        return request.reader.key(key, revision)[0]
     except Compacted:
         return None
 
@@ -251,24 +251,24 @@ def _diff(base: str | None, theirs: str) -> Diff | None:
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def delete_key(request: ConsoleRequest) -> HttpResponse:
-    """Level 2: a page or dialog names the object; the delete is guarded by what it showed."""
+def delete_key(request: WriteRequest) -> HttpResponse:
+    """Ask for confirmation, then delete the key if it still has the revision that was shown."""
     try:
         name, base = key_of(request), number_of(request.POST.get("base", ""))
     except BadAddress as error:
         return plain(request, "This address names no key", str(error), 400)
-    frame = key_frame(name)
+    page = key_context(name)
     if request.method == "POST":
-        return _delete(request, name, base, frame)
+        return _delete(request, name, base, page)
     try:
-        found, _ = request.gateway.key(name)
+        found, _ = request.reader.key(name)
     except ClusterError as error:
-        return cluster_error(request, error, f"Reading the key {show(name)}", **frame)
+        return cluster_error(request, error, f"Reading the key {show(name)}", **page)
     if found is None:
-        return render(request, "keys/absent.html", frame, status=404)
+        return render(request, "keys/absent.html", page, status=404)
     is_dialog = request.headers.get("HX-Target") == "dialog"
     context = {
-        **frame,
+        **page,
         "found": found,
         "is_dialog": is_dialog,
         "command": etcdctl_for(request.cluster).delete(name, base=found.mod_revision),
@@ -277,7 +277,7 @@ def delete_key(request: ConsoleRequest) -> HttpResponse:
     return render(request, template, context)
 
 
-def _delete(request: ConsoleRequest, name: bytes, base: int, frame: dict[str, Any]) -> HttpResponse:
+def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any]) -> HttpResponse:
     if not base:
         return plain(request, "This form is incomplete", "It does not say which revision.", 400)
     command = etcdctl_for(request.cluster).delete(name, base=base)
@@ -285,19 +285,19 @@ def _delete(request: ConsoleRequest, name: bytes, base: int, frame: dict[str, An
         with recorded(
             request, "delete key", show(name), command=command, revision_before=base
         ) as row:
-            written = request.gateway.delete(name, base_mod_revision=base)
+            written = request.writer.delete(name, base_mod_revision=base)
             note_outcome(row, written)
     except ClusterError as error:
-        return cluster_error(request, error, f"Deleting the key {show(name)}", **frame)
+        return cluster_error(request, error, f"Deleting the key {show(name)}", **page)
     if not written.is_done:
-        context = {**frame, "found": written.found, "base": base, "newest": written.revision}
+        context = {**page, "found": written.found, "base": base, "newest": written.revision}
         return render(request, "keys/delete_conflict.html", context, status=409)
     toast(request, "Deleted", name, mod=written.revision, to=base)
     return redirect("keys", request.cluster.slug)
 
 
 @allow(Role.EDITOR, "POST", writes=True)
-def undo_put(request: ConsoleRequest) -> HttpResponse:
+def undo_put(request: WriteRequest) -> HttpResponse:
     """Undo the last write of this key, if it hasn't changed since.
 
     `mod` is the required mod_revision (0: deleted), `to` the revision to restore (0: the key didn't
@@ -308,14 +308,14 @@ def undo_put(request: ConsoleRequest) -> HttpResponse:
         mod, to = number_of(request.GET.get("mod", "")), number_of(request.GET.get("to", ""))
     except BadAddress as error:
         return plain(request, "This address names no key", str(error), 400)
-    frame = key_frame(name)
+    page = key_context(name)
     try:
         written = _undo(request, name, mod, to)
     except Compacted:
         messages.error(request, f"{show(name)}: the earlier value has been compacted away.")
         return redirect(key_url(request.cluster, name))
     except ClusterError as error:
-        return cluster_error(request, error, f"Undoing the write to {show(name)}", **frame)
+        return cluster_error(request, error, f"Undoing the write to {show(name)}", **page)
     if not written.is_done:
         messages.error(request, f"{show(name)} changed again: nothing was undone.")
     else:
@@ -325,7 +325,7 @@ def undo_put(request: ConsoleRequest) -> HttpResponse:
     return redirect(key_url(request.cluster, name))
 
 
-def _undo(request: ConsoleRequest, name: bytes, mod: int, to: int) -> Written:
+def _undo(request: WriteRequest, name: bytes, mod: int, to: int) -> Written:
     tool = etcdctl_for(request.cluster)
     if not to:
         with recorded(
@@ -335,11 +335,11 @@ def _undo(request: ConsoleRequest, name: bytes, mod: int, to: int) -> Written:
             command=tool.delete(name, base=mod),
             revision_before=mod,
         ) as row:
-            written: Written = request.gateway.delete(name, base_mod_revision=mod)
+            written: Written = request.writer.delete(name, base_mod_revision=mod)
             note_outcome(row, written)
             return written
-    old, _ = request.gateway.key(name, to)
-    now, newest = request.gateway.key(name)
+    old, _ = request.reader.key(name, to)
+    now, newest = request.reader.key(name)
     if old is None or (now.mod_revision if now else 0) != mod:
         return Written(False, newest, now)
     assert old.value is not None, "read with its value"
@@ -347,7 +347,7 @@ def _undo(request: ConsoleRequest, name: bytes, mod: int, to: int) -> Written:
     lease = 0 if keeps_lease else old.lease
     command = tool.put(name, old.value, base=mod, lease=lease, keeps_lease=keeps_lease)
     with recorded(request, "undo", show(name), command=command, revision_before=mod or None) as row:
-        written = request.gateway.put(
+        written = request.writer.put(
             name, old.value, base_mod_revision=mod, lease=lease, keeps_lease=keeps_lease
         )
         note_outcome(row, written)

@@ -1,6 +1,6 @@
 """Leases: list, grant, renew once, revoke.
 
-Revoking deletes keys, so it is level 2 of the danger ladder: the dialog names every key it would
+Revoking deletes keys, so it needs a confirmation: the dialog names every key it would
 take with it, and a lease that holds other keys by then is shown again instead of revoked.
 """
 
@@ -18,7 +18,7 @@ from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Denied, LeaseTime
 from console.domain.durations import parse_seconds
 from console.domain.roles import Role
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import cluster_error, form_again, plain
 from console.web.key_urls import INT64_MAX, BadAddress, number_of, query_url
 
@@ -37,9 +37,9 @@ def lease_id(text: str) -> int:
 
 @allow(Role.VIEWER)
 def leases(request: ConsoleRequest) -> HttpResponse:
-    frame: dict[str, Any] = {
+    page: dict[str, Any] = {
         "title": "Leases",
-        "rail_current": "leases",
+        "section": "leases",
         "crumbs": [("Leases", None)],
         "command": etcdctl_for(request.cluster).line("lease list"),
     }
@@ -48,11 +48,11 @@ def leases(request: ConsoleRequest) -> HttpResponse:
     except BadAddress as error:
         return plain(request, "This address names no page", str(error), 400)
     try:
-        listed = request.gateway.leases(skip, PAGE_LEASES)
+        listed = request.reader.leases(skip, PAGE_LEASES)
     except Denied as error:
-        return render(request, "leases/list.html", {**frame, "denied": error}, status=403)
+        return render(request, "leases/list.html", {**page, "denied": error}, status=403)
     except ClusterError as error:
-        return cluster_error(request, error, "Reading the leases", **frame)
+        return cluster_error(request, error, "Reading the leases", **page)
     following = skip + PAGE_LEASES
     context = {
         "listed": listed,
@@ -62,7 +62,7 @@ def leases(request: ConsoleRequest) -> HttpResponse:
         "first_url": request.path if skip else None,
         "next_url": query_url(request.path, skip=following) if following < listed.total else None,
     }
-    return render(request, "leases/list.html", frame | context)
+    return render(request, "leases/list.html", page | context)
 
 
 @allow(Role.VIEWER)
@@ -71,29 +71,29 @@ def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
         number = lease_id(lease)
     except BadAddress as error:
         return plain(request, "This address names no lease", f"In it {error}.", 400)
-    frame = _frame(number)
+    page = _page_context(number)
     try:
         context, found = _keys_of(request, number)
     except ClusterError as error:
-        return cluster_error(request, error, f"Reading the lease {number:x}", **frame)
+        return cluster_error(request, error, f"Reading the lease {number:x}", **page)
     command = etcdctl_for(request.cluster).line("lease timetolive", number, keys=True)
     status = 404 if found.is_gone else 200
     return render(
-        request, "leases/lease.html", frame | context | {"command": command}, status=status
+        request, "leases/lease.html", page | context | {"command": command}, status=status
     )
 
 
-def _frame(number: int) -> dict[str, Any]:
+def _page_context(number: int) -> dict[str, Any]:
     return {
         "title": f"Lease {number:x}",
-        "rail_current": "leases",
+        "section": "leases",
         "crumbs": [("Leases", "leases"), (f"{number:x}", None)],
         "lease_hex": f"{number:x}",
     }
 
 
 def _keys_of(request: ConsoleRequest, number: int) -> tuple[dict[str, Any], LeaseTime]:
-    found = request.gateway.lease_time(number, has_keys=True)
+    found = request.reader.lease_time(number, has_keys=True)
     context = {
         "lease": found,
         "keys": found.keys[:KEYS_SHOWN],
@@ -110,38 +110,38 @@ def _digest(lease: LeaseTime) -> str:
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def grant_lease(request: ConsoleRequest) -> HttpResponse:
-    frame: dict[str, Any] = {
+def grant_lease(request: WriteRequest) -> HttpResponse:
+    page: dict[str, Any] = {
         "title": "Grant lease",
-        "rail_current": "leases",
+        "section": "leases",
         "crumbs": [("Leases", "leases"), ("Grant lease", None)],
         "errors": {},
         "ttl": request.POST.get("ttl", "60").strip(),
         "id_text": request.POST.get("id", "").strip(),
     }
     if request.method != "POST":
-        command = etcdctl_for(request.cluster).line("lease grant", frame["ttl"])
-        return render(request, "leases/grant.html", frame | {"command": command})
-    seconds, number, errors = _granted(frame["ttl"], frame["id_text"])
+        command = etcdctl_for(request.cluster).line("lease grant", page["ttl"])
+        return render(request, "leases/grant.html", page | {"command": command})
+    seconds, number, errors = _granted(page["ttl"], page["id_text"])
     if errors:
-        return render(request, "leases/grant.html", frame | {"errors": errors}, status=422)
+        return render(request, "leases/grant.html", page | {"errors": errors}, status=422)
     # etcdctl cannot choose the ID of a lease.
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     try:
         with recorded(
             request, "grant lease", f"{number:x}" if number else "", command=command
         ) as row:
-            granted = request.gateway.grant_lease(seconds, number)
+            granted = request.writer.grant_lease(seconds, number)
             row.target = granted.id_hex
             row.outcome = Outcome.DONE
     except ClusterError as error:
         if error.code == "FAILED_PRECONDITION":
             errors = {"id": "There is a lease with this id already."}
-            return render(request, "leases/grant.html", frame | {"errors": errors}, status=422)
-        return form_again(request, "leases/grant.html", error, frame)
+            return render(request, "leases/grant.html", page | {"errors": errors}, status=422)
+        return form_again(request, "leases/grant.html", error, page)
     longer = f", the least this cluster grants, instead of {seconds}"
-    said = f"Granted lease {granted.id_hex} for {granted.granted_seconds} s"
-    messages.success(request, said + (longer if granted.granted_seconds > seconds else "") + ".")
+    text = f"Granted lease {granted.id_hex} for {granted.granted_seconds} s"
+    messages.success(request, text + (longer if granted.granted_seconds > seconds else "") + ".")
     return redirect("lease", request.cluster.slug, granted.id_hex)
 
 
@@ -160,7 +160,7 @@ def _granted(ttl: str, id_text: str) -> tuple[int, int, dict[str, str]]:
 
 
 @allow(Role.EDITOR, "POST", writes=True)
-def keep_alive(request: ConsoleRequest, lease: str) -> HttpResponse:
+def keep_alive(request: WriteRequest, lease: str) -> HttpResponse:
     try:
         number = lease_id(lease)
     except BadAddress as error:
@@ -168,11 +168,11 @@ def keep_alive(request: ConsoleRequest, lease: str) -> HttpResponse:
     command = etcdctl_for(request.cluster).line("lease keep-alive", number, once=True)
     try:
         with recorded(request, "keep lease alive", f"{number:x}", command=command) as row:
-            renewed = request.gateway.keep_lease_alive(number)
+            renewed = request.writer.keep_lease_alive(number)
             row.outcome = Outcome.FAILED if renewed.is_gone else Outcome.DONE
             row.detail = "the lease has ended" if renewed.is_gone else ""
     except ClusterError as error:
-        return cluster_error(request, error, f"Keeping alive {number:x}", **_frame(number))
+        return cluster_error(request, error, f"Keeping alive {number:x}", **_page_context(number))
     if renewed.is_gone:
         messages.error(request, f"Lease {number:x} has ended: it cannot be kept alive.")
     else:
@@ -183,21 +183,21 @@ def keep_alive(request: ConsoleRequest, lease: str) -> HttpResponse:
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def revoke_lease(request: ConsoleRequest, lease: str) -> HttpResponse:
+def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
     try:
         number = lease_id(lease)
     except BadAddress as error:
         return plain(request, "This address names no lease", f"In it {error}.", 400)
-    frame = _frame(number)
+    page = _page_context(number)
     try:
         context, found = _keys_of(request, number)
         if found.is_gone:
-            return render(request, "leases/lease.html", frame | context, status=404)
+            return render(request, "leases/lease.html", page | context, status=404)
         is_other = request.POST.get("keys") != context["digest"]
         if request.method == "POST" and not is_other:
             return _revoke(request, found)
     except ClusterError as error:
-        return cluster_error(request, error, f"Revoking the lease {number:x}", **frame)
+        return cluster_error(request, error, f"Revoking the lease {number:x}", **page)
     is_dialog = request.headers.get("HX-Target") == "dialog"
     context |= {
         "is_dialog": is_dialog,
@@ -206,14 +206,14 @@ def revoke_lease(request: ConsoleRequest, lease: str) -> HttpResponse:
     }
     template = "leases/_revoke.html" if is_dialog else "leases/revoke.html"
     status = 409 if request.method == "POST" else 200
-    return render(request, template, frame | context, status=status)
+    return render(request, template, page | context, status=status)
 
 
-def _revoke(request: ConsoleRequest, found: LeaseTime) -> HttpResponse:
+def _revoke(request: WriteRequest, found: LeaseTime) -> HttpResponse:
     command = etcdctl_for(request.cluster).line("lease revoke", found.id)
     with recorded(request, "revoke lease", found.id_hex, command=command) as row:
         row.detail = f"with {len(found.keys)} keys"
-        row.revision_after = request.gateway.revoke_lease(found.id)
+        row.revision_after = request.writer.revoke_lease(found.id)
         row.outcome = Outcome.DONE
     count = len(found.keys)
     went = f" {count} key{'s' if count != 1 else ''} went with it" if count else ""

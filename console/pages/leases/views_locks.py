@@ -19,21 +19,21 @@ from console.web.key_urls import BadAddress, bytes_of
 
 @allow(Role.VIEWER)
 def locks(request: ConsoleRequest) -> HttpResponse:
-    frame: dict[str, Any] = {
+    page: dict[str, Any] = {
         "title": "Locks and elections",
-        "rail_current": "leases",
+        "section": "leases",
         "crumbs": [("Leases", "leases"), ("Locks and elections", None)],
         "command": etcdctl_for(request.cluster).line("lease list"),
         "prefix": request.GET.get("prefix", ""),
     }
     try:
-        found = locks_of(request.cluster, bytes_of(frame["prefix"]))
+        found = locks_of(request.cluster, bytes_of(page["prefix"]))
     except BadAddress as error:
         return plain(request, "This address names no prefix", str(error), 400)
     except TooManyLeases:
-        return render(request, "leases/locks.html", frame | {"needs_prefix": True})
+        return render(request, "leases/locks.html", page | {"needs_prefix": True})
     except ClusterError as error:
-        return cluster_error(request, error, "Reading the locks", **frame)
+        return cluster_error(request, error, "Reading the locks", **page)
     revisions = [one.created_revision for lock in found for one in (lock.holder, *lock.waiting)]
     context = {"locks": found, "changes": changes_of(request.cluster, revisions)}
-    return render(request, "leases/locks.html", frame | context)
+    return render(request, "leases/locks.html", page | context)

@@ -17,7 +17,7 @@ from console.web.key_urls import query_url
 LEVELS = {
     "done": "ok",
     "running": "info",
-    "gate": "warn",
+    "blocked": "warn",
     "skipped": "",
     "failed": "danger",
     "refused": "danger",
@@ -60,7 +60,7 @@ class Step:
         """The completed part of the job, from 0 to 1."""
         if self.state == "running":
             return min(1.0, self.done / self.total) if self.total else 0.0
-        return 0.0 if self.state in {"waiting", "gate"} else 1.0
+        return 0.0 if self.state in {"waiting", "blocked"} else 1.0
 
     @property
     def before_bytes(self) -> int | None:
@@ -129,7 +129,7 @@ def job_context(job: Job) -> dict[str, Any]:
     steps = steps_of(job)
     words, name = RESULTS.get(job.kind, ("", ""))
     state = str(job.State.INTERRUPTED) if is_silent(job) else job.state
-    settled = sum(1 for step in steps if step.state not in {"waiting", "gate", "running"})
+    settled = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})
     return {
         "job": job,
         "state": state,

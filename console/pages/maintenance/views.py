@@ -24,17 +24,17 @@ from console.web.access import ConsoleRequest, allow
 JOBS_SHOWN = 8
 
 
-def frame(title: str) -> dict[str, Any]:
+def section_context(title: str) -> dict[str, Any]:
     crumbs = [("Cluster", None), ("Maintenance", "maintenance")]
     if title != "Maintenance":
         crumbs.append((title, None))
-    return {"title": title, "rail_current": "maintenance", "crumbs": crumbs}
+    return {"title": title, "section": "maintenance", "crumbs": crumbs}
 
 
 @allow(Role.OPERATOR)
 def maintenance(request: ConsoleRequest) -> HttpResponse:
     command = etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table")
-    context = frame("Maintenance") | live_context(request) | {"command": command}
+    context = section_context("Maintenance") | live_context(request) | {"command": command}
     return render(request, "maintenance/page.html", context)
 
 
@@ -50,7 +50,7 @@ def live_context(request: ConsoleRequest) -> dict[str, Any]:
     return {
         "health": health,
         "rows": [_database(row, health.alarms) for row in rows],
-        "alarms": [told(alarm) for alarm in health.alarms],
+        "alarms": [_alarm_context(alarm) for alarm in health.alarms],
         "jobs": [job_context(job) for job in jobs],
         "may_act": not request.cluster.is_read_only,
     }
@@ -69,7 +69,7 @@ def _database(shown: MemberRow, alarms: tuple[Alarm, ...]) -> dict[str, Any]:
     }
 
 
-def told(alarm: Alarm) -> dict[str, Any]:
+def _alarm_context(alarm: Alarm) -> dict[str, Any]:
     """An alarm and its meaning. Only the two known types can be disarmed here."""
     return {
         "alarm": alarm,
@@ -84,7 +84,7 @@ def job(request: ConsoleRequest, job: int) -> HttpResponse:
     found = job_of(request, job)
     if found.lane == Job.Lane.KEYS:
         return redirect("key_job", request.cluster.slug, found.pk)
-    context = frame(found.get_kind_display()) | job_context(found)
+    context = section_context(found.get_kind_display()) | job_context(found)
     return render(request, "maintenance/job.html", context)
 
 

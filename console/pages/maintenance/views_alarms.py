@@ -1,4 +1,4 @@
-"""Disarms one alarm: level 3, after a check whether its cause still exists."""
+"""Disarms one alarm, after a check whether its cause still exists."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from console.domain.maintenance.preflight import (
 )
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import frame, hashes_now
-from console.web.access import ConsoleRequest, allow
+from console.pages.maintenance.views import hashes_now, section_context
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
-def disarm(request: ConsoleRequest) -> HttpResponse:
+def disarm(request: WriteRequest) -> HttpResponse:
     """One alarm: `kind`, and `member`, the hexadecimal id of the member it is about."""
     asked = request.POST if request.method == "POST" else request.GET
     named = (asked.get("kind", ""), asked.get("member", ""))
@@ -44,7 +44,7 @@ def disarm(request: ConsoleRequest) -> HttpResponse:
         if asked.get("step") == "start" and not errors:
             return _disarm(request, alarm, checks)
         errors.setdefault("step", "Nothing was disarmed.")
-    context = frame("Disarm") | {
+    context = section_context("Disarm") | {
         "alarm": alarm,
         "meaning": MEANINGS[alarm.kind],
         "remedy": REMEDIES[alarm.kind],
@@ -61,21 +61,21 @@ def disarm(request: ConsoleRequest) -> HttpResponse:
 def _checks(request: ConsoleRequest, alarm: Alarm, health: Health) -> list[Check]:
     if alarm.kind == "NOSPACE":
         return space_checks(health)
-    found, _ = hashes_now(request.gateway, health)
+    found, _ = hashes_now(request.reader, health)
     return data_checks(found)
 
 
-def _disarm(request: ConsoleRequest, alarm: Alarm, checks: list[Check]) -> HttpResponse:
+def _disarm(request: WriteRequest, alarm: Alarm, checks: list[Check]) -> HttpResponse:
     what = f"{alarm.kind} on {alarm.member}"
     command = etcdctl_for(request.cluster).line("alarm disarm")
     try:
         with recorded(request, "disarm alarm", what, command=command) as row:
-            was_raised = maintenance.disarm(request.gateway, alarm.kind, alarm.member_id)
+            was_raised = maintenance.disarm(request.writer, alarm.kind, alarm.member_id)
             row.outcome = Outcome.DONE
-            said = [f"{check.name}: {check.said}" for check in checks if check.level != "ok"]
-            row.detail = "; ".join(said if was_raised else ["it was not raised any more"])
+            text = [f"{check.name}: {check.description}" for check in checks if check.level != "ok"]
+            row.detail = "; ".join(text if was_raised else ["it was not raised any more"])
     except ClusterError as error:
-        return cluster_error(request, error, f"Disarming {what}", **frame("Disarm"))
+        return cluster_error(request, error, f"Disarming {what}", **section_context("Disarm"))
     messages.success(request, f"Disarmed {what}." if was_raised else f"{what} was gone before.")
     sampler.forget(request.cluster)
     return redirect("maintenance", request.cluster.slug)

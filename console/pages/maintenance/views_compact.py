@@ -19,8 +19,8 @@ from console.domain.maintenance.reclaim import Freed, Reclaim, suggestions
 from console.domain.roles import Role
 from console.monitoring.past_samples import revisions_before
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import frame
-from console.web.access import ConsoleRequest, allow
+from console.pages.maintenance.views import section_context
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error
 from console.web.key_urls import query_url
@@ -60,15 +60,17 @@ class Preview:
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
-def compact(request: ConsoleRequest) -> HttpResponse:
-    """`revision` (proposed when it is missing), `physical`, `look=long` for a longer preview."""
+def compact(request: WriteRequest) -> HttpResponse:
+    """`revision` (proposed when it is missing), `physical`, `preview=long` for a longer preview."""
     asked = request.POST if request.method == "POST" else request.GET
     try:
         sampler.check_leader(request.cluster)
-        newest = request.gateway.newest_revision(EVERYTHING)
-        compacted = request.gateway.compacted(EVERYTHING, newest)
+        newest = request.reader.newest_revision(EVERYTHING)
+        compacted = request.reader.compacted(EVERYTHING, newest)
     except ClusterError as error:
-        return cluster_error(request, error, "Reading the retained revisions", **frame("Compact"))
+        return cluster_error(
+            request, error, "Reading the retained revisions", **section_context("Compact")
+        )
     text = asked.get("revision", "")
     errors: dict[str, str] = {}
     revision = _revision(text, newest, compacted, errors)
@@ -113,8 +115,8 @@ def _plan(
             preview = _preview(request, compacted, revision)
         except ClusterError as error:
             tried = f"Reading the history up to revision {revision}"
-            return cluster_error(request, error, tried, **frame("Compact"))
-    context = frame("Compact") | {
+            return cluster_error(request, error, tried, **section_context("Compact"))
+    context = section_context("Compact") | {
         "newest": newest,
         "compacted": compacted,
         "window": window(compacted, newest, (revision,) if revision else ()),
@@ -128,8 +130,8 @@ def _plan(
             (one, _here(request, one.revision, is_physical))
             for one in suggestions(newest, compacted, revisions_before(request.cluster))
         ],
-        "longer_url": _here(request, revision, is_physical, look="long"),
-        "is_long": request.GET.get("look") == "long",
+        "longer_url": _here(request, revision, is_physical, preview="long"),
+        "is_long": request.GET.get("preview") == "long",
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
         "command": _command(request, revision, is_physical) if revision else "",
@@ -138,8 +140,8 @@ def _plan(
 
 
 def _preview(request: ConsoleRequest, compacted: int, revision: int) -> Preview:
-    seconds = LONG_PREVIEW_SECONDS if request.GET.get("look") == "long" else PREVIEW_SECONDS
-    scan = request.gateway.scan(EVERYTHING, start=compacted + 1, until=revision, seconds=seconds)
+    seconds = LONG_PREVIEW_SECONDS if request.GET.get("preview") == "long" else PREVIEW_SECONDS
+    scan = request.reader.scan(EVERYTHING, start=compacted + 1, until=revision, seconds=seconds)
     reclaim = Reclaim()
     reclaim.feed(scan)
     return Preview(reclaim, scan.covered())
@@ -156,7 +158,7 @@ def _command(request: ConsoleRequest, revision: int, is_physical: bool) -> str:
 
 
 def _compact(
-    request: ConsoleRequest, revision: int, compacted: int, is_physical: bool
+    request: WriteRequest, revision: int, compacted: int, is_physical: bool
 ) -> HttpResponse:
     command = _command(request, revision, is_physical)
     target = f"revision {revision}"
@@ -164,10 +166,12 @@ def _compact(
         with recorded(
             request, "compact", target, command=command, revision_before=compacted or None
         ) as row:
-            maintenance.compact(request.gateway, revision, is_physical=is_physical)
+            maintenance.compact(request.writer, revision, is_physical=is_physical)
             row.outcome, row.revision_after = Outcome.DONE, revision
     except ClusterError as error:
-        return cluster_error(request, error, f"Compacting at {revision}", **frame("Compact"))
+        return cluster_error(
+            request, error, f"Compacting at {revision}", **section_context("Compact")
+        )
     messages.success(
         request,
         f"Compacted at revision {revision}. Files shrink when members are defragmented.",

@@ -1,4 +1,4 @@
-"""Defragmentation, of one member or of all in turn: level 3, a plan page, then a job."""
+"""Defragmentation, of one member or of all in turn: a plan page, then a job."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from console.domain.cluster.health import Health, Row
 from console.domain.maintenance.plan import (
     FRAGMENTED_PERCENT,
     Sizes,
-    gate,
+    blockers,
     in_order,
     is_due,
     stops_writes,
@@ -21,14 +21,14 @@ from console.jobs import runner, worker
 from console.jobs.maintenance.defragmentation import defragment_command, steps_of
 from console.models import Job
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import frame
-from console.web.access import ConsoleRequest, allow
+from console.pages.maintenance.views import section_context
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import plain
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
-def defragment(request: ConsoleRequest) -> HttpResponse:
+def defragment(request: WriteRequest) -> HttpResponse:
     """One member, named by `member`, its hexadecimal id."""
     health = sampler.snapshot(request.cluster).health
     wanted = request.POST.get("member") or request.GET.get("member", "")
@@ -47,7 +47,7 @@ def defragment(request: ConsoleRequest) -> HttpResponse:
 
 def _plan_one(request: ConsoleRequest, health: Health, row: Row, error: str) -> HttpResponse:
     assert row.member.status
-    context = frame(f"Defragment {row.member.label}") | {
+    context = section_context(f"Defragment {row.member.label}") | {
         "row": row,
         "member": row.member,
         "sizes": Sizes.of(row.member.status),
@@ -62,7 +62,7 @@ def _plan_one(request: ConsoleRequest, health: Health, row: Row, error: str) -> 
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
-def rolling(request: ConsoleRequest) -> HttpResponse:
+def rolling(request: WriteRequest) -> HttpResponse:
     """Defragment all members, one after the other, the leader last."""
     health = sampler.snapshot(request.cluster).health
     errors: dict[str, str] = {}
@@ -95,11 +95,11 @@ def _plan_rolling(
         due = is_due(row, threshold)
         steps.append({"row": row, "member": row.member, "sizes": sizes, "is_due": due})
     commands = [defragment_command(request.cluster, s["member"]) for s in steps if s["is_due"]]
-    context = frame("Defragment all members") | {
+    context = section_context("Defragment all members") | {
         "steps": steps,
         "due": sum(1 for step in steps if step["is_due"]),
         "free_bytes": sum(step["sizes"].free_bytes for step in steps if step["is_due"]),
-        "gate": gate(health),
+        "blockers": blockers(health),
         "voters": health.voters,
         "threshold": threshold,
         "errors": errors,

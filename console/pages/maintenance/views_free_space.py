@@ -10,15 +10,15 @@ from django.shortcuts import redirect, render
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError
 from console.domain.cluster.health import Member
-from console.domain.maintenance.plan import gate, in_order
+from console.domain.maintenance.plan import blockers, in_order
 from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.maintenance.free_space import space_steps
 from console.models import Job
 from console.monitoring.past_samples import revisions_before
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import frame
-from console.web.access import ConsoleRequest, allow
+from console.pages.maintenance.views import section_context
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from kvserver.client.key_ranges import prefix_range
@@ -37,14 +37,16 @@ class Choice:
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
-def free_space(request: ConsoleRequest) -> HttpResponse:
+def free_space(request: WriteRequest) -> HttpResponse:
     """`keep`: the name of a Choice."""
     try:
         sampler.check_leader(request.cluster)
-        newest = request.gateway.newest_revision(EVERYTHING)
-        compacted = request.gateway.compacted(EVERYTHING, newest)
+        newest = request.reader.newest_revision(EVERYTHING)
+        compacted = request.reader.compacted(EVERYTHING, newest)
     except ClusterError as error:
-        return cluster_error(request, error, "Reading the retained revisions", **frame(TITLE))
+        return cluster_error(
+            request, error, "Reading the retained revisions", **section_context(TITLE)
+        )
     choices = _choices(request, newest, compacted)
     chosen = next((c for c in choices if c.name == request.POST.get("keep")), choices[0])
     health = sampler.snapshot(request.cluster).health
@@ -54,12 +56,12 @@ def free_space(request: ConsoleRequest) -> HttpResponse:
             members = [row.member for row in in_order(health.rows)]
             return _start(request, members, chosen.revision)
         error_text = WRONG_NAME
-    context = frame(TITLE) | {
+    context = section_context(TITLE) | {
         "health": health,
         "rows": in_order(health.rows),
         "choices": choices,
         "chosen": chosen,
-        "gate": gate(health),
+        "blockers": blockers(health),
         "alarms": [alarm for alarm in health.alarms if alarm.kind == "NOSPACE"],
         "confirm_error": error_text,
         "command": _commands(request, chosen.revision),

@@ -8,12 +8,12 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api.member_comparison import look
+from console.cluster_api.member_comparison import read_on_members
 from console.domain.maintenance.member_comparison import judged, marked
 from console.domain.maintenance.plan import verdict
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import frame, hashes_now
+from console.pages.maintenance.views import hashes_now, section_context
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import BadAddress, bytes_of
 
@@ -21,9 +21,9 @@ from console.web.key_urls import BadAddress, bytes_of
 @allow(Role.OPERATOR)
 def hashes(request: ConsoleRequest) -> HttpResponse:
     """HashKV over all members at the newest revision every one of them has."""
-    found, revision = hashes_now(request.gateway, sampler.snapshot(request.cluster).health)
+    found, revision = hashes_now(request.reader, sampler.snapshot(request.cluster).health)
     level, sentence = verdict(found)
-    context = frame("Hash comparison") | {
+    context = section_context("Hash comparison") | {
         "hashes": found,
         "revision": revision,
         "level": level,
@@ -34,19 +34,19 @@ def hashes(request: ConsoleRequest) -> HttpResponse:
 
 
 @allow(Role.OPERATOR)
-def lens(request: ConsoleRequest) -> HttpResponse:
+def compare_key(request: ConsoleRequest) -> HttpResponse:
     """`key`: byte text; without it the page asks for one."""
     text = request.GET.get("key", "")
-    context: dict[str, Any] = frame("Compare a key across members") | {"key_text": text}
+    context: dict[str, Any] = section_context("Compare a key across members") | {"key_text": text}
     try:
         key = bytes_of(text)
     except BadAddress as error:
         context["bad_key"] = str(error)
-        return render(request, "maintenance/lens.html", context, status=400)
+        return render(request, "maintenance/compare_key.html", context, status=400)
     if not key:
-        return render(request, "maintenance/lens.html", context)
+        return render(request, "maintenance/compare_key.html", context)
     members = [row.member for row in sampler.snapshot(request.cluster).health.rows]
-    readings, pinned_at = look(request.gateway, members, key)
+    readings, pinned_at = read_on_members(request.reader, members, key)
     rows = marked(readings)
     level, sentence = judged(rows, pinned_at)
     context |= {
@@ -57,7 +57,7 @@ def lens(request: ConsoleRequest) -> HttpResponse:
         "pinned_at": pinned_at,
         "command": _commands(request, key, [m.reached_at for m in members if m.reached_at]),
     }
-    return render(request, "maintenance/lens.html", context)
+    return render(request, "maintenance/compare_key.html", context)
 
 
 def _commands(request: ConsoleRequest, key: bytes, addresses: list[str]) -> str:

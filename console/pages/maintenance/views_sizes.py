@@ -25,7 +25,7 @@ from console.jobs import runner, worker
 from console.jobs.maintenance.size_scan import stages, weights_of
 from console.models import Job
 from console.monitoring.past_samples import sizes_in_use
-from console.pages.maintenance.views import frame
+from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.key_urls import list_url, query_url
@@ -50,7 +50,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
     scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES)
     running = scans.filter(state=Job.State.RUNNING).first()
     shown = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
-    context = frame("Why is my database big") | {
+    context = section_context("Why is my database big") | {
         "running": running if running and not worker.is_silent(running) else None,
         "scan": shown,
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True),

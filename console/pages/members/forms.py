@@ -20,11 +20,11 @@ URLS_CHARACTERS_MAX = 4000
 REASON_CHARACTERS_MAX = 500
 
 
-def frame(title: str) -> dict[str, Any]:
+def section_context(title: str) -> dict[str, Any]:
     crumbs = [("Cluster", None), ("Members", "members")]
     if title != "Members":
         crumbs.append((title, None))
-    return {"title": title, "rail_current": "members", "crumbs": crumbs}
+    return {"title": title, "section": "members", "crumbs": crumbs}
 
 
 def health_of(request: ConsoleRequest) -> Health:

@@ -23,7 +23,7 @@ PROGRAMS = (("Keydeck", "python -m kvserver"), ("etcd", "etcd"))
 
 @allow(Role.VIEWER)
 def members(request: ConsoleRequest) -> HttpResponse:
-    context = forms.frame("Members") | live_context(request)
+    context = forms.section_context("Members") | live_context(request)
     context["command"] = etcdctl_for(request.cluster).line("member list", w="table")
     context["may_list_clients"] = request.role >= Role.OPERATOR
     return render(request, "members/page.html", context)
@@ -54,7 +54,7 @@ def live_context(request: ConsoleRequest) -> dict[str, Any]:
 def start_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResponse:
     """The flags to start an added member, ready to copy."""
     name = forms.value(request, "name") or row.member.name
-    context = forms.frame(f"Start {name or row.member.hex_id}") | {
+    context = forms.section_context(f"Start {name or row.member.hex_id}") | {
         "row": row,
         "member": row.member,
         "name": name,
@@ -105,7 +105,7 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
     slug = request.cluster.slug
     asked = {"member": old, "label": label, "name": name, "peer_urls": "\n".join(urls)}
     own = query_url(reverse("replace_member", args=[slug]), **asked)
-    return forms.frame("Replace a member") | {
+    return forms.section_context("Replace a member") | {
         "health": health,
         "rows": health.rows,
         "old": old,

@@ -15,7 +15,7 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 
 from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError, FateUnknown, membership
+from console.cluster_api import ClusterError, OutcomeUnknown, membership
 from console.domain.cluster.health import Health, Row
 from console.domain.cluster.membership_plan import (
     Plan,
@@ -29,7 +29,7 @@ from console.domain.cluster.membership_plan import (
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.pages.members import forms
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import query_url
 
@@ -42,7 +42,7 @@ NO_REASON = "A reason is needed: it stands in the audit."
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
-def add_member(request: ConsoleRequest) -> HttpResponse:
+def add_member(request: WriteRequest) -> HttpResponse:
     health = forms.health_of(request)
     urls, name = forms.urls_in(request), forms.value(request, "name")
     as_voter = forms.value(request, "as") == "voter"
@@ -76,7 +76,7 @@ def add_member(request: ConsoleRequest) -> HttpResponse:
     )
 
     def act() -> HttpResponse:
-        added = membership.add(request.gateway, urls, is_learner=not as_voter)
+        added = membership.add(request.writer, urls, is_learner=not as_voter)
         messages.success(request, f"Member {added.hex_id} was added as a {kind}.")
         after = forms.next_in(request)
         start = reverse("start_member", args=[request.cluster.slug])
@@ -87,7 +87,7 @@ def add_member(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
-def promote_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResponse:
+def promote_member(request: WriteRequest, health: Health, row: Row) -> HttpResponse:
     member = row.member
     page = Page(
         request,
@@ -102,7 +102,7 @@ def promote_member(request: ConsoleRequest, health: Health, row: Row) -> HttpRes
     )
 
     def act() -> HttpResponse:
-        membership.promote(request.gateway, member)
+        membership.promote(request.writer, member)
         messages.success(request, f"{member.label} votes now.")
         return redirect(forms.back(request))
 
@@ -111,7 +111,7 @@ def promote_member(request: ConsoleRequest, health: Health, row: Row) -> HttpRes
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
-def update_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResponse:
+def update_member(request: WriteRequest, health: Health, row: Row) -> HttpResponse:
     member = row.member
     urls = forms.urls_in(request) or list(member.peer_urls)
     errors = {"peer_urls": why} if (why := bad_peer_urls(urls)) else {}
@@ -130,7 +130,7 @@ def update_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResp
     )
 
     def act() -> HttpResponse:
-        membership.update(request.gateway, member, urls)
+        membership.update(request.writer, member, urls)
         messages.success(request, f"{member.label} is dialled at {', '.join(urls)} now.")
         return redirect(forms.back(request))
 
@@ -139,7 +139,7 @@ def update_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResp
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
-def remove_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResponse:
+def remove_member(request: WriteRequest, health: Health, row: Row) -> HttpResponse:
     member = row.member
     page = Page(
         request,
@@ -155,7 +155,7 @@ def remove_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResp
     )
 
     def act() -> HttpResponse:
-        membership.remove(request.gateway, member, _via(health, row))
+        membership.remove(request.writer, member, _via(health, row))
         messages.success(request, f"{member.label} is no member any more.")
         return redirect(forms.back(request))
 
@@ -172,7 +172,7 @@ def _via(health: Health, row: Row) -> Any:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
-def move_leader(request: ConsoleRequest, health: Health, row: Row) -> HttpResponse:
+def move_leader(request: WriteRequest, health: Health, row: Row) -> HttpResponse:
     member, leader = row.member, health.leader
     ctl = etcdctl_for(request.cluster)
     at_leader = ctl.at(leader.reached_at) if leader and leader.reached_at else ctl
@@ -190,7 +190,7 @@ def move_leader(request: ConsoleRequest, health: Health, row: Row) -> HttpRespon
 
     def act() -> HttpResponse:
         assert leader is not None, "a check that is required"
-        membership.move_leader(request.gateway, leader, member)
+        membership.move_leader(request.writer, leader, member)
         messages.success(request, f"{member.label} leads now.")
         return redirect(forms.back(request))
 
@@ -222,7 +222,7 @@ class Page:
         self._command = command
         self._wants_reason = wants_reason
         self._reason = forms.value(request, "reason", forms.REASON_CHARACTERS_MAX)
-        self._context = forms.frame(title) | {
+        self._context = forms.section_context(title) | {
             "change": change,
             "health": health,
             "row": row,
@@ -260,7 +260,7 @@ class Page:
                 response = act()
                 audit.outcome = Outcome.DONE
                 return response
-        except FateUnknown as error:
+        except OutcomeUnknown as error:
             self._errors["checks"] = NOT_KNOWN.format(error.code)
             return self._show(status=504)
         except ClusterError as error:

@@ -1,5 +1,5 @@
 """Who is connected to the cluster: a list by traffic, one client with its watches, and a way to
-end a connection or a watch. Level 2."""
+end a connection or a watch."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from console.cluster_api.connected_clients import (
 )
 from console.domain.byte_text import range_words
 from console.domain.roles import Role
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import query_url
 from kvserver.client.key_ranges import after
@@ -29,10 +29,10 @@ from kvserver.client.key_ranges import after
 COUNT_SECONDS = 3
 
 
-def _frame(title: str, command: str) -> dict[str, Any]:
+def _page_context(title: str, command: str) -> dict[str, Any]:
     return {
         "title": title,
-        "rail_current": "members",
+        "section": "members",
         "crumbs": [("Members", "members"), (title, None)],
         "command": command,
     }
@@ -46,23 +46,23 @@ def _kvctl(request: ConsoleRequest, name: str, *operands: str, **flags: Any) -> 
 
 
 @allow(Role.OPERATOR)
-def connected(request: ConsoleRequest) -> HttpResponse:
+def clients(request: ConsoleRequest) -> HttpResponse:
     address = request.GET.get("address", "")
-    frame = _frame(
+    page = _page_context(
         address or "Clients", _kvctl(request, "clients list", *filter(None, [address]))
     ) | {"address": address}
     try:
         found = connected_clients(request.cluster, address)
     except ClusterError as error:
         if error.code != "NOT_FOUND":
-            return cluster_error(request, error, "Listing the clients", **frame)
+            return cluster_error(request, error, "Listing the clients", **page)
         found = []
     watches = [
         (f"{watch.stream_id}/{watch.watch_id}", _range_words(watch.key, watch.range_end))
         for watch in (found[0].watches if address and found else ())
     ]
     context = {"connected": found, "watches": watches}
-    return render(request, "members/clients.html", frame | context)
+    return render(request, "members/clients.html", page | context)
 
 
 def _range_words(key: bytes, end: bytes) -> str:
@@ -74,15 +74,15 @@ def _range_words(key: bytes, end: bytes) -> str:
 def busiest_keys(request: ConsoleRequest) -> HttpResponse:
     """The page appears at once and then asks for itself with `count`, which takes a while."""
     command = _kvctl(request, "top", interval=str(COUNT_SECONDS))
-    frame = _frame("Busiest keys", command) | {"seconds": COUNT_SECONDS}
+    page = _page_context("Busiest keys", command) | {"seconds": COUNT_SECONDS}
     if "count" not in request.GET:
-        return render(request, "members/busiest_keys.html", frame)
+        return render(request, "members/busiest_keys.html", page)
     try:
         found = busy_keys(request.cluster, COUNT_SECONDS)
     except ClusterError as error:
-        return cluster_error(request, error, "Counting requests by key", **frame)
+        return cluster_error(request, error, "Counting requests by key", **page)
     rows = None if found is None else [_key_row(one) for one in found]
-    return render(request, "members/busiest_keys.html", frame | {"is_counted": True, "rows": rows})
+    return render(request, "members/busiest_keys.html", page | {"is_counted": True, "rows": rows})
 
 
 def _key_row(one: BusyKey) -> dict[str, Any]:
@@ -96,7 +96,7 @@ def _key_row(one: BusyKey) -> dict[str, Any]:
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
-def end_client(request: ConsoleRequest) -> HttpResponse:
+def end_client(request: WriteRequest) -> HttpResponse:
     """End the connection of `address`, or with `watch` only that watch, such as 3/0."""
     address, watch = request.GET.get("address", ""), request.GET.get("watch", "")
     stream_id, _, watch_id = watch.partition("/")
@@ -104,11 +104,11 @@ def end_client(request: ConsoleRequest) -> HttpResponse:
         return plain(request, "This address names no client", "Choose one from the list.", 400)
     words = ("clients cancel-watch", address, watch) if watch else ("clients disconnect", address)
     command = _kvctl(request, *words)
-    frame = _frame("Cancel watch" if watch else "Disconnect client", command)
-    page = reverse("connected", args=[request.cluster.slug])
+    common = _page_context("Cancel watch" if watch else "Disconnect client", command)
+    page = reverse("clients", args=[request.cluster.slug])
     if request.method != "POST":
         context = {"address": address, "watch": watch, "cancel_url": query_url(page)}
-        return render(request, "members/end_client.html", frame | context)
+        return render(request, "members/end_client.html", common | context)
     action = "cancel watch" if watch else "disconnect client"
     try:
         with recorded(request, action, " ".join(words[1:]), command=command) as row:
@@ -118,7 +118,7 @@ def end_client(request: ConsoleRequest) -> HttpResponse:
                 disconnect(request.cluster, address)
             row.outcome = Outcome.DONE
     except ClusterError as error:
-        return cluster_error(request, error, frame["title"], **frame)
+        return cluster_error(request, error, common["title"], **common)
     done = "Cancelled the watch." if watch else f"Disconnected {address}."
     messages.success(request, done)
     return redirect(query_url(page, address=address) if watch else page)

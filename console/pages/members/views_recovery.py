@@ -27,7 +27,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         .order_by("-taken_at")
         .first()
     )
-    context = forms.frame("Recovery") | {
+    context = forms.section_context("Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
         "silent": silent,

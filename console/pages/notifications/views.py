@@ -24,7 +24,7 @@ def notifications(request: HttpRequest) -> HttpResponse:
             return redirect("notifications")
     context = {
         "title": "Notifications",
-        "rail_current": "notifications",
+        "section": "notifications",
         "crumbs": [("Console", None), ("Notifications", None)],
         "targets": NotificationTarget.objects.all(),
         "levels": NotificationTarget.LevelMin.choices,

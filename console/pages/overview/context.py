@@ -11,7 +11,7 @@ from django.template.loader import render_to_string
 from console.domain.cluster.health import Health, Row, assess
 from console.domain.cluster.verdict import judge
 from console.models import Cluster
-from console.monitoring.leader_tenure import leads_words
+from console.monitoring.leader_tenure import leader_tenure
 from console.monitoring.sampler import Snapshot, sampler
 
 
@@ -67,7 +67,7 @@ def live_context(cluster: Cluster, snapshot: Snapshot) -> dict[str, Any]:
 def told(cluster: Cluster, snapshot: Snapshot) -> Health:
     """The members' health, including what the console knows about earlier leaders."""
     health = snapshot.health
-    leads = leads_words(cluster, health)
+    leads = leader_tenure(cluster, health)
     members = [row.member for row in health.rows]
     return assess(members, snapshot.list_failure, leads=leads) if leads else health
 
@@ -91,7 +91,7 @@ def fragments(context: dict[str, Any]) -> dict[str, str]:
         "verdict": render_to_string("overview/_verdict.html", context | {"oob": True}),
         "health-sentence": render_to_string("overview/_sentence.html", context | {"oob": True}),
         "figures": render_to_string("overview/_figures.html", context | {"oob": True}),
-        "looked-at": render_to_string("overview/_looked_at.html", context | {"oob": True}),
+        "updated-at": render_to_string("overview/_updated_at.html", context | {"oob": True}),
     }
     for row in context["rows"]:
         pieces[row.element_id] = render_to_string(

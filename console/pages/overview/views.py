@@ -12,7 +12,7 @@ from console.pages.overview.context import live_context
 from console.web.access import ConsoleRequest, allow
 
 CARDS = ("Revision", "Leader", "Largest database", "Survives", "Alarms")
-PATIENCE_SECONDS = 0.8
+WAIT_SECONDS = 0.8
 """How long a page waits for the members. After that it is shown without them, and they are loaded
 later."""
 
@@ -20,7 +20,7 @@ later."""
 @allow(Role.VIEWER)
 def overview(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
-    snapshot = sampler.within(cluster, PATIENCE_SECONDS)
+    snapshot = sampler.within(cluster, WAIT_SECONDS)
     context = {"is_pending": True, "skeleton_cards": CARDS}
     if snapshot:
         context = live_context(cluster, snapshot)
@@ -31,7 +31,7 @@ def overview(request: ConsoleRequest) -> HttpResponse:
         context
         | {
             "title": "Overview",
-            "rail_current": "overview",
+            "section": "overview",
             "crumbs": [("Cluster", None), ("Overview", None)],
             "command": command,
         },

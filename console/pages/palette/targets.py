@@ -25,7 +25,7 @@ VISITED_SHOWN = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Target:
     """`note`: what the label does not say. `icon`: a name in icons.py."""
 
     label: str
@@ -38,7 +38,7 @@ class Place:
 @dataclass(frozen=True, slots=True)
 class Group:
     label: str
-    places: tuple[Place, ...]
+    targets: tuple[Target, ...]
 
 
 def groups(
@@ -47,60 +47,60 @@ def groups(
     """Those that match every word of `query`, by what can be reached from where."""
     words = query.lower().split()
     role = account.role_on(cluster) if cluster else None
-    visited = () if words or cluster is None else visited_places(account, cluster)[:VISITED_SHOWN]
+    visited = () if words or cluster is None else visited_targets(account, cluster)[:VISITED_SHOWN]
     found = [
         Group("Go to", _numbered(cluster, query.strip()) if cluster else ()),
         Group("Favourites and recent keys", visited),
         Group("Pages", _matching(_pages(account, cluster, role), words)),
         Group("Clusters", _matching(_clusters(clusters, cluster), words)),
     ]
-    return [group for group in found if group.places]
+    return [group for group in found if group.targets]
 
 
-def _matching(places: Iterable[Place], words: list[str]) -> tuple[Place, ...]:
+def _matching(targets: Iterable[Target], words: list[str]) -> tuple[Target, ...]:
     return tuple(
-        place
-        for place in places
-        if all(word in f"{place.label} {place.note}".lower() for word in words)
+        target
+        for target in targets
+        if all(word in f"{target.label} {target.note}".lower() for word in words)
     )
 
 
-def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list[Place]:
-    places = [
-        Place(entry.label, entry.url, entry.name, group.label)
+def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list[Target]:
+    targets = [
+        Target(entry.label, entry.url, entry.name, group.label)
         for group in sidebar(account, cluster, role)
         for entry in group.entries
     ]
     if cluster and role and role >= Role.EDITOR and not cluster.is_read_only:
         slug = [cluster.slug]
-        places.append(Place("New key", reverse("new_key", args=slug), "plus", "Data"))
-        places.append(Place("Grant lease", reverse("grant_lease", args=slug), "plus", "Data"))
+        targets.append(Target("New key", reverse("new_key", args=slug), "plus", "Data"))
+        targets.append(Target("Grant lease", reverse("grant_lease", args=slug), "plus", "Data"))
     if cluster and role:
         slug = [cluster.slug]
-        places.append(Place("Locks and elections", reverse("locks", args=slug), "leases", "Data"))
+        targets.append(Target("Locks and elections", reverse("locks", args=slug), "leases", "Data"))
         if role >= Role.OPERATOR:
-            url = reverse("connected", args=slug)
-            places.append(Place("Clients", url, "members", "who is connected"))
+            url = reverse("clients", args=slug)
+            targets.append(Target("Clients", url, "members", "who is connected"))
     if account.is_admin:
-        places.append(Place("New connection", reverse("new_cluster"), "plus", "Console"))
-        places.append(Place("New account", reverse("new_account"), "plus", "Console"))
-    places.append(Place("Change password", reverse("password"), "lock", "Console"))
-    return places
+        targets.append(Target("New connection", reverse("new_cluster"), "plus", "Console"))
+        targets.append(Target("New account", reverse("new_account"), "plus", "Console"))
+    targets.append(Target("Change password", reverse("password"), "lock", "Console"))
+    return targets
 
 
-def visited_places(account: Account, cluster: Cluster) -> tuple[Place, ...]:
+def visited_targets(account: Account, cluster: Cluster) -> tuple[Target, ...]:
     """Favourites, then recent keys."""
-    places = []
+    targets = []
     for one in visited_keys(account, cluster):
         name = bytes_of(one.key)
         url = list_url(cluster, name) if one.is_prefix else key_url(cluster, name)
-        places.append(Place(one.key, url, "star" if one.is_favourite else "keys", "", True))
-    return tuple(places)
+        targets.append(Target(one.key, url, "star" if one.is_favourite else "keys", "", True))
+    return tuple(targets)
 
 
-def _clusters(clusters: Iterable[Cluster], current: Cluster | None) -> list[Place]:
+def _clusters(clusters: Iterable[Cluster], current: Cluster | None) -> list[Target]:
     return [
-        Place(
+        Target(
             each.name,
             reverse("overview", args=[each.slug]),
             "clusters",
@@ -111,14 +111,14 @@ def _clusters(clusters: Iterable[Cluster], current: Cluster | None) -> list[Plac
     ]
 
 
-def _numbered(cluster: Cluster, query: str) -> tuple[Place, ...]:
-    places = []
+def _numbered(cluster: Cluster, query: str) -> tuple[Target, ...]:
+    targets = []
     revision = REVISION.fullmatch(query.lower())
     if revision and 0 < int(revision[1]) <= INT64_MAX:
         url = reverse("revision", args=[cluster.slug, int(revision[1])])
-        places.append(Place(f"Revision {int(revision[1])}", url, "history", "what it changed"))
+        targets.append(Target(f"Revision {int(revision[1])}", url, "history", "what it changed"))
     lease = LEASE.fullmatch(query)
     if lease and (lease[1] or len(lease[2]) >= LEASE_DIGITS_MIN) and int(lease[2], 16):
         url = reverse("lease", args=[cluster.slug, f"{int(lease[2], 16):x}"])
-        places.append(Place(f"Lease {int(lease[2], 16):x}", url, "leases", "and its keys"))
-    return tuple(places)
+        targets.append(Target(f"Lease {int(lease[2], 16):x}", url, "leases", "and its keys"))
+    return tuple(targets)

@@ -14,7 +14,7 @@ from console.domain.byte_text import show
 from console.domain.keys.search import Needle, scan
 from console.domain.roles import Role
 from console.models import Account, Cluster
-from console.pages.palette.targets import Group, Place, groups, visited_places
+from console.pages.palette.targets import Group, Target, groups, visited_targets
 from console.web.access import ConsoleRequest, Who, allow
 from console.web.key_urls import BadAddress, bytes_of, key_url, list_url, query_url
 from console.web.layout import remembered, visible_clusters
@@ -72,30 +72,31 @@ def _found(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
         return {"trouble": f"You may not read the keys that begin with {show(prefix)}."}
     except ClusterError as error:
         return {"trouble": f"Keys were not found: {error.code} {error.message}", "retry": query}
-    places = [
-        Place(show(key.key), key_url(cluster, key.key), "keys", _note(key.key, prefix), True)
+    targets = [
+        Target(show(key.key), key_url(cluster, key.key), "keys", _note(key.key, prefix), True)
         for key in part.keys
     ]
     if part.count > 1:
         label = f"All {part.count} keys that begin with {show(prefix)}"
-        places.append(Place(label, list_url(cluster, prefix), "search"))
+        targets.append(Target(label, list_url(cluster, prefix), "search"))
     if part.count < KEYS_SHOWN:
         # A short scan doesn't find every key of a large cluster, but these are known.
-        places += [
+        targets += [
             visited
-            for visited in visited_places(account, cluster)
-            if query.lower() in visited.label.lower() and visited.url not in {p.url for p in places}
+            for visited in visited_targets(account, cluster)
+            if query.lower() in visited.label.lower()
+            and visited.url not in {p.url for p in targets}
         ]
-        places += [
+        targets += [
             found
             for found in _containing(cluster, prefix, KEYS_SHOWN - part.count)
-            if found.url not in {place.url for place in places}
+            if found.url not in {target.url for target in targets}
         ]
     search = query_url(reverse("key_search", args=[cluster.slug]), q=query, case="1")
-    return {"keys": Group("Keys", tuple(places)), "query": query, "search_url": search}
+    return {"keys": Group("Keys", tuple(targets)), "query": query, "search_url": search}
 
 
-def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Place]:
+def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Target]:
     """Keys with the text anywhere but at their beginning, as far as a short scan finds them."""
     deadline = time.monotonic() + CONTAINING_SECONDS_MAX
     reader = Reader(cluster)
@@ -106,7 +107,7 @@ def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Place]:
         is_spent=lambda: time.monotonic() > deadline,
     )
     found = [match.key.key for match in step.matches if not match.key.key.startswith(text)]
-    return [Place(show(key), key_url(cluster, key), "keys", "", True) for key in found[:limit]]
+    return [Target(show(key), key_url(cluster, key), "keys", "", True) for key in found[:limit]]
 
 
 def _note(key: bytes, prefix: bytes) -> str:

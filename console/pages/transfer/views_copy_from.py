@@ -22,7 +22,7 @@ from console.jobs.transfer.copy_source import keys_in_backup, keys_under, source
 from console.jobs.transfer.import_file import Source
 from console.jobs.worker import Busy
 from console.models import Cluster, Snapshot
-from console.pages.keys.views_list import lens_context
+from console.pages.keys.views_list import view_options_context
 from console.pages.transfer.views_import import compare_source
 from console.pages.transfer.views_job import busy
 from console.web.access import ConsoleRequest, allow
@@ -36,32 +36,32 @@ BACKUPS_SHOWN = 50
 @allow(Role.EDITOR, "GET", "POST")
 def copy_keys(request: ConsoleRequest) -> HttpResponse:
     given = request.POST if request.method == "POST" else request.GET
-    fields = {name: given.get(name, "") for name in ("place", "prefix", "revision", "target")}
-    frame: dict[str, Any] = lens_context(PLAIN) | {
+    fields = {name: given.get(name, "") for name in ("source", "prefix", "revision", "target")}
+    page: dict[str, Any] = view_options_context(PLAIN) | {
         "title": "Compare and copy",
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", "keys"), ("Compare and copy", None)],
         "cancel_url": list_url(request.cluster, b""),
         "fields": fields,
         "deletes": "deletes" in given,
-        "places": _clusters(request),
+        "source_clusters": _clusters(request),
         "backups": _backups(request),
     }
     if request.method != "POST":
-        return render(request, "transfer/copy_from.html", frame)
+        return render(request, "transfer/copy_from.html", page)
     try:
         source = _source(request, fields)
         if "deletes" in given:
             source = replace(source, deletes_under=fields["target"])
-        return compare_source(request, frame | {"existing": "change", "leases": "none"}, source)
+        return compare_source(request, page | {"existing": "change", "leases": "none"}, source)
     except (KeyFileError, BadAddress, BackupError, ArchiveError, OSError) as error:
         return render(
-            request, "transfer/copy_from.html", frame | {"problem": str(error)}, status=422
+            request, "transfer/copy_from.html", page | {"problem": str(error)}, status=422
         )
     except Busy:
         return busy(request)
     except ClusterError as error:
-        return cluster_error(request, error, "Reading the keys to copy", **frame)
+        return cluster_error(request, error, "Reading the keys to copy", **page)
 
 
 def _clusters(request: ConsoleRequest) -> list[Cluster]:
@@ -79,16 +79,16 @@ def _backups(request: ConsoleRequest) -> list[Snapshot]:
 
 
 def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
-    """`place`: "cluster:SLUG" or "backup:ID"."""
+    """`source`: "cluster:SLUG" or "backup:ID"."""
     prefix, target = bytes_of(fields["prefix"]), bytes_of(fields["target"])
-    kind, _, name = fields["place"].partition(":")
+    kind, _, name = fields["source"].partition(":")
     keys: Iterator[Key]
     if kind == "backup":
         found = next((one for one in _backups(request) if str(one.pk) == name), None)
         if found is None:
             raise KeyFileError("this backup is not here any more")
         keys = keys_in_backup(str(snapshot_job.archive().path(found.file)), prefix)
-        said = f"backup {found.file.rpartition('/')[2]}"
+        text = f"backup {found.file.rpartition('/')[2]}"
     else:
         cluster = next((one for one in _clusters(request) if one.slug == name), None)
         if cluster is None:
@@ -101,5 +101,5 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
             if cluster.own is None:
                 raise KeyFileError(f"sign in to {cluster.name} first")
         keys = keys_under(Reader(cluster), prefix, revision)
-        said = f"{cluster.name}{f' at revision {revision}' if revision else ''}"
-    return source_of(keys, prefix, target, f"{said}: {show(prefix) or 'all keys'}")
+        text = f"{cluster.name}{f' at revision {revision}' if revision else ''}"
+    return source_of(keys, prefix, target, f"{text}: {show(prefix) or 'all keys'}")

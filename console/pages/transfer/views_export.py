@@ -35,14 +35,14 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
     kind = request.GET.get("format", "ndjson")
     if kind not in FORMATS:
         return plain(request, "There is no such format", "It is ndjson or yaml.", 400)
-    reader = request.gateway.reading(is_serializable=view_options.is_serializable)
+    reader = request.reader.reading(is_serializable=view_options.is_serializable)
     keys = prefix_range(prefix)
     try:
         # If reading fails at the start, an error page is shown instead of an empty file.
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
     except ClusterError as error:
-        return cluster_error(request, error, "Exporting keys", rail_current="keys")
+        return cluster_error(request, error, "Exporting keys", section="keys")
     pages = exported(reader, keys, revision, kind)
     body = _off_the_loop(pages) if isinstance(request, ASGIRequest) else pages
     response = StreamingHttpResponse(body, content_type=TYPES[kind])
@@ -59,9 +59,9 @@ def export_selected(request: ConsoleRequest) -> HttpResponse:
     except BadAddress as error:
         return plain(request, "Nothing to export", f"{error}.".capitalize(), 400)
     try:
-        found = request.gateway.keys_at(keys, revision)
+        found = request.reader.keys_at(keys, revision)
     except ClusterError as error:
-        return cluster_error(request, error, "Exporting keys", rail_current="keys")
+        return cluster_error(request, error, "Exporting keys", section="keys")
     body = b"".join(encode_entry(key, "ndjson") for key in found if key)
     response = HttpResponse(body, content_type=TYPES["ndjson"])
     return _as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")

@@ -23,9 +23,9 @@ from console.jobs.transfer.write_batch import command_of
 from console.jobs.transfer.write_job import import_plan, kept_plan, stages
 from console.jobs.worker import Busy
 from console.models import Job
-from console.pages.keys.views_list import lens_context
+from console.pages.keys.views_list import view_options_context
 from console.pages.transfer.views_job import begin, busy, planned
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error
 from console.web.key_urls import BadAddress, list_url, number_of
@@ -41,11 +41,11 @@ SESSION = "import"
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def import_keys(request: ConsoleRequest) -> HttpResponse:
+def import_keys(request: WriteRequest) -> HttpResponse:
     """`plan`: the job that compared the file."""
-    frame: dict[str, Any] = lens_context(PLAIN) | {
+    page: dict[str, Any] = view_options_context(PLAIN) | {
         "title": "Import keys",
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", "keys"), ("Import", None)],
         "cancel_url": list_url(request.cluster, b""),
         "existing": request.POST.get("existing", "change"),
@@ -54,20 +54,20 @@ def import_keys(request: ConsoleRequest) -> HttpResponse:
     try:
         if request.method == "POST":
             if request.POST.get("step") == "start":
-                return _start(request, frame)
-            return _upload(request, frame)
+                return _start(request, page)
+            return _upload(request, page)
         if "plan" in request.GET:
-            return _show(request, frame, *_compared_before(request))
-        return render(request, "transfer/import.html", frame)
+            return _show(request, page, *_compared_before(request))
+        return render(request, "transfer/import.html", page)
     except KeyFileError as error:
-        return render(request, "transfer/import.html", frame | {"bad_file": str(error)}, status=422)
+        return render(request, "transfer/import.html", page | {"bad_file": str(error)}, status=422)
     except Busy:
         return busy(request)
     except ClusterError as error:
-        return cluster_error(request, error, "Comparing the file with the cluster", **frame)
+        return cluster_error(request, error, "Comparing the file with the cluster", **page)
 
 
-def _upload(request: ConsoleRequest, frame: dict[str, Any]) -> HttpResponse:
+def _upload(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     sent = request.FILES.get("file")
     if sent is None or not sent.size:
         raise KeyFileError("no file was sent, or an empty one")
@@ -76,17 +76,17 @@ def _upload(request: ConsoleRequest, frame: dict[str, Any]) -> HttpResponse:
     name = sent.name or ""
     kind = "yaml" if name.lower().endswith((".yaml", ".yml")) else "ndjson"
     source = keep(sent.chunks(), kind, show(name[:200].encode()))
-    return compare_source(request, frame, _as_chosen(request, source))
+    return compare_source(request, page, _as_chosen(request, source))
 
 
-def compare_source(request: ConsoleRequest, frame: dict[str, Any], source: Source) -> HttpResponse:
+def compare_source(request: ConsoleRequest, page: dict[str, Any], source: Source) -> HttpResponse:
     """The plan of a file, or the page of the job that makes it. The session refers to the file."""
     _forget(request)  # the one sent before is not wanted any more
     waiting = {"cluster": request.cluster.pk, "source": source.to_json(), "job": 0}
     request.session[SESSION] = waiting
     try:
         if source.path.stat().st_size <= AT_ONCE_BYTES_MAX:
-            return _show(request, frame, source, _compare(request, source))
+            return _show(request, page, source, _compare(request, source))
         about = {"source": source.to_json()}
         job = begin(request, Job.Kind.COMPARE, about, stages("Entries compared", lines(source)))
     except (KeyFileError, Busy, ClusterError):
@@ -117,7 +117,7 @@ def _forget(request: ConsoleRequest) -> None:
 
 
 def _compare(request: ConsoleRequest, source: Source) -> Plan:
-    reader = request.gateway
+    reader = request.reader
     base = reader.newest_revision(one_key(first_entry(source).key))
     *_, (_, plan) = import_plan(reader, source, base)
     return plan
@@ -133,11 +133,11 @@ def _compared_before(request: ConsoleRequest) -> tuple[Source, Plan]:
 
 
 def _show(
-    request: ConsoleRequest, frame: dict[str, Any], source: Source, plan: Plan, **more: Any
+    request: ConsoleRequest, page: dict[str, Any], source: Source, plan: Plan, **more: Any
 ) -> HttpResponse:
     first = plan.first_batch
     context = {
-        **frame,
+        **page,
         "source": source,
         "existing": "keep" if source.only_new else "change",
         "leases": "file" if source.takes_leases else "none",
@@ -154,17 +154,17 @@ def _show(
 
 def _diffs(request: ConsoleRequest, plan: Plan) -> list[tuple[Any, Diff | None]]:
     """The sample, its first ones with what changes in them."""
-    told = [one for one in plan.sample[:DIFFS_SAMPLED] if one.change]
-    held = request.gateway.keys_at([one.key for one in told], plan.base) if told else []
+    detailed = [one for one in plan.sample[:DIFFS_SAMPLED] if one.change]
+    held = request.reader.keys_at([one.key for one in detailed], plan.base) if detailed else []
     diffs = {
         one.key: compare_bytes(now.value if now else None, one.change.value)
-        for one, now in zip(told, held, strict=True)
+        for one, now in zip(detailed, held, strict=True)
         if one.change
     }
     return [(one, diffs.get(one.key)) for one in plan.sample]
 
 
-def _start(request: ConsoleRequest, frame: dict[str, Any]) -> HttpResponse:
+def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     waiting = _waiting(request)
     source = _as_chosen(request, Source.from_json(waiting["source"]))
     try:
@@ -176,7 +176,7 @@ def _start(request: ConsoleRequest, frame: dict[str, Any]) -> HttpResponse:
         raise KeyFileError("the form does not say which revision was compared")
     if not is_confirmed(request):
         plan = _compared_before(request)[1] if waiting["job"] else _compare(request, source)
-        return _show(request, frame, source, plan, confirm_error=WRONG_NAME)
+        return _show(request, page, source, plan, confirm_error=WRONG_NAME)
     about = {"source": source.to_json(), "base": str(base)}
     job = begin(request, Job.Kind.IMPORT, about, stages("Keys written", total))
     # The file is the job's from here on.

@@ -18,7 +18,7 @@ from console.domain.transfer.rewind import Rewind
 from console.jobs import runner, worker
 from console.jobs.worker import Step
 from console.models import Job
-from console.pages.keys.views_list import lens_context
+from console.pages.keys.views_list import view_options_context
 from console.pages.maintenance.job_context import LEVELS, steps_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
@@ -34,7 +34,7 @@ ENDED = {"done": "done", "stopped": "stopped", "aborted": "stopped as asked"}
 def begin(request: ConsoleRequest, kind: str, about: dict[str, Any], steps: list[Step]) -> Job:
     """Raises Busy while another one of this cluster runs."""
     job = worker.create(request, kind, steps, result=about)
-    runner.launch_and_see(job)
+    runner.launch_and_wait(job)
     return job
 
 
@@ -59,9 +59,9 @@ def planned(request: ConsoleRequest, text: str) -> Job | None:
 @allow(Role.EDITOR)
 def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     found = job_of(request, job)
-    context = lens_context(PLAIN) | {
+    context = view_options_context(PLAIN) | {
         "title": f"{found.get_kind_display()} {found.pk}",
-        "rail_current": "keys",
+        "section": "keys",
         "crumbs": [("Keys", "keys"), (f"{found.get_kind_display()} {found.pk}", None)],
     }
     return render(request, "transfer/job.html", context | job_context(found))
@@ -137,7 +137,7 @@ def _about(job: Job) -> str:
     if "source" in job.result:
         return str(job.result["source"]["name"])
     rewind = Rewind.from_json(job.result["rewind"])
-    return f"{rewind.said} to revision {rewind.to}"
+    return f"{rewind.description} to revision {rewind.to}"
 
 
 def _plan_url(job: Job) -> str:

@@ -21,9 +21,9 @@ from console.jobs.transfer.write_batch import command_of
 from console.jobs.transfer.write_job import kept_plan, rewind_plan, stages
 from console.jobs.worker import Busy
 from console.models import Job
-from console.pages.keys.views_range import range_frame, range_of
+from console.pages.keys.views_range import keys_context, range_of
 from console.pages.transfer.views_job import begin, busy, planned
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, list_url, number_of
@@ -41,61 +41,61 @@ Both = list[Key | None]
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
-def rewind(request: ConsoleRequest) -> HttpResponse:
+def rewind(request: WriteRequest) -> HttpResponse:
     """`to`: the revision. `plan`: the job that compared with it."""
-    frame = range_frame("Rewind")
+    page = keys_context("Rewind")
     try:
         keys, fields, prefix = range_of(request)
         to = number_of(request.POST.get("to") or request.GET.get("to", ""))
         base = number_of(request.POST.get("base", ""))
     except BadAddress as error:
         return plain(request, "This address names no range", str(error), 400)
-    frame |= {"range": keys, "fields": fields, "prefix": prefix, "to": to}
-    frame["cancel_url"] = list_url(request.cluster, prefix)
+    page |= {"range": keys, "fields": fields, "prefix": prefix, "to": to}
+    page["cancel_url"] = list_url(request.cluster, prefix)
     if not to:
-        return render(request, "transfer/rewind.html", frame)
+        return render(request, "transfer/rewind.html", page)
     try:
-        return _rewind(request, Rewind(keys, to), base, frame)
+        return _rewind(request, Rewind(keys, to), base, page)
     except Busy:
         return busy(request)
     except ClusterError as error:
-        more = {**frame, "newest_url": frame["cancel_url"]}
+        more = {**page, "newest_url": page["cancel_url"]}
         return cluster_error(request, error, f"Comparing with revision {to}", **more)
 
 
 def _rewind(
-    request: ConsoleRequest, wanted: Rewind, base: int, frame: dict[str, Any]
+    request: ConsoleRequest, wanted: Rewind, base: int, page: dict[str, Any]
 ) -> HttpResponse:
     step = request.POST.get("step") if request.method == "POST" else ""
     if step == "start" and base and is_confirmed(request):
-        return _start(request, wanted, base, frame)
+        return _start(request, wanted, base, page)
     more = {"confirm_error": WRONG_NAME} if step == "start" and base else {}
     if request.GET.get("plan") or request.POST.get("plan"):
         job = _compared_before(request, wanted)
         plan = kept_plan(job)
-        return _show(request, wanted, plan, frame, planned_by=job.pk, **more)
-    looked_at = _keys_to_look_at(request.gateway, wanted)
-    if looked_at > KEYS_MAX:
+        return _show(request, wanted, plan, page, planned_by=job.pk, **more)
+    key_count = _key_count(request.reader, wanted)
+    if key_count > KEYS_MAX:
         text = f"There are more than {KEYS_MAX} keys in it. Choose a longer prefix."
         return plain(request, "This range is too large for one rewind", text, 422)
-    if looked_at > AT_ONCE_KEYS_MAX:
+    if key_count > AT_ONCE_KEYS_MAX:
         if step == "compare":
-            return _compare_by_job(request, wanted, looked_at, frame)
-        return render(request, "transfer/rewind.html", frame | {"looked_at": looked_at})
-    base = request.gateway.newest_revision(wanted.keys)
-    *_, (_, plan) = rewind_plan(request.gateway, wanted, base)
-    return _show(request, wanted, plan, frame, **more)
+            return _compare_by_job(request, wanted, key_count, page)
+        return render(request, "transfer/rewind.html", page | {"key_count": key_count})
+    base = request.reader.newest_revision(wanted.keys)
+    *_, (_, plan) = rewind_plan(request.reader, wanted, base)
+    return _show(request, wanted, plan, page, **more)
 
 
-def _keys_to_look_at(reader: Reader, wanted: Rewind) -> int:
+def _key_count(reader: Reader, wanted: Rewind) -> int:
     return max(reader.count(wanted.keys), reader.count(wanted.keys, wanted.to))
 
 
 def _compare_by_job(
-    request: ConsoleRequest, wanted: Rewind, looked_at: int, frame: dict[str, Any]
+    request: ConsoleRequest, wanted: Rewind, key_count: int, page: dict[str, Any]
 ) -> HttpResponse:
-    about = {"rewind": wanted.to_json(), "fields": frame["fields"]}
-    job = begin(request, Job.Kind.COMPARE, about, stages("Keys compared", looked_at))
+    about = {"rewind": wanted.to_json(), "fields": page["fields"]}
+    job = begin(request, Job.Kind.COMPARE, about, stages("Keys compared", key_count))
     return redirect("key_job", request.cluster.slug, job.pk)
 
 
@@ -107,13 +107,15 @@ def _compared_before(request: ConsoleRequest, wanted: Rewind) -> Job:
 
 
 def _show(
-    request: ConsoleRequest, wanted: Rewind, plan: Plan, frame: dict[str, Any], **more: Any
+    request: ConsoleRequest, wanted: Rewind, plan: Plan, page: dict[str, Any], **more: Any
 ) -> HttpResponse:
-    told = [one.key for one in plan.sample[:DETAILS_SHOWN]]
-    held = _held(request.gateway, told, plan.base, wanted.to)
-    diffs = {key: compare_bytes(*(one.value if one else None for one in held[key])) for key in told}
+    detailed = [one.key for one in plan.sample[:DETAILS_SHOWN]]
+    held = _held(request.reader, detailed, plan.base, wanted.to)
+    diffs = {
+        key: compare_bytes(*(one.value if one else None for one in held[key])) for key in detailed
+    }
     context = {
-        **frame,
+        **page,
         "plan": plan,
         "sample": [(one, diffs.get(one.key)) for one in plan.sample],
         "leases": request.POST.get("leases", ""),
@@ -145,7 +147,7 @@ def _command(request: ConsoleRequest, plan: Plan, held: dict[bytes, Both]) -> Co
 
 
 def _start(
-    request: ConsoleRequest, wanted: Rewind, base: int, frame: dict[str, Any]
+    request: ConsoleRequest, wanted: Rewind, base: int, page: dict[str, Any]
 ) -> HttpResponse:
     try:
         total = number_of(request.POST.get("changes", ""))
@@ -153,7 +155,7 @@ def _start(
         total = 0
     about = {
         "rewind": wanted.to_json(),
-        "fields": frame["fields"],
+        "fields": page["fields"],
         "base": str(base),
         "leases": request.POST.get("leases") == "old",
     }

@@ -1,7 +1,4 @@
-"""Creating and deleting by a name: the same steps for users and for roles.
-
-Creating is level 1 of the danger ladder, deleting level 3 (console.md §5).
-"""
+"""Creating and deleting by a name: the same steps for users and for roles."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ from console.audit_log import Outcome, recorded
 from console.cluster_api import ClusterError
 from console.commands.users import PASSWORD
 from console.domain.byte_text import show
-from console.pages.users.forms import ctl, frame, new_name, refusal, url
+from console.pages.users.forms import ctl, new_name, refusal, section_context, url
 from console.web.access import ConsoleRequest
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import form_again
@@ -51,7 +48,7 @@ def create(
 ) -> HttpResponse:
     """Shows the form, or the result."""
     title, template = f"Create {kind.noun}", f"users/new_{kind.noun}.html"
-    context = frame(request, kind.part, title, title) | {
+    context = section_context(request, kind.part, title, title) | {
         "errors": {},
         "name_text": request.POST.get("name", request.GET.get("name", "")),
         "command": ctl(request).line(
@@ -101,7 +98,7 @@ def delete(
             messages.success(request, f"Deleted {kind.noun} {shown}.")
             return redirect(kind.part, request.cluster.slug)
         error = WRONG_NAME
-    context = frame(request, kind.part, f"Delete {kind.noun}", shown, "Delete") | {
+    context = section_context(request, kind.part, f"Delete {kind.noun}", shown, "Delete") | {
         "confirm_error": error,
         "command": command,
         "back": kind.page(request, name),

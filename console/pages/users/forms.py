@@ -17,7 +17,7 @@ from console.commands.etcdctl import Etcdctl
 from console.domain.byte_text import range_words, show
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, Directory, Permission
-from console.domain.users.spans import Span, bounds, wire_of
+from console.domain.users.spans import Span, bounds, request_range
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import cluster_error, plain
@@ -28,18 +28,18 @@ NAME_BYTES_MAX = 200
 PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)
 
 
-def frame(request: ConsoleRequest, part: str, title: str, *crumbs: str) -> dict[str, Any]:
-    """`part`: users, roles, permissions or own_access, the entry of the rail."""
+def section_context(request: ConsoleRequest, part: str, title: str, *crumbs: str) -> dict[str, Any]:
+    """`part`: users, roles, permissions or own_access, the entry of the sidebar."""
     cluster = request.cluster
     is_admin = request.role >= Role.ADMIN
     why = "The connection is read-only" if cluster.is_read_only else "This needs the role admin"
     words = PARTS[part]
     return {
         "title": title,
-        "rail_current": part,
+        "section": part,
         "crumbs": [(words, part), *((crumb, None) for crumb in crumbs)],
         "may_change": is_admin and not cluster.is_read_only,
-        "may_look": request.role >= Role.OPERATOR,
+        "may_list_users": request.role >= Role.OPERATOR,
         "why_not": why,
         "own": own_name(cluster),
     }
@@ -68,8 +68,8 @@ def named(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
             return refused(request, error)
         except ClusterError as error:
             if auth.is_absent(error):
-                said = error.message.removeprefix("etcdserver: ")
-                return plain(request, "There is nothing of this name", f"{said}.", 404)
+                message = error.message.removeprefix("etcdserver: ")
+                return plain(request, "There is nothing of this name", f"{message}.", 404)
             tried = f"{view.__name__.replace('_', ' ').capitalize()}"
             return cluster_error(request, error, tried)
 
@@ -79,7 +79,9 @@ def named(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
 def refused(request: ConsoleRequest, error: Denied) -> HttpResponse:
     """The page for users without etcd's role root, who may not see users and roles. It says which
     pages they can use instead."""
-    context = frame(request, "users", "You may not see this", "Refused") | {"denied": error}
+    context = section_context(request, "users", "You may not see this", "Refused") | {
+        "denied": error
+    }
     return render(request, "users/refused.html", context, status=403)
 
 
@@ -128,8 +130,8 @@ def permission_of(fields: Any, errors: dict[str, str]) -> Permission | None:
     kind = fields.get("kind", "")
     if kind not in KINDS:
         errors["kind"] = "Choose what it allows."
-    wire = range_of(fields, errors)
-    return Permission(kind, *wire) if wire and not errors else None
+    key_and_end = range_of(fields, errors)
+    return Permission(kind, *key_and_end) if key_and_end and not errors else None
 
 
 def range_of(fields: Any, errors: dict[str, str]) -> tuple[bytes, bytes] | None:
@@ -146,9 +148,9 @@ def count_of(request: ConsoleRequest, span: Span) -> int | None:
     """The current number of keys in it; None if it isn't allowed or takes too long."""
     if span.is_empty:
         return 0
-    key, range_end = wire_of(span)
+    key, range_end = request_range(span)
     try:
-        return int(request.gateway.count(KeyRange(key, range_end)))
+        return int(request.reader.count(KeyRange(key, range_end)))
     except ClusterError:
         return None
 
@@ -159,13 +161,13 @@ def sentence(error: Exception) -> str:
 
 def refusal(error: ClusterError) -> str:
     """The server's error message, as a sentence."""
-    said = error.message.removeprefix("etcdserver: ") or error.code
-    return f"The cluster refused: {said}."
+    text = error.message.removeprefix("etcdserver: ") or error.code
+    return f"The cluster refused: {text}."
 
 
 def directory_of(request: ConsoleRequest) -> Directory:
     """Users and roles as far as they are read by now; the page says how far that is."""
-    return directories.read(request.gateway)
+    return directories.read(request.reader)
 
 
 def is_dialog(request: ConsoleRequest) -> bool:

@@ -1,4 +1,4 @@
-"""Authentication on and off: level 4 of the danger ladder, with checks before either.
+"""Enables and disables authentication, after checks and with a reason for the audit log.
 
 The console's own credentials are proven to work after enabling: a password cannot be tried while
 authentication is off, so the stored one can be set first, and the connection looks again when
@@ -26,30 +26,30 @@ from console.domain.users.preflight import (
     before_enabling,
     losses,
 )
-from console.pages.users.forms import ctl, directory_of, frame, named, url
-from console.web.access import ConsoleRequest, allow
+from console.pages.users.forms import ctl, directory_of, named, section_context, url
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def enable_auth(request: ConsoleRequest) -> HttpResponse:
-    if auth.is_enabled(request.gateway):
+def enable_auth(request: WriteRequest) -> HttpResponse:
+    if auth.is_enabled(request.reader):
         return _already(request, "on")
     own = identity_of(request)
     directory = directory_of(request)
     checks = before_enabling(_found(request, ROOT), own)
     more = {"losses": losses(directory), "directory": directory, "own_identity": own}
-    return _ritual(request, "enable", checks, more)
+    return _confirm_switch(request, "enable", checks, more)
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def disable_auth(request: ConsoleRequest) -> HttpResponse:
-    if not auth.is_enabled(request.gateway):
+def disable_auth(request: WriteRequest) -> HttpResponse:
+    if not auth.is_enabled(request.reader):
         return _already(request, "off")
     own = identity_of(request)
-    return _ritual(request, "disable", before_disabling(own), {"own_identity": own})
+    return _confirm_switch(request, "disable", before_disabling(own), {"own_identity": own})
 
 
 def identity_of(request: ConsoleRequest) -> Identity:
@@ -70,7 +70,7 @@ def _found(request: ConsoleRequest, name: str) -> EtcdUser | None:
     if not name:
         return None
     try:
-        return auth.user(request.gateway, name)
+        return auth.user(request.reader, name)
     except ClusterError as error:
         if auth.is_absent(error) or error.code == "PERMISSION_DENIED":
             return None
@@ -82,8 +82,8 @@ def _already(request: ConsoleRequest, state: str) -> HttpResponse:
     return redirect("users", request.cluster.slug)
 
 
-def _ritual(
-    request: ConsoleRequest, verb: str, checks: list[Check], more: dict[str, object]
+def _confirm_switch(
+    request: WriteRequest, verb: str, checks: list[Check], more: dict[str, object]
 ) -> HttpResponse:
     is_ready = all(check.is_met for check in checks)
     reason = request.POST.get("reason", "").strip()[:500]
@@ -98,7 +98,7 @@ def _ritual(
         if not errors:
             return _switch(request, verb, reason)
     title = f"{verb.capitalize()} authentication"
-    context = frame(request, "users", title, title) | {
+    context = section_context(request, "users", title, title) | {
         "verb": verb,
         "checks": [(check, _remedy(request, check.remedy)) for check in checks],
         "is_ready": is_ready,
@@ -125,29 +125,31 @@ def _remedy(request: ConsoleRequest, remedy: str) -> tuple[str, str] | None:
     }.get(remedy)
 
 
-def _switch(request: ConsoleRequest, verb: str, reason: str) -> HttpResponse:
+def _switch(request: WriteRequest, verb: str, reason: str) -> HttpResponse:
     cluster = request.cluster
     if verb == "enable" and "set_password" in request.POST and cluster.user_name:
         _set_own_password(request)
     command = ctl(request).line(f"auth {verb}")
     with recorded(request, f"{verb} authentication", cluster.name, command=command) as row:
         row.detail = f"reason: {reason}"
-        (auth.enable if verb == "enable" else auth.disable)(request.gateway)
+        (auth.enable if verb == "enable" else auth.disable)(request.writer)
         row.outcome = Outcome.DONE
     if verb == "enable" and (refusal := _shut_out(request)):
-        context = frame(request, "users", "Authentication is on", "Enable") | {"refusal": refusal}
+        context = section_context(request, "users", "Authentication is on", "Enable") | {
+            "refusal": refusal
+        }
         return render(request, "users/shut_out.html", context, status=403)
     messages.success(request, f"Authentication is {'on' if verb == 'enable' else 'off'}.")
     return redirect("users", cluster.slug)
 
 
-def _set_own_password(request: ConsoleRequest) -> None:
+def _set_own_password(request: WriteRequest) -> None:
     """No password can be tried while authentication is off; one that is set is known to work."""
     cluster = request.cluster
     name = cluster.user_name
     command = commands.change_password(ctl(request), name)
     with recorded(request, "set etcd password", name, command=command) as row:
-        auth.change_password(request.gateway, name, password_of(cluster))
+        auth.change_password(request.writer, name, password_of(cluster))
         row.outcome = Outcome.DONE
         row.detail = "to the one this connection holds"
 
@@ -156,7 +158,7 @@ def _shut_out(request: ConsoleRequest) -> ClusterError | None:
     """The error that the connection gets after authentication has been enabled; None if it still
     has access."""
     try:
-        auth.user_names(request.gateway)
+        auth.user_names(request.reader)
     except Denied as error:
         note(
             request,

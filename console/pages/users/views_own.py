@@ -11,8 +11,8 @@ from console.cluster_api.own_access import own_access as access_of
 from console.domain.roles import Role
 from console.domain.users.directory import readable, touch
 from console.domain.users.spans import span_of
-from console.pages.keys.views_key import key_frame
-from console.pages.users.forms import ctl, frame, named
+from console.pages.keys.views_key import key_context
+from console.pages.users.forms import ctl, named, section_context
 from console.pages.users.views_tester import touching
 from console.pages.users.views_users import reach
 from console.web.access import ConsoleRequest, allow
@@ -22,9 +22,9 @@ from console.web.key_urls import key_of
 @allow(Role.VIEWER)
 @named
 def own_access(request: ConsoleRequest) -> HttpResponse:
-    found = access_of(request.gateway)
+    found = access_of(request.reader)
     line = ctl(request).line("user get", found.name or "USER", detail=True)
-    context = frame(request, "own_access", "My access") | {
+    context = section_context(request, "own_access", "My access") | {
         "access": found,
         "reach": reach(list(found.roles)),
         "roots": readable(found.roles),
@@ -40,8 +40,8 @@ def key_access(request: ConsoleRequest) -> HttpResponse:
     them."""
     key = key_of(request)
     span = span_of(key, b"")
-    found = access_of(request.gateway)
-    context = frame(request, "own_access", "Access") | key_frame(key)
+    found = access_of(request.reader)
+    context = section_context(request, "own_access", "Access") | key_context(key)
     context |= {
         "tab": "access",
         "access": found,

@@ -1,7 +1,7 @@
 """Roles of the cluster: list, one role with its permissions, and what changes them.
 
 A permission is shown as `[key, range_end)` and with the number of keys it covers before it is
-granted (console.md §3 trap 13).
+granted.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from console.pages.users.forms import (
     count_of,
     ctl,
     directory_of,
-    frame,
     is_dialog,
     name_of,
     named,
     permission_of,
     range_of,
+    section_context,
 )
-from console.web.access import ConsoleRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.key_urls import BadAddress, bytes_of, number_of, query_url
 
 PAGE_ROLES = 100
@@ -44,7 +44,7 @@ PAGE_ROLES = 100
 @named
 def roles(request: ConsoleRequest) -> HttpResponse:
     """`q`: a part of the name."""
-    names = auth.role_names(request.gateway)
+    names = auth.role_names(request.reader)
     words = request.GET.get("q", "").strip()
     found = [name for name in names if words.lower() in show(name.encode()).lower()]
     skip = number_of(request.GET.get("skip", ""))
@@ -52,11 +52,11 @@ def roles(request: ConsoleRequest) -> HttpResponse:
     directory = directory_of(request)
     read = {one.name: one for one in directory.roles}
     page = found[skip:following]
-    more = auth.roles(request.gateway, [name for name in page if name not in read])
+    more = auth.roles(request.reader, [name for name in page if name not in read])
     read |= {one.name: one for one in more}
     shown = [read[name] for name in page if name in read]
     asked = {"q": words} if words else {}
-    context = frame(request, "roles", "Roles") | {
+    context = section_context(request, "roles", "Roles") | {
         "command": ctl(request).line("role list"),
         "rows": [(one, directory.holders_of(one.name)) for one in shown],
         "directory": directory,
@@ -94,9 +94,9 @@ def _all_holders(request: ConsoleRequest, role: str) -> dict[str, object]:
 @named
 def role(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.role(request.gateway, name)
+    found = auth.role(request.reader, name)
     shown = show(name.encode())
-    context = frame(request, "roles", shown, shown) | {
+    context = section_context(request, "roles", shown, shown) | {
         "etcd_role": found,
         **_holders(request, name),
         "shapes": SHAPES,
@@ -110,19 +110,19 @@ def role(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def new_role(request: ConsoleRequest) -> HttpResponse:
+def new_role(request: WriteRequest) -> HttpResponse:
     def plan(name: str, errors: dict[str, str]) -> tuple[str, Callable[[], None]]:
         command = ctl(request).line("role add", name)
-        return command, lambda: auth.add_role(request.gateway, name)
+        return command, lambda: auth.add_role(request.writer, name)
 
     return by_name.create(request, ROLE, plan)
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def delete_role(request: ConsoleRequest) -> HttpResponse:
+def delete_role(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.role(request.gateway, name)
+    found = auth.role(request.reader, name)
     granted = [f"{one.kind} {bounds_text(one)}" for one in found.permissions]
     return by_name.delete(
         request,
@@ -130,25 +130,27 @@ def delete_role(request: ConsoleRequest) -> HttpResponse:
         name,
         command=ctl(request).line("role delete", name),
         detail=f"with {'; '.join(granted) or 'no permissions'}",
-        carry_out=lambda: auth.delete_role(request.gateway, name),
+        carry_out=lambda: auth.delete_role(request.writer, name),
         more={"etcd_role": found, **_all_holders(request, name)},
     )
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def grant_permission(request: ConsoleRequest) -> HttpResponse:
+def grant_permission(request: WriteRequest) -> HttpResponse:
     """The form is a GET that shows what would be granted; only the confirmation is a POST, and
     it carries the bounds themselves, as they were seen."""
     name = name_of(request)
-    found = auth.role(request.gateway, name)
+    found = auth.role(request.reader, name)
     if request.method == "POST":
         return _grant(request, name, _exact(request))
     errors: dict[str, str] = {}
     asked = request.GET
     permission = permission_of(asked, errors) if "shape" in asked else None
     line = commands.grant_permission(ctl(request), "ROLE", Permission("KIND", b"KEY", b""))
-    context = frame(request, "roles", "Grant permission", show(name.encode()), "Grant") | {
+    context = section_context(
+        request, "roles", "Grant permission", show(name.encode()), "Grant"
+    ) | {
         "etcd_role": found,
         "shapes": SHAPES,
         "kinds": KINDS,
@@ -167,19 +169,19 @@ def grant_permission(request: ConsoleRequest) -> HttpResponse:
     return render(request, "users/grant.html", context)
 
 
-def _grant(request: ConsoleRequest, name: str, permission: Permission) -> HttpResponse:
+def _grant(request: WriteRequest, name: str, permission: Permission) -> HttpResponse:
     command = commands.grant_permission(ctl(request), name, permission)
     target = f"{permission.kind_words} {bounds_text(permission)} to {name}"
     with recorded(request, "grant permission", target, command=command) as row:
-        auth.grant_permission(request.gateway, name, permission)
+        auth.grant_permission(request.writer, name, permission)
         row.outcome = Outcome.DONE
     messages.success(request, f"Granted {permission.kind_words} on {bounds_text(permission)}.")
     return redirect(ROLE.page(request, name))
 
 
 def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> dict[str, object]:
-    wire = (permission.key, permission.range_end)
-    same = [one for one in role.permissions if (one.key, one.range_end) == wire]
+    key_and_end = (permission.key, permission.range_end)
+    same = [one for one in role.permissions if (one.key, one.range_end) == key_and_end]
     return {
         "count": count_of(request, permission.span),
         "odd": odd_range(permission),
@@ -203,12 +205,12 @@ def _exact(request: ConsoleRequest) -> Permission:
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def revoke_permission(request: ConsoleRequest) -> HttpResponse:
+def revoke_permission(request: WriteRequest) -> HttpResponse:
     """One permission, named by its bounds: the server asks for both to be exact."""
     name = name_of(request)
-    wire = (bytes_of(request.GET.get("key", "")), bytes_of(request.GET.get("range_end", "")))
-    found = auth.role(request.gateway, name)
-    held = [one for one in found.permissions if (one.key, one.range_end) == wire]
+    key_and_end = (bytes_of(request.GET.get("key", "")), bytes_of(request.GET.get("range_end", "")))
+    found = auth.role(request.reader, name)
+    held = [one for one in found.permissions if (one.key, one.range_end) == key_and_end]
     if not held:
         raise BadAddress("the range is none that this role has")
     permission = held[0]
@@ -216,12 +218,14 @@ def revoke_permission(request: ConsoleRequest) -> HttpResponse:
     if request.method == "POST":
         target = f"{permission.kind_words} {bounds_text(permission)} from {name}"
         with recorded(request, "revoke permission", target, command=command) as row:
-            auth.revoke_permission(request.gateway, name, permission)
+            auth.revoke_permission(request.writer, name, permission)
             row.outcome = Outcome.DONE
         done = f"Revoked {permission.kind_words} on {bounds_text(permission)}."
         messages.success(request, done)
         return redirect(ROLE.page(request, name))
-    context = frame(request, "roles", "Revoke permission", show(name.encode()), "Revoke") | {
+    context = section_context(
+        request, "roles", "Revoke permission", show(name.encode()), "Revoke"
+    ) | {
         "etcd_role": found,
         "permission": permission,
         "count": count_of(request, permission.span),
@@ -238,6 +242,10 @@ def revoke_permission(request: ConsoleRequest) -> HttpResponse:
 def permission_range(request: ConsoleRequest) -> HttpResponse:
     """The bounds a shape means, while it is typed."""
     errors: dict[str, str] = {}
-    wire = range_of(request.GET, errors)
-    context = {"wire": wire, "span": span_of(*wire) if wire else None, "errors": errors}
+    key_and_end = range_of(request.GET, errors)
+    context = {
+        "key_and_end": key_and_end,
+        "span": span_of(*key_and_end) if key_and_end else None,
+        "errors": errors,
+    }
     return render(request, "users/_bounds.html", context)

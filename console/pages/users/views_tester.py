@@ -33,8 +33,16 @@ from console.domain.users.required_permissions import (
 from console.domain.users.spans import SHAPES, Span, span_of
 from console.monitoring.sampler import sampler
 from console.pages.leases.views import lease_id
-from console.pages.users.forms import ctl, directory_of, frame, named, range_of, sentence, text_of
-from console.web.access import ConsoleRequest, allow
+from console.pages.users.forms import (
+    ctl,
+    directory_of,
+    named,
+    range_of,
+    section_context,
+    sentence,
+    text_of,
+)
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.key_urls import BadAddress
 
 PIECES_SHOWN = 50
@@ -61,7 +69,7 @@ def tester(request: ConsoleRequest) -> HttpResponse:
         request.GET.get("lease", "").strip(),
     )
     errors: dict[str, str] = {}
-    context = _frame(request, "range", asked.who, errors) | {
+    context = _page_context(request, "range", asked.who, errors) | {
         "verbs": VERBS,
         "asked": asked,
         "shapes": SHAPES,
@@ -75,9 +83,9 @@ def tester(request: ConsoleRequest) -> HttpResponse:
         errors["user"] = "Choose whose permission it is about."
     if asked.verb not in VERBS:
         errors["verb"] = "Choose what is to be done."
-    wire = range_of(request.GET, errors)
-    if wire and not errors:
-        context["span"] = span = span_of(*wire)
+    key_and_end = range_of(request.GET, errors)
+    if key_and_end and not errors:
+        context["span"] = span = span_of(*key_and_end)
         context["verb_words"] = VERBS[asked.verb].words
         demands = _demands(request, asked, span, errors)
         if not errors:
@@ -92,7 +100,7 @@ def _demands(
     keys: tuple[bytes, ...] = ()
     if asked.verb == "attach" and asked.lease:
         try:
-            keys = request.gateway.lease_time(lease_id(asked.lease), has_keys=True).keys
+            keys = request.reader.lease_time(lease_id(asked.lease), has_keys=True).keys
         except BadAddress as error:
             errors["lease"] = sentence(error)
     return demands_of(asked.verb, span, sees_previous=asked.sees_previous, lease_keys=keys)
@@ -112,7 +120,7 @@ def _watch_hole(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
 def txn_tester(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
     who, text = text_of(request.GET.get("user", "")), request.GET.get("txn", "")
-    context = _frame(request, "txn", who, errors) | {"txn_text": text}
+    context = _page_context(request, "txn", who, errors) | {"txn_text": text}
     if "txn" in request.GET:
         if not who:
             errors["user"] = "Choose whose permission it is about."
@@ -125,12 +133,14 @@ def txn_tester(request: ConsoleRequest) -> HttpResponse:
     return render(request, "users/txn_tester.html", context)
 
 
-def _frame(request: ConsoleRequest, tab: str, who: str, errors: dict[str, str]) -> dict[str, Any]:
+def _page_context(
+    request: ConsoleRequest, tab: str, who: str, errors: dict[str, str]
+) -> dict[str, Any]:
     try:
-        names = auth.user_names(request.gateway)
+        names = auth.user_names(request.reader)
     except Denied:
         names = [one for one in [own_name(request.cluster)] if one]
-    return frame(request, "permissions", "Permissions") | {
+    return section_context(request, "permissions", "Permissions") | {
         "tab": tab,
         "names": names,
         "who": who,
@@ -140,8 +150,8 @@ def _frame(request: ConsoleRequest, tab: str, who: str, errors: dict[str, str]) 
 
 
 def _answer(request: ConsoleRequest, name: str, demands: list[Demand]) -> dict[str, Any]:
-    gateway = request.gateway
-    held = auth.roles(gateway, auth.user(gateway, name).roles)
+    reader = request.reader
+    held = auth.roles(reader, auth.user(reader, name).roles)
     answer = judge(held, demands)
     return {
         "answer": answer,
@@ -149,7 +159,7 @@ def _answer(request: ConsoleRequest, name: str, demands: list[Demand]) -> dict[s
         "pieces_shown": PIECES_SHOWN,
         "helpful": [] if answer.is_allowed else _helpful(request, held, demands),
         "missing": _missing(answer),
-        "is_enabled": auth.is_enabled(gateway),
+        "is_enabled": auth.is_enabled(reader),
     }
 
 
@@ -176,7 +186,7 @@ def _helpful(request: ConsoleRequest, held: list[EtcdRole], demands: list[Demand
 def who_tester(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
     asked = request.GET
-    context = frame(request, "permissions", "Permissions") | {
+    context = section_context(request, "permissions", "Permissions") | {
         "tab": "who",
         "errors": errors,
         "shapes": SHAPES,
@@ -185,9 +195,9 @@ def who_tester(request: ConsoleRequest) -> HttpResponse:
         "end_text": asked.get("end", ""),
         "command": ctl(request).line("user list"),
     }
-    wire = range_of(asked, errors) if "shape" in asked else None
-    if wire:
-        context |= touching(request, span_of(*wire))
+    key_and_end = range_of(asked, errors) if "shape" in asked else None
+    if key_and_end:
+        context |= touching(request, span_of(*key_and_end))
     return render(request, "users/who.html", context)
 
 
@@ -200,7 +210,7 @@ def touching(request: ConsoleRequest, span: Span) -> dict[str, Any]:
         "touch_users": users,
         "touch_roles": roles,
         "directory": directory,
-        "is_enabled": auth.is_enabled(request.gateway),
+        "is_enabled": auth.is_enabled(request.reader),
     }
 
 
@@ -212,9 +222,9 @@ def findings(request: ConsoleRequest) -> HttpResponse:
 
 def _findings(request: ConsoleRequest) -> dict[str, Any]:
     directory = directory_of(request)
-    is_enabled = auth.is_enabled(request.gateway)
+    is_enabled = auth.is_enabled(request.reader)
     found = lint(directory, is_enabled=is_enabled)
-    return frame(request, "permissions", "Permissions") | {
+    return section_context(request, "permissions", "Permissions") | {
         "tab": "findings",
         "findings": found,
         "counts": [(level, sum(one.level == level for one in found)) for level in LEVELS],
@@ -227,15 +237,15 @@ def _findings(request: ConsoleRequest) -> dict[str, Any]:
 
 @allow(Role.ADMIN, "POST", writes=True)
 @named
-def try_passwords(request: ConsoleRequest) -> HttpResponse:
+def try_passwords(request: WriteRequest) -> HttpResponse:
     """Signs in as each user with nothing for a password. That leaves a token behind where it
     works, so it is no page that opens by itself."""
     context = _findings(request)
     users: tuple[EtcdUser, ...] = context["directory"].users[:PASSWORDS_TRIED_MAX]
     command = ctl(request).line("endpoint health", Unquoted("# with --user=NAME: for each of them"))
     with recorded(request, "try empty passwords", f"{len(users)} users", command=command) as row:
-        said = {user.name: auth.try_empty_password(request.gateway, user.name) for user in users}
-        found = {way: [n for n, one in said.items() if one == way] for way in ("open", "none")}
+        results = {user.name: auth.try_empty_password(request.writer, user.name) for user in users}
+        found = {way: [n for n, one in results.items() if one == way] for way in ("open", "none")}
         row.outcome = Outcome.DONE
         row.detail = f"open: {', '.join(found['open']) or 'none'}"
     context |= {"open": found["open"], "certificate_only": found["none"], "tried": users}

@@ -1,8 +1,4 @@
-"""Users of the cluster: the matrix of users and roles, one user, and what changes them.
-
-Granting and revoking a role is level 2 of the danger ladder, deleting a user and setting a
-password level 3 (console.md §5).
-"""
+"""Users of the cluster: the matrix of users and roles, one user, and what changes them."""
 
 from __future__ import annotations
 
@@ -25,8 +21,16 @@ from console.encryption import encrypt
 from console.models import Cluster, PersonalCredentials
 from console.pages.users import by_name
 from console.pages.users.by_name import USER
-from console.pages.users.forms import count_of, ctl, frame, is_dialog, name_of, named, new_password
-from console.web.access import ConsoleRequest, allow
+from console.pages.users.forms import (
+    count_of,
+    ctl,
+    is_dialog,
+    name_of,
+    named,
+    new_password,
+    section_context,
+)
+from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import number_of, query_url
 
@@ -39,17 +43,17 @@ RANGES_COUNTED = 8
 @named
 def users(request: ConsoleRequest) -> HttpResponse:
     """Users × roles."""
-    names = auth.user_names(request.gateway)
+    names = auth.user_names(request.reader)
     words, role_words = (request.GET.get(field, "").strip() for field in ("q", "role"))
     found = [name for name in names if words.lower() in show(name.encode()).lower()]
     skip = number_of(request.GET.get("skip", ""))
-    shown = auth.users(request.gateway, found[skip : skip + PAGE_USERS])
-    columns, left_out = _columns(auth.role_names(request.gateway), shown, role_words)
+    shown = auth.users(request.reader, found[skip : skip + PAGE_USERS])
+    columns, left_out = _columns(auth.role_names(request.reader), shown, role_words)
     following = skip + PAGE_USERS
     asked = {k: v for k, v in (("q", words), ("role", role_words)) if v}
-    context = frame(request, "users", "Users") | {
+    context = section_context(request, "users", "Users") | {
         "command": ctl(request).line("user list"),
-        "is_enabled": auth.is_enabled(request.gateway),
+        "is_enabled": auth.is_enabled(request.reader),
         "columns": columns,
         "columns_left_out": left_out,
         "rows": [(one, [(role, role in one.roles) for role in columns]) for one in shown],
@@ -81,10 +85,10 @@ def _columns(known: list[str], shown: list[EtcdUser], words: str) -> tuple[list[
 @named
 def user(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.user(request.gateway, name)
-    roles = auth.roles(request.gateway, found.roles)
+    found = auth.user(request.reader, name)
+    roles = auth.roles(request.reader, found.roles)
     shown = show(name.encode())
-    context = frame(request, "users", shown, shown) | {
+    context = section_context(request, "users", shown, shown) | {
         "etcd_user": found,
         "etcd_roles": roles,
         "reach": reach(roles),
@@ -103,7 +107,7 @@ def reach(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:
 
 def _grantable(request: ConsoleRequest, user: EtcdUser) -> list[str]:
     try:
-        names = auth.role_names(request.gateway)
+        names = auth.role_names(request.reader)
     except Denied:
         return []
     return [name for name in dict.fromkeys([*names, ROOT]) if name not in user.roles]
@@ -111,39 +115,39 @@ def _grantable(request: ConsoleRequest, user: EtcdUser) -> list[str]:
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def new_user(request: ConsoleRequest) -> HttpResponse:
+def new_user(request: WriteRequest) -> HttpResponse:
     how = request.POST.get("with", "password")
 
     def plan(name: str, errors: dict[str, str]) -> tuple[str, Callable[[], None]]:
         has_password = how != "nothing"
         password = new_password(request, errors) if has_password else None
         command = commands.add_user(ctl(request), name, has_password=has_password)
-        return command, lambda: auth.add_user(request.gateway, name, password)
+        return command, lambda: auth.add_user(request.writer, name, password)
 
     return by_name.create(request, USER, plan, {"with": how})
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def delete_user(request: ConsoleRequest) -> HttpResponse:
+def delete_user(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.user(request.gateway, name)
+    found = auth.user(request.reader, name)
     return by_name.delete(
         request,
         USER,
         name,
         command=ctl(request).line("user delete", name),
         detail=f"held {', '.join(found.roles) or 'no role'}",
-        carry_out=lambda: auth.delete_user(request.gateway, name),
+        carry_out=lambda: auth.delete_user(request.writer, name),
         more={"etcd_user": found},
     )
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def user_password(request: ConsoleRequest) -> HttpResponse:
+def user_password(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.user(request.gateway, name)
+    found = auth.user(request.reader, name)
     command = commands.change_password(ctl(request), name)
     is_own = name == request.cluster.user_name
     errors: dict[str, str] = {}
@@ -153,13 +157,13 @@ def user_password(request: ConsoleRequest) -> HttpResponse:
             errors["confirm"] = WRONG_NAME
         if not errors:
             with recorded(request, "set etcd password", name, command=command) as row:
-                auth.change_password(request.gateway, name, password)
+                auth.change_password(request.writer, name, password)
                 row.outcome = Outcome.DONE
             if is_own and "keep" in request.POST:
                 _keep(request, password)
             messages.success(request, f"Set the password of {show(name.encode())}.")
             return redirect(USER.page(request, name))
-    context = frame(request, "users", "Set password", show(name.encode()), "Password") | {
+    context = section_context(request, "users", "Set password", show(name.encode()), "Password") | {
         "etcd_user": found,
         "is_own": is_own,
         "errors": errors,
@@ -185,18 +189,18 @@ def _keep(request: ConsoleRequest, password: str) -> None:
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @named
-def user_role(request: ConsoleRequest) -> HttpResponse:
+def user_role(request: WriteRequest) -> HttpResponse:
     """Grant or revoke one role of one user, whichever changes the current state."""
     name, role = name_of(request, "user"), name_of(request, "role")
-    found = auth.user(request.gateway, name)
+    found = auth.user(request.reader, name)
     verb = "revoke" if role in found.roles else "grant"
     command = ctl(request).line(f"user {verb}-role", name, role)
     if request.method == "POST" and request.POST.get("do") == verb:
         return _grant_or_revoke(request, verb, found, role, command)
-    [etcd_role] = auth.roles(request.gateway, [role]) or [EtcdRole(role)]
+    [etcd_role] = auth.roles(request.reader, [role]) or [EtcdRole(role)]
     few = etcd_role.permissions[:RANGES_COUNTED]
     shown = show(name.encode())
-    context = frame(request, "users", f"{verb.capitalize()} role", shown, "Role") | {
+    context = section_context(request, "users", f"{verb.capitalize()} role", shown, "Role") | {
         "verb": verb,
         "etcd_user": found,
         "etcd_role": etcd_role,
@@ -212,13 +216,13 @@ def user_role(request: ConsoleRequest) -> HttpResponse:
 
 
 def _grant_or_revoke(
-    request: ConsoleRequest, verb: str, user: EtcdUser, role: str, command: str
+    request: WriteRequest, verb: str, user: EtcdUser, role: str, command: str
 ) -> HttpResponse:
     change = auth.grant_role if verb == "grant" else auth.revoke_role
     to = "to" if verb == "grant" else "from"
     target = f"{role} {to} {user.name}"
     with recorded(request, f"{verb} etcd role", target, command=command) as row:
-        change(request.gateway, user.name, role)
+        change(request.writer, user.name, role)
         row.outcome = Outcome.DONE
     done = "Granted" if verb == "grant" else "Revoked"
     shown = f"{show(role.encode())} {to} {show(user.name.encode())}"

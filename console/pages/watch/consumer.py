@@ -15,7 +15,7 @@ from django.http import QueryDict
 
 from console.cluster_api import Reader
 from console.cluster_api.feed import Feed
-from console.domain.history.cursors import Cursor, Place, starts, unpack, was_seen
+from console.domain.history.cursors import Cursor, Position, starts, unpack, was_seen
 from console.pages.watch.context import (
     Counts,
     behind,
@@ -51,7 +51,7 @@ class WatchConsumer(LiveConsumer):
     """By account."""
 
     async def connect(self) -> None:
-        self._hello: asyncio.Future[tuple[Place, Place]] = (
+        self._hello: asyncio.Future[tuple[Position, Position]] = (
             asyncio.get_running_loop().create_future()
         )
         self._may_send = asyncio.Event()
@@ -64,18 +64,18 @@ class WatchConsumer(LiveConsumer):
         if not text_data or len(text_data) > MESSAGE_BYTES_MAX:
             return
         try:
-            said = json.loads(text_data)
-            if not isinstance(said, dict):
+            text = json.loads(text_data)
+            if not isinstance(text, dict):
                 return
-            if "page" in said and not self._hello.done():
-                page = unpack(said["page"])
-                had = unpack(said["had"]) if said.get("had") else Place((), page.since)
+            if "page" in text and not self._hello.done():
+                page = unpack(text["page"])
+                had = unpack(text["had"]) if text.get("had") else Position((), page.since)
                 self._hello.set_result((page, had))
         except (ValueError, RecursionError):
             return
-        if "pause" in said:
-            self._is_paused = said["pause"] is True
-        if "ack" in said:
+        if "pause" in text:
+            self._is_paused = text["pause"] is True
+        if "ack" in text:
             self._may_send.set()
 
     async def run(self) -> None:
@@ -105,15 +105,15 @@ class WatchConsumer(LiveConsumer):
             feed = await self._open(scope, page, had)
             # Nothing has been taken yet: who comes back begins where this socket did.
             begun = tuple(Cursor(part.keys, part.next_revision) for part in feed.parts)
-            place = had if had.cursors else Place(begun, had.since, had.counted)
+            position = had if had.cursors else Position(begun, had.since, had.counted)
             feed.start()
-            await self._show(feed, scope, place)
+            await self._show(feed, scope, position)
         finally:
             ranges_open[account.pk] -= wanted
             if feed:
                 feed.close()
 
-    async def _open(self, scope: Scope, page: Place, had: Place) -> Feed:
+    async def _open(self, scope: Scope, page: Position, had: Position) -> Feed:
         begins = {one.keys: one.revision for one in starts(scope.ranges, had.cursors, page.cursors)}
         feed: Feed = await database_sync_to_async(Reader(self.cluster).feed)(
             # A range the page knows nothing of was refused there: the cluster says so again.
@@ -126,7 +126,7 @@ class WatchConsumer(LiveConsumer):
         )
         return feed
 
-    async def _show(self, feed: Feed, scope: Scope, place: Place) -> None:
+    async def _show(self, feed: Feed, scope: Scope, position: Position) -> None:
         sent: dict[str, str] = {}
         rate = _Rate()
         connection = self.cluster.changed_at
@@ -139,7 +139,7 @@ class WatchConsumer(LiveConsumer):
             feed.kept_max = KEPT_WHILE_PAUSED if self._is_paused else SHOWN_PER_FRAME
             if not self._is_paused:
                 taken = feed.take()
-                place = behind(place, taken)
+                position = behind(position, taken)
                 if taken.has_rows:
                     # Rendering runs in a thread, so that other sockets aren't delayed.
                     pieces.append(await asyncio.to_thread(rows_html, self.cluster, taken))
@@ -150,8 +150,8 @@ class WatchConsumer(LiveConsumer):
                 feed.passed_over,
                 self._is_paused,
             )
-            export = export_url(self.cluster, scope, place.since, place.last)
-            now = {"chips": chips_html(feed), "counts": counts_html(counts, place, export)}
+            export = export_url(self.cluster, scope, position.since, position.last)
+            now = {"chips": chips_html(feed), "counts": counts_html(counts, position, export)}
             pieces += [html for name, html in now.items() if sent.get(name) != html]
             if pieces:
                 sent = now

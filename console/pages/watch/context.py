@@ -14,7 +14,7 @@ from console.cluster_api import Event
 from console.cluster_api.feed import Connection, EventBatch, Feed
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
-from console.domain.history.cursors import Cursor, Place, pack
+from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.values.diff import Diff
 from console.models import Cluster
 from console.monitoring.authors import changes_of
@@ -94,13 +94,13 @@ def chips_html(feed: Feed) -> str:
 
 def chips_of(parts: Sequence[tuple[Any, Connection]]) -> list[Chip]:
     """One chip when all ranges fare alike; otherwise one for each that is worse off, by name."""
-    said = {_said(connection) for _, connection in parts}
-    if len(said) == 1:
-        return [Chip(*said.pop())]
+    states = {_chip_state(connection) for _, connection in parts}
+    if len(states) == 1:
+        return [Chip(*states.pop())]
     worst = sorted(parts, key=lambda part: WORST_FIRST.index(part[1].state))
     is_live = [part for part in worst if part[1].state == "live"]
     chips = [
-        Chip(_said(connection)[0], f"{label(keys)} {_said(connection)[1]}")
+        Chip(_chip_state(connection)[0], f"{label(keys)} {_chip_state(connection)[1]}")
         for keys, connection in worst
         if connection.state != "live"
     ]
@@ -109,7 +109,7 @@ def chips_of(parts: Sequence[tuple[Any, Connection]]) -> list[Chip]:
     return chips
 
 
-def _said(connection: Connection) -> tuple[str, str]:
+def _chip_state(connection: Connection) -> tuple[str, str]:
     return {
         "live": ("on", "live"),
         "resuming": ("poll", f"resuming from {connection.revision}"),
@@ -130,18 +130,23 @@ class Counts:
     is_paused: bool
 
 
-def counts_html(counts: Counts, place: Place, export: str | None) -> str:
-    context = {"counts": counts, "place": place, "packed": pack(place), "export_url": export}
+def counts_html(counts: Counts, position: Position, export: str | None) -> str:
+    context = {
+        "counts": counts,
+        "position": position,
+        "packed": pack(position),
+        "export_url": export,
+    }
     return render_to_string("watch/_counts.html", {**context, "oob": True})
 
 
-def behind(place: Place, taken: EventBatch) -> Place:
+def behind(position: Position, taken: EventBatch) -> Position:
     """The position of a browser after it has shown these events."""
-    creates, puts, deletes = place.counted
+    creates, puts, deletes = position.counted
     total = taken.total
-    return Place(
+    return Position(
         tuple(Cursor(keys, revision) for keys, revision in taken.reached),
-        place.since,
+        position.since,
         (creates + total.creates, puts + total.puts, deletes + total.deletes),
     )
 

@@ -12,7 +12,7 @@ from django.shortcuts import render
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Event, History, Reader
 from console.domain.byte_text import show
-from console.domain.history.cursors import Cursor, Place, pack
+from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.roles import Role
 from console.monitoring.authors import changes_of
 from console.pages.watch.context import asked_of, export_url, rows_of, url
@@ -21,13 +21,13 @@ from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
 from kvserver.client.key_ranges import KeyRange
 
-LOOK_REVISIONS = 500
+PAGE_REVISIONS = 500
 """A page reads this many revisions, the newest or those from the one asked for on."""
 ROWS_AT_FIRST = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class RangeHistory:
     """The history of one range, or the error."""
 
     keys: KeyRange
@@ -41,9 +41,9 @@ def watch(request: ConsoleRequest) -> HttpResponse:
     """Shows events of the past. The WebSocket continues after the last revision that this page has
     read, so that no event is missing."""
     scope = scope_of(request.GET)
-    frame: dict[str, Any] = {
+    page: dict[str, Any] = {
         "title": "Watch",
-        "rail_current": "watch",
+        "section": "watch",
         "crumbs": [("Watch", None)],
         "scope": scope,
         "kinds": KINDS,
@@ -52,52 +52,54 @@ def watch(request: ConsoleRequest) -> HttpResponse:
         "typed": "",
     }
     if scope.mistakes:
-        frame["typed"] = (request.GET.getlist("prefix") or [""])[-1]
+        page["typed"] = (request.GET.getlist("prefix") or [""])[-1]
         if not scope.asked:  # a slip is not every key
-            return render(request, "watch/page.html", frame, status=400)
-    looks = look_at(request.gateway, scope)
-    refusals = [one.refused for one in looks if one.refused]
+            return render(request, "watch/page.html", page, status=400)
+    ranges = read_histories(request.reader, scope)
+    refusals = [one.refused for one in ranges if one.refused]
     unusable = next((error for error in refusals if not isinstance(error, Denied)), None)
     if unusable:
-        return cluster_error(request, unusable, "Watching a range of keys", **frame)
-    denied = {one.keys: f"{one.refused.code} {one.refused.message}" for one in looks if one.refused}
-    frame["asked"] = asked_of(request.cluster, scope, denied)
-    if len(refusals) == len(looks):
+        return cluster_error(request, unusable, "Watching a range of keys", **page)
+    denied = {
+        one.keys: f"{one.refused.code} {one.refused.message}" for one in ranges if one.refused
+    }
+    page["asked"] = asked_of(request.cluster, scope, denied)
+    if len(refusals) == len(ranges):
         context = {"denied": refusals[0], "denied_ranges": [label(keys) for keys in denied]}
-        return render(request, "watch/page.html", frame | context, status=403)
+        return render(request, "watch/page.html", page | context, status=403)
     status = 400 if scope.mistakes else 200
-    context = frame | _found(request, scope, [one for one in looks if one.found])
+    context = page | _found(request, scope, [one for one in ranges if one.found])
     return render(request, "watch/page.html", context, status=status)
 
 
-def look_at(gateway: Reader, scope: Scope) -> list[Look]:
+def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
     """Each range at once with the others: two calls a range, and no slow one adds to another."""
 
-    def look(keys: KeyRange) -> Look:
+    def read_range(keys: KeyRange) -> RangeHistory:
         try:
-            newest = gateway.newest_revision(keys)
-            start = scope.start or max(1, newest - LOOK_REVISIONS + 1)
+            newest = reader.newest_revision(keys)
+            start = scope.start or max(1, newest - PAGE_REVISIONS + 1)
             if start > newest:
-                return Look(keys, newest, History((), start, 0, start - 1, newest, 0, True))
-            until = min(newest, start + LOOK_REVISIONS - 1)
-            return Look(keys, newest, gateway.history(keys, start=start, until=until))
+                return RangeHistory(keys, newest, History((), start, 0, start - 1, newest, 0, True))
+            until = min(newest, start + PAGE_REVISIONS - 1)
+            return RangeHistory(keys, newest, reader.history(keys, start=start, until=until))
         except ClusterError as error:
-            return Look(keys, refused=error)
+            return RangeHistory(keys, refused=error)
 
     with ThreadPoolExecutor(len(scope.ranges)) as pool:
-        return list(pool.map(look, scope.ranges))
+        return list(pool.map(read_range, scope.ranges))
 
 
-def _found(request: ConsoleRequest, scope: Scope, looks: list[Look]) -> dict[str, Any]:
-    histories = [one.found for one in looks if one.found]
+def _found(request: ConsoleRequest, scope: Scope, ranges: list[RangeHistory]) -> dict[str, Any]:
+    histories = [one.found for one in ranges if one.found]
     events = wanted_events(scope, [event for found in histories for event in found.events])
     shown = events[-ROWS_AT_FIRST:]
-    newest = max(one.newest for one in looks)
+    newest = max(one.newest for one in ranges)
     read_to = min(found.read_to for found in histories)
     first = min(found.first for found in histories)
     compacted = max(found.compacted for found in histories)
-    place = Place(
-        tuple(Cursor(one.keys, _next(one)) for one in looks),
+    position = Position(
+        tuple(Cursor(one.keys, _next(one)) for one in ranges),
         since=max(1, shown[0].revision if shown and not scope.start else first),
     )
     tool = etcdctl_for(request.cluster)
@@ -105,21 +107,23 @@ def _found(request: ConsoleRequest, scope: Scope, looks: list[Look]) -> dict[str
         "rows": rows_of(shown),
         "changes": changes_of(request.cluster, (event.revision for event in shown)),
         "unshown": len(events) - len(shown) + sum(found.left_out for found in histories),
-        "looked": (first, read_to),
+        "revisions_read": (first, read_to),
         "newest": newest,
         "compacted": compacted if scope.start and compacted >= scope.start else 0,
         "later_url": _from(request, scope, read_to + 1) if read_to < newest else None,
-        "place": place,
-        "packed": pack(place),
+        "position": position,
+        "packed": pack(position),
         "socket_url": url(f"/ws/c/{request.cluster.slug}/watch", _sound(scope).query(start=False)),
-        "export_url": export_url(request.cluster, scope, place.since, read_to) if shown else None,
-        "command": "\n".join(tool.watch(one.keys, _next(one)) for one in looks),
+        "export_url": export_url(request.cluster, scope, position.since, read_to)
+        if shown
+        else None,
+        "command": "\n".join(tool.watch(one.keys, _next(one)) for one in ranges),
     }
 
 
-def _next(look: Look) -> int:
-    assert look.found
-    return max(look.found.read_to, look.found.compacted) + 1
+def _next(history: RangeHistory) -> int:
+    assert history.found
+    return max(history.found.read_to, history.found.compacted) + 1
 
 
 def _sound(scope: Scope) -> Scope:

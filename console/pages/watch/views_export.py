@@ -35,9 +35,9 @@ def export(request: ConsoleRequest) -> HttpResponse:
         return plain(request, "This address names no export", str(error), 400)
     if scope.mistakes:
         return plain(request, "This address names no export", "; ".join(scope.mistakes), 400)
-    newest = max(request.gateway.newest_revision(keys) for keys in scope.ranges)
+    newest = max(request.reader.newest_revision(keys) for keys in scope.ranges)
     first, until = max(1, first), min(last or newest, newest)
-    scans = [request.gateway.scan(keys, start=first, until=until) for keys in scope.ranges]
+    scans = [request.reader.scan(keys, start=first, until=until) for keys in scope.ranges]
     merged: Iterator[Event] = heapq.merge(*scans, key=lambda event: event.revision)
     lines: list[bytes] = []
     size = 0
@@ -77,8 +77,8 @@ def _line(record: dict[str, Any]) -> bytes:
 
 
 def _event(event: Event) -> dict[str, Any]:
-    """64-bit numbers are strings and bytes are base64: nothing is rounded or replaced (traps 3
-    and 4). `key_text` is for people."""
+    """64-bit numbers are strings and bytes are base64: nothing is rounded or replaced. `key_text`
+    is for people."""
     return {
         "revision": str(event.revision),
         "type": event.kind.upper(),

@@ -267,7 +267,7 @@ def test_transaction_is_built_by_keyboard(at: Visit, keys: Store) -> None:
     page.get_by_role("group", name="Then 1").get_by_label("Key", exact=True).fill("/txn/new")
     page.get_by_role("group", name="Then 1").get_by_label("Value").fill("made")
     page.get_by_role("button", name="Review transaction").press("Enter")
-    expect(page.locator(".said")).to_contain_text("mod /txn/new = 0")
+    expect(page.locator(".txn-summary")).to_contain_text("mod /txn/new = 0")
     expect(page.get_by_role("button", name="Send transaction")).to_be_focused()
     at.assert_accessible()
     page.keyboard.press("Enter")

@@ -233,7 +233,7 @@ def test_expired_session_returns_to_the_page_after_sign_in(
         page.get_by_label("Name").fill("admin")
         page.get_by_label("Password").fill(served.password or "")
         page.get_by_role("button", name="Sign in").click()
-        expect(page.locator("nav.rail")).to_be_visible()
+        expect(page.locator("nav.sidebar")).to_be_visible()
         one.open("/c/local/keys")
         page.context.clear_cookies(name="keydeck_session")
         page.get_by_label("Prefix").fill("/app/")

@@ -79,7 +79,7 @@ def puts_at(server: ServerProcess, user: str, key: bytes) -> bool:
 
 
 def sidebar(page: Page, words: str) -> None:
-    page.locator("nav.rail").get_by_role("link", name=words, exact=True).click()
+    page.locator("nav.sidebar").get_by_role("link", name=words, exact=True).click()
 
 
 def create_user(page: Page, name: str) -> None:

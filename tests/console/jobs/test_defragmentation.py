@@ -11,7 +11,7 @@ import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import ClusterError, Denied, FateUnknown
+from console.cluster_api import ClusterError, Denied, OutcomeUnknown
 from console.domain.cluster.health import Health, Member, MemberStatus, assess
 from console.domain.maintenance import plan
 from console.domain.maintenance.plan import MemberHash, Sizes, proposed_revision, verdict
@@ -44,7 +44,7 @@ class Three:
     in_use: dict[int, int] = field(default_factory=dict)
     meanwhile: object = None
 
-    def look(self) -> Health:
+    def read_health(self) -> Health:
         if self.meanwhile:
             self.meanwhile()
             self.meanwhile = None
@@ -98,13 +98,13 @@ def three() -> Three:
 
 def start(cluster: Cluster, olga: Account, three: Three, threshold: int = 20) -> Job:
     request = SimpleNamespace(cluster=cluster, user=olga, META={"REMOTE_ADDR": "192.0.2.1"})
-    members = [row.member for row in three.look().rows]
+    members = [row.member for row in three.read_health().rows]
     return jobs.create(request, Job.Kind.ROLLING, defragmentation.steps_of(members), threshold)
 
 
 def run(job: Job, three: Three) -> dict[str, str]:
     dependencies = defragmentation.Dependencies(
-        three.look, three.defragment, three.move, three.pause
+        three.read_health, three.defragment, three.move, three.pause
     )
     work.execute(job.pk, dependencies)
     job.refresh_from_db()
@@ -154,10 +154,10 @@ def test_leader_that_cannot_transfer_is_skipped(cluster, olga, three) -> None:
 
 def test_sole_member_needs_no_leadership_transfer(cluster, olga, three) -> None:
     three.down = {2, 3}
-    one = three.look().rows[0].member
+    one = three.read_health().rows[0].member
     alone = assess([one])
     assert plan.successor(alone, one) is None
-    assert plan.successor(three.look(), one) is None
+    assert plan.successor(three.read_health(), one) is None
 
 
 def test_abort_skips_the_remaining_members(cluster, olga, three) -> None:
@@ -205,7 +205,7 @@ def test_member_with_little_free_space_is_skipped(cluster, olga, three) -> None:
     [
         (Denied("PERMISSION_DENIED", "etcdserver: permission denied", "e"), "refused", "refused"),
         (ClusterError("INTERNAL", "disk full", "e"), "failed", "failed"),
-        (FateUnknown("DEADLINE_EXCEEDED", "deadline", "e"), "unknown", "sent"),
+        (OutcomeUnknown("DEADLINE_EXCEEDED", "deadline", "e"), "unknown", "sent"),
     ],
 )
 def test_error_of_the_server_ends_the_job(cluster, olga, three, error, state, outcome) -> None:

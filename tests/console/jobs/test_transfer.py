@@ -46,7 +46,7 @@ def alone(settings, tmp_path, monkeypatch) -> None:
     settings.CONSOLE_DIR = tmp_path
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
     monkeypatch.setattr(batches, "OPS_MAX", 2)
-    monkeypatch.setattr(jobs, "TELL_SECONDS", 0.0)
+    monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
 
 
 def lines(prefix: bytes, count: int) -> bytes:

@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from console.models import AuditRow, Cluster, LeaderChange, Sample
 from console.monitoring import recorder
-from console.monitoring.leader_tenure import leads_words
+from console.monitoring.leader_tenure import leader_tenure
 from console.monitoring.recorder import record, record_all
 from console.monitoring.thinning import (
     COARSE_KEPT_SECONDS,
@@ -148,6 +148,6 @@ def test_duration_of_the_leadership_is_computed(
     LeaderChange.objects.create(
         cluster=alone, second=now - age, before=before, after="m1", term=told.term
     )
-    assert leads_words(alone, told, now) == said
+    assert leader_tenure(alone, told, now) == said
     LeaderChange.objects.update(term=told.term - 1)  # nobody saw this term begin
-    assert leads_words(alone, told, now) == ""
+    assert leader_tenure(alone, told, now) == ""

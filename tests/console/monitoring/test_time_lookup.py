@@ -8,7 +8,7 @@ import pytest
 from django.urls import reverse
 
 from console.models import Cluster, Sample
-from console.monitoring.time_lookup import NoMoment, revision_at_time, when
+from console.monitoring.time_lookup import NoRevisionAtTime, revision_at_time, when
 from tests.console.support.pages import fact, numbers, select, toast
 from tests.console.support.store import Store
 
@@ -41,7 +41,7 @@ def test_between_two_samples_the_answer_is_an_interval(cluster: Cluster) -> None
         sample(cluster, second, revision - 1, member="b")  # a member that lags says less
     found = moment(cluster, 20)
     assert (found.revision, found.latest) == (8, 20)  # written when? after 12:00:10, at the latest
-    assert not found.is_exact and 12 in numbers(found.said)
+    assert not found.is_exact and 12 in numbers(found.description)
     exact = moment(cluster, 10.5)
     assert (exact.revision, exact.latest) == (5, 8)
     sample(cluster, 40, 20)
@@ -62,16 +62,16 @@ def test_largest_revision_of_a_coarse_sample_may_be_from_its_end(cluster: Cluste
 
 
 def test_time_without_samples_is_rejected_with_a_reason(cluster: Cluster) -> None:
-    with pytest.raises(NoMoment):
+    with pytest.raises(NoRevisionAtTime):
         moment(cluster, 50)
     sample(cluster, 0, 0)  # a member that was down says nothing
     sample(cluster, 10, 5)
     sample(cluster, 100, 50)
-    with pytest.raises(NoMoment, match="2026-11-29 12:00:20"):
+    with pytest.raises(NoRevisionAtTime, match="2026-11-29 12:00:20"):
         moment(cluster, 15)
-    with pytest.raises(NoMoment):
+    with pytest.raises(NoRevisionAtTime):
         moment(cluster, 200_000)
-    with pytest.raises(NoMoment, match=r"\b40\b.* 12:01:50"):
+    with pytest.raises(NoRevisionAtTime, match=r"\b40\b.* 12:01:50"):
         moment(cluster, 60, compacted=40)
     assert moment(cluster, 110, compacted=50).revision == 50  # the compact revision can be read
 
@@ -90,7 +90,7 @@ def test_when_a_revision_was_reached(cluster: Cluster) -> None:
 
 
 def ask(browser, page: str, time: str):
-    return browser.get(reverse("at_moment", args=["one"]), {"page": page, "time": time})
+    return browser.get(reverse("at_time", args=["one"]), {"page": page, "time": time})
 
 
 def stamp(moment: datetime) -> str:

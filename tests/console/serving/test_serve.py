@@ -21,7 +21,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from console.domain.accounts.throttle import FREE_TRIES
+from console.domain.accounts.throttle import FREE_ATTEMPTS
 from console.serving.ports import taken
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
@@ -183,7 +183,7 @@ def test_parallel_sign_ins_are_throttled_and_bounded_in_memory(tmp_path: Path) -
 
         with ThreadPoolExecutor(60) as pool:
             answers = Counter(pool.map(guess, range(60)))
-        assert answers == {401: FREE_TRIES, 429: 60 - FREE_TRIES}
+        assert answers == {401: FREE_ATTEMPTS, 429: 60 - FREE_ATTEMPTS}
         assert one.console_peak_bytes() < 400 * 2**20
     finally:
         one.stop()

@@ -208,7 +208,7 @@ def sign_in(browser: Browser, base: str, password: str) -> Any:
         one.page.get_by_label("Name").fill("admin")
         one.page.get_by_label("Password").fill(password)
         one.page.get_by_role("button", name="Sign in").click()
-        expect(one.page.locator("nav.rail")).to_be_visible()
+        expect(one.page.locator("nav.sidebar")).to_be_visible()
         return one.page.context.storage_state()
 
 

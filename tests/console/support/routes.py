@@ -71,7 +71,7 @@ OBJECTS: dict[str, list[str]] = {
     "watch": ["/c/local/watch", "/c/local/watch?prefix=/hostile/&prefix=/app/&rev=1"],
     "lease": ["/c/local/lease/{lease}"],
     "revoke_lease": ["/c/local/lease/{lease}/revoke"],
-    "lens": ["/c/local/maintenance/lens" + KEY],
+    "compare_key": ["/c/local/maintenance/compare-key" + KEY],
     "defragment": ["/c/local/maintenance/defragment?member={member}"],
     "disarm": ["/c/local/maintenance/disarm?kind=NOSPACE&member={member}"],
     "browse_snapshot": ["/c/local/maintenance/snapshots/browse?file={file}"],
@@ -105,7 +105,7 @@ OBJECTS: dict[str, list[str]] = {
     "palette": ["/go", "/go?q=/hostile/"],
 }
 REFUSED = {
-    "at_moment": 400,  # no page to redirect to is given
+    "at_time": 400,  # no page to redirect to is given
     "disarm": 400,  # the alarm is not raised
 }
 """Routes whose sample address is answered with an error page, and its status."""

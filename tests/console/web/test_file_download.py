@@ -68,22 +68,22 @@ async def test_read_error_closes_the_connection() -> None:
 async def test_full_socket_pauses_the_response() -> None:
     from twisted.internet.interfaces import IPushProducer
 
-    from console.serving.server import Gate
+    from console.serving.server import FlowControl
 
-    gate = Gate()
-    assert verifyObject(IPushProducer, gate)
+    flow = FlowControl()
+    assert verifyObject(IPushProducer, flow)
     transport = StringTransport()
-    transport.registerProducer(gate, True)
-    await asyncio.wait_for(gate.passed(), SECONDS_MAX)
+    transport.registerProducer(flow, True)
+    await asyncio.wait_for(flow.wait(), SECONDS_MAX)
     transport.producer.pauseProducing()
-    waiting = asyncio.create_task(gate.passed())
+    waiting = asyncio.create_task(flow.wait())
     await asyncio.sleep(0)
     assert not waiting.done()
     transport.producer.resumeProducing()
     await asyncio.wait_for(waiting, 30)
-    gate.pauseProducing()
-    gate.stopProducing()  # the connection is gone: nobody waits for ever
-    await asyncio.wait_for(gate.passed(), SECONDS_MAX)
+    flow.pauseProducing()
+    flow.stopProducing()  # the connection is gone: nobody waits for ever
+    await asyncio.wait_for(flow.wait(), SECONDS_MAX)
 
 
 class Reader:

@@ -1,5 +1,5 @@
 from console.domain.accounts.throttle import (
-    FREE_TRIES,
+    FREE_ATTEMPTS,
     WAIT_SECONDS_FIRST,
     WAIT_SECONDS_MAX,
     WINDOW_SECONDS,
@@ -8,13 +8,13 @@ from console.domain.accounts.throttle import (
 
 
 def test_first_attempts_have_no_delay() -> None:
-    assert wait_seconds([100.0] * (FREE_TRIES - 1), now=100.0) == 0
+    assert wait_seconds([100.0] * (FREE_ATTEMPTS - 1), now=100.0) == 0
 
 
 def test_delay_doubles_with_each_failure() -> None:
-    assert wait_seconds([100.0] * FREE_TRIES, now=100.0) == WAIT_SECONDS_FIRST
-    assert wait_seconds([100.0] * FREE_TRIES, now=104.0) == WAIT_SECONDS_FIRST - 4
-    assert wait_seconds([100.0] * (FREE_TRIES + 1), now=100.0) == 2 * WAIT_SECONDS_FIRST
+    assert wait_seconds([100.0] * FREE_ATTEMPTS, now=100.0) == WAIT_SECONDS_FIRST
+    assert wait_seconds([100.0] * FREE_ATTEMPTS, now=104.0) == WAIT_SECONDS_FIRST - 4
+    assert wait_seconds([100.0] * (FREE_ATTEMPTS + 1), now=100.0) == 2 * WAIT_SECONDS_FIRST
 
 
 def test_delay_has_a_maximum() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from console.domain.charts.geometry import HEIGHT, WIDTH, draw, path_of, scale, time_ticks
 from console.domain.charts.series import (
-    GROWTH_LOOK_SECONDS,
+    GROWTH_WINDOW_SECONDS,
     Line,
     Seen,
     Span,
@@ -105,7 +105,7 @@ def test_time_ticks_are_round_and_few() -> None:
 
 
 def test_growth_is_extrapolated() -> None:
-    points = tuple((second, 100.0 + second) for second in range(0, GROWTH_LOOK_SECONDS, 600))
+    points = tuple((second, 100.0 + second) for second in range(0, GROWTH_WINDOW_SECONDS, 600))
     newest = points[-1][0]
     assert predicted(Line("x", points), 1000) == pytest.approx(100 + newest + 1000)
     assert predicted(Line("x", points[:2]), 1000) is None
@@ -129,7 +129,7 @@ def test_alert_rules_match_the_official_ones() -> None:
 
 
 def test_growth_towards_the_quota_is_reported() -> None:
-    span = Span(0, GROWTH_LOOK_SECONDS, 600)
+    span = Span(0, GROWTH_WINDOW_SECONDS, 600)
     rows = [
         seen(second, db_size_bytes=1000 + second, db_quota_bytes=20_000) for second in span.slots
     ]

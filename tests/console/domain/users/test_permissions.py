@@ -32,7 +32,15 @@ from console.domain.users.required_permissions import (
     judge,
     sufficient_roles,
 )
-from console.domain.users.spans import Span, bounds, shape_fields, shape_of, span_of, union, wire_of
+from console.domain.users.spans import (
+    Span,
+    bounds,
+    request_range,
+    shape_fields,
+    shape_of,
+    span_of,
+    union,
+)
 from tests.support.auth_model import AuthModel
 
 BUSY = settings(deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
@@ -118,7 +126,7 @@ def test_parts_cover_the_range_with_their_permissions(held, wire, right: str) ->
 def test_missing_parts_are_complete(held, wire, right: str) -> None:
     """Granting exactly the missing intervals turns the no into a yes."""
     decision = decide(held, right, span_of(*wire))
-    mended = [Permission(right, *wire_of(span)) for span in decision.missing]
+    mended = [Permission(right, *request_range(span)) for span in decision.missing]
     assert decide([*held, EtcdRole("mend", tuple(mended))], right, span_of(*wire)).is_allowed
 
 
@@ -144,7 +152,7 @@ def test_merged_ranges_contain_the_same_keys(several, key: bytes) -> None:
 @given(wires())
 def test_bounds_and_shapes_are_equivalent(wire) -> None:
     span = span_of(*wire)
-    assert span_of(*wire_of(span)) == span
+    assert span_of(*request_range(span)) == span
     fields = shape_fields(span)
     again = bounds(fields["shape"], fields.get("key", b""), fields.get("end", b""))
     if fields["shape"] != "all":

@@ -18,7 +18,7 @@ square of the length."""
 MEMORY_BYTES_MAX = 1024**3
 
 READ_ALL = r"""
-from console.pages.keys import decoders, diff, merge
+from console.domain.values import decoders, diff, merge
 
 size = 60_000
 values = [

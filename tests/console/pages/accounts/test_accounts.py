@@ -11,7 +11,7 @@ from django.test import Client as Browser
 from django.urls import reverse
 
 from console.domain.accounts import throttle
-from console.domain.accounts.throttle import FREE_TRIES
+from console.domain.accounts.throttle import FREE_ATTEMPTS
 from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster, ClusterGrant
 from console.serving.first_start import bootstrap_admin
@@ -77,7 +77,7 @@ def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_after_too_many_tries_the_right_password_has_to_wait_too(
     ada, client: Browser, long_waits
 ) -> None:
-    for _ in range(FREE_TRIES):
+    for _ in range(FREE_ATTEMPTS):
         assert sign_in(client, "wrong").status_code == 401
     assert sign_in(client).status_code == 429
     elsewhere = Browser(REMOTE_ADDR="192.0.2.7")
@@ -115,10 +115,10 @@ def test_known_browser_signs_in_while_its_address_and_account_are_blocked(ada, l
     known, stranger = Browser(), Browser()
     sign_in(known)
     known.post("/logout")
-    for number in range(throttle.FREE_TRIES_ADDRESS):
+    for number in range(throttle.FREE_ATTEMPTS_ADDRESS):
         fail(stranger, 1, f"name-{number}")
-    for number in range(throttle.FREE_TRIES_ACCOUNT // FREE_TRIES):
-        fail(Browser(REMOTE_ADDR=f"192.0.2.{number}"), FREE_TRIES)
+    for number in range(throttle.FREE_ATTEMPTS_ACCOUNT // FREE_ATTEMPTS):
+        fail(Browser(REMOTE_ADDR=f"192.0.2.{number}"), FREE_ATTEMPTS)
     assert sign_in(stranger).status_code == 429
     assert sign_in(Browser(REMOTE_ADDR="198.51.100.1")).status_code == 429
     assert sign_in(known).status_code == 302
@@ -128,8 +128,8 @@ def test_known_browser_only_helps_its_own_account(ada, long_waits) -> None:
     known = Browser()
     sign_in(known)
     known.post("/logout")
-    assert fail(known, FREE_TRIES + 1) == [401] * FREE_TRIES + [429]
-    assert fail(known, FREE_TRIES + 1, "bob") == [401] * FREE_TRIES + [429]
+    assert fail(known, FREE_ATTEMPTS + 1) == [401] * FREE_ATTEMPTS + [429]
+    assert fail(known, FREE_ATTEMPTS + 1, "bob") == [401] * FREE_ATTEMPTS + [429]
     assert sign_in(Browser()).status_code == 302, "they do not count against others"
 
 
@@ -138,13 +138,13 @@ def test_try_is_counted_while_its_password_is_checked(ada, client, monkeypatch, 
     pending = []
 
     def check(self: Account, password: str) -> bool:
-        if len(pending) < FREE_TRIES:
+        if len(pending) < FREE_ATTEMPTS:
             pending.append(1)
             pending.append(fail(Browser(), 1)[0])
         return False
 
     monkeypatch.setattr(Account, "check_password", check)
-    monkeypatch.setattr(throttle, "FREE_TRIES", 2)
+    monkeypatch.setattr(throttle, "FREE_ATTEMPTS", 2)
     assert fail(client, 1) == [401]
     assert 429 in pending
 
@@ -201,7 +201,7 @@ def test_guesses_of_the_present_password_are_throttled(ada, client, long_waits) 
     """For a session that is left open, and without keeping the owner from signing in."""
     sign_in(client)
     fields = {"current": "wrong", "new": "another good one", "again": "another good one"}
-    for _ in range(FREE_TRIES):
+    for _ in range(FREE_ATTEMPTS):
         assert errors(client.post(reverse("password"), fields)) == {"current"}
     right = client.post(reverse("password"), fields | {"current": PASSWORD})
     assert errors(right) == {"current"}

@@ -228,7 +228,7 @@ def test_damaged_backup_is_rejected(cluster, olga, store, prefix, directory) -> 
 def test_opening_is_stopped_by_its_button_and_by_a_restart(
     cluster, olga, store, prefix, directory, monkeypatch
 ) -> None:
-    monkeypatch.setattr(jobs, "TELL_SECONDS", 0.0)
+    monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
     store.put(prefix, b"x")
     path = taken(cluster, directory)
 

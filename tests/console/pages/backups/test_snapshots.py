@@ -233,7 +233,7 @@ def test_unreadable_file_is_deleted(cluster, olga, directory) -> None:
 
 
 def test_snapshot_job_can_be_aborted(cluster, olga, directory, monkeypatch) -> None:
-    monkeypatch.setattr(jobs, "TELL_SECONDS", 0.0)
+    monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
     stream = Fake([b"a" * 60, lambda: Job.objects.update(abort_asked=True), b"b" * 40])
     job = save(cluster, olga, stream)
     assert (job.state, job.detail) == ("aborted", "Stopped as asked.")
@@ -367,17 +367,17 @@ def test_scheduled_snapshot_runs_once_per_interval(cluster, monkeypatch) -> None
     schedule = SnapshotSchedule.objects.create(
         cluster=cluster, is_on=True, every_minutes=60, next_at=moment - timedelta(hours=5)
     )
-    assert len(scheduler.take_turns(moment)) == 1
+    assert len(scheduler.start_due_snapshots(moment)) == 1
     schedule.refresh_from_db()
     assert schedule.next_at == moment + timedelta(minutes=60)  # what was missed is taken once
-    assert scheduler.take_turns(moment) == []
+    assert scheduler.start_due_snapshots(moment) == []
     SnapshotSchedule.objects.update(next_at=moment)
-    assert scheduler.take_turns(moment) == []  # one is being saved: a little later
+    assert scheduler.start_due_snapshots(moment) == []  # one is being saved: a little later
     schedule.refresh_from_db()
     assert schedule.next_at == moment + timedelta(seconds=scheduler.BUSY_SECONDS)
     Job.objects.update(state="done")
     SnapshotSchedule.objects.update(is_on=False, next_at=moment)
-    assert scheduler.take_turns(moment) == []
+    assert scheduler.start_due_snapshots(moment) == []
     assert len(begun) == 1
 
 
@@ -389,7 +389,7 @@ def test_two_consoles_take_one_scheduled_snapshot(cluster, monkeypatch) -> None:
     stale = list(SnapshotSchedule.objects.all())
     SnapshotSchedule.objects.update(next_at=moment + timedelta(hours=1))
     monkeypatch.setattr(SnapshotSchedule.objects, "filter", _first_stale(stale))
-    assert scheduler.take_turns(moment) == []
+    assert scheduler.start_due_snapshots(moment) == []
     assert not Job.objects.exists()
 
 

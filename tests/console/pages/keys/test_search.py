@@ -122,7 +122,7 @@ def test_search_shows_its_progress_and_continues_at_the_same_revision(
     assert "complete" in plain(page)
 
 
-def test_hostile_text_is_looked_for_and_shown_as_text(as_viewer, store, prefix) -> None:
+def test_hostile_text_is_geted_for_and_shown_as_text(as_viewer, store, prefix) -> None:
     store.put(prefix + b"<script>\xff", b"v")
     url = reverse("key_search", args=["one"])
     page = as_viewer.get(url, {"prefix": show(prefix), "q": "<script>\\xff"}).text

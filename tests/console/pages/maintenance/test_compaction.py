@@ -126,8 +126,8 @@ def test_preview_that_runs_out_of_time_shows_its_progress(
     revision = store.put(prefix, b"2")
     page = as_operator.get(f"{url}?revision={revision}").text
     assert "partly-scanned" in states(page)
-    assert "look=long" in page
-    assert "scanned" in states(as_operator.get(f"{url}?revision={revision}&look=long"))
+    assert "preview=long" in page
+    assert "scanned" in states(as_operator.get(f"{url}?revision={revision}&preview=long"))
 
 
 def alarm(store: Store, action: int, member: int, kind: int = rpc_pb2.NOSPACE) -> list:

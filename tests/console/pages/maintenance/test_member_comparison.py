@@ -154,7 +154,7 @@ def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
     store = Store(client)
     revision = store.put(prefix, b"<script>alert(1)</script>")
     lead(three, three[0])  # who dies is not who leads, and nobody lags behind
-    url = reverse("lens", args=["three"])
+    url = reverse("compare_key", args=["three"])
     text = olga.get(url, {"key": prefix.decode()}).text
     assert cell(text, "Read") == ["linearizable", "serializable", "at one revision"] * 3
     assert cell(text, "Mod") == [str(revision)] * 9
@@ -175,7 +175,7 @@ def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
 
 @pytest.mark.processes
 def test_absent_and_missing_keys_are_explained(olga, three) -> None:
-    url = reverse("lens", args=["three"])
+    url = reverse("compare_key", args=["three"])
     assert "Which key?" in olga.get(url).text
     assert olga.get(url, {"key": "\\xzz"}).status_code == 400
     text = olga.get(url, {"key": "/nothing/here"}).text

@@ -62,7 +62,7 @@ def test_largest_prefix_is_named_first() -> None:
     ]
     [first] = findings([], groups, 0)
     assert (first.prefix, first.action) == (b"/blobs/", "keys")
-    assert numbers(first.said) == [85, 3]
+    assert numbers(first.description) == [85, 3]
 
 
 def test_each_finding_has_its_action() -> None:
@@ -74,11 +74,11 @@ def test_each_finding_has_its_action() -> None:
     old = Weight(live_keys=500, live_bytes=MIB, old_versions=400, old_bytes=MIB)
     [retained] = findings([], [(b"/a/", old)], 900)
     assert (retained.level, retained.action) == ("warn", "compact")
-    assert numbers(retained.said) == [50, 400, 0, 900]
+    assert numbers(retained.description) == [50, 400, 0, 900]
     churn = Weight(live_keys=2, live_bytes=90 * MIB, old_versions=400, old_bytes=MIB)
     [rewritten] = findings([], [(b"/a/", churn)], 900)
     assert (rewritten.action, rewritten.prefix) == ("compact", b"/a/")
-    assert numbers(rewritten.said) == [400, 2, 200]
+    assert numbers(rewritten.description) == [400, 2, 200]
     once = Weight(live_keys=500, live_bytes=MIB, untouched_keys=400)
     [forgotten] = findings([], [(b"/a/", once)], 900)
     assert (forgotten.action, forgotten.prefix) == ("keys", b"/a/")
@@ -182,7 +182,7 @@ def dependencies(events: list[Event], pages: Pages, **more) -> Dependencies:
         return events, lambda: History((), start, 0, until, until, 0, True)
 
     return Dependencies(
-        look=lambda: healthy,
+        read_health=lambda: healthy,
         walk=lambda: Walk(pages),
         window=lambda: (9, 1),
         replay=more.get("replay", replay),
@@ -223,7 +223,7 @@ def test_size_scan_stores_its_sums(cluster, olga) -> None:
 
 
 def test_stopped_size_scan_shows_its_partial_result(cluster, olga, monkeypatch) -> None:
-    monkeypatch.setattr(jobs, "TELL_SECONDS", 0.0)
+    monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
     pages = Pages({b"%05d" % i: b"x" for i in range(2500)})
     real = pages._range
 

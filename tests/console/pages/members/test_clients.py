@@ -17,7 +17,7 @@ from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
 
 pytestmark = [pytest.mark.django_db, pytest.mark.also_on_etcd]
-PAGE = reverse("connected", args=["one"])
+PAGE = reverse("clients", args=["one"])
 KEYS = reverse("busiest_keys", args=["one"])
 
 

@@ -10,7 +10,7 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import FateUnknown
+from console.cluster_api import OutcomeUnknown
 from console.cluster_api.client_pool import clients
 from console.domain.cluster.membership_plan import Quorum
 from console.domain.roles import Role
@@ -252,7 +252,7 @@ def test_change_with_unknown_outcome_is_explained_on_its_plan(
     it."""
 
     def no_answer(*_: object) -> None:
-        raise FateUnknown("UNAVAILABLE", "etcdserver: request timed out", "h:1")
+        raise OutcomeUnknown("UNAVAILABLE", "etcdserver: request timed out", "h:1")
 
     monkeypatch.setattr("console.pages.members.views_change.membership.remove", no_answer)
     follower = next(n for name, n in ids(three).items() if name != leader_name(three))

@@ -17,7 +17,7 @@ from console.domain.cluster.verdict import Verdict
 from console.encryption import encrypt
 from console.models import AuditRow, Cluster, NotificationTarget
 from console.monitoring import notifier as module
-from console.monitoring.notifier import LOOKS_MIN, Notifier
+from console.monitoring.notifier import CHECKS_MIN, Notifier
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors
 
@@ -42,7 +42,7 @@ class Seen:
         self.sent.append((address, title, text))
         return True
 
-    def look(self, verdict: Verdict, times: int = LOOKS_MIN) -> list[str]:
+    def look(self, verdict: Verdict, times: int = CHECKS_MIN) -> list[str]:
         """The titles that were sent meanwhile."""
         self.verdict, before = verdict, len(self.sent)
         for _ in range(times):
@@ -64,7 +64,7 @@ def target(db: None) -> NotificationTarget:
 def test_problem_is_reported_once_and_so_is_its_end(target, monkeypatch) -> None:
     seen = Seen(monkeypatch)
     assert seen.look(HEALTHY) == []
-    assert seen.look(FULL, LOOKS_MIN - 1) == []
+    assert seen.look(FULL, CHECKS_MIN - 1) == []
     assert seen.look(HEALTHY) == [], "it did not last"
     assert seen.look(FULL) == ["prod: Database full"]
     assert seen.look(FULL) == []

@@ -240,7 +240,7 @@ OPERATIONS_PAGES = (
     "defragment_all",
     "compact",
     "hashes",
-    "lens",
+    "compare_key",
     "sizes",
     "snapshots",
     "users",
@@ -253,7 +253,11 @@ OPERATIONS_PAGES = (
     "enable_auth",
 )
 ASKED = {"add_member": "?peer_urls=http://h:1"}
-ASKED |= {"lens": "?key=/app/a", "key_access": "?key=/app/a", "permissions_who": "?shape=all"}
+ASKED |= {
+    "compare_key": "?key=/app/a",
+    "key_access": "?key=/app/a",
+    "permissions_who": "?shape=all",
+}
 WITH_ROWS = {"members", "members_live", "maintenance", "maintenance_live", "overview_live"}
 
 
@@ -366,7 +370,7 @@ def test_members_that_take_long_leave_the_page_its_shape(as_viewer, cluster, mon
     answered = threading.Event()
     asked = sampling.Reader.members
     monkeypatch.setattr(sampling.Reader, "members", lambda self: answered.wait(60) and asked(self))
-    monkeypatch.setattr("console.pages.overview.views.PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr("console.pages.overview.views.WAIT_SECONDS", 0.01)
     sampling.sampler.forget(cluster)
     try:
         text = as_viewer.get(reverse("overview", args=["one"])).text

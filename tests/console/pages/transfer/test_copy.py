@@ -26,7 +26,7 @@ def jobs_are_done_at_once(monkeypatch) -> None:
 
 
 def compare(browser, source: bytes, target: bytes, **more: str):
-    form = {"place": "cluster:one", "prefix": show(source), "target": show(target), **more}
+    form = {"source": "cluster:one", "prefix": show(source), "target": show(target), **more}
     return browser.post(reverse("copy_keys", args=["one"]), form)
 
 
@@ -70,13 +70,13 @@ def test_prefix_is_restored_from_a_backup(as_admin, store: Store, prefix: bytes)
     backup = Snapshot.objects.get(cluster=Cluster.objects.get(slug="one"), state="verified")
     store.delete(prefix + b"lost")
     store.put(prefix + b"changed", b"2")
-    plan = compare(as_admin, prefix, prefix, place=f"backup:{backup.pk}")
+    plan = compare(as_admin, prefix, prefix, source=f"backup:{backup.pk}")
     apply(as_admin, plan)
     assert values(prefix) == {b"lost": b"1", b"changed": b"1"}
 
 
 @pytest.mark.parametrize(
-    "fields", [{}, {"place": "cluster:none"}, {"place": "backup:1"}, {"revision": "x"}]
+    "fields", [{}, {"source": "cluster:none"}, {"source": "backup:1"}, {"revision": "x"}]
 )
 def test_invalid_source_is_rejected(as_editor, store: Store, prefix: bytes, fields) -> None:
     """Without other fields, the source is invalid because it is the target."""

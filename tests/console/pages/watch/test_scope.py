@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from console.cluster_api.feed import Connection
 from console.domain.history.cursors import (
     Cursor,
-    NoPlace,
-    Place,
+    InvalidPosition,
+    Position,
     overlap,
     pack,
     starts,
@@ -122,8 +122,8 @@ def test_changed_ranges_continue_without_gaps_or_repetition(old, new, happened) 
     st.tuples(*[st.integers(0, 2**53)] * 3),
 )
 def test_cursor_survives_a_round_trip(cursors, since, counted) -> None:
-    place = Place(tuple(Cursor(*one) for one in cursors), since, counted)
-    assert unpack(pack(place)) == place
+    position = Position(tuple(Cursor(*one) for one in cursors), since, counted)
+    assert unpack(pack(position)) == position
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_cursor_survives_a_round_trip(cursors, since, counted) -> None:
     ],
 )
 def test_invalid_cursor_is_rejected(text: object) -> None:
-    with pytest.raises(NoPlace):
+    with pytest.raises(InvalidPosition):
         unpack(text)
 
 

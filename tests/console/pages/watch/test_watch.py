@@ -17,7 +17,7 @@ from django.urls import reverse
 from console.cluster_api import Reader
 from console.cluster_api.feed import EventCounts, Feed, Part, feed_of
 from console.domain.byte_text import show
-from console.domain.history.cursors import Cursor, Place, pack
+from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.roles import Role
 from console.models import Account, Cluster
 from console.pages.watch import consumer, views, views_export
@@ -52,7 +52,7 @@ def page(browser, *pairs: tuple[str, str], **query: str):
 
 
 def place_in(text: str) -> dict:
-    return json.loads(html.unescape(re.search(r'data-place="([^"]*)"', text)[1]))
+    return json.loads(html.unescape(re.search(r'data-position="([^"]*)"', text)[1]))
 
 
 @pytest.mark.also_on_etcd
@@ -103,7 +103,7 @@ def test_start_revision_is_used_and_a_compacted_one_reported(as_viewer, store, p
 @pytest.mark.also_on_etcd
 def test_limit_of_one_page_is_reported(as_viewer, store, prefix, monkeypatch) -> None:
     monkeypatch.setattr(views, "ROWS_AT_FIRST", 2)
-    monkeypatch.setattr(views, "LOOK_REVISIONS", 3)
+    monkeypatch.setattr(views, "PAGE_REVISIONS", 3)
     made = [store.put(prefix, b"%d" % number) for number in range(6)]
     text = page(as_viewer, prefix=show(prefix)).text
     assert revisions(text) == [made[5], made[4]]
@@ -207,13 +207,13 @@ class Watching:
     async def open(self, start: int, had: str = "", **said: object) -> Watching:
         """`start`: where the page was made. `had`: the place of a browser that comes back."""
         await self._socket.connect(timeout=SECONDS_MAX)
-        page = Place(tuple(Cursor(keys, start) for keys in self._ranges), start)
+        page = Position(tuple(Cursor(keys, start) for keys in self._ranges), start)
         await self.say({"page": pack(page), "had": had or None} | said)
         return self
 
     @property
-    def place(self) -> str:
-        return html.unescape(re.search(r'data-place="([^"]*)"', self.text)[1])
+    def position(self) -> str:
+        return html.unescape(re.search(r'data-position="([^"]*)"', self.text)[1])
 
     async def say(self, message: dict[str, object]) -> None:
         await self._socket.send_to(json.dumps(message))
@@ -257,8 +257,8 @@ async def test_events_arrive_with_their_difference(server: ServerProcess, store,
     await one.until(lambda w: len(w.revisions) == 3 and "<b>3</b> events" in w.text)
     assert one.revisions == [c, b, a]
     assert '<div class="add">' in one.text
-    assert json.loads(one.place)["at"][0][2] == str(c + 1)
-    assert json.loads(one.place)["counted"] == ["1", "1", "1"]
+    assert json.loads(one.position)["at"][0][2] == str(c + 1)
+    assert json.loads(one.position)["counted"] == ["1", "1", "1"]
     assert "<b>1</b> created" in one.text
     await one.close()
 
@@ -271,9 +271,9 @@ async def test_reconnected_browser_continues_where_it_was(server, store, prefix)
     await one.until(lambda w: w.revisions == [first])
     await one.close()
     missed = await sync_to_async(store.put)(prefix, b"2")
-    again = await Watching(session, prefix).open(start, one.place)
+    again = await Watching(session, prefix).open(start, one.position)
     await again.until(lambda w: w.revisions == [missed])
-    assert json.loads(again.place)["counted"] == ["1", "1", "0"]
+    assert json.loads(again.position)["counted"] == ["1", "1", "0"]
     await again.close()
 
 
@@ -284,11 +284,11 @@ async def test_connection_lost_during_a_pause_loses_no_event(server, store, pref
     one = await Watching(session, prefix).open(start, pause=True)
     made = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(3)]
     await one.until(lambda w: "paused: 3 waiting" in words("<main>" + w.text))
-    assert json.loads(one.place)["at"] == [
+    assert json.loads(one.position)["at"] == [
         [prefix.hex(), prefix_range(prefix).end.hex(), str(start)]
     ]
     await one.close()
-    again = await Watching(session, prefix).open(start, one.place)
+    again = await Watching(session, prefix).open(start, one.position)
     await again.until(lambda w: len(w.revisions) == 3)
     assert again.revisions == made[::-1]
     await again.close()
@@ -307,12 +307,12 @@ async def test_several_ranges_share_a_socket(server, store, prefix) -> None:
     await one.close()
     missed = await sync_to_async(store.put)(a, b"2")
     page = await start_of(store)
-    again = await Watching(session, prefix + b"a/", prefix + b"n/").open(page, one.place)
+    again = await Watching(session, prefix + b"a/", prefix + b"n/").open(page, one.position)
     fresh = await sync_to_async(store.put)(prefix + b"n/", b"v")
     await again.until(lambda w: fresh in w.revisions and missed in w.revisions)
     assert made[0] not in again.revisions
     assert again.revisions.count(missed) == 1
-    assert len(json.loads(again.place)["at"]) == 2
+    assert len(json.loads(again.position)["at"]) == 2
     await again.close()
 
 
@@ -399,7 +399,7 @@ async def test_invalid_messages_of_a_browser_are_ignored(server, store, prefix, 
     one = Watching(session, prefix)
     await one._socket.connect(timeout=SECONDS_MAX)
     await one._socket.send_to(said)
-    page = Place((Cursor(prefix_range(prefix), start),), start)
+    page = Position((Cursor(prefix_range(prefix), start),), start)
     await one.say({"page": pack(page)})
     made = await sync_to_async(store.put)(prefix, b"v")
     await one.until(lambda w: w.revisions == [made])
