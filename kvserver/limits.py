@@ -45,8 +45,6 @@ FLUSH_SLICE_TOMBSTONES: Final = 250
 """The same for the tombstones of a long deletion, which are encoded during the slice."""
 FLUSH_SLICE_BYTES: Final = 1024 * 1024
 """The same for large values: a slice ends with the record that reaches this."""
-FLUSH_PART_BYTES: Final = 512 * 1024
-"""A flush with a long deletion commits after records of this size."""
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
 """Maximum time for which the event loop pauses for the flush thread."""
 COMPACTION_FLUSH_BYTES: Final = 1024 * 1024
@@ -129,7 +127,7 @@ PROMOTE_ANSWER_SECONDS: Final = 7.0
 SNAPSHOT_ENVELOPE_BYTES_MAX: Final = 64 * 1024 * 1024
 PEER_SNAPSHOTS_MAX: Final = 16
 """Whole databases on their way to members that lag."""
-SNAPSHOT_ANSWER_SECONDS: Final = 300.0
+SNAPSHOT_RESPONSE_SECONDS: Final = 300.0
 """After the last byte of a database: the other side makes a backend of it before it answers."""
 SNAPSHOT_STALL_SECONDS: Final = 30.0
 """A database transfer without progress for this long is ended. A network that drops packets would
@@ -137,8 +135,8 @@ otherwise block the sender for 15 minutes. The same applies to the receiver, whi
 database at a time."""
 SNAPSHOT_LOG_HOLD_SECONDS: Final = 30.0
 """The log is not compacted for so long after a database was sent: its receiver goes on from it."""
-PEER_KEPT_SECONDS_MAX: Final = 4.0
-PEER_KEPT_PER_URL_MAX: Final = 8
+PEER_IDLE_SECONDS_MAX: Final = 4.0
+PEER_IDLE_PER_URL_MAX: Final = 8
 """Idle connections for short questions to other members, such as renewals of leases."""
 PEER_PROBE_SECONDS: Final = 4.0
 PEER_PROBE_REPORT_SECONDS: Final = 30.0

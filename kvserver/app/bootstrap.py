@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from kvserver.app.force_new_cluster import rewrite_for_new_cluster
 from kvserver.apply.alarms import Alarms
@@ -36,6 +35,7 @@ from kvserver.raft import (
     Snapshot,
 )
 from kvserver.raft.codec import encode_conf_change
+from kvserver.rafthttp.joining import Joined
 from kvserver.storage.backend.api import NO_GRANT, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.filesystem import FileSystem
@@ -43,10 +43,7 @@ from kvserver.storage.mvcc.store import Store
 from kvserver.storage.snap import Snapshotter, StartingPoint, open_starting_point
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from kvserver.storage.wal import Wal, WalMetadata, decode_metadata, encode_metadata, has_segments
-from kvserver.storage.wal.errors import WAYS_OUT
-
-if TYPE_CHECKING:
-    from kvserver.rafthttp.joining import Joined
+from kvserver.storage.wal.errors import RECOVERY_ADVICE
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +117,8 @@ def recover(
     if backend.marks.consistent_index:
         raise FatalError(
             f"{backend_path!r} holds applied entries but {wal_dir!r} holds no log: the "
-            f"write-ahead log is missing. Is --wal-dir right? If the log is lost: {WAYS_OUT}"
+            f"write-ahead log is missing. Is --wal-dir right? If the log is lost: "
+            f"{RECOVERY_ADVICE}"
         )
     number, cluster, known = _choose_ids(new_cluster)
     metadata = encode_metadata(WalMetadata(number, cluster))
@@ -208,7 +206,7 @@ def _reopen(
     if applied > last:
         raise FatalError(
             f"the backend has applied entry {applied}, but the log ends at {last}: the write-ahead "
-            f"log was damaged or replaced. {WAYS_OUT}"
+            f"log was damaged or replaced. {RECOVERY_ADVICE}"
         )
     found = point.contents.hard_state
     hard_state = HardState(found.term, found.vote, max(found.commit, applied))

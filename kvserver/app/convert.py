@@ -55,7 +55,7 @@ from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.snap import Snapshotter, StartingPoint, open_starting_point
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from kvserver.storage.wal import has_segments
-from kvserver.storage.wal.errors import WAYS_OUT
+from kvserver.storage.wal.errors import RECOVERY_ADVICE
 
 PROGRESS_SECONDS = 5.0
 WRITE_BYTES = 1 << 20
@@ -126,7 +126,9 @@ def _conversion(
 ) -> Iterator[tuple[StartingPoint, str]]:
     """Yields the log, which is locked, and the path for the converted database."""
     if not has_segments(fs, layout.wal):
-        raise FatalError(f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {WAYS_OUT}")
+        raise FatalError(
+            f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {RECOVERY_ADVICE}"
+        )
     snapshotter = Snapshotter(fs, layout.snap, log)
     point = open_starting_point(fs, layout.wal, snapshotter, log=log)
     with closing(point.wal), replacing_database(fs, layout) as new:
@@ -156,7 +158,8 @@ def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int)
     last = entries[-1].index if entries else snapshot_index
     if applied > last:
         raise FatalError(
-            f"the database has applied entry {applied}, but the log ends at {last}. {WAYS_OUT}"
+            f"the database has applied entry {applied}, but the log ends at {last}. "
+            f"{RECOVERY_ADVICE}"
         )
     if applied >= snapshot_index:
         return layout.database

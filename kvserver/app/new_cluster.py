@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from kvserver.app.bootstrap import NewCluster
 from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
+from kvserver.rafthttp.joining import Joined, join, refuse_if_bootstrapped
 from kvserver.tls import ClientTls
-
-if TYPE_CHECKING:
-    from kvserver.rafthttp.joining import Joined
 
 
 def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
@@ -24,13 +21,9 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
     joins = config.initial_cluster_state == "existing"
 
     def join_existing() -> Joined:
-        from kvserver.rafthttp.joining import join  # a member with data needs no HTTP client
-
         return join(config.name, cluster, tls, config.max_learners)
 
     def check(number: int) -> None:
-        from kvserver.rafthttp.joining import refuse_if_bootstrapped
-
         refuse_if_bootstrapped(number, others, tls)
 
     return NewCluster(

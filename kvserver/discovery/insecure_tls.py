@@ -16,17 +16,17 @@ from kvserver.errors import FatalError
 def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple[bytes, str]:
     """Returns the certificate to trust and its name. Raises `FatalError` if the server doesn't
     answer."""
-    shown: list[str] = []
+    certificates: list[str] = []
     failure: Exception | None = None
     for endpoint in endpoints:
         try:
             address = (endpoint.host, endpoint.port)
-            shown.append(ssl.get_server_certificate(address, timeout=seconds))
+            certificates.append(ssl.get_server_certificate(address, timeout=seconds))
         except OSError as error:
             failure = error
-    if not shown:
+    if not certificates:
         raise FatalError(f"discovery failed: no endpoint shows a certificate: {failure}")
-    return "".join(shown).encode(), _name(shown[0])
+    return "".join(certificates).encode(), _name(certificates[0])
 
 
 def _name(pem: str) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
+from kvserver.client.key_ranges import prefix_end
 from kvserver.client.resumable_watch import Events, ResumableWatch, Resuming
 from kvserver.config import Config, ConfigError
 from kvserver.config.complete import parse_initial_cluster
@@ -25,7 +26,7 @@ ROOT = "/_etcd/registry"
 RETRY_DOUBLINGS_MAX = 8
 KEEPALIVE_SECONDS_MIN = 10.0
 """Of a gRPC client: pings closer than that cost the connection (spec/wire-api.md §3.3)."""
-Tell = Callable[..., None]
+LogFunction = Callable[..., None]
 T = TypeVar("T")
 
 
@@ -37,7 +38,7 @@ class Registry:
         config: ClientConfig,
         token: str,
         request_seconds: float,
-        warn: Tell,
+        warn: LogFunction,
         pause: Callable[[float], object] | None = None,
     ) -> None:
         self._client = Client(config)
@@ -52,11 +53,11 @@ class Registry:
     def size(self) -> int:
         """The configured size of the cluster."""
         request = rpc_pb2.RangeRequest(key=f"{self._prefix}/_config/size".encode())
-        answer = self._until_answered(lambda: self._read(request))
-        if not answer.kvs:
+        response = self._retry(lambda: self._read(request))
+        if not response.kvs:
             raise FatalError("discovery: size key not found")
         try:
-            size = int(answer.kvs[0].value)
+            size = int(response.kvs[0].value)
         except ValueError:
             size = 0
         if size <= 0:
@@ -67,23 +68,23 @@ class Registry:
         """(key-values in the order of registration, the revision they are of)."""
         request = rpc_pb2.RangeRequest(
             key=self._members_prefix,
-            range_end=_after(self._members_prefix),
+            range_end=prefix_end(self._members_prefix),
             sort_target=rpc_pb2.RangeRequest.CREATE,
             sort_order=rpc_pb2.RangeRequest.ASCEND,
         )
-        answer = self._until_answered(lambda: self._read(request))
-        return list(answer.kvs), answer.header.revision
+        response = self._retry(lambda: self._read(request))
+        return list(response.kvs), response.header.revision
 
-    def register(self, number: int, contents: str) -> None:
-        request = rpc_pb2.PutRequest(key=self.key_of(number), value=contents.encode())
-        self._until_answered(
+    def register(self, own_id: int, contents: str) -> None:
+        request = rpc_pb2.PutRequest(key=self.key_of(own_id), value=contents.encode())
+        self._retry(
             lambda: self._client.write(lambda stubs: stubs.kv.Put, request, self._request_seconds)
         )
 
-    def newcomers(self, revision: int) -> Iterable[Any]:
+    def watch_registrations(self, revision: int) -> Iterable[Any]:
         """Key-values registered after `revision`, as they come."""
         request = rpc_pb2.WatchCreateRequest(
-            key=self._members_prefix, range_end=_after(self._members_prefix)
+            key=self._members_prefix, range_end=prefix_end(self._members_prefix)
         )
         follow = ResumableWatch(self._client, request, start=revision + 1)
         try:
@@ -100,8 +101,8 @@ class Registry:
         finally:
             follow.close()
 
-    def key_of(self, number: int) -> bytes:
-        return self._members_prefix + format_id(number).encode()
+    def key_of(self, own_id: int) -> bytes:
+        return self._members_prefix + format_id(own_id).encode()
 
     @property
     def _members_prefix(self) -> bytes:
@@ -110,13 +111,12 @@ class Registry:
     def _read(self, request: rpc_pb2.RangeRequest) -> Any:
         return self._client.read(lambda stubs: stubs.kv.Range, request, self._request_seconds)
 
-    def _until_answered(self, ask: Callable[[], T]) -> T:
-        """For as long as it takes: members of a cluster are started together, and the registry
-        perhaps with them."""
+    def _retry(self, call: Callable[[], T]) -> T:
+        """Retry until the registry responds: it may be starting together with the members."""
         attempt = 0
         while True:
             try:
-                return ask()
+                return call()
             except CallFailed as failure:
                 seconds = float(2 ** min(attempt, RETRY_DOUBLINGS_MAX))
                 self._warn(
@@ -129,26 +129,26 @@ class Registry:
 
 
 def register_and_wait(
-    registry: Registry, name: str, urls: Iterable[str], token: str, tell: Tell
+    registry: Registry, name: str, urls: Iterable[str], token: str, info: LogFunction
 ) -> Mapping[str, tuple[str, ...]]:
     """Register this member, and wait until as many are registered as the cluster is to have.
     Returns them by name. Raises `FatalError` if the cluster was complete before."""
     urls = tuple(urls)
-    number = member_id(urls, token)
-    own, size = registry.key_of(number), registry.size()
+    own_id = member_id(urls, token)
+    own, size = registry.key_of(own_id), registry.size()
     members, _ = registry.members()
     if own not in _keys(members[:size]):
         if len(members) >= size:
             raise FatalError("discovery: cluster is full")
-        registry.register(number, ",".join(f"{name}={url}" for url in urls))
+        registry.register(own_id, ",".join(f"{name}={url}" for url in urls))
     members, revision = registry.members()
     members = members[:size]
-    tell("found peers from discovery service", found_peers=len(members), size=size)
+    info("found peers from discovery service", found_peers=len(members), size=size)
     if len(members) < size:
-        for newcomer in registry.newcomers(revision):
-            if newcomer.key not in _keys(members):
-                members.append(newcomer)
-                tell("found a peer from discovery service", found_peer=newcomer.value.decode())
+        for registration in registry.watch_registrations(revision):
+            if registration.key not in _keys(members):
+                members.append(registration)
+                info("found a peer from discovery service", found_peer=registration.value.decode())
             if len(members) == size:
                 break
     if own not in _keys(members):
@@ -166,11 +166,6 @@ def _cluster(members: Iterable[Any]) -> Mapping[str, tuple[str, ...]]:
         return parse_initial_cluster(",".join(member.value.decode() for member in members))
     except (ConfigError, UnicodeDecodeError) as error:
         raise FatalError(f"discovery: what members have registered is bad: {error}") from None
-
-
-def _after(prefix: bytes) -> bytes:
-    """The end of the range of all keys with a prefix; ours end with a slash."""
-    return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
 # -- how the registry is reached

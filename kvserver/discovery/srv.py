@@ -58,7 +58,7 @@ class SystemDns:
 def client_endpoints(
     domain: str, suffix: str, lookup: SrvLookup, *, accepts_http: bool, warn: Callable[[str], None]
 ) -> list[tuple[str, SrvRecord]]:
-    """(URL, record) of every place where members answer clients. Raises `LookupError` if none is
+    """(URL, record) of every address where members answer clients. Raises `LookupError` if none is
     found."""
     found: list[tuple[str, SrvRecord]] = []
     reason = f"no usable records for {domain}"
@@ -91,7 +91,7 @@ def cluster_from_srv(
 ) -> Mapping[str, tuple[str, ...]]:
     """Members by name: `own_name` for the record that leads to one of our `advertised` URLs,
     numbers for the others. Raises `FatalError` when no service is found at all."""
-    own = {_place(url, resolve): url for url in advertised}
+    own = {_address(url, resolve): url for url in advertised}
     found: dict[str, list[str]] = {}
     failures: list[str] = []
     others = 0
@@ -104,16 +104,16 @@ def cluster_from_srv(
             continue
         for target, port, *_ in records:
             url = f"{scheme}://{target}:{port}"
-            place = _place(url, resolve)
-            if not place:
+            address = _address(url, resolve)
+            if not address:
                 warn("failed to resolve a target of an SRV record", target=target, service=label)
                 continue
-            if place not in own:
+            if address not in own:
                 name, others = str(others), others + 1
-            elif urlsplit(own[place]).scheme != scheme:
+            elif urlsplit(own[address]).scheme != scheme:
                 raise FatalError(
                     f"bootstrap at {url} from DNS for {label} has scheme mismatch with expected "
-                    f"peer {own[place]}"
+                    f"peer {own[address]}"
                 )
             else:
                 name = own_name
@@ -123,7 +123,7 @@ def cluster_from_srv(
     return {name: tuple(sorted(urls)) for name, urls in found.items()}
 
 
-def _place(url: str, resolve: Resolve) -> str:
+def _address(url: str, resolve: Resolve) -> str:
     """address:port of a name, or "" if it can't be resolved."""
     parts = urlsplit(url)
     address = resolve(parts.hostname or "")

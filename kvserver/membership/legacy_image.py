@@ -42,7 +42,7 @@ def encode_legacy_image(membership: Membership) -> bytes:
     zero: dict[str, Any] = {"members": _node("/0/members", members)}
     if membership.removed():
         zero["removed_members"] = _directory(
-            "/0/removed_members", {format_id(number): "" for number in membership.removed()}
+            "/0/removed_members", {format_id(member_id): "" for member_id in membership.removed()}
         )
     if membership.version is not None:
         zero["version"] = {"Path": "/0/version", "Value": membership.version}
@@ -80,8 +80,8 @@ def store_legacy_membership(tables: Tables, found: LegacyMembership) -> None:
     """Write the membership of an image into tables that have no members yet."""
     for member in found.members:
         tables.put("members", format_id(member.id).encode(), encode_member(member))
-    for number in found.removed:
-        tables.put("members_removed", format_id(number).encode(), b"removed")
+    for member_id in found.removed:
+        tables.put("members_removed", format_id(member_id).encode(), b"removed")
     if found.version:
         tables.put("cluster", b"clusterVersion", found.version.encode())
     membership = Membership(tables)
@@ -101,13 +101,13 @@ def _keys(node: JsonObject) -> Iterator[str]:
         yield from _keys(children.inner(name))
 
 
-def _member(number: int, files: JsonObject) -> Member:
+def _member(member_id: int, files: JsonObject) -> Member:
     raft = JsonObject.parse(files.inner("raftAttributes").text("Value"))
-    shown = JsonObject.parse(files.inner("attributes").text("Value") or "{}")
+    attributes = JsonObject.parse(files.inner("attributes").text("Value") or "{}")
     return Member(
-        number,
+        member_id,
         raft.texts("peerURLs"),
-        shown.text("name"),
-        shown.texts("clientURLs"),
+        attributes.text("name"),
+        attributes.texts("clientURLs"),
         raft.flag("isLearner"),
     )

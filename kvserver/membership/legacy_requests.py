@@ -49,10 +49,10 @@ def refuse_v2_keys(membership: Membership) -> None:
         )
 
 
-def put_attributes(number: int, name: str, client_urls: Iterable[str]) -> legacy_pb2.Request:
+def put_attributes(member_id: int, name: str, client_urls: Iterable[str]) -> legacy_pb2.Request:
     fields = {"name": name, "clientURLs": list(client_urls)}
     value = json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
-    return _put(f"/0/members/{format_id(number)}/attributes", value)
+    return _put(f"/0/members/{format_id(member_id)}/attributes", value)
 
 
 def put_version(version: str) -> legacy_pb2.Request:

@@ -71,7 +71,7 @@ class Membership:
 
     def members(self) -> list[Member]:
         """All members in ascending id order."""
-        return [self._members[number] for number in sorted(self._members)]
+        return [self._members[member_id] for member_id in sorted(self._members)]
 
     def known_members(self, own: int) -> list[Member]:
         """The same for the member `own`. Until it has received the log of the cluster that it
@@ -80,13 +80,13 @@ class Membership:
         if own in self._members or own in self._removed:
             return members
         known = {member.id: member for member in (*self._joined_members, *members)}
-        return [known[number] for number in sorted(known)]
+        return [known[member_id] for member_id in sorted(known)]
 
-    def get(self, number: int) -> Member | None:
-        return self._members.get(number)
+    def get(self, member_id: int) -> Member | None:
+        return self._members.get(member_id)
 
-    def is_removed(self, number: int) -> bool:
-        return number in self._removed
+    def is_removed(self, member_id: int) -> bool:
+        return member_id in self._removed
 
     def removed(self) -> list[int]:
         return sorted(self._removed)
@@ -151,9 +151,9 @@ class Membership:
         else:
             self._save(member)
 
-    def set_attributes(self, number: int, name: str, client_urls: Iterable[str]) -> bool:
+    def set_attributes(self, member_id: int, name: str, client_urls: Iterable[str]) -> bool:
         """Publish a member's name and client URLs; False when it is not a member (any more)."""
-        member = self._members.get(number)
+        member = self._members.get(member_id)
         if member is None:
             return False
         self._save(member._replace(name=name, client_urls=tuple(client_urls)))
@@ -203,11 +203,11 @@ class Membership:
         self._members[member.id] = member
         self._tables.put("members", format_id(member.id).encode(), encode_member(member))
 
-    def _remove(self, number: int) -> None:
-        self._members.pop(number, None)
-        self._removed.add(number)
-        self._tables.delete("members", format_id(number).encode())
-        self._tables.put("members_removed", format_id(number).encode(), b"removed")
+    def _remove(self, member_id: int) -> None:
+        self._members.pop(member_id, None)
+        self._removed.add(member_id)
+        self._tables.delete("members", format_id(member_id).encode())
+        self._tables.put("members_removed", format_id(member_id).encode(), b"removed")
 
 
 def _v2_row(path: str) -> bytes:

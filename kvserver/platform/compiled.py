@@ -42,7 +42,7 @@ MODULES = {
         leader log plan progress quorum rawnode read_only ready reconfigure replication
         state status step storage tracker types
     """,
-    "rafthttp": "fast_decode frames",
+    "rafthttp": "frames",
     "rpc": "access interceptor operations prefix_rules",
     "rpc/diagnostics": "read_times",
     "rpc/peers": "lease_forwarder",

@@ -3,16 +3,18 @@
 The receiver opens a stream with GET; the sender writes messages into the endless response. Two
 kinds of streams in each direction make four long-lived connections for each pair of members.
 
-    network.py        all other members: the interface for the event loop
-    peer.py           one other member: chooses the stream for each message
-    stream_writer.py  a stream that another member has opened, with its queue
-    stream_reader.py  keeps one stream open to another member and reads it
-    pipeline.py       sends single messages by POST while there is no stream
-    frames.py         the encoding of both kinds of streams; fast_decode.py for common messages
-    http_client.py    requests to other members; connection_pool.py reuses connections
-    identity.py       identity of members in headers, and its checks
-    server.py         the peer port's /raft endpoints
+    network.py          all other members: the interface for the event loop
+    peer.py             one other member: chooses the stream for each message; peer_urls.py
+    stream_writer.py    a stream that another member has opened, with its queue
+    stream_reader.py    keeps one stream open to another member and reads it
+    pipeline.py         sends single messages by POST while there is no stream
+    frames.py           the encoding of both kinds of streams
+    http_client.py      the HTTP client for all requests to other members
+    identity.py         identity of members in headers, and its checks
+    server.py           the peer port's /raft endpoints
     snapshot_sender.py, snapshot_receiver.py   whole databases
+    joining.py          the requests of a member that starts without data
+    health_checker.py, version_monitor.py      periodic requests for the time and the version
 
 Raft never waits for the network: a full queue drops messages and reports it. Owner: the event loop.
 """

@@ -17,9 +17,8 @@ from typing import ClassVar, Final
 
 from kvserver.limits import PEER_FRAME_BYTES_MAX
 from kvserver.raft import Entry, Message, MessageType
-from kvserver.raft.codec import decode_message, encode_message
+from kvserver.raft.codec import decode_entry, decode_message, encode_entries, encode_message
 from kvserver.raft.errors import MalformedMessage
-from kvserver.rafthttp.fast_decode import AppendResponseFastPath, EntryFastPath
 from kvserver.wire.raftpb import encode_entries as encode_entries_anew
 
 LENGTH: Final = Struct(">Q")
@@ -45,14 +44,14 @@ class EntryCache:
         self._frame = b""
 
     def encode(self, entries: Sequence[Entry]) -> list[bytes]:
-        known = self._entries
+        cached = self._entries
         if not (
-            known
-            and len(known) == len(entries)
-            and known[0] is entries[0]
-            and known[-1] is entries[-1]
+            cached
+            and len(cached) == len(entries)
+            and cached[0] is entries[0]
+            and cached[-1] is entries[-1]
         ):
-            self._encoded = encode_entries_anew(entries)
+            self._encoded = encode_entries(entries)
             self._entries = entries
         return self._encoded
 
@@ -112,24 +111,22 @@ class MessageReader:
     """Reads messages from the bytes of a `message` stream, which may be split anywhere."""
 
     def __init__(self) -> None:
-        self._held = b""
-        self._responses = AppendResponseFastPath()
+        self._buffer = b""
 
     def feed(self, data: bytes) -> list[Message]:
         """The messages that are complete now. Raises `MalformedMessage`."""
-        data = self._held + data if self._held else data
+        data = self._buffer + data if self._buffer else data
         messages, at, size = [], 0, len(data)
-        decode = self._responses.decode
         while size - at >= LENGTH.size:
             length = _length(data, at)
             end = at + LENGTH.size + length
             if end > size:
                 break
-            message = decode(data[at + LENGTH.size : end])
+            message = decode_message(data[at + LENGTH.size : end])
             if message.from_ or message.type is not MessageType.HEARTBEAT:
                 messages.append(message)
             at = end
-        self._held = data[at:]
+        self._buffer = data[at:]
         return messages
 
 
@@ -139,14 +136,13 @@ class AppendReader:
     def __init__(self, sender: int, receiver: int) -> None:
         self._sender = sender
         self._receiver = receiver
-        self._held = b""
+        self._buffer = b""
         self._term = 0
         self._index = 0
-        self._entry = EntryFastPath()
 
     def feed(self, data: bytes) -> list[Message]:
         """The messages that are complete now. Raises `MalformedMessage`."""
-        data = self._held + data if self._held else data
+        data = self._buffer + data if self._buffer else data
         messages, at = [], 0
         while at < len(data):
             kind = data[at]
@@ -163,7 +159,7 @@ class AppendReader:
                 break
             message, at = found
             messages.append(message)
-        self._held = data[at:]
+        self._buffer = data[at:]
         return messages
 
     def _append(self, data: bytes, at: int) -> tuple[Message, int] | None:
@@ -201,14 +197,12 @@ class AppendReader:
         if size < at + LENGTH.size:
             return None
         commit: int = unpack(data, at)[0]
-        term, before, decode = self._term, self._index, self._entry.decode
-        index, entries = before, []
-        for body in bodies:
-            index += 1
-            entries.append(decode(body, index, term))
-        self._index = index
-        kind, to, from_ = MessageType.APPEND, self._receiver, self._sender
-        message = Message(kind, to, from_, term, term, before, tuple(entries), commit)
+        entries = tuple([decode_entry(body) for body in bodies])
+        kind, term = MessageType.APPEND, self._term
+        message = Message(
+            kind, self._receiver, self._sender, term, term, self._index, entries, commit
+        )
+        self._index += count
         return message, at + LENGTH.size
 
 

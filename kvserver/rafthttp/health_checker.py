@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Protocol
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import CLOCK_DRIFT_SECONDS_WARN, PEER_PROBE_REPORT_SECONDS, PEER_PROBE_SECONDS
@@ -14,16 +13,7 @@ from kvserver.observability.logs import Logger, seconds_of
 from kvserver.platform.clock import Clock
 from kvserver.platform.json_object import JsonObject
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.stats import PeerStats
-from kvserver.rafthttp.stream_reader import Urls
-
-
-class Probed(Protocol):
-    """The part of a peer that is of interest here."""
-
-    id: int
-    urls: Urls
-    stats: PeerStats
+from kvserver.rafthttp.peer import Peer
 
 
 class HealthChecker:
@@ -34,7 +24,7 @@ class HealthChecker:
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
         client: HttpClient,
-        peers: Callable[[], Iterable[Probed]],
+        peers: Callable[[], Iterable[Peer]],
         log: Logger,
     ) -> None:
         self._loop = loop
@@ -62,37 +52,37 @@ class HealthChecker:
                 report_at = self._clock.monotonic() + PEER_PROBE_REPORT_SECONDS
                 self.report()
 
-    async def probe(self, peer: Probed) -> None:
+    async def probe(self, peer: Peer) -> None:
         self._errors.pop(peer.id, None)
         self._drifts.pop(peer.id, None)
-        started, wall = self._clock.monotonic(), self._clock.wall()
+        started, local_time = self._clock.monotonic(), self._clock.wall()
         try:
-            answer = await self._client.request(
+            response = await self._client.request(
                 peer.urls.current(),
                 "GET",
                 "/raft/probing",
                 timeout_seconds=PEER_PROBE_SECONDS,
             )
-            told = seconds_of(JsonObject.parse(answer.body).text("Now"))
+            remote_time = seconds_of(JsonObject.parse(response.body).text("Now"))
         except (KeydeckError, ValueError) as error:
             self._errors[peer.id] = str(error)
             return
-        took = self._clock.monotonic() - started
-        peer.stats.round_trip.observe(took)
-        self._drifts[peer.id] = told - (wall + took / 2)
+        round_trip = self._clock.monotonic() - started
+        peer.stats.round_trip.observe(round_trip)
+        self._drifts[peer.id] = remote_time - (local_time + round_trip / 2)
 
     def report(self) -> None:
-        """Results of the last probes."""
-        for number, error in self._errors.items():
+        """Log the errors and the clock drifts of the last probes."""
+        for peer_id, error in self._errors.items():
             self._log.warn(
                 "prober detected unhealthy status",
-                remote_peer_id=format_id(number),
+                remote_peer_id=format_id(peer_id),
                 error=error,
             )
-        for number, drift in self._drifts.items():
+        for peer_id, drift in self._drifts.items():
             if abs(drift) > CLOCK_DRIFT_SECONDS_WARN:
                 self._log.warn(
                     "prober found high clock drift",
-                    remote_peer_id=format_id(number),
+                    remote_peer_id=format_id(peer_id),
                     clock_drift=drift,
                 )

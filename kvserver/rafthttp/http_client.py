@@ -12,18 +12,26 @@ from urllib.parse import SplitResult, urlsplit
 import httptools
 
 from kvserver.errors import KeydeckError
-from kvserver.limits import ELECTION_SECONDS, PEER_DIAL_SECONDS_BASE, SNAPSHOT_STALL_SECONDS
-from kvserver.rafthttp.connection_pool import ConnectionPool
+from kvserver.limits import (
+    ELECTION_SECONDS,
+    PEER_DIAL_SECONDS_BASE,
+    PEER_IDLE_PER_URL_MAX,
+    PEER_IDLE_SECONDS_MAX,
+    SNAPSHOT_STALL_SECONDS,
+)
 from kvserver.tls import ClientTls, client_context
 
-ANSWER_BYTES_MAX = 16 * 1024 * 1024
+RESPONSE_BYTES_MAX = 16 * 1024 * 1024
+HeadHandler = Callable[[int, Mapping[str, str]], Callable[[bytes], None] | None]
+"""Takes the status and the headers of a response. Returns a function that receives the body in
+chunks, or None to have the body collected."""
 
 
 class PeerUnreachable(KeydeckError):
     """There is no connection, or it ended before the whole response had arrived."""
 
 
-class Answer(NamedTuple):
+class PeerResponse(NamedTuple):
     status: int
     headers: Mapping[str, str]
     body: bytes
@@ -34,23 +42,18 @@ class Answer(NamedTuple):
 
 
 class HttpConnection(asyncio.Protocol):
-    """One request on one connection. `on_head(status, headers)` says who takes the body: a
-    callback that is fed pieces, or None to gather it for the answer."""
+    """A connection with one request at a time."""
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        on_head: Callable[[int, Mapping[str, str]], Callable[[bytes], None] | None] | None = None,
-    ) -> None:
-        self.answer: asyncio.Future[Answer] = loop.create_future()
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_head: HeadHandler | None = None) -> None:
+        self.response: asyncio.Future[PeerResponse] = loop.create_future()
         """Resolved when the body has ended; fails with `PeerUnreachable`, or with what the
-        taker of the body raised."""
+        body's receiver raised."""
         self.received_bytes = 0
         self.transport: asyncio.Transport | None = None
-        self.is_ended_well = False
+        self._is_complete = False
         self._loop = loop
         self._on_head = on_head
-        self._take: Callable[[bytes], None] | None = None
+        self._on_chunk: Callable[[bytes], None] | None = None
         self._parser = httptools.HttpResponseParser(self)
         self._headers: dict[str, str] = {}
         self._body: list[bytes] = []
@@ -58,17 +61,17 @@ class HttpConnection(asyncio.Protocol):
         self._drained: asyncio.Future[None] | None = None
         self._is_paused = False
         self._is_lost = False
-        self._may_go_on = False
+        self._is_keep_alive = False
 
     @property
-    def is_open(self) -> bool:
+    def is_reusable(self) -> bool:
         """Whether this connection can be used for another request."""
-        return self.is_ended_well and self._may_go_on and not self._is_lost
+        return self._is_complete and self._is_keep_alive and not self._is_lost
 
-    def renew(self) -> None:
-        """Another request on the same connection."""
-        self.answer = self._loop.create_future()
-        self.is_ended_well = self._may_go_on = False
+    def reset(self) -> None:
+        """Prepare for the next request."""
+        self.response = self._loop.create_future()
+        self._is_complete = self._is_keep_alive = False
         self._parser = httptools.HttpResponseParser(self)
         self._headers, self._body, self._body_bytes = {}, [], 0
 
@@ -77,30 +80,37 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.received_bytes += len(data)
-        if self.is_ended_well:  # no request is open
-            self.is_ended_well = False
+        if self._is_complete:  # no request is open
+            self._is_complete = False
             if self.transport is not None:
                 self.transport.abort()
             return
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade:
-            self.fail(PeerUnreachable("the answer asks for another protocol"))
+            self.fail(PeerUnreachable("the response asks for another protocol"))
         except httptools.HttpParserError as error:
-            # A callback's exception comes wrapped: what the body's taker says goes out as it is.
+            # A callback's exception comes wrapped: pass on the error of the body's receiver.
             cause = error.__context__
             self.fail(cause if isinstance(cause, KeydeckError) else PeerUnreachable(str(error)))
 
     def connection_lost(self, error: Exception | None) -> None:
         self._is_lost = True
         self.resume_writing()
-        if not self.answer.done():
+        if not self.response.done():
             reason = str(error) if error else "the connection was closed"
-            self.answer.set_exception(PeerUnreachable(reason))
+            self.response.set_exception(PeerUnreachable(reason))
 
     def fail(self, error: BaseException) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(error)
+        if not self.response.done():
+            self.response.set_exception(error)
+        if self.transport is not None:
+            self.transport.abort()
+
+    def close(self) -> None:
+        """Close the connection; its response is no longer needed."""
+        if not self.response.cancel() and not self.response.cancelled():
+            self.response.exception()  # keeps asyncio from logging it
         if self.transport is not None:
             self.transport.abort()
 
@@ -111,23 +121,23 @@ class HttpConnection(asyncio.Protocol):
 
     def on_headers_complete(self) -> None:
         if self._on_head is not None:
-            self._take = self._on_head(self._parser.get_status_code(), self._headers)
+            self._on_chunk = self._on_head(self._parser.get_status_code(), self._headers)
 
     def on_body(self, body: bytes) -> None:
-        if self._take is not None:
-            self._take(body)
+        if self._on_chunk is not None:
+            self._on_chunk(body)
             return
         self._body_bytes += len(body)
-        if self._body_bytes > ANSWER_BYTES_MAX:
-            raise PeerUnreachable("the answer is too long")
+        if self._body_bytes > RESPONSE_BYTES_MAX:
+            raise PeerUnreachable("the response is too long")
         self._body.append(body)
 
     def on_message_complete(self) -> None:
-        self.is_ended_well = True
-        self._may_go_on = bool(self._parser.should_keep_alive())
-        if not self.answer.done():
+        self._is_complete = True
+        self._is_keep_alive = bool(self._parser.should_keep_alive())
+        if not self.response.done():
             status = self._parser.get_status_code()
-            self.answer.set_result(Answer(status, self._headers, b"".join(self._body)))
+            self.response.set_result(PeerResponse(status, self._headers, b"".join(self._body)))
 
     # writing under back-pressure
 
@@ -142,7 +152,7 @@ class HttpConnection(asyncio.Protocol):
     async def write(self, data: bytes, stall_seconds: float) -> None:
         """Raises `TimeoutError` if the other side doesn't read for that long."""
         assert self.transport is not None
-        if self.answer.done():
+        if self.response.done():
             raise PeerUnreachable("the connection was closed")
         self.transport.write(data)
         if self._is_paused:
@@ -167,13 +177,11 @@ class HttpClient:
         self._loop = loop
         self._tls = tls
         self._local_address = (local_host, 0) if local_host else None
-        self._kept = ConnectionPool(loop, close)
+        self._idle: dict[HttpConnection, tuple[str, asyncio.TimerHandle]] = {}
+        """Idle connections, oldest first, with their URLs and the timers that close them."""
+        self._is_stopped = False
 
-    async def open(
-        self,
-        url: str,
-        on_head: Callable[[int, Mapping[str, str]], Callable[[bytes], None] | None] | None = None,
-    ) -> HttpConnection:
+    async def open(self, url: str, on_head: HeadHandler | None = None) -> HttpConnection:
         """A connection to the member at `url`. Raises `PeerUnreachable`."""
         parts = _split(url)
 
@@ -186,11 +194,11 @@ class HttpClient:
             name = self._server_name(parts.hostname or "localhost") if is_secure else None
             async with asyncio.timeout(self.dial_seconds_max):
                 if parts.scheme.startswith("unix"):
-                    transport, exchange = await self._loop.create_unix_connection(
+                    transport, connection = await self._loop.create_unix_connection(
                         make, parts.netloc + parts.path, ssl=context, server_hostname=name
                     )
                 else:
-                    transport, exchange = await self._loop.create_connection(
+                    transport, connection = await self._loop.create_connection(
                         make,
                         parts.hostname or "",
                         parts.port or 0,
@@ -205,7 +213,7 @@ class HttpClient:
         if is_secure and not self._is_allowed(transport):
             transport.abort()
             raise PeerUnreachable(f"dial {url}: its certificate is not one of those allowed")
-        return exchange
+        return connection
 
     def _context(self) -> ssl.SSLContext:
         return self._tls.context() if self._tls is not None else client_context()
@@ -225,7 +233,7 @@ class HttpClient:
         body: bytes = b"",
         timeout_seconds: float = 5.0,
         is_repeatable: bool = True,
-    ) -> Answer:
+    ) -> PeerResponse:
         """One request with a short body and a short response. Raises `PeerUnreachable`.
 
         `timeout_seconds`: for the response, once there is a connection. `is_repeatable`: whether
@@ -235,73 +243,89 @@ class HttpClient:
         fields = {"Content-Length": str(len(body)), **(headers or {})}
         data = request_head(url, method, path, fields) + body
         try:
-            kept = self._kept.take(url)
-            if kept is not None:
+            idle = self._take_idle(url)
+            if idle is not None:
                 try:
-                    return await self._ask(kept, url, data, timeout_seconds)
+                    return await self._round_trip(idle, url, data, timeout_seconds)
                 except PeerUnreachable:
                     if not is_repeatable:
                         raise
-            return await self._ask(await self.open(url), url, data, timeout_seconds)
+            return await self._round_trip(await self.open(url), url, data, timeout_seconds)
         except TimeoutError:
             raise PeerUnreachable(f"{method} {url}{path}: timed out") from None
 
-    async def _ask(
-        self, exchange: HttpConnection, url: str, data: bytes, seconds_max: float
-    ) -> Answer:
+    async def _round_trip(
+        self, connection: HttpConnection, url: str, data: bytes, seconds_max: float
+    ) -> PeerResponse:
         try:
-            assert exchange.transport is not None
-            exchange.transport.write(data)
+            assert connection.transport is not None
+            connection.transport.write(data)
             async with asyncio.timeout(seconds_max):
-                answer = await exchange.answer
+                response = await connection.response
         except BaseException:
-            close(exchange)
+            connection.close()
             raise
-        self._kept.keep(url, exchange)
-        return answer
+        self._keep_idle(url, connection)
+        return response
+
+    def _take_idle(self, url: str) -> HttpConnection | None:
+        """Return the idle connection to `url` that was used last and is still open."""
+        for connection in reversed(self._idle_to(url)):
+            self._idle.pop(connection)[1].cancel()
+            if connection.is_reusable:
+                connection.reset()
+                return connection
+        return None
+
+    def _keep_idle(self, url: str, connection: HttpConnection) -> None:
+        """Keep a connection for less time than etcd's idle timeout (spec/peer.md §3.4)."""
+        is_full = len(self._idle_to(url)) >= PEER_IDLE_PER_URL_MAX
+        if self._is_stopped or is_full or not connection.is_reusable:
+            connection.close()
+        else:
+            timer = self._loop.call_later(PEER_IDLE_SECONDS_MAX, self._close_idle, connection)
+            self._idle[connection] = url, timer
+
+    def _idle_to(self, url: str) -> list[HttpConnection]:
+        return [connection for connection, (to, _) in self._idle.items() if to == url]
+
+    def _close_idle(self, connection: HttpConnection) -> None:
+        self._idle.pop(connection)[1].cancel()
+        connection.close()
 
     def stop(self) -> None:
         """Close the idle connections."""
-        self._kept.stop()
+        self._is_stopped = True
+        for connection in list(self._idle):
+            self._close_idle(connection)
 
     async def upload(
         self,
         url: str,
         path: str,
         headers: Mapping[str, str],
-        pieces: AsyncIterator[bytes],
-        answer_seconds: float,
+        chunks: AsyncIterator[bytes],
+        response_seconds: float,
         stall_seconds: float = SNAPSHOT_STALL_SECONDS,
-    ) -> Answer:
+    ) -> PeerResponse:
         """POST a body that is made while it is sent. Raises `PeerUnreachable`."""
-        exchange = await self.open(url)
+        connection = await self.open(url)
         try:
             fields = {"Transfer-Encoding": "chunked", **headers}
-            await exchange.write(request_head(url, "POST", path, fields), stall_seconds)
-            async for piece in pieces:
-                if exchange.answer.done():  # a refusal may come at any time
+            await connection.write(request_head(url, "POST", path, fields), stall_seconds)
+            async for chunk in chunks:
+                if connection.response.done():  # a refusal may come at any time
                     break
-                if piece:
-                    await exchange.write(b"%x\r\n%b\r\n" % (len(piece), piece), stall_seconds)
-            if not exchange.answer.done():
-                await exchange.write(b"0\r\n\r\n", stall_seconds)
-            async with asyncio.timeout(answer_seconds):
-                return await exchange.answer
+                if chunk:
+                    await connection.write(b"%x\r\n%b\r\n" % (len(chunk), chunk), stall_seconds)
+            if not connection.response.done():
+                await connection.write(b"0\r\n\r\n", stall_seconds)
+            async with asyncio.timeout(response_seconds):
+                return await connection.response
         except TimeoutError:
-            raise PeerUnreachable(f"POST {url}{path}: no answer") from None
+            raise PeerUnreachable(f"POST {url}{path}: no response") from None
         finally:
-            close(exchange)
-
-
-def close(exchange: HttpConnection) -> None:
-    """Close a connection whose response is no longer needed."""
-    if exchange.answer.done():
-        if not exchange.answer.cancelled():
-            exchange.answer.exception()  # seen
-    else:
-        exchange.answer.cancel()
-    if exchange.transport is not None:
-        exchange.transport.abort()
+            connection.close()
 
 
 def _split(url: str) -> SplitResult:

@@ -1,24 +1,34 @@
-"""One other member: the channel for each message, and whether the link lives
-(spec/peer.md §3.5, §6). Owner: the loop."""
+"""The connections to one other member, and whether it is active (spec/peer.md §3.5, §6).
+Owner: the event loop."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Protocol
+import asyncio
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
 
+from kvserver.membership.ids import format_id
+from kvserver.observability.logs import Logger
+from kvserver.platform.clock import Clock
 from kvserver.raft import Message, MessageType
 from kvserver.rafthttp.frames import AppendWriter, EntryCache, MessageWriter
+from kvserver.rafthttp.http_client import HttpClient
+from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.pipeline import Pipeline
 from kvserver.rafthttp.stats import PeerStats
-from kvserver.rafthttp.stream_reader import PeerStreamReader, Urls
+from kvserver.rafthttp.stream_reader import PeerStreamReader
 from kvserver.rafthttp.stream_writer import PeerStreamWriter
 
 MESSAGE, APPENDS = "message", "msgapp"
 KINDS = (MESSAGE, APPENDS)
+WARNING_SECONDS = 1.0
+REPEATED_WARNING_SECONDS = 30.0
+"""Minimum time between two warnings about an unreachable peer, and between two equal ones."""
 
 
-class RaftSide(Protocol):
-    """The interface to the member's event loop (`member.raft_messages.RaftInbox`)."""
+class RaftHandler(Protocol):
+    """The interface to the member's event loop, which `RaftInbox` implements."""
 
     def receive(self, messages: Sequence[Message]) -> None: ...
 
@@ -30,113 +40,150 @@ class RaftSide(Protocol):
         """Another member responded that this one was removed from the cluster."""
 
 
-class Events(Protocol):
-    """The interface from a peer to its network."""
+class PeerContext(NamedTuple):
+    """The objects and settings that all peers of a member share."""
 
-    def queue_is_full(self, peer: Peer, message: Message) -> None:
-        """The message was dropped."""
-
-    def dropped(self, peer_id: int) -> None:
-        """A message to the member was lost."""
-
-    def changed(self, peer_id: int, is_active: bool, reason: str) -> None:
-        """The connection was established or lost."""
-
-    def unreachable(self, peer_id: int, reason: str) -> None:
-        """One more attempt at a link that is down has failed."""
-
-    def now(self) -> float: ...
+    loop: asyncio.AbstractEventLoop
+    clock: Clock
+    identity: Identity
+    client: HttpClient
+    raft: RaftHandler
+    log: Logger
+    cache: EntryCache
+    activated: asyncio.Event
+    """Set whenever a peer becomes active."""
+    read_seconds_max: float
+    stuck_heartbeats_max: int
+    """A stream is closed after this many heartbeats in a row could not be written."""
 
 
 class Peer:
-    """Sends to one member; its diallers read from it."""
+    """Sends messages to one member, and passes the messages of its streams to raft."""
 
     def __init__(
-        self,
-        peer_id: int,
-        urls: Urls,
-        cache: EntryCache,
-        events: Events,
-        make_dialler: Callable[[Peer, str], PeerStreamReader],
-        make_pipeline: Callable[[Peer], Pipeline],
-        stuck_heartbeats_max: int,
-        stats: PeerStats | None = None,
+        self, context: PeerContext, peer_id: int, urls: PeerUrls, stats: PeerStats
     ) -> None:
-        """`stuck_heartbeats_max`: so many in a row that could not leave end a stream."""
         self.id = peer_id
         self.urls = urls
-        self.stats = stats or PeerStats()
+        self.stats = stats
         self.active_since: float | None = None
-        self._cache = cache
-        self._events = events
-        self._stuck_heartbeats_max = stuck_heartbeats_max
+        self._context = context
+        self._log = context.log
+        self._is_stopped = False
+        self._last_warning = ("", 0.0)
+        """Its reason and its time."""
         self._streams: dict[str, PeerStreamWriter] = {}
-        self._pipeline = make_pipeline(self)
-        self._diallers = [make_dialler(self, kind) for kind in KINDS]
+        self._pipeline = Pipeline(
+            loop=context.loop,
+            client=context.client,
+            identity=context.identity,
+            urls=urls,
+            on_up=self.up,
+            on_failed=self._lose_messages,
+            on_removed=context.raft.note_removed,
+            stats=stats,
+        )
+        self._readers = [
+            PeerStreamReader(
+                loop=context.loop,
+                client=context.client,
+                identity=context.identity,
+                peer_id=peer_id,
+                kind=kind,
+                urls=urls,
+                read_seconds_max=context.read_seconds_max,
+                receive=context.raft.receive,
+                on_up=self.up,
+                on_down=self.down,
+                on_removed=context.raft.note_removed,
+                stats=stats,
+            )
+            for kind in KINDS
+        ]
 
     def send(self, message: Message) -> None:
-        """Send a message by the best channel. If its queue is full, the message is dropped and
-        reported."""
+        """Send a message on its stream, or by POST if there is none. If the queue is full, the
+        message is dropped and reported."""
         streams = self._streams
         stream = streams.get(APPENDS) if message.type is MessageType.APPEND else None
         stream = stream or streams.get(MESSAGE)
         is_sent = stream.send(message) if stream is not None else self._pipeline.send(message)
         if not is_sent:
-            self._events.queue_is_full(self, message)
-
-    def attach(self, kind: str) -> AsyncIterator[bytes]:
-        """The member has dialled us: the body of our answer. Ends an older one of its kind."""
-        return self.attach_stream(kind).body()
+            self._log.warn(
+                "dropped internal Raft message since sending buffer is full",
+                message_type=message.type.name,
+                local_member_id=format_id(self._context.identity.member_id),
+                remote_peer_id=format_id(self.id),
+                remote_peer_active=self.active_since is not None,
+            )
+            self._report_dropped()
 
     def attach_stream(self, kind: str) -> PeerStreamWriter:
-        """Like `attach`, for a caller that can also write to the connection directly."""
-        older = self._streams.pop(kind, None)
-        if older is not None:
-            older.close()
-        writer = AppendWriter(self._cache) if kind == APPENDS else MessageWriter(self._cache)
+        """Start a stream that the member has requested, and close the previous one of its kind."""
+        previous = self._streams.pop(kind, None)
+        if previous is not None:
+            previous.close()
+        cache = self._context.cache
+        writer = AppendWriter(cache) if kind == APPENDS else MessageWriter(cache)
         stream = PeerStreamWriter(
-            writer, lambda stream, lost: self._detached(kind, stream, lost), self.stats
+            writer, lambda stream, lost: self._detach_stream(kind, stream, lost), self.stats
         )
         self._streams[kind] = stream
         stream.send_heartbeat()
         self.up()
         return stream
 
-    def _detached(self, kind: str, stream: PeerStreamWriter, lost: int) -> None:
+    def _detach_stream(self, kind: str, stream: PeerStreamWriter, lost: int) -> None:
         if self._streams.get(kind) is stream:
             del self._streams[kind]
         if lost:
-            self._events.dropped(self.id)
+            self._report_dropped()
 
     def send_heartbeats(self) -> None:
         """Send a heartbeat on every attached stream, and close streams that are stuck."""
         for stream in list(self._streams.values()):
             stream.send_heartbeat()
-            if stream.stuck_heartbeats >= self._stuck_heartbeats_max:
+            if stream.stuck_heartbeats >= self._context.stuck_heartbeats_max:
                 stream.close()
-                self._events.dropped(self.id)
-                self.down("the member takes nothing")
+                self._lose_messages("write timeout")
 
     def up(self) -> None:
-        if self.active_since is None:
-            self.active_since = self._events.now()
-            self._events.changed(self.id, True, "")
+        """Record that a connection or a request has succeeded."""
+        if self.active_since is None and not self._is_stopped:
+            self.active_since = self._context.clock.monotonic()
+            self._log.info("peer became active", peer_id=format_id(self.id))
+            self._context.activated.set()
 
     def down(self, reason: str) -> None:
+        """Record that a connection or a request has failed. Ten attempts per second may fail, so
+        the warnings are rate-limited."""
+        if self._is_stopped:
+            return
         if self.active_since is not None:
             self.active_since = None
-            self._events.changed(self.id, False, reason)
-        else:
-            self._events.unreachable(self.id, reason)
+            self.stats.disconnects += 1
+            self._log.warn("peer became inactive", peer_id=format_id(self.id), error=reason)
+            return
+        last_reason, warned_at = self._last_warning
+        now = self._context.clock.monotonic()
+        interval = REPEATED_WARNING_SECONDS if reason == last_reason else WARNING_SECONDS
+        if now - warned_at >= interval:
+            self._last_warning = reason, now
+            self._log.warn("failed to reach a peer", peer_id=format_id(self.id), error=reason)
 
-    def failed(self, reason: str) -> None:
-        """A POST was lost."""
+    def _lose_messages(self, reason: str) -> None:
         self.down(reason)
-        self._events.dropped(self.id)
+        self._report_dropped()
+
+    def _report_dropped(self) -> None:
+        self.stats.sent_failures += 1
+        if not self._is_stopped:
+            self._context.loop.call_soon(self._context.raft.report_unreachable, self.id)
 
     def stop(self) -> None:
-        for dialler in self._diallers:
-            dialler.stop()
+        self._is_stopped = True
+        for reader in self._readers:
+            reader.stop()
         self._pipeline.stop()
         for stream in list(self._streams.values()):
             stream.close()

@@ -13,8 +13,8 @@ from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import encode_message
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
-from kvserver.rafthttp.stream_reader import Urls
 
 REMOVED_TEXT = "cannot process message from removed member"
 
@@ -30,7 +30,7 @@ class Pipeline:
         loop: asyncio.AbstractEventLoop,
         client: HttpClient,
         identity: Identity,
-        urls: Urls,
+        urls: PeerUrls,
         on_up: Callable[[], None],
         on_failed: Callable[[str], None],
         on_removed: Callable[[], None],
@@ -43,7 +43,7 @@ class Pipeline:
         self._on_up = on_up
         self._on_failed = on_failed
         self._on_removed = on_removed
-        self._figures = stats
+        self._stats = stats
         self._queue: deque[Message] = deque()
         self._workers: set[asyncio.Task[None]] = set()
 
@@ -78,7 +78,7 @@ class Pipeline:
             **self._identity.request_headers(),
         }
         body = encode_message(message)
-        answer = await self._client.request(
+        response = await self._client.request(
             self._urls.current(),
             "POST",
             "/raft",
@@ -86,10 +86,10 @@ class Pipeline:
             body,
             is_repeatable=message.type is not MessageType.PROPOSE,
         )
-        if answer.status == 204:
-            self._figures.sent_bytes += len(body)
+        if response.status == 204:
+            self._stats.sent_bytes += len(body)
             self._on_up()
-        elif answer.status == 403 and REMOVED_TEXT in answer.text:
+        elif response.status == 403 and REMOVED_TEXT in response.text:
             self._on_removed()
         else:
-            raise KeydeckError(f"{answer.status} {answer.text}")
+            raise KeydeckError(f"{response.status} {response.text}")

@@ -41,7 +41,7 @@ class SpooledImage:
 
 
 class ReceivedBackend:
-    """The backend under its first name, until `give_name` or `discard`."""
+    """The backend under its temporary name, until `rename` or `discard`."""
 
     def __init__(
         self, fs: FileSystem, directory: str, index: int, open_backend: OpenBackend
@@ -49,26 +49,26 @@ class ReceivedBackend:
         self._fs = fs
         self._directory = directory
         self._open_backend = open_backend
-        self._building = os.path.join(directory, f"{TEMPORARY_PREFIX}{index:016x}")
+        self._temporary = os.path.join(directory, f"{TEMPORARY_PREFIX}{index:016x}")
         self._final = os.path.join(directory, snapshot_db_name(index))
         self._backend: FileBackend | None = None
 
     def open(self, map_bytes: int) -> FileBackend:
-        self._remove(self._building, self._building + LOCK)
-        self._backend = self._open_backend(self._building, map_bytes)
+        self._remove(self._temporary, self._temporary + LOCK)
+        self._backend = self._open_backend(self._temporary, map_bytes)
         return self._backend
 
-    def give_name(self) -> None:
+    def rename(self) -> None:
         """Rename the complete and closed file. Raft may only learn of the snapshot after that."""
         self._close()
-        self._remove(self._building + LOCK)
+        self._remove(self._temporary + LOCK)
         # In one step: an equal one may be waiting there to be installed at this very moment.
-        self._fs.rename(self._building, self._final)
+        self._fs.rename(self._temporary, self._final)
         self._fs.sync_dir(self._directory)
 
     def discard(self) -> None:
         self._close()
-        self._remove(self._building, self._building + LOCK)
+        self._remove(self._temporary, self._temporary + LOCK)
 
     def _close(self) -> None:
         backend, self._backend = self._backend, None

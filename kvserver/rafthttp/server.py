@@ -65,10 +65,10 @@ class RaftHttp:
         if kind not in KINDS:
             raise RefusedPeer(404, "invalid path")
         try:
-            number = int(sender, 16)
+            peer_id = int(sender, 16)
         except ValueError:
             raise RefusedPeer(404, "invalid from") from None
-        peer = network.peer_for_stream(number, headers.get("x-peerurls", ""))
+        peer = network.peer_for_stream(peer_id, headers.get("x-peerurls", ""))
         if headers.get("x-raft-to") != format_id(network.identity.member_id):
             raise RefusedPeer(412, "to field mismatch")
         stream = peer.attach_stream(kind)
@@ -89,9 +89,9 @@ class RaftHttp:
             raise RefusedPeer(500, "error processing raft message")
         network.note_remote(message.from_, request.headers.get("x-peerurls", ""))
         network.receive(message, len(request.body))
-        return self._taken()
+        return self._no_content()
 
-    def _taken(self) -> HttpResponse:
+    def _no_content(self) -> HttpResponse:
         cluster = format_id(self._network.identity.cluster_id)
         return HttpResponse(204, {"X-Etcd-Cluster-ID": cluster})
 

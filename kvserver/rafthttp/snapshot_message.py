@@ -20,22 +20,22 @@ def encode_envelope(message: Message) -> bytes:
 
 async def read_envelope(chunks: AsyncIterator[bytes]) -> tuple[Message, bytes]:
     """The message, and what has come of the image with it. Raises `RefusedPeer`."""
-    held = b""
+    buffered = b""
     wanted = LENGTH.size
     async for chunk in chunks:
-        held += chunk
-        if len(held) >= LENGTH.size:
-            wanted = LENGTH.size + LENGTH.unpack_from(held)[0]
+        buffered += chunk
+        if len(buffered) >= LENGTH.size:
+            wanted = LENGTH.size + LENGTH.unpack_from(buffered)[0]
             if wanted > SNAPSHOT_ENVELOPE_BYTES_MAX:
                 raise RefusedPeer(400, "failed to decode raft message (it is too long)")
-        if len(held) >= LENGTH.size and len(held) >= wanted:
+        if len(buffered) >= LENGTH.size and len(buffered) >= wanted:
             break
     else:
         raise RefusedPeer(400, "failed to decode raft message (unexpected EOF)")
     try:
-        message = decode_message(held[LENGTH.size : wanted])
+        message = decode_message(buffered[LENGTH.size : wanted])
     except MalformedMessage as error:
         raise RefusedPeer(400, f"failed to decode raft message ({error})") from None
     if message.type is not MessageType.SNAPSHOT or message.snapshot is None:
         raise RefusedPeer(400, "wrong raft message type")
-    return message, held[wanted:]
+    return message, buffered[wanted:]

@@ -32,7 +32,7 @@ from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
 from kvserver.rafthttp.snapshot_message import read_envelope
 from kvserver.rafthttp.timeout_reader import TimeoutReader
-from kvserver.rafthttp.transfer import TransferLimits, let_go
+from kvserver.rafthttp.transfer import TransferLimits, submit_cleanup
 from kvserver.storage.backend.api import FileBackend, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY
@@ -105,12 +105,12 @@ class SnapshotReceiver:
             raise RefusedPeer(500, "failed to process raft message")
         snapshot = message.snapshot
         assert snapshot is not None
-        stats, started = network.figures_of(message.from_).received, self._loop.time()
+        stats, started = network.stats_of(message.from_).received, self._loop.time()
         stats.begin()
         is_received = False
         try:
             async with self._lock:
-                await self._take(body, first, message.from_, snapshot)
+                await self._store(body, first, message.from_, snapshot)
             is_received = True
         finally:
             stats.end(is_received, self._loop.time() - started)
@@ -119,7 +119,7 @@ class SnapshotReceiver:
         cluster = format_id(network.identity.cluster_id)
         return HttpResponse(204, {"X-Etcd-Cluster-ID": cluster})
 
-    async def _take(
+    async def _store(
         self, body: TimeoutReader, first: bytes, sender: int, snapshot: Snapshot
     ) -> None:
         self._images += 1
@@ -134,17 +134,17 @@ class SnapshotReceiver:
             )
             await self._convert(file, snapshot)
         finally:
-            let_go(self._thread, file.remove)
+            submit_cleanup(self._thread, file.remove)
 
     async def _write(self, file: SpooledImage, first: bytes, body: TimeoutReader) -> None:
-        held, size = [first], len(first)
+        buffered, size = [first], len(first)
         async for chunk in body:
-            held.append(chunk)
+            buffered.append(chunk)
             size += len(chunk)
             if size >= SNAPSHOT_READ_BYTES:
-                await self._in_thread(file.write, b"".join(held))
-                held, size = [], 0
-        await self._in_thread(file.write, b"".join(held))
+                await self._in_thread(file.write, b"".join(buffered))
+                buffered, size = [], 0
+        await self._in_thread(file.write, b"".join(buffered))
 
     # -- into a backend file
 
@@ -154,9 +154,9 @@ class SnapshotReceiver:
         try:
             backend = await self._in_thread(received.open, self._map_bytes(image.size_bytes))
             builder = await self._fill(backend, image, snapshot)
-            await self._in_thread(received.give_name)
+            await self._in_thread(received.rename)
         except BaseException:
-            let_go(self._thread, received.discard)
+            submit_cleanup(self._thread, received.discard)
             raise
         self._index.put(snapshot.index, builder)
         # Raft ignores a snapshot that the log has overtaken: nothing takes its index then.

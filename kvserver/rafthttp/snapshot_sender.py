@@ -23,9 +23,9 @@ from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import Message, Snapshot
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
-from kvserver.rafthttp.peer import Peer, RaftSide
+from kvserver.rafthttp.peer import Peer, RaftHandler
 from kvserver.rafthttp.snapshot_message import encode_envelope
-from kvserver.rafthttp.transfer import TransferLimits, let_go
+from kvserver.rafthttp.transfer import TransferLimits, submit_cleanup
 from kvserver.storage.bbolt.spool import ClosableView, ImageBuilder, SpoolFile
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ class SnapshotSender:
         scheduler: Scheduler,
         client: HttpClient,
         identity: Identity,
-        raft: RaftSide,
+        raft: RaftHandler,
         state: AppliedState,
         directory: str,
         log: Logger,
@@ -127,18 +127,18 @@ class SnapshotSender:
                     "Content-Type": "application/octet-stream",
                     **self._identity.request_headers(),
                 }
-                answer = await self._client.upload(
+                response = await self._client.upload(
                     peer.urls.current(),
                     "/raft/snapshot",
                     headers,
                     self._pieces(encode_envelope(filled), file),
-                    self._limits.answer_seconds,
+                    self._limits.response_seconds,
                     self._limits.stall_seconds,
                 )
-                if answer.status != 204:
-                    raise KeydeckError(f"{answer.status} {answer.text}")
+                if response.status != 204:
+                    raise KeydeckError(f"{response.status} {response.text}")
             finally:
-                let_go(self._thread, file.close)
+                submit_cleanup(self._thread, file.close)
         finally:
             builder.close()
 

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Protocol
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import PEER_REDIAL_SECONDS
 from kvserver.membership.ids import format_id
-from kvserver.observability.logs import Logger
 from kvserver.raft import Message
 from kvserver.raft.errors import MalformedMessage
 from kvserver.rafthttp.frames import AppendReader, MessageReader
@@ -21,45 +19,20 @@ from kvserver.rafthttp.http_client import (
     HttpClient,
     HttpConnection,
     PeerUnreachable,
-    close,
     request_head,
 )
 from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.version import minor_version
 
 
-class Removed(KeydeckError):
+class MemberRemoved(KeydeckError):
     """The other member says that this one was removed from the cluster."""
 
 
 class RefusedStream(KeydeckError):
     """The other member has answered, but doesn't open a stream."""
-
-
-class Reader(Protocol):
-    def feed(self, data: bytes) -> list[Message]: ...
-
-
-class Urls:
-    """The peer URLs of a member. After a failure, the next one is used, and after the last the
-    first."""
-
-    def __init__(self, urls: tuple[str, ...]) -> None:
-        self.all = urls
-        self._at = 0
-
-    def current(self) -> str:
-        if not self.all:
-            raise PeerUnreachable("the member has no peer URL")
-        return self.all[self._at % len(self.all)].rstrip("/")
-
-    def failed(self) -> None:
-        self._at += 1
-
-    def replace(self, urls: tuple[str, ...]) -> None:
-        if urls != self.all:
-            self.all, self._at = urls, 0
 
 
 class PeerStreamReader:
@@ -73,14 +46,13 @@ class PeerStreamReader:
         identity: Identity,
         peer_id: int,
         kind: str,
-        urls: Urls,
-        silence_seconds_max: float,
+        urls: PeerUrls,
+        read_seconds_max: float,
         receive: Callable[[list[Message]], None],
         on_up: Callable[[], None],
         on_down: Callable[[str], None],
         on_removed: Callable[[], None],
-        log: Logger,
-        stats: PeerStats | None = None,
+        stats: PeerStats,
     ) -> None:
         self._loop = loop
         self._client = client
@@ -88,14 +60,12 @@ class PeerStreamReader:
         self._peer_id = peer_id
         self._kind = kind
         self._urls = urls
-        self._silence_seconds_max = silence_seconds_max
+        self._read_seconds_max = read_seconds_max
         self._receive = receive
         self._on_up = on_up
         self._on_down = on_down
         self._on_removed = on_removed
-        self._figures = stats or PeerStats()
-        self._log = log
-        self._exchange: HttpConnection | None = None
+        self._stats = stats
         self._task = loop.create_task(self._run())
 
     def stop(self) -> None:
@@ -105,12 +75,12 @@ class PeerStreamReader:
         while True:
             try:
                 await self._read_stream()
-            except Removed:
+            except MemberRemoved:
                 self._on_removed()
                 return
             except KeydeckError as error:
                 if isinstance(error, MalformedMessage):
-                    self._figures.received_failures += 1
+                    self._stats.received_failures += 1
                 self._urls.failed()
                 self._on_down(f"{self._kind} stream: {error}")
             await asyncio.sleep(PEER_REDIAL_SECONDS)
@@ -118,48 +88,50 @@ class PeerStreamReader:
     async def _read_stream(self) -> None:
         """From the dial to the end of the stream; a clean end raises nothing."""
         url = self._urls.current()
-        exchange = await self._client.open(url, self._head)
+        connection = await self._client.open(url, self._on_headers)
         try:
             path = f"/raft/stream/{self._kind}/{format_id(self._identity.member_id)}"
             headers = self._identity.request_headers(to=self._peer_id)
-            assert exchange.transport is not None
-            exchange.transport.write(request_head(url, "GET", path, headers))
-            await self._until_silent(exchange)
-            answer = await exchange.answer
-            if answer.status == 410:
-                raise Removed("the member has been permanently removed from the cluster")
-            if answer.status != 200:
-                raise RefusedStream(f"{answer.status} {answer.text}")
+            assert connection.transport is not None
+            connection.transport.write(request_head(url, "GET", path, headers))
+            await self._wait_for_end(connection)
+            response = await connection.response
+            if response.status == 410:
+                raise MemberRemoved("the member has been permanently removed from the cluster")
+            if response.status != 200:
+                raise RefusedStream(f"{response.status} {response.text}")
         finally:
-            close(exchange)
+            connection.close()
 
-    async def _until_silent(self, exchange: HttpConnection) -> None:
-        """Returns when the stream has ended. Raises when nothing has come for too long."""
+    async def _wait_for_end(self, connection: HttpConnection) -> None:
+        """Wait until the stream ends. Raises `PeerUnreachable` after the read timeout."""
         while True:
-            before = exchange.received_bytes
-            done, _ = await asyncio.wait((exchange.answer,), timeout=self._silence_seconds_max)
+            before = connection.received_bytes
+            done, _ = await asyncio.wait((connection.response,), timeout=self._read_seconds_max)
             if done:
                 return
-            if exchange.received_bytes == before:
-                raise PeerUnreachable("nothing came for too long")
+            if connection.received_bytes == before:
+                raise PeerUnreachable("read timeout")
 
-    def _head(self, status: int, headers: Mapping[str, str]) -> Callable[[bytes], None] | None:
+    def _on_headers(
+        self, status: int, headers: Mapping[str, str]
+    ) -> Callable[[bytes], None] | None:
         if status != 200:
             return None
         if minor_version(headers.get("x-server-version", "")) is None:
-            raise RefusedStream("the other member tells no version")
+            raise RefusedStream("the response has no version header")
         self._on_up()
-        reader: Reader
+        reader: AppendReader | MessageReader
         if self._kind == "msgapp":
             reader = AppendReader(self._peer_id, self._identity.member_id)
         else:
             reader = MessageReader()
-        receive, stats = self._receive, self._figures
+        receive, stats = self._receive, self._stats
 
-        def take(data: bytes) -> None:
+        def on_body(data: bytes) -> None:
             stats.received_bytes += len(data)
             messages = reader.feed(data)
             if messages:
                 receive(messages)
 
-        return take
+        return on_body

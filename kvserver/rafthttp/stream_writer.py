@@ -8,23 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import Protocol
 
 from kvserver.limits import PEER_STREAM_BYTES_MAX, PEER_STREAM_MESSAGES_MAX
 from kvserver.raft import Message
+from kvserver.rafthttp.frames import AppendWriter, MessageWriter
 from kvserver.rafthttp.stats import PeerStats
 
 CHUNK_BYTES_MAX = 1024 * 1024
 """Amount of data passed to the socket at once. With less, its back-pressure takes effect."""
-
-
-class Writer(Protocol):
-    """frames.MessageWriter or frames.AppendWriter."""
-
-    @property
-    def heartbeat(self) -> bytes: ...
-
-    def encode(self, message: Message) -> bytes: ...
 
 
 class PeerStreamWriter:
@@ -32,46 +23,41 @@ class PeerStreamWriter:
 
     def __init__(
         self,
-        writer: Writer,
+        writer: MessageWriter | AppendWriter,
         on_closed: Callable[[PeerStreamWriter, int], None],
-        stats: PeerStats | None = None,
+        stats: PeerStats,
     ) -> None:
         """`on_closed(stream, messages lost)` is called once, however the stream ends."""
-        self._figures = stats or PeerStats()
+        self._stats = stats
         self._writer = writer
         self._on_closed = on_closed
         self._frames: list[bytes] = []
-        self._messages = 0
-        self._bytes = 0
-        self._wanted: asyncio.Future[None] | None = None
+        self.queued_messages = 0
+        self.queued_bytes = 0
+        self._waiter: asyncio.Future[None] | None = None
         self._write_piece: Callable[[bytes], bool] | None = None
         self._is_closed = False
         self.stuck_heartbeats = 0
         """Link heartbeats in a row that found a queue of which nothing had left meanwhile."""
-
-    @property
-    def queued_messages(self) -> int:
-        return self._messages
-
-    @property
-    def queued_bytes(self) -> int:
-        return self._bytes
 
     def send(self, message: Message) -> bool:
         """Queue a message; returns False if the queue is full.
 
         The message isn't encoded then, so the other side sees no gap in the stream's state.
         """
-        is_full = self._messages >= PEER_STREAM_MESSAGES_MAX or self._bytes >= PEER_STREAM_BYTES_MAX
+        is_full = (
+            self.queued_messages >= PEER_STREAM_MESSAGES_MAX
+            or self.queued_bytes >= PEER_STREAM_BYTES_MAX
+        )
         if is_full or self._is_closed:
             return False
         frame = self._writer.encode(message)
         size = len(frame)
         if not self._frames and self._write_piece is not None and self._write_piece(frame):
-            self._figures.sent_bytes += size
+            self._stats.sent_bytes += size
             return True
-        self._messages += 1
-        self._bytes += size
+        self.queued_messages += 1
+        self.queued_bytes += size
         self._frames.append(frame)
         self._wake()
         return True
@@ -90,9 +76,9 @@ class PeerStreamWriter:
         self.stuck_heartbeats = 0
         heartbeat = self._writer.heartbeat
         if self._write_piece is not None and self._write_piece(heartbeat):
-            self._figures.sent_bytes += len(heartbeat)
+            self._stats.sent_bytes += len(heartbeat)
             return
-        self._bytes += len(heartbeat)
+        self.queued_bytes += len(heartbeat)
         self._frames.append(heartbeat)
         self._wake()
 
@@ -102,7 +88,7 @@ class PeerStreamWriter:
             return
         self._is_closed = True
         self._write_piece = None
-        lost, self._messages, self._bytes = self._messages, 0, 0
+        lost, self.queued_messages, self.queued_bytes = self.queued_messages, 0, 0
         self._frames.clear()
         self._wake()
         self._on_closed(self, lost)
@@ -112,30 +98,30 @@ class PeerStreamWriter:
         try:
             while not self._is_closed:
                 if not self._frames:
-                    self._wanted = asyncio.get_running_loop().create_future()
-                    await self._wanted
+                    self._waiter = asyncio.get_running_loop().create_future()
+                    await self._waiter
                     continue
-                data = self._take()
-                self._figures.sent_bytes += len(data)
+                data = self._pop_chunk()
+                self._stats.sent_bytes += len(data)
                 yield data
         finally:
             self._write_piece = None
             self.close()
 
-    def _take(self) -> bytes:
+    def _pop_chunk(self) -> bytes:
         self.stuck_heartbeats = 0  # slow is not stuck
         frames = self._frames
-        if self._bytes <= CHUNK_BYTES_MAX:
+        if self.queued_bytes <= CHUNK_BYTES_MAX:
             data = b"".join(frames)
             frames.clear()
-            self._messages = self._bytes = 0
+            self.queued_messages = self.queued_bytes = 0
             return data
         data = frames.pop(0)
-        self._bytes -= len(data)
-        self._messages = max(self._messages - 1, 0)
+        self.queued_bytes -= len(data)
+        self.queued_messages = max(self.queued_messages - 1, 0)
         return data
 
     def _wake(self) -> None:
-        wanted, self._wanted = self._wanted, None
-        if wanted is not None and not wanted.done():
-            wanted.set_result(None)
+        waiter, self._waiter = self._waiter, None
+        if waiter is not None and not waiter.done():
+            waiter.set_result(None)

@@ -26,6 +26,6 @@ class TimeoutReader:
             async with asyncio.timeout(self._stall_seconds):
                 return await anext(self._chunks)
         except TimeoutError:
-            raise KeydeckError("nothing came for too long") from None
+            raise KeydeckError("read timeout") from None
         except ConnectionResetError as error:
             raise KeydeckError(str(error)) from None

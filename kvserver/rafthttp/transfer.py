@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from kvserver.limits import (
     PEER_SNAPSHOTS_MAX,
-    SNAPSHOT_ANSWER_SECONDS,
     SNAPSHOT_LOG_HOLD_SECONDS,
+    SNAPSHOT_RESPONSE_SECONDS,
     SNAPSHOT_STALL_SECONDS,
 )
 
@@ -20,11 +20,11 @@ class TransferLimits(NamedTuple):
     transfers_max: int = PEER_SNAPSHOTS_MAX
     stall_seconds: float = SNAPSHOT_STALL_SECONDS
     """Maximum time without progress."""
-    answer_seconds: float = SNAPSHOT_ANSWER_SECONDS
+    response_seconds: float = SNAPSHOT_RESPONSE_SECONDS
     log_hold_seconds: float = SNAPSHOT_LOG_HOLD_SECONDS
 
 
-def let_go(thread: Executor, work: Callable[[], object]) -> None:
+def submit_cleanup(thread: Executor, work: Callable[[], object]) -> None:
     """Let a thread close or remove a file after its current work; nothing waits for it. If the
     thread has already stopped, do it here."""
     try:

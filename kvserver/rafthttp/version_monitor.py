@@ -84,10 +84,10 @@ class VersionMonitor:
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._follow_versions())
-            group.create_task(self._follow_downgrade())
+            group.create_task(self._monitor_versions())
+            group.create_task(self._monitor_downgrade())
 
-    async def _follow_versions(self) -> None:
+    async def _monitor_versions(self) -> None:
         while self._is_leader():
             versions = await self.ask()
             if versions and self._is_leader():
@@ -101,7 +101,7 @@ class VersionMonitor:
             return target if target == previous_minor(current) else None
         return next_version(current, versions)
 
-    async def _follow_downgrade(self) -> None:
+    async def _monitor_downgrade(self) -> None:
         while self._is_leader():
             await asyncio.sleep(self._downgrade_check_seconds)
             target = self._downgrade_target()
@@ -118,10 +118,10 @@ class VersionMonitor:
             return SERVER_VERSION
         for url in member.peer_urls:
             try:
-                answer = await self._client.request(
+                response = await self._client.request(
                     url, "GET", "/version", timeout_seconds=self._client.dial_seconds_max
                 )
-                found = JsonObject.parse(answer.body).text("etcdserver")
+                found = JsonObject.parse(response.body).text("etcdserver")
             except (KeydeckError, ValueError):
                 continue
             if found:

@@ -18,8 +18,8 @@ it, so neither server starts on a directory that the other one is using.
 What root creates in the directory of another user, such as with `kvutl`, is given to that user.
 
 Format numbers: 1 = everything above, the log and snapshot files in etcd's own formats, LMDB
-tables as in spec/storage.md §4.1. 2 = the database may contain a partial flush; a directory of
-format 1 only gets the new number. A directory without a number but with data was written by
+tables as in spec/storage.md §4.1. 2 = the database may contain a partial flush, which the start
+rolls back; format 1 only gets the new number. A directory with data but no number was written by
 something else and is refused; a higher number was written by a newer Keydeck and is refused.
 
 At start, paths that all users of the machine have access to get these modes. That can fail: a
@@ -36,7 +36,13 @@ from typing import NamedTuple
 
 from kvserver.errors import FatalError
 from kvserver.observability.logs import NULL_LOGGER, Logger
-from kvserver.storage.filesystem import DIRECTORY_MODE, FILE_MODE, LOST_AND_FOUND, FileSystem
+from kvserver.storage.filesystem import (
+    DIRECTORY_MODE,
+    FILE_MODE,
+    LOST_AND_FOUND,
+    FileSystem,
+    write_file,
+)
 
 FORMAT = 2
 LOCK_NAME = "keydeck.lock"
@@ -119,7 +125,9 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
     with ExitStack() as stack:
         try:
             stack.enter_context(etcd_excluded(fs, layout))
-            _make_directories(fs, layout)
+            wal_parent = os.path.dirname(layout.wal.rstrip(os.sep)) or layout.root
+            for directory in (layout.root, layout.member, layout.snap, wal_parent):
+                _make_directory(fs, directory)
             lock = _lock(fs, layout)
         except OSError as error:
             raise DataDirError(
@@ -164,10 +172,10 @@ def _is_log_locked(fs: FileSystem, layout: DataDir) -> bool:
 
 def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> None:
     try:
-        _look_around(fs, layout, log)
+        _check_file_names(fs, layout, log)
         if not holds_etcd_database(fs, layout):
             _check_format(fs, layout)
-        _close_to_others(fs, layout, log)
+        _restrict_permissions(fs, layout, log)
         remove_leftovers(fs, layout, log)
     except BaseException as error:
         lock.release()
@@ -176,21 +184,13 @@ def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> N
         raise
 
 
-def _make_directories(fs: FileSystem, layout: DataDir) -> None:
-    for directory in (layout.root, layout.member, layout.snap):
-        if not fs.is_dir(directory):
-            _make_dirs(fs, directory)
-    parent = os.path.dirname(layout.wal.rstrip(os.sep))
-    if parent and not fs.is_dir(parent):
-        _make_dirs(fs, parent)
-
-
-def _make_dirs(fs: FileSystem, path: str) -> None:
-    parent = os.path.dirname(os.path.abspath(path))
-    if not fs.is_dir(parent):
-        _make_dirs(fs, parent)
-    fs.make_dir(path)
-    fs.sync_dir(parent)
+def _make_directory(fs: FileSystem, path: str) -> None:
+    """Create a directory and its parents durably, unless it exists."""
+    if not fs.is_dir(path):
+        parent = os.path.dirname(os.path.abspath(path))
+        _make_directory(fs, parent)
+        fs.make_dir(path)
+        fs.sync_dir(parent)
 
 
 def _lock(fs: FileSystem, layout: DataDir) -> DataDirLock:
@@ -211,7 +211,7 @@ def _lock(fs: FileSystem, layout: DataDir) -> DataDirLock:
     return DataDirLock(fs, layout, handle)
 
 
-def _look_around(fs: FileSystem, layout: DataDir, log: Logger) -> None:
+def _check_file_names(fs: FileSystem, layout: DataDir, log: Logger) -> None:
     names = fs.listdir(layout.root)
     if "proxy" in names:
         raise DataDirError("invalid datadir; both member and proxy directories exist")
@@ -223,7 +223,7 @@ def _look_around(fs: FileSystem, layout: DataDir, log: Logger) -> None:
 def _check_format(fs: FileSystem, layout: DataDir) -> None:
     path = os.path.join(layout.member, FORMAT_NAME)
     if not fs.exists(path):
-        _refuse_foreign(fs, layout)
+        _reject_foreign_data(fs, layout)
         write_format(fs, layout)
         return
     text = fs.read_file(path, FORMAT_FILE_BYTES_MAX).decode("ascii", "replace").strip()
@@ -238,7 +238,7 @@ def _check_format(fs: FileSystem, layout: DataDir) -> None:
         write_format(fs, layout)
 
 
-def _refuse_foreign(fs: FileSystem, layout: DataDir) -> None:
+def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
     """Reject data that another program has written."""
     if not fs.exists(layout.database):
         if fs.is_dir(layout.wal) and any(n.endswith(".wal") for n in fs.listdir(layout.wal)):
@@ -281,19 +281,12 @@ def write_format(fs: FileSystem, layout: DataDir) -> None:
     """Mark the directory as one of this Keydeck."""
     path = os.path.join(layout.member, FORMAT_NAME)
     partial = path + ".tmp"
-    if fs.exists(partial):
-        fs.unlink(partial)
-    handle = fs.create(partial)
-    try:
-        fs.write(handle, f"{FORMAT}\n".encode(), 0, sync=False)
-        fs.sync(handle)
-    finally:
-        fs.close(handle)
+    write_file(fs, partial, f"{FORMAT}\n".encode())
     fs.rename(partial, path)
     fs.sync_dir(os.path.dirname(path))
 
 
-def _close_to_others(fs: FileSystem, layout: DataDir, log: Logger) -> None:
+def _restrict_permissions(fs: FileSystem, layout: DataDir, log: Logger) -> None:
     refused: dict[str, str] = {}
     for path, mode in _paths_with_modes(fs, layout):
         found = fs.mode(path)
@@ -337,10 +330,10 @@ def remove_leftovers(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER)
             path = os.path.join(layout.snap, name)
             fs.unlink(path)
             removed.append(path)
-    half_made = layout.wal.rstrip(os.sep) + ".tmp"
-    if fs.is_dir(half_made):
-        fs.remove_tree(half_made)
-        removed.append(half_made)
+    incomplete_wal = layout.wal.rstrip(os.sep) + ".tmp"
+    if fs.is_dir(incomplete_wal):
+        fs.remove_tree(incomplete_wal)
+        removed.append(incomplete_wal)
     for path in removed:
         log.info("removed a leftover of an interrupted operation", path=path)
     return removed

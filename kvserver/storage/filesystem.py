@@ -1,8 +1,8 @@
 """The file system functions for the WAL, the snapshot files and the data directory.
 
 `FileSystem` is small on purpose: a simulated disk with a volatile cache implements it in tests
-(tests/support/sim_fs.py), so that every crash point can be enumerated. It promises what a
-journalling filesystem promises and no more:
+(tests/support/sim_fs.py), so that every crash point can be enumerated. It guarantees what a
+journalling filesystem guarantees and no more:
 
 - what was written is durable after `sync` of the file, or at once for the bytes of a `write` with
   `sync=True` — for *those bytes only*: earlier unsynced writes elsewhere in the file stay at risk;
@@ -223,6 +223,18 @@ class RealFileSystem:
             wanted = os.stat(model)
             with suppress(PermissionError):  # root without CAP_CHOWN, as in containers
                 os.lchown(path, wanted.st_uid, wanted.st_gid)
+
+
+def write_file(fs: FileSystem, path: str, content: bytes) -> None:
+    """Create or replace a file and sync its content. Neither atomic, nor is its name durable."""
+    with suppress(FileNotFoundError):
+        fs.unlink(path)
+    handle = fs.create(path)
+    try:
+        fs.write(handle, content, 0, sync=False)
+        fs.sync(handle)
+    finally:
+        fs.close(handle)
 
 
 def _write_synced(handle: int, data: bytes, offset: int) -> None:

@@ -19,8 +19,8 @@ from kvserver.membership import Member, cluster_id
 from kvserver.rafthttp.joining import (
     Joined,
     fetch_members,
-    find_place,
     join,
+    match_members,
     refuse_if_bootstrapped,
 )
 from tests.support.in_process import running
@@ -69,7 +69,7 @@ MEMBERS = (
 
 def test_new_member_finds_itself_by_its_peer_urls() -> None:
     cluster = {"a": ("http://a:1",), "b": ("http://b:2", "http://b:1")}
-    assert find_place("b", cluster, 9, MEMBERS) == Joined(2, 9, MEMBERS)
+    assert match_members("b", cluster, 9, MEMBERS) == Joined(2, 9, MEMBERS)
 
 
 @pytest.mark.parametrize(
@@ -87,13 +87,13 @@ def test_new_member_with_another_member_list_is_rejected(
 ) -> None:
     """New member with another member list is rejected (spec/cluster.md case 4)."""
     with pytest.raises(FatalError, match=f"error validating peerURLs .*{text}"):
-        find_place("b", cluster, 9, MEMBERS)
+        match_members("b", cluster, 9, MEMBERS)
 
 
 def test_joining_member_finds_itself_by_the_addresses_of_its_urls() -> None:
     addresses = {"a": "10.0.0.1", "alias": "10.0.0.1", "b": "10.0.0.2"}
     cluster = {"a": ("http://alias:1",), "b": ("http://b:2", "http://10.0.0.2:1")}
-    joined = find_place("b", cluster, 9, MEMBERS, lambda host: addresses[host])
+    joined = match_members("b", cluster, 9, MEMBERS, lambda host: addresses[host])
     assert joined == Joined(2, 9, MEMBERS)
 
 

@@ -9,12 +9,12 @@ from typing import Any
 
 from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.bbolt import format as bbolt
-from kvserver.storage.bbolt.writer import write_image
 from kvserver.storage.mvcc.revision import revision_key
 from kvserver.tools.kvutl.main import run
 from tests.fuzz.api import KNOWN
 from tests.fuzz.choices import Choices, field
 from tests.fuzz.member import OWN_URL
+from tests.support.bbolt_image import write_image
 
 PAGE_BYTES = 1024
 Tables = dict[bytes, dict[bytes, bytes]]

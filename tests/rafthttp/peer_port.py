@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvserver.rafthttp.http_client import Answer, HttpClient
+from kvserver.rafthttp.http_client import HttpClient, PeerResponse
 from kvserver.rafthttp.identity import Identity
 from tests.support.in_process import Member
 
@@ -33,7 +33,7 @@ class Port:
 
     async def full(
         self, method: str, path: str, body: bytes = b"", **changed: str | None
-    ) -> Answer:
+    ) -> PeerResponse:
         headers = dict(self.headers)
         for name, value in changed.items():
             headers[name.replace("_", "-")] = value  # type: ignore[assignment]

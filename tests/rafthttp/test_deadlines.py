@@ -8,13 +8,17 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvserver.limits import PEER_HEARTBEAT_SECONDS, PEER_IO_SECONDS_MIN
-from kvserver.observability.logs import NULL_LOGGER
+from kvserver.observability.logs import Logger
+from kvserver.platform.clock import SystemClock
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import io_deadlines
-from kvserver.rafthttp.peer import MESSAGE, Peer
-from kvserver.rafthttp.stream_reader import PeerStreamReader, Urls
+from kvserver.rafthttp.peer import MESSAGE, Peer, PeerContext
+from kvserver.rafthttp.peer_urls import PeerUrls
+from kvserver.rafthttp.stats import PeerStats
+from kvserver.rafthttp.stream_reader import PeerStreamReader
+from tests.support.in_process import Lines
 
 WAIT_SECONDS = 60.0
 
@@ -34,71 +38,71 @@ async def test_silent_stream_is_closed() -> None:
     up, down, ended = loop.create_future(), loop.create_future(), asyncio.Event()
     server = await asyncio.start_server(answer, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    dialler = PeerStreamReader(
+    stream_reader = PeerStreamReader(
         loop=loop,
         client=HttpClient(loop),
         identity=Identity(1, 2, ()),
         peer_id=3,
         kind=MESSAGE,
-        urls=Urls((f"http://127.0.0.1:{port}",)),
-        silence_seconds_max=0.05,
+        urls=PeerUrls((f"http://127.0.0.1:{port}",)),
+        read_seconds_max=0.05,
         receive=lambda messages: None,
         on_up=lambda: up.done() or up.set_result(None),
         on_down=lambda reason: down.done() or down.set_result(reason),
         on_removed=lambda: None,
-        log=NULL_LOGGER,
+        stats=PeerStats(),
     )
     async with asyncio.timeout(WAIT_SECONDS):
         await up
-        assert await down == "message stream: nothing came for too long"
-        dialler.stop()
+        assert await down == "message stream: read timeout"
+        stream_reader.stop()
         await ended.wait()
     server.close()
 
 
-class Idle:
-    """A dialler and a pipeline of which nothing is asked."""
+class Raft:
+    """Records which members are reported as unreachable."""
 
-    def stop(self) -> None: ...
-
-
-class Events:
     def __init__(self) -> None:
-        self.lost = 0
-        self.changes: list[tuple[bool, str]] = []
+        self.unreachable: asyncio.Queue[int] = asyncio.Queue()
 
-    def dropped(self, peer_id: int) -> None:
-        self.lost += 1
+    def report_unreachable(self, member: int) -> None:
+        self.unreachable.put_nowait(member)
 
-    def changed(self, peer_id: int, is_active: bool, reason: str) -> None:
-        self.changes.append((is_active, reason))
+    def receive(self, messages: object) -> None: ...
 
-    def unreachable(self, peer_id: int, reason: str) -> None: ...
+    def report_snapshot(self, member: int, is_success: bool) -> None: ...
 
-    def now(self) -> float:
-        return 1.0
+    def note_removed(self) -> None: ...
 
 
 async def test_stream_without_a_reader_is_closed() -> None:
-    events = Events()
-    peer = Peer(
-        3,
-        Urls(()),
+    loop, raft, log = asyncio.get_running_loop(), Raft(), Lines()
+    context = PeerContext(
+        loop,
+        SystemClock(),
+        Identity(1, 2),
+        HttpClient(loop),
+        raft,
+        Logger((log,)),
         EntryCache(),
-        events,
-        lambda *_: Idle(),
-        lambda *_: Idle(),
-        6,  # type: ignore[arg-type, return-value]
+        asyncio.Event(),
+        read_seconds_max=WAIT_SECONDS,
+        stuck_heartbeats_max=6,
     )
-    peer.up()
-    body = peer.attach(MESSAGE)
+    peer = Peer(context, 3, PeerUrls(()), PeerStats())
+    body = peer.attach_stream(MESSAGE).body()
+    assert context.activated.is_set()
     for _ in range(5):
         peer.send_heartbeats()
-        assert events.lost == 0
+    assert peer.stats.sent_failures == 0
     peer.send_heartbeats()
-    assert events.lost == 1
-    assert events.changes[-1] == (False, "the member takes nothing")
+    assert (peer.stats.sent_failures, peer.stats.disconnects, peer.active_since) == (1, 1, None)
+    assert [line["error"] for line in log.find("peer became inactive")] == ["write timeout"]
+    peer.stop()
     assert [piece async for piece in body] == []
+    async with asyncio.timeout(WAIT_SECONDS):
+        assert await raft.unreachable.get() == 3
 
 
 def test_deadline_has_a_minimum_of_five_seconds() -> None:

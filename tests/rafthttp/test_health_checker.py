@@ -10,9 +10,9 @@ import pytest
 
 from kvserver.observability.logs import Level, Logger, seconds_of, timestamp
 from kvserver.rafthttp.health_checker import HealthChecker
-from kvserver.rafthttp.http_client import Answer, PeerUnreachable
+from kvserver.rafthttp.http_client import PeerResponse, PeerUnreachable
+from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
-from kvserver.rafthttp.stream_reader import Urls
 from tests.support.in_process import Lines
 
 WALL = 1_700_000_000.25
@@ -20,7 +20,7 @@ WALL = 1_700_000_000.25
 
 class Peer:
     id = 0xAB
-    urls = Urls(("http://m:1",))
+    urls = PeerUrls(("http://m:1",))
 
     def __init__(self) -> None:
         self.stats = PeerStats()
@@ -44,13 +44,13 @@ class Client:
         self.clock = clock
         self.ahead_seconds: float | None = 0.0
 
-    async def request(self, url: str, method: str, path: str, **_: Any) -> Answer:
+    async def request(self, url: str, method: str, path: str, **_: Any) -> PeerResponse:
         assert (url, method, path) == ("http://m:1", "GET", "/raft/probing")
         if self.ahead_seconds is None:
             raise PeerUnreachable("gone")
         self.clock.now += 0.003
         body = {"OK": True, "Now": timestamp(WALL + self.ahead_seconds)}
-        return Answer(200, {}, json.dumps(body).encode())
+        return PeerResponse(200, {}, json.dumps(body).encode())
 
 
 @pytest.mark.parametrize(
@@ -69,15 +69,15 @@ async def test_probe_results_are_counted_and_logged(
     client = Client(clock)
     client.ahead_seconds = ahead_seconds
     logger = Logger((log,), Level.DEBUG)
-    prober = HealthChecker(
+    checker = HealthChecker(
         asyncio.get_running_loop(),
         clock,  # type: ignore[arg-type]
         client,  # type: ignore[arg-type]
         lambda: [peer],
         logger,
     )
-    await prober.probe(peer)
-    prober.report()
+    await checker.probe(peer)
+    checker.report()
     assert [line["msg"] for line in log.lines] == ([message] if message else [])
     assert all(line["remote-peer-id"] == "ab" for line in log.lines)
     assert sum(peer.stats.round_trip.counts) == observed

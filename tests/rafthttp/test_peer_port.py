@@ -14,7 +14,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.raft import ConfState, Message, MessageType, Snapshot
 from kvserver.raft.codec import encode_message
 from kvserver.rafthttp.frames import LENGTH
-from kvserver.rafthttp.http_client import HttpConnection, close, request_head
+from kvserver.rafthttp.http_client import HttpConnection, request_head
 from kvserver.rafthttp.identity import Identity
 from tests.rafthttp.peer_port import STRANGER, Port
 from tests.support.in_process import running
@@ -158,16 +158,16 @@ async def test_added_member_gets_its_streams(port: Port) -> None:
         return pieces.put_nowait
 
     async def dial() -> HttpConnection:
-        exchange = await port.client.open(port.url, on_head)  # type: ignore[arg-type]
+        connection = await port.client.open(port.url, on_head)  # type: ignore[arg-type]
         head = request_head(
             port.url,
             "GET",
             f"/raft/stream/msgapp/{number:x}",
             identity.request_headers(port.member_id),
         )
-        assert exchange.transport is not None
-        exchange.transport.write(head)
-        return exchange
+        assert connection.transport is not None
+        connection.transport.write(head)
+        return connection
 
     async with asyncio.timeout(60):
         first = await dial()
@@ -178,10 +178,10 @@ async def test_added_member_gets_its_streams(port: Port) -> None:
         assert (await pieces.get())[0] == 0, "a link heartbeat"
         second = await dial()
         await heads.get()
-        await first.answer
+        await first.response
         assert first.is_ended_well, "case 8: the newer stream has replaced it"
         await port.member.cluster.MemberRemove(rpc_pb2.MemberRemoveRequest(ID=number))
-        await second.answer
+        await second.response
         gone = await port.client.request(
             port.url,
             "GET",
@@ -194,8 +194,8 @@ async def test_added_member_gets_its_streams(port: Port) -> None:
             port.url, "POST", "/raft", identity.request_headers(), encode_message(message)
         )
         assert answer.status == 403, "case 16"
-        for exchange in (first, second):
-            close(exchange)
+        for connection in (first, second):
+            connection.close()
 
 
 def second_headers(identity: Identity, port: Port) -> dict[str, str]:

@@ -14,9 +14,9 @@ from kvserver.limits import PEER_PIPELINE_WORKERS
 from kvserver.raft import Message, MessageType
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
+from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.pipeline import Pipeline
 from kvserver.rafthttp.stats import PeerStats
-from kvserver.rafthttp.stream_reader import Urls
 from tests.support.certificates import Authority
 
 SECONDS_MAX = 60.0
@@ -87,7 +87,7 @@ async def linked(directory: Path, scheme: str) -> AsyncIterator[Link]:
         loop=loop,
         client=client,
         identity=Identity(1, 7),
-        urls=Urls((f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}",)),
+        urls=PeerUrls((f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}",)),
         on_up=lambda: ended.put_nowait(""),
         on_failed=ended.put_nowait,
         on_removed=lambda: None,

@@ -11,7 +11,9 @@ from kvserver.membership import Member, Membership
 from kvserver.membership.legacy_image import decode_legacy_image, encode_legacy_image
 from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.frames import EntryCache, MessageReader, MessageWriter
-from kvserver.rafthttp.network import is_peer_url, without_stale_acknowledgements
+from kvserver.rafthttp.network import without_stale_acknowledgements
+from kvserver.rafthttp.peer_urls import is_peer_url
+from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_writer import CHUNK_BYTES_MAX, PeerStreamWriter
 from kvserver.rafthttp.version_monitor import is_downgraded, next_version
 from tests.support.memory_backend import MemoryBackend
@@ -30,7 +32,7 @@ class Lost:
 
 
 def make_stream(lost: Lost) -> PeerStreamWriter:
-    return PeerStreamWriter(MessageWriter(EntryCache()), lost)
+    return PeerStreamWriter(MessageWriter(EntryCache()), lost, PeerStats())
 
 
 def test_full_queue_drops_messages_and_reports_it() -> None:

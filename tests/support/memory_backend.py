@@ -25,7 +25,6 @@ from kvserver.storage.backend.tables import (
     CONF_STATE,
     CONSISTENT_INDEX,
     KEY,
-    MARKS,
     META,
     SMALL_TABLES,
     TABLES,
@@ -33,6 +32,7 @@ from kvserver.storage.backend.tables import (
 )
 
 SLICE_RECORDS = 1000
+MARKS = (CONSISTENT_INDEX, TERM, CONF_STATE)
 
 Change = tuple[str, bytes, bytes | None]
 Contents = dict[str, dict[bytes, bytes]]

@@ -14,7 +14,7 @@ from kvserver.errors import KeydeckError
 from kvserver.limits import LEADER_ASK_SECONDS
 from kvserver.member.loop import MemberLoop
 from kvserver.proto import lease_pb2, rpc_pb2
-from kvserver.rafthttp.http_client import Answer
+from kvserver.rafthttp.http_client import PeerResponse
 from kvserver.rafthttp.network import PeerNetwork
 
 M = TypeVar("M", bound=Message)
@@ -53,7 +53,7 @@ class LeaseForwarder:
             return rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         return _parsed(lease_pb2.LeaseInternalResponse, answer).LeaseTimeToLiveResponse
 
-    async def _request(self, path: str, body: bytes) -> Answer | None:
+    async def _request(self, path: str, body: bytes) -> PeerResponse | None:
         """The leader's response with status 200 or 404; None if this member is the leader now.
         Raises `NoLeader` or `Timeout`.
 
@@ -62,7 +62,7 @@ class LeaseForwarder:
         """
         member = self._member
         end = member.loop.time() + member.request_timeout_seconds
-        attempts: dict[int, asyncio.Task[Answer]] = {}
+        attempts: dict[int, asyncio.Task[PeerResponse]] = {}
         try:
             while (targets := self._targets(path)) != [member.member_id]:
                 if member.loop.time() > end:
@@ -95,7 +95,7 @@ class LeaseForwarder:
             return [voter for voter in voters if voter != member.member_id] or [0]
         return [member.leader]
 
-    async def _request_from(self, member_id: int, path: str, body: bytes) -> Answer:
+    async def _request_from(self, member_id: int, path: str, body: bytes) -> PeerResponse:
         """Repeat the request until the member gives a final response."""
         client = self._network.client
         while True:
@@ -111,7 +111,7 @@ class LeaseForwarder:
             await asyncio.sleep(LEADER_ASK_SECONDS)
 
 
-def _parsed(kind: type[M], answer: Answer) -> M:
+def _parsed(kind: type[M], answer: PeerResponse) -> M:
     try:
         return kind.FromString(answer.body)
     except DecodeError:

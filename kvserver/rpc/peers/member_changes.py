@@ -19,7 +19,8 @@ from kvserver.membership.codec import encode_conf_context
 from kvserver.membership.quorum_checks import check_add, check_promote, check_remove, is_in_sync
 from kvserver.platform.clock import Clock
 from kvserver.raft.types import ConfChangeType
-from kvserver.rafthttp.network import PeerNetwork, is_peer_url
+from kvserver.rafthttp.network import PeerNetwork
+from kvserver.rafthttp.peer_urls import is_peer_url
 
 
 class MemberChanges:

@@ -8,7 +8,7 @@ that order, so the event loop never waits for a disk.
     lmdb.py          `LmdbBackend`; environment.py opens its file
     tables.py        the tables of the file
     write_buffer.py  changes since the last flush
-    flush.py         writes one buffer; partial_flush.py keeps several transactions atomic
+    flush.py         writes one buffer in one transaction
     defragment.py    copies the file while requests continue, then replaces it
     snapshot.py      a read-only view of one moment
 

@@ -2,7 +2,7 @@
 
 `<name>` is the data file, `<name>-lock` LMDB's lock file, `<name>.tmp.<n>` a copy being made by a
 defragmentation. LMDB runs with its default sync: a commit is durable when it returns, and either
-whole or absent (design §4). An LMDB file grows and never shrinks; pages that its trees no longer
+whole or absent. An LMDB file grows and never shrinks; pages that its trees no longer
 use are in a free list for the next transactions.
 
 Crash rules (spec/storage.md §5): killed during a commit, the file is as before it. Killed during a
@@ -21,13 +21,15 @@ from typing import Final
 import lmdb
 
 from kvserver.errors import FatalError
-from kvserver.storage.backend import partial_flush
 from kvserver.storage.backend.tables import KEY, TABLES
 
 FILE_MODE: Final = 0o600
 META_PAGES: Final = 2
 TEMPORARY: Final = ".tmp."
 LOCK: Final = "-lock"
+PARTIAL_FLUSH: Final = b"partialFlush"
+"""A key in LMDB's main database, left by a crash of an earlier Keydeck that split flushes into
+several transactions. Its value is the revision key of the first record of the incomplete flush."""
 
 RESTORE_HINT = (
     "Restore this member from a backup, or remove its data directory and add it to the cluster "
@@ -66,17 +68,23 @@ class Environment:
 
     def _open_tables(self) -> None:
         with lmdb_errors(f"cannot read the backend {self.path}"):
-            is_short = self._lengthen()
+            is_short = self._extend_file()
             with self.lmdb.begin(write=True) as txn:
                 self.tables = {t: self.lmdb.open_db(t.encode(), txn=txn) for t in TABLES}
                 self._main = self.lmdb.open_db(None, txn=txn)
             self.page_bytes: int = self.lmdb.stat()["psize"]
             if is_short:
-                self._walk()
+                self._verify_tables()
             with self.lmdb.begin(write=True) as txn:
-                partial_flush.roll_back(txn, txn.cursor(self.tables[KEY]))
+                self._roll_back_partial_flush(txn)
 
-    def _lengthen(self) -> bool:
+    def _roll_back_partial_flush(self, txn: lmdb.Transaction[bytes]) -> None:
+        """Delete the marker, if there is one, and its records. The WAL still has their entries."""
+        marker, records = txn.pop(PARTIAL_FLUSH), txn.cursor(self.tables[KEY])
+        while marker is not None and records.last() and records.key() >= marker:
+            records.delete()
+
+    def _extend_file(self) -> bool:
         """Make the file as long as its last used page. LMDB need not write pages that a
         transaction took and gave back, so a short file may be sound; but touching memory that is
         mapped beyond the end of a file would kill the process."""
@@ -86,7 +94,7 @@ class Environment:
         os.truncate(self.path, used_bytes)
         return True
 
-    def _walk(self) -> None:
+    def _verify_tables(self) -> None:
         """Read the trees of all tables once. If the end of the file is missing, this fails."""
         with self.lmdb.begin() as txn:
             for table, handle in self.tables.items():
@@ -98,9 +106,6 @@ class Environment:
         """A read transaction whose `get` looks in the key table. Ended ones are pooled: a new one
         costs about 10 us."""
         return self.lmdb.begin(db=self.tables[KEY])
-
-    def partial_flush_marker(self, txn: lmdb.Transaction[bytes]) -> bytes | None:
-        return txn.get(partial_flush.MARKER, db=self._main)
 
     def in_use_bytes(self, txn: lmdb.Transaction[bytes]) -> int:
         """The space in use as `txn` sees it: the pages of all trees and two meta pages. A compact
@@ -127,23 +132,23 @@ class Environment:
 
 
 @contextmanager
-def lmdb_errors(doing: str) -> Iterator[None]:
+def lmdb_errors(context: str) -> Iterator[None]:
     """Converts LMDB's errors to errors that tell what happened and what to do."""
     try:
         yield
     except lmdb.MapFullError as error:
         raise FatalError(
-            f"{doing}: the memory map is full ({error}). Raise --quota-backend-bytes and start "
+            f"{context}: the memory map is full ({error}). Raise --quota-backend-bytes and start "
             "again, then compact and defragment."
         ) from error
     except (lmdb.InvalidError, lmdb.VersionMismatchError) as error:
         raise FatalError(
-            f"{doing}: the file is damaged or no database of Keydeck ({error}). {RESTORE_HINT}"
+            f"{context}: the file is damaged or no database of Keydeck ({error}). {RESTORE_HINT}"
         ) from error
     except (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.PanicError) as error:
-        raise FatalError(f"{doing}: the file is damaged ({error}). {RESTORE_HINT}") from error
+        raise FatalError(f"{context}: the file is damaged ({error}). {RESTORE_HINT}") from error
     except (lmdb.Error, OSError) as error:
-        raise FatalError(f"{doing}: {error}. Check the disk's space and health.") from error
+        raise FatalError(f"{context}: {error}. Check the disk's space and health.") from error
 
 
 def remove_temporaries(path: str) -> list[str]:

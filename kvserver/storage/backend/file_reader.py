@@ -7,17 +7,16 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from itertools import dropwhile
 from typing import Any
 
 import lmdb
 
 from kvserver.errors import FatalError
 from kvserver.storage.backend.api import Pair
-from kvserver.storage.backend.environment import LOCK, lmdb_errors
-from kvserver.storage.backend.long_names import NAMED_TABLES, whole_names
-from kvserver.storage.backend.partial_flush import MARKER, records_before
-from kvserver.storage.backend.tables import KEY, TABLES
+from kvserver.storage.backend.environment import LOCK, PARTIAL_FLUSH, lmdb_errors
+from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
+from kvserver.storage.backend.tables import TABLES
+from kvserver.storage.backend.write_buffer import slices
 
 PIECE_PAIRS = 1000
 MAGIC = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
@@ -46,13 +45,10 @@ class FileReader:
     def _cursor(self, table: str) -> lmdb.Cursor[bytes]:
         return self._txn.cursor(self._handles[table])
 
-    def _marker(self, table: str) -> bytes | None:
-        return self._txn.get(MARKER) if table == KEY else None
-
     def items(self, table: str) -> Iterator[list[Pair]]:
         """The pairs in ascending order, piece by piece."""
-        pieces = _pieces(records_before(self._marker(table), self._pairs(table)))
-        return whole_names(pieces) if table in NAMED_TABLES else pieces
+        pieces = slices(self._pairs(table), PIECE_PAIRS)
+        return full_names(pieces) if table in NAMED_TABLES else pieces
 
     def _pairs(self, table: str) -> Iterator[Pair]:
         """LMDB ends an iteration at a zeroed page without an error."""
@@ -64,12 +60,10 @@ class FileReader:
             raise lmdb.CorruptedError(f"table {table} is cut off")
 
     def descending(self, table: str) -> Iterator[Pair]:
-        marker, pairs = self._marker(table), self._cursor(table).iterprev()
-        return pairs if marker is None else dropwhile(lambda pair: pair[0] >= marker, pairs)
+        return self._cursor(table).iterprev()
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        marker = self._marker(table)
-        return self._cursor(table).get(key) if marker is None or key < marker else None
+        return self._cursor(table).get(key)
 
     def stat(self, table: str) -> Mapping[str, Any]:
         """LMDB's own numbers: `entries`, `depth`, `branch_pages`, `leaf_pages` and
@@ -101,6 +95,10 @@ def open_file(path: str) -> Iterator[FileReader]:
                     f"`truncate -s {used} {path}`: missing data is then reported"
                 )
             with environment.begin() as txn:
+                if txn.get(PARTIAL_FLUSH) is not None:
+                    raise FatalError(
+                        f"{path} contains an incomplete flush. Start its member once to repair it"
+                    )
                 yield FileReader(environment, txn)
         finally:
             environment.close()
@@ -113,14 +111,3 @@ def is_lmdb_file(path: str) -> bool:
 
 def _used_bytes(environment: lmdb.Environment) -> int:
     return int((environment.info()["last_pgno"] + 1) * environment.stat()["psize"])
-
-
-def _pieces(pairs: Iterator[Pair]) -> Iterator[list[Pair]]:
-    piece: list[Pair] = []
-    for pair in pairs:
-        piece.append(pair)
-        if len(piece) == PIECE_PAIRS:
-            yield piece
-            piece = []
-    if piece:
-        yield piece

@@ -36,15 +36,15 @@ from kvserver.storage.backend.environment import (
     rename_over,
 )
 from kvserver.storage.backend.flush import FlushJob
-from kvserver.storage.backend.long_names import NAMED_TABLES, stored_key, whole_names
+from kvserver.storage.backend.long_names import NAMED_TABLES, full_names, stored_key
 from kvserver.storage.backend.read_ahead import ReadAheadJob, ResidentRecords
 from kvserver.storage.backend.snapshot import LmdbSnapshot
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TERM
 from kvserver.storage.backend.write_buffer import (
     WriteBuffer,
-    bounded_pieces,
-    merge_rows,
-    record_pieces,
+    bounded_slices,
+    record_slices,
+    row_slices,
 )
 
 BULK_RECORDS: Final = 100
@@ -112,12 +112,12 @@ class LmdbBackend:
 
     def get_many(self, revision_keys: Sequence[bytes]) -> list[bytes]:
         # Hot: the body of every Range. map() over bound methods saves a third of a loop of `get`.
-        young, flushing, stored_get = self._records, self._flushing.records, self._stored_get
+        active, flushing, stored_get = self._records, self._flushing.records, self._stored_get
         found: list[bytes | None]
-        if not young and not flushing:
+        if not active and not flushing:
             found = list(map(stored_get, revision_keys))
         else:
-            found = list(map(young.get, revision_keys))
+            found = list(map(active.get, revision_keys))
             if None in found:
                 found = [
                     record or flushing.get(key) or stored_get(key)
@@ -142,12 +142,12 @@ class LmdbBackend:
                 # mypyc would turn a generator expression into a list of all records.
                 pairs = filter(lambda p: p[0] not in active and p[0] not in flushing, pairs)
             pairs = islice(pairs, limit)
-            return next(bounded_pieces(pairs, limit, bytes_max), []) if bytes_max else list(pairs)
+            return next(bounded_slices(pairs, limit, bytes_max), []) if bytes_max else list(pairs)
 
     def scan_all(self) -> Iterator[list[Pair]]:
         layers = (self._flushing, self._active)
         with lmdb_errors("cannot read the backend"):
-            yield from record_pieces(self._reader.cursor().iternext(), layers, BULK_RECORDS)
+            yield from record_slices(self._reader.cursor().iternext(), layers, BULK_RECORDS)
 
     def set_reads_ahead(self, value: bool) -> None:
         self.reads_ahead = value
@@ -155,11 +155,11 @@ class LmdbBackend:
 
     def begin_read_ahead(self, upcoming: Upcoming) -> api.ReadAheadJob | None:
         if not isinstance(upcoming, Span):
-            young, flushing, resident = self._records, self._flushing.records, self._resident
+            active, flushing, resident = self._records, self._flushing.records, self._resident
             upcoming = [
                 key
                 for key in upcoming
-                if key not in resident and key not in young and key not in flushing
+                if key not in resident and key not in active and key not in flushing
             ]
             if not upcoming:
                 return None
@@ -195,8 +195,8 @@ class LmdbBackend:
         layers = (self._flushing, self._active)
         with lmdb_errors("cannot read the backend"):
             stored = self._reader.cursor(self._environment.tables[table]).iternext()
-            rows = merge_rows(stored, layers, table)
-        return list(chain(*whole_names([rows]))) if table in NAMED_TABLES else rows
+            pieces = row_slices(stored, layers, table, BULK_RECORDS)
+            return list(chain(*(full_names(pieces) if table in NAMED_TABLES else pieces)))
 
     # Durability
 
@@ -264,8 +264,6 @@ class LmdbBackend:
         return Defragmented(before, job.size_bytes), CloseJob(None if old.snapshots else old)
 
     def adopt(self, path: str) -> Job:
-        """Replace this database with the complete file at `path`, and drop all buffers. No job may
-        be under way. Returns a job that closes the old file."""
         assert self._job is None
         if not os.path.exists(path):
             raise FatalError(f"the received database {path} is gone. {RESTORE_HINT}")
@@ -301,10 +299,9 @@ class LmdbBackend:
     def open_snapshot(self) -> Snapshot:
         with lmdb_errors("cannot read the backend"):
             txn = self._environment.begin_read()
-            marker = self._environment.partial_flush_marker(txn)
         # A flush may have committed and not be finished: its buffer is in what this transaction
         # sees, and must not be laid over it a second time.
-        is_committed = txn.id() != self._reader.id() and marker is None
+        is_committed = txn.id() != self._reader.id()
         layers = [] if is_committed else [self._flushing]
         return LmdbSnapshot(self._environment, txn, [*layers, self._active.copy()], self._marks)
 

@@ -22,37 +22,37 @@ from kvserver.storage.backend.tables import AUTH_ROLES, AUTH_USERS
 STORED_KEY_BYTES_MAX: Final = 511
 """LMDB's limit."""
 DIGEST_BYTES: Final = hashlib.sha256().digest_size
-BEGINNING_BYTES: Final = STORED_KEY_BYTES_MAX - DIGEST_BYTES
+PREFIX_BYTES: Final = STORED_KEY_BYTES_MAX - DIGEST_BYTES
 NAMED_TABLES: Final = (AUTH_USERS, AUTH_ROLES)
 
 
 def stored_key(name: bytes) -> bytes:
     if len(name) <= STORED_KEY_BYTES_MAX:
         return name
-    return name[:BEGINNING_BYTES] + hashlib.sha256(name).digest()
+    return name[:PREFIX_BYTES] + hashlib.sha256(name).digest()
 
 
-def whole_names(pieces: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
+def full_names(pieces: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
     """The rows of a table whose keys are names, with the full names, in ascending order."""
-    alike: list[Pair] = []
+    same_prefix: list[Pair] = []
     """Rows whose stored keys begin with the same bytes. They are sorted when all of them have been
     read."""
     for piece in pieces:
         rows: list[Pair] = []
         for key, record in piece:
-            if alike and not key.startswith(alike[0][0][:BEGINNING_BYTES]):
-                rows += sorted(alike)
-                alike = []
-            if len(key) >= BEGINNING_BYTES:
-                alike.append((whole_name(key, record), record))
+            if same_prefix and not key.startswith(same_prefix[0][0][:PREFIX_BYTES]):
+                rows += sorted(same_prefix)
+                same_prefix = []
+            if len(key) >= PREFIX_BYTES:
+                same_prefix.append((full_name(key, record), record))
             else:
                 rows.append((key, record))
         yield rows
-    if alike:
-        yield sorted(alike)
+    if same_prefix:
+        yield sorted(same_prefix)
 
 
-def whole_name(key: bytes, record: bytes) -> bytes:
+def full_name(key: bytes, record: bytes) -> bytes:
     """The name that is stored under `key` with this record."""
     if len(key) < STORED_KEY_BYTES_MAX:
         return key

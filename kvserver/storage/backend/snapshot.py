@@ -13,10 +13,9 @@ import lmdb
 from kvserver.limits import FLUSH_SLICE_BYTES, FLUSH_SLICE_RECORDS
 from kvserver.storage.backend.api import Marks, Pair
 from kvserver.storage.backend.environment import Environment, lmdb_errors
-from kvserver.storage.backend.long_names import NAMED_TABLES, whole_names
-from kvserver.storage.backend.partial_flush import records_before
+from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
 from kvserver.storage.backend.tables import KEY
-from kvserver.storage.backend.write_buffer import WriteBuffer, record_pieces, row_pieces
+from kvserver.storage.backend.write_buffer import WriteBuffer, record_slices, row_slices
 
 
 class LmdbSnapshot:
@@ -43,11 +42,10 @@ class LmdbSnapshot:
             stored = self._txn.cursor(self._environment.tables[table]).iternext()
             if table == KEY:
                 size, bytes_max = FLUSH_SLICE_RECORDS, FLUSH_SLICE_BYTES
-                stored = records_before(self._environment.partial_flush_marker(self._txn), stored)
-                yield from record_pieces(stored, self._layers, size, bytes_max)
+                yield from record_slices(stored, self._layers, size, bytes_max)
             else:
-                pieces = row_pieces(stored, self._layers, table, FLUSH_SLICE_RECORDS)
-                yield from whole_names(pieces) if table in NAMED_TABLES else pieces
+                pieces = row_slices(stored, self._layers, table, FLUSH_SLICE_RECORDS)
+                yield from full_names(pieces) if table in NAMED_TABLES else pieces
 
     def close(self) -> None:
         """Can be called more than once."""

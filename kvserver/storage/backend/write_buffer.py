@@ -14,9 +14,12 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
+from typing import TypeVar
 
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, SMALL_TABLES, TERM
+
+T = TypeVar("T")
 
 
 class WriteBuffer:
@@ -90,25 +93,16 @@ class WriteBuffer:
 
     def copy(self) -> WriteBuffer:
         """The buffer as it stands, for a snapshot: the values are shared, they never change."""
-        twin = WriteBuffer()
-        twin.records = self.records.copy()
-        twin.record_bytes = self.record_bytes
-        twin.tombstones = self.tombstones.copy()
-        twin.removed = self.removed.copy()
-        twin.tables = {table: rows.copy() for table, rows in self.tables.items()}
-        return twin
+        copy = WriteBuffer()
+        copy.records = self.records.copy()
+        copy.record_bytes = self.record_bytes
+        copy.tombstones = self.tombstones.copy()
+        copy.removed = self.removed.copy()
+        copy.tables = {table: rows.copy() for table, rows in self.tables.items()}
+        return copy
 
 
-def merge_rows(stored: Iterable[Pair], layers: Sequence[WriteBuffer], table: str) -> list[Pair]:
-    """The rows of a small table, merged from all layers, the oldest one first. In ascending
-    order."""
-    rows: dict[bytes, bytes | None] = dict(stored)
-    for layer in layers:
-        rows.update(layer.tables[table])
-    return sorted((key, value) for key, value in rows.items() if value is not None)
-
-
-def row_pieces(
+def row_slices(
     stored: Iterator[Pair], layers: Sequence[WriteBuffer], table: str, size: int
 ) -> Iterator[list[Pair]]:
     """The rows of a small table, merged from all layers, the oldest one first. In ascending order
@@ -119,39 +113,41 @@ def row_pieces(
         changed.update(layer.tables[table])
     keys = sorted(changed)
     done = 0
-    while piece := list(islice(stored, size)):
+    for piece in slices(stored, size):
         until = bisect_right(keys, piece[-1][0], done)
         if until > done:
             rows: dict[bytes, bytes | None] = dict(piece)
             rows.update((key, changed[key]) for key in keys[done:until])
-            piece = sorted((key, value) for key, value in rows.items() if value is not None)
+            yield sorted((key, value) for key, value in rows.items() if value is not None)
+        else:
+            yield piece
         done = until
-        yield piece
     for first in range(done, len(keys), size):
         pairs = ((key, changed[key]) for key in keys[first : first + size])
         yield [(key, value) for key, value in pairs if value is not None]
 
 
-def record_pieces(
+def record_slices(
     stored: Iterator[Pair], layers: Sequence[WriteBuffer], size: int, bytes_max: int = 0
 ) -> Iterator[list[Pair]]:
     """The records of all layers, the oldest one first, in ascending order and in parts of `size`
     records. With `bytes_max` a piece ends with the record that reaches it."""
     removed: set[bytes] = set().union(*(layer.removed for layer in layers))
     for source in (stored, *(layer.pairs() for layer in layers)):
-        pieces = bounded_pieces(source, size, bytes_max) if bytes_max else _pieces(source, size)
+        pieces = bounded_slices(source, size, bytes_max) if bytes_max else slices(source, size)
         for piece in pieces:
             yield [pair for pair in piece if pair[0] not in removed] if removed else piece
 
 
-def _pieces(source: Iterator[Pair], size: int) -> Iterator[list[Pair]]:
-    while piece := list(islice(source, size)):
+def slices(items: Iterable[T], size: int) -> Iterator[list[T]]:
+    """Split the items into lists of `size`; the last one may be shorter."""
+    iterator = iter(items)
+    while piece := list(islice(iterator, size)):
         yield piece
 
 
-def bounded_pieces(source: Iterator[Pair], size: int, bytes_max: int) -> Iterator[list[Pair]]:
-    """Limits the parts also by size, because a thousand large values would take too much time and
-    memory."""
+def bounded_slices(source: Iterator[Pair], size: int, bytes_max: int) -> Iterator[list[Pair]]:
+    """Like `slices`, but a slice also ends with the record that reaches `bytes_max`."""
     piece: list[Pair] = []
     piece_bytes = 0
     for pair in source:

@@ -17,7 +17,7 @@ from kvserver.membership.codec import decode_conf_state, decode_downgrade, decod
 from kvserver.membership.ids import parse_id
 from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.backend.api import NO_GRANT, Backend, Pair
-from kvserver.storage.backend.long_names import stored_key, whole_name
+from kvserver.storage.backend.long_names import full_name, stored_key
 from kvserver.storage.backend.tables import (
     ALARM,
     AUTH,
@@ -132,7 +132,7 @@ class Importer:
 
     def _rows(self, table: str, rows: Iterable[Pair]) -> None:
         for key, value in rows:
-            if whole_name(stored_key(key), value) != key:
+            if full_name(stored_key(key), value) != key:
                 raise ImageError(f"{table} holds a key of {len(key)} bytes that is no name")
             _check_row(table, key, value)
             self._backend.put(table, key, value)
@@ -149,7 +149,7 @@ class Importer:
 
     def _cluster(self, rows: Iterable[Pair]) -> None:
         for key, value in rows:
-            if key == CLUSTER_VERSION_KEY and not _is_known(value):
+            if key == CLUSTER_VERSION_KEY and not _is_valid_version(value):
                 continue  # the new cluster agrees on one of its own
             self._rows(CLUSTER, [(key, value)])
 
@@ -180,7 +180,7 @@ def _check_row(table: str, key: bytes, value: bytes) -> None:
         raise ImageError(f"{table} holds an unreadable record at {_short(key)}") from None
 
 
-def _is_known(version: bytes) -> bool:
+def _is_valid_version(version: bytes) -> bool:
     """Whether this is a version. A higher one than this program's is rejected, because its data may
     have an unknown meaning (spec/bbolt.md §3.3)."""
     try:

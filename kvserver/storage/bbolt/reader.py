@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from operator import itemgetter
 
 from kvserver.limits import IMAGE_PAGE_RUN_BYTES_MAX
+from kvserver.storage.backend.api import Pair
 from kvserver.storage.bbolt.format import (
     BRANCH,
     BUCKET,
@@ -34,7 +35,6 @@ from kvserver.storage.bbolt.format import (
     decode_meta,
 )
 
-Pair = tuple[bytes, bytes]
 Element = tuple[int, bytes, bytes]
 """flags, key, value."""
 DEPTH_MAX = 32
@@ -89,11 +89,11 @@ class Image:
     def _newest_meta(self, size_bytes: int) -> Meta:
         """The valid meta with the higher txid. It is no error if the other one is damaged."""
         metas: list[Meta] = []
-        complaint: ImageError | None = None
+        first_error: ImageError | None = None
         try:
             metas.append(decode_meta(self._read(0, min(META_END, size_bytes))))
         except ImageError as error:
-            complaint = error
+            first_error = error
         sizes = [metas[0].page_bytes] if metas else _page_sizes()
         for page_bytes in sizes:
             if page_bytes + META_END > size_bytes:
@@ -106,7 +106,7 @@ class Image:
                 metas.append(meta)
                 break
         if not metas:
-            raise complaint or ImageError("invalid database")
+            raise first_error or ImageError("invalid database")
         return max(metas, key=lambda meta: meta.txid)
 
     # -- pages
@@ -196,13 +196,13 @@ class Bucket:
     def buckets(self, used: PageMap | None = None) -> list[Bucket]:
         """The buckets below, in the order of their names."""
         return [
-            self._below(key, value)
+            self._child_bucket(key, value)
             for elements in self.elements(used)
             for flags, key, value in elements
             if flags & IS_BUCKET
         ]
 
-    def _below(self, name: bytes, value: bytes) -> Bucket:
+    def _child_bucket(self, name: bytes, value: bytes) -> Bucket:
         if len(value) < BUCKET.size or self._depth == DEPTH_MAX:
             raise ImageError(f"corrupt image: bucket {name[:64]!r} is cut off or nested too deep")
         root, _ = BUCKET.unpack_from(value)
@@ -344,13 +344,13 @@ def branch_elements(
 
 
 def _check_order(keys: list[bytes], where: str, low: bytes, high: bytes | None) -> None:
-    """Strictly ascending, not empty, and within what the page above promised (F12, F13)."""
+    """Strictly ascending, not empty, and within the bounds of the parent page (F12, F13)."""
     if not keys:
         return
     last = keys[0]
-    is_sound = bool(last) and last >= low
+    is_ordered = bool(last) and last >= low
     for key in keys[1:]:
-        is_sound = is_sound and key > last
+        is_ordered = is_ordered and key > last
         last = key
-    if not is_sound or (high is not None and last >= high):
+    if not is_ordered or (high is not None and last >= high):
         raise ImageError(f"corrupt image, {where}: its keys are out of order")

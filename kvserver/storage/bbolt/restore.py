@@ -89,7 +89,7 @@ def restore(
         try:
             fs.copy_owner(target.root, staging.root)
             snapshot = _fill_backend(staging, contents, cluster, bump, open_backend)
-            _found_log(fs, staging, cluster, snapshot, segment_bytes)
+            _create_wal(fs, staging, cluster, snapshot, segment_bytes)
         finally:
             lock.release()
 
@@ -145,7 +145,7 @@ def _remove(fs: FileSystem, path: str) -> None:
 
 
 def _fill_backend(
-    place: DataDir,
+    layout: DataDir,
     contents: Contents,
     cluster: NewCluster,
     bump: Bump | None,
@@ -156,7 +156,7 @@ def _fill_backend(
     index = len(members)
     conf_state = ConfState(voters=tuple(member.id for member in members))
     map_bytes = max(BACKEND_MAP_BYTES_MIN, 2 * contents.size_bytes + BACKEND_HEADROOM_BYTES)
-    backend = open_backend(place.database, map_bytes)
+    backend = open_backend(layout.database, map_bytes)
     try:
         importer = Importer(backend)
         importer.run(contents.tables(), bump)
@@ -171,28 +171,28 @@ def _fill_backend(
         backend.close()
 
 
-def _found_log(
-    fs: FileSystem, place: DataDir, cluster: NewCluster, snapshot: RaftSnapshot, segment_bytes: int
+def _create_wal(
+    fs: FileSystem, layout: DataDir, cluster: NewCluster, snapshot: RaftSnapshot, segment_bytes: int
 ) -> None:
     """A log in which the members were added one by one, and the snapshot after them (R4)."""
     members = cluster.members()
     ids = [member.id for member in members]
     metadata = WalMetadata(cluster.local_id, cluster_id(ids))
-    wal = Wal.create(fs, place.wal, encode_metadata(metadata), segment_bytes=segment_bytes)
+    wal = Wal.create(fs, layout.wal, encode_metadata(metadata), segment_bytes=segment_bytes)
     try:
         wal.save(
             HardState(FIRST_TERM, ids[0], snapshot.index),
             [
-                Entry(number, FIRST_TERM, EntryType.CONF_CHANGE, _added(member))
+                Entry(number, FIRST_TERM, EntryType.CONF_CHANGE, _add_node_change(member))
                 for number, member in enumerate(members, 1)
             ],
         )
-        Snapshotter(fs, place.snap).save(snapshot)
+        Snapshotter(fs, layout.snap).save(snapshot)
         wal.save_snapshot(snapshot.index, snapshot.term, snapshot.conf_state)
     finally:
         wal.close()
 
 
-def _added(member: Member) -> bytes:
+def _add_node_change(member: Member) -> bytes:
     context = encode_conf_context(member)
     return encode_conf_change(ConfChange(0, ConfChangeType.ADD_NODE, member.id, context))

@@ -42,18 +42,20 @@ def image_status(image: Contents) -> Status:
             checksum = extend_crc(checksum, b"".join([part for pair in pairs for part in pair]))
             if name == KEY.encode() and pairs:
                 revision = _revision(pairs[-1][0])
-                for place, record in pairs:
-                    (keys.discard if is_tombstone(place) else keys.add)(_key(place, record))
+                for revision_key, record in pairs:
+                    (keys.discard if is_tombstone(revision_key) else keys.add)(
+                        _key(revision_key, record)
+                    )
             if name == META.encode():
                 version = dict(pairs).get(STORAGE_VERSION, version)
     return Status(checksum, revision, len(keys), image.size_bytes, version.decode(errors="replace"))
 
 
-def _key(place: bytes, record: bytes) -> bytes:
+def _key(revision_key: bytes, record: bytes) -> bytes:
     try:
         return kv_pb2.KeyValue.FromString(record).key
     except DecodeError:
-        raise ImageError(f"the record at {place[:32].hex()} is no key-value") from None
+        raise ImageError(f"the record at {revision_key[:32].hex()} is no key-value") from None
 
 
 def _revision(key: bytes) -> int:

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
+from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import CLUSTER, META, STORAGE_VERSION, TABLES
 
-Pair = tuple[bytes, bytes]
 Tables = Iterable[tuple[bytes, Iterator[list[Pair]]]]
 """Buckets by name, with their pairs slice by slice."""
 

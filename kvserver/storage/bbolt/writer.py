@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from itertools import chain
 from struct import pack
 
+from kvserver.storage.backend.api import Pair
 from kvserver.storage.bbolt.format import (
     BRANCH,
     BRANCH_ELEMENT,
@@ -29,7 +30,6 @@ from kvserver.storage.bbolt.format import (
     encode_meta_page,
 )
 
-Pair = tuple[bytes, bytes]
 Child = tuple[bytes, int]
 """The first key of a page and the page's number."""
 
@@ -144,14 +144,14 @@ class TreeWriter:
         page = self._pages.page_bytes
         need = ELEMENT_BYTES + len(pair[0]) + len(pair[1])
         if self._leaf and not self._may_grow(used, used - need):
-            self._hand_up(self._write_leaf())
+            self._add_to_parent(self._write_leaf())
             used = HEADER_BYTES + need
         return used, -(-used // page) * page
 
     def _may_grow(self, used: int, used_before: int) -> bool:
         page = self._pages.page_bytes
-        is_roomy = -used_before % page > page // WASTE_PARTS
-        return is_roomy and used <= LEAF_PAGES_MAX * page
+        has_room = -used_before % page > page // WASTE_PARTS
+        return has_room and used <= LEAF_PAGES_MAX * page
 
     def _write_leaf(self) -> Child:
         leaf = self._leaf
@@ -171,7 +171,7 @@ class TreeWriter:
             position += key_bytes + value_bytes - ELEMENT_BYTES
         return [pack(f"<{len(numbers)}I", *numbers), *chain.from_iterable(leaf)]
 
-    def _hand_up(self, child: Child, height: int = 0) -> None:
+    def _add_to_parent(self, child: Child, height: int = 0) -> None:
         """Add a written page to the level above. If that level writes a page too, it is added to
         the next level, and so on."""
         written: Child | None = child
@@ -193,13 +193,13 @@ class TreeWriter:
         root = self._write_leaf()
         if not self._levels:
             return root[1]
-        self._hand_up(root)
+        self._add_to_parent(root)
         height = 0
         while True:
             level = self._levels[height]
             if len(level.pending) == 1 and not level.has_written:
                 return level.pending[0][1]
-            self._hand_up(level.write(), height + 1)
+            self._add_to_parent(level.write(), height + 1)
             height += 1
 
 
@@ -251,16 +251,3 @@ class ImageWriter:
     def take(self) -> bytes:
         """The pages finished since the last call."""
         return self._pages.take()
-
-
-def write_image(
-    buckets: Iterable[tuple[bytes, Iterable[Pair]]], page_bytes: int = PAGE_BYTES
-) -> bytes:
-    """A whole image in memory: for tests and for small ones."""
-    writer = ImageWriter(page_bytes)
-    for name, pairs in buckets:
-        writer.begin(name)
-        writer.add(pairs)
-        writer.end()
-    metas = writer.finish()
-    return metas + writer.take()[len(metas) :]

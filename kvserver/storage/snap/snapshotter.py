@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 from collections.abc import Iterator
@@ -16,7 +15,7 @@ from kvserver.platform import failpoints
 from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.codec import snapshot_message, snapshot_value
 from kvserver.raft.types import Snapshot
-from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.filesystem import FileSystem, write_file
 
 _SNAP = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
 _SNAP_DB = re.compile(r"([0-9a-f]{16})\.snap\.db")
@@ -46,7 +45,7 @@ def encode_file(snapshot: Snapshot) -> bytes:
 
 
 def decode_file(content: bytes) -> Snapshot:
-    """ValueError, saying why, when the content is not a whole snapshot file."""
+    """ValueError, saying reason, when the content is not a whole snapshot file."""
     try:
         message = record_pb2.SnapshotFile.FromString(content)
         if not message.data:
@@ -71,18 +70,10 @@ class Snapshotter:
 
         Its record in the log must follow later (`Wal.encode_snapshot`). An OSError is fatal.
         """
-        content = encode_file(snapshot)
         name = str(SnapshotFile(snapshot.term, snapshot.index))
         path = os.path.join(self._directory, name)
         partial = os.path.join(self._directory, f"{PARTIAL_PREFIX}-{name}")
-        with contextlib.suppress(FileNotFoundError):
-            self._fs.unlink(partial)
-        handle = self._fs.create(partial)
-        try:
-            self._fs.write(handle, content, 0, sync=False)
-            self._fs.sync(handle)
-        finally:
-            self._fs.close(handle)
+        write_file(self._fs, partial, encode_file(snapshot))
         self._fs.rename(partial, path)
         self._fs.sync_dir(self._directory)
         failpoints.hit("raftBeforeWALSaveSnaphot")
@@ -104,7 +95,7 @@ class Snapshotter:
         try:
             return decode_file(self._fs.read_file(path))
         except ValueError as error:
-            self._set_aside(path, str(error))
+            self._mark_broken(path, str(error))
             return None
 
     def newest_first(self) -> Iterator[Snapshot]:
@@ -114,8 +105,8 @@ class Snapshotter:
             if snapshot is not None:
                 yield snapshot
 
-    def _set_aside(self, path: str, why: str) -> None:
-        self._log.warn("failed to read a snap file", path=path, error=why)
+    def _mark_broken(self, path: str, reason: str) -> None:
+        self._log.warn("failed to read a snap file", path=path, error=reason)
         self._fs.rename(path, path + ".broken")
         self._log.warn("renamed a corrupted snap file", path=path, copy=path + ".broken")
 
@@ -123,20 +114,20 @@ class Snapshotter:
         """Delete `.snap` and `.snap.db` files beyond the `keep` newest of each; 0 keeps all."""
         if keep == 0:
             return []
-        doomed = [str(file) for file in self.files()[keep:]]
+        obsolete = [str(file) for file in self.files()[keep:]]
         databases = [name for name in self._fs.listdir(self._directory) if _SNAP_DB.fullmatch(name)]
-        doomed += sorted(databases, reverse=True)[keep:]
-        return self._delete(doomed)
+        obsolete += sorted(databases, reverse=True)[keep:]
+        return self._delete(obsolete)
 
     def release_databases(self, index: int) -> list[str]:
         """Delete databases that were received for snapshots older than `index`, and then not used
         because a newer one arrived or the member was killed."""
-        doomed = []
+        obsolete = []
         for name in self._fs.listdir(self._directory):
             match = _SNAP_DB.fullmatch(name)
             if match and int(match[1], 16) < index:
-                doomed.append(name)
-        return self._delete(doomed)
+                obsolete.append(name)
+        return self._delete(obsolete)
 
     def _delete(self, names: list[str]) -> list[str]:
         paths = [os.path.join(self._directory, name) for name in names]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvserver.errors import FatalError
 
-WAYS_OUT = (
+RECOVERY_ADVICE = (
     "Remove this member from its cluster and add it again with an empty data directory, or restore "
     "a snapshot. If you can do neither, `kvutl snapshot restore DATA-DIR/member/snap/db "
     "--skip-hash-check --data-dir NEW --name NAME --initial-cluster NAME=PEER-URL "
@@ -12,7 +12,7 @@ WAYS_OUT = (
     "may lack the latest writes."
 )
 RESTORE_ADVICE = (
-    f"The log is damaged beyond what a crash can do; don't delete files from it. {WAYS_OUT}"
+    f"The log is damaged beyond what a crash can do; don't delete files from it. {RECOVERY_ADVICE}"
 )
 
 
@@ -24,7 +24,7 @@ class WalFileNotFound(WalError):
     """No segment begins at or below the wanted index, or a segment is missing in between."""
 
     def __init__(self, detail: str) -> None:
-        super().__init__(f"wal: file not found: {detail}. {WAYS_OUT}")
+        super().__init__(f"wal: file not found: {detail}. {RECOVERY_ADVICE}")
 
 
 class WalExists(WalError):

@@ -59,36 +59,36 @@ class SegmentReader:
             record_bytes, padding = split_length(length)
             end = start + record_bytes
             if end + padding > size:
-                raise self._overlong(start)
+                raise self._length_error(start)
             try:
                 record = _decode_record(image[start:end])
             except DecodeError:
-                raise self._torn_or("wal: unreadable record", start, end + padding) from None
+                raise self._damage_error("wal: unreadable record", start, end + padding) from None
             kind = record.type
             data = record.data
             if not self.offset and kind != RecordType.CRC:
                 raise WalCorrupt("wal: a segment does not begin with its crc", self.path, 0)
             if kind == RecordType.CRC:
-                self._join_chain(record.crc)
+                self._check_crc_record(record.crc)
             else:
                 crc = extend_crc(self.crc, data)
                 if crc != record.crc:
-                    raise self._torn_or("walpb: crc mismatch", start, end + padding)
+                    raise self._damage_error("walpb: crc mismatch", start, end + padding)
                 self.crc = crc
             self.offset = end + padding
             yield kind, data
         if not self.offset:
             raise WalCorrupt("wal: a segment has no head", self.path, 0)
         if size - self.offset < FRAME_LENGTH_BYTES and self.offset < size:
-            raise self._torn_or("wal: unexpected EOF", self.offset, size, True)
+            raise self._damage_error("wal: unexpected EOF", self.offset, size, True)
 
-    def _join_chain(self, crc: int) -> None:
+    def _check_crc_record(self, crc: int) -> None:
         """A crc record carries the chain over a border; the first one read starts it."""
         if self.crc not in (0, crc):
             raise WalCorrupt("walpb: crc mismatch", self.path, self.offset)
         self.crc = crc
 
-    def _overlong(self, start: int) -> WalError:
+    def _length_error(self, start: int) -> WalError:
         """A length beyond the end: the file was cut short, unless the record proves the length
         wrong by being whole and having successors, which no crash can leave."""
         what = "wal: max entry size limit exceeded"
@@ -96,9 +96,9 @@ class SegmentReader:
         following = self._image[end : end + FRAME_LENGTH_BYTES] if end is not None else b""
         if following.strip(b"\0"):
             return WalCorrupt(what, self.path, self.offset)
-        return self._torn_or(what, start, len(self._image), True)
+        return self._damage_error(what, start, len(self._image), True)
 
-    def _torn_or(self, what: str, start: int, end: int, cut_off: bool = False) -> WalError:
+    def _damage_error(self, what: str, start: int, end: int, cut_off: bool = False) -> WalError:
         if self._is_last and (cut_off or self._has_lost_sector(start, end)):
             return WalTorn(self.path, self.offset)
         return WalCorrupt(what, self.path, self.offset)
@@ -160,8 +160,8 @@ class LogReader:
         try:
             message = _decode_entry(data)
             index = self.last_index = message.Index
-            place = index - self._at_index - 1
-            if place < 0:
+            position = index - self._at_index - 1
+            if position < 0:
                 # Below the snapshot: most of a segment after a restart. Not made into a value,
                 # which halves the time of reading it.
                 return
@@ -171,17 +171,17 @@ class LogReader:
         if not entry.term:  # the checksum covers a record's data, not its type: this is no entry
             raise WalCorrupt(f"wal: entry {index} has no term", segment.path, segment.offset)
         entries = self.contents.entries
-        if place == len(entries):
+        if position == len(entries):
             entries.append(entry)
-        elif place > len(entries):
+        elif position > len(entries):
             last = self._at_index + len(entries)
             what = f"wal: slice bounds out of range: entry {index} follows {last}"
             raise WalCorrupt(what, segment.path, segment.offset)
         else:
             # A new leader's entry replaces what an old one left, and everything after it.
-            del entries[place:]
+            del entries[position:]
             entries.append(entry)
-        if place and entries[place - 1].term > entry.term:
+        if position and entries[position - 1].term > entry.term:
             what = f"wal: the term goes back to {entry.term} at entry {index}"
             raise WalCorrupt(what, segment.path, segment.offset)
 

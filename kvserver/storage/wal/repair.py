@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.filesystem import FileSystem, write_file
 
 _BLOCK_BYTES = 1 << 20
 _ZEROS = bytes(_BLOCK_BYTES)
@@ -12,15 +12,7 @@ _ZEROS = bytes(_BLOCK_BYTES)
 
 def repair_tail(fs: FileSystem, path: str, handle: int, good_bytes: int) -> None:
     """Cut a torn record off, keeping a copy of the file as it was (spec/storage.md §2.5)."""
-    copy = path + ".broken"
-    with contextlib.suppress(FileNotFoundError):
-        fs.unlink(copy)
-    broken = fs.create(copy)
-    try:
-        fs.write(broken, fs.read_file(path), 0, sync=False)
-        fs.sync(broken)
-    finally:
-        fs.close(broken)
+    write_file(fs, path + ".broken", fs.read_file(path))
     fs.truncate(handle, good_bytes)
     fs.sync(handle)
 

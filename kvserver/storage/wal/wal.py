@@ -1,6 +1,6 @@
 """The log as the member uses it: create, open, read once, then append.
 
-Two owners (design D1): `encode` and `encode_snapshot` belong to the loop, `write`, `release_to`
+Two owners: `encode` and `encode_snapshot` belong to the loop, `write`, `release_to`
 and `close` to the append thread. Only batches cross. `create`, `open` and `read_all` run before
 there are threads.
 """
@@ -39,19 +39,19 @@ class Wal:
         self,
         fs: FileSystem,
         directory: str,
-        held: list[tuple[SegmentName, int]],
+        locked: list[tuple[SegmentName, int]],
         segment_bytes: int,
         log: Logger,
         at: tuple[int, int],
     ) -> None:
         self._fs = fs
         self._directory = directory
-        self._held = held
+        self._segments = locked
         self._segment_bytes = segment_bytes
         self._log = log
         self._at = at
         self._encoder: WalEncoder | None = None
-        self._writer = SegmentWriter(fs, directory, held, segment_bytes, log)
+        self._writer = SegmentWriter(fs, directory, locked, segment_bytes, log)
 
     # -- beginning
 
@@ -100,21 +100,21 @@ class Wal:
         segments, foreign = list_segments(fs, directory)
         for name in foreign:
             log.warn("ignored file in WAL directory", path=os.path.join(directory, name))
-        held: list[tuple[SegmentName, int]] = []
+        locked: list[tuple[SegmentName, int]] = []
         try:
             for segment in select_from(segments, at[0], directory):
                 handle = fs.open(os.path.join(directory, str(segment)))
-                held.append((segment, handle))
+                locked.append((segment, handle))
                 if not fs.lock(handle):
                     raise WalLocked(
                         f"wal: {directory!r} is locked by another process: stop the server that "
                         "uses this data directory first"
                     )
         except BaseException:
-            for _, handle in held:
+            for _, handle in locked:
                 fs.close(handle)
             raise
-        return cls(fs, directory, held, segment_bytes, log, at)
+        return cls(fs, directory, locked, segment_bytes, log, at)
 
     def read_all(self) -> WalContents:
         """Everything after the snapshot the log was opened at. A torn tail is repaired once.
@@ -125,11 +125,11 @@ class Wal:
             reader, image = self._read()
         except WalTorn as torn:
             self._log.warn("repairing WAL", path=torn.path, position=torn.offset, error=str(torn))
-            repair_tail(self._fs, torn.path, self._held[-1][1], torn.offset)
+            repair_tail(self._fs, torn.path, self._segments[-1][1], torn.offset)
             self._log.info("repaired WAL", path=torn.path, copy=torn.path + ".broken")
             reader, image = self._read()
         contents = reader.finish()
-        name, handle = self._held[-1]
+        name, handle = self._segments[-1]
         clear_tail(self._fs, handle, image, reader.offset, self._segment_bytes)
         for stale in NEXT_NAMES:
             path = os.path.join(self._directory, stale)
@@ -150,8 +150,8 @@ class Wal:
     def _read(self) -> tuple[LogReader, bytes]:
         reader = LogReader(self._at)
         image = b""
-        last, _ = self._held[-1]
-        for name, _ in self._held:
+        last, _ = self._segments[-1]
+        for name, _ in self._segments:
             path = os.path.join(self._directory, str(name))
             image = self._fs.read_file(path)
             reader.read(path, image, is_last=name is last)

@@ -30,15 +30,15 @@ class SegmentWriter:
         self,
         fs: FileSystem,
         directory: str,
-        held: list[tuple[SegmentName, int]],
+        locked: list[tuple[SegmentName, int]],
         segment_bytes: int,
         log: Logger,
     ) -> None:
-        """`held` are the open segments in order; the last one is appended to."""
+        """`locked` are the open segments in order; the last one is appended to."""
         self._fs = fs
         self._directory = directory
-        self._held = held
-        self._handle = held[-1][1]
+        self._segments = locked
+        self._handle = locked[-1][1]
         self._segment_bytes = segment_bytes
         self._log = log
         self._unsynced = b""
@@ -96,7 +96,7 @@ class SegmentWriter:
         fs.sync(handle)
         fs.rename(path, os.path.join(self._directory, str(cut.name)))
         fs.sync_dir(self._directory)
-        self._held.append((cut.name, handle))
+        self._segments.append((cut.name, handle))
         self._handle = handle
         self.prepare_next()
 
@@ -125,10 +125,10 @@ class SegmentWriter:
     def release_to(self, index: int) -> int:
         """Close segments that only have entries before `index`. Returns their number. They may then
         be deleted (spec/storage.md §2.2)."""
-        count = releasable([name for name, _ in self._held], index)
-        for _, handle in self._held[:count]:
+        count = releasable([name for name, _ in self._segments], index)
+        for _, handle in self._segments[:count]:
             self._fs.close(handle)
-        del self._held[:count]
+        del self._segments[:count]
         return count
 
     def close(self) -> None:
@@ -137,9 +137,9 @@ class SegmentWriter:
             if self._unsynced and not self._has_failed:
                 self._fs.sync(self._handle)
         finally:
-            for _, handle in self._held:
+            for _, handle in self._segments:
                 self._fs.close(handle)
-            self._held.clear()
+            self._segments.clear()
             if self._next is not None:
                 path, handle = self._next
                 self._next = None

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvserver.errors import KeydeckError
-from kvserver.rafthttp.peer import RaftSide
+from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.received_files import ReceivedBackend
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
@@ -28,15 +28,15 @@ def reports_a_snapshot_before_its_database_has_arrived(monkeypatch: pytest.Monke
     async def take_nothing(self: SnapshotReceiver, *arguments: Any) -> None:
         """Accept the message without the database."""
 
-    monkeypatch.setattr(SnapshotReceiver, "_take", take_nothing)
+    monkeypatch.setattr(SnapshotReceiver, "_store", take_nothing)
 
 
 def reports_a_snapshot_before_its_file_name_is_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     def unsynced(self: ReceivedBackend) -> None:
         self._close()
-        self._fs.rename(self._building, self._final)
+        self._fs.rename(self._temporary, self._final)
 
-    monkeypatch.setattr(ReceivedBackend, "give_name", unsynced)
+    monkeypatch.setattr(ReceivedBackend, "rename", unsynced)
 
 
 def reports_a_snapshot_before_its_last_flush(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,7 +72,7 @@ def never_reports_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     run = SnapshotSender._run
 
     class OnlySuccesses:
-        def __init__(self, raft: RaftSide) -> None:
+        def __init__(self, raft: RaftHandler) -> None:
             self._raft = raft
             self.report_unreachable = raft.report_unreachable
 

@@ -13,10 +13,10 @@ import pytest
 from kvserver.errors import FatalError
 from kvserver.storage.backend.api import NO_GRANT, Defragmented, Pair
 from kvserver.storage.backend.environment import Environment
-from kvserver.storage.backend.flush import FlushJob, record_slices, slices
+from kvserver.storage.backend.flush import FlushJob
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import TABLES
-from kvserver.storage.backend.write_buffer import WriteBuffer
+from kvserver.storage.backend.write_buffer import WriteBuffer, bounded_slices, slices
 from tests.storage.backend.backends import MAP_SIZE_BYTES, fill, flush, revision_key
 
 Open = Callable[..., LmdbBackend]
@@ -283,10 +283,10 @@ def test_every_table_is_in_the_file(open_lmdb: Open, tmp_path: Path) -> None:
 
 
 def test_slices_are_bounded_in_records_and_bytes() -> None:
-    assert [len(piece) for piece in slices(range(2500))] == [1000, 1000, 500]
+    assert [len(piece) for piece in slices(range(2500), 1000)] == [1000, 1000, 500]
     small = [(b"k", b"v")] * 1500
-    assert [len(piece) for piece in record_slices(small)] == [1000, 500]
+    assert [len(piece) for piece in bounded_slices(iter(small), 1000, 2**20)] == [1000, 500]
     large = [(b"k", bytes(400 * 1024))] * 7
-    assert [len(piece) for piece in record_slices(large)] == [3, 3, 1]
+    assert [len(piece) for piece in bounded_slices(iter(large), 1000, 2**20)] == [3, 3, 1]
     mixed = [(b"1", b""), (b"2", bytes(2**20)), (b"3", b""), (b"4", bytes(2**20))]
-    assert list(record_slices(mixed)) == [mixed[:2], mixed[2:]]
+    assert list(bounded_slices(iter(mixed), 1000, 2**20)) == [mixed[:2], mixed[2:]]

@@ -32,9 +32,8 @@ small_keys = st.sampled_from([b"a", b"b", b"scheduledCompactRev", b"\0\0\0\0\0\0
 
 
 @pytest.fixture(autouse=True)
-def small_flush_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_flush_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flush, "FLUSH_SLICE_TOMBSTONES", 7)
-    monkeypatch.setattr(flush, "FLUSH_PART_BYTES", 300)
 
 
 class BackendMachine(RuleBasedStateMachine):

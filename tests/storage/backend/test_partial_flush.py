@@ -1,104 +1,55 @@
-"""A flush that takes several transactions is atomic for snapshots, tools and restarts."""
+"""Databases that an earlier Keydeck left between two transactions of one flush."""
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Callable, Iterable
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
 
+import lmdb
 import pytest
 
-from kvserver.storage.backend.api import Pair
+from kvserver.errors import FatalError
 from kvserver.storage.backend.file_reader import open_file
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.backend.tables import KEY
 from tests.storage.backend.backends import MAP_SIZE_BYTES, fill, flush, revision_key
 
-TOMBSTONES = [(revision_key(5, sub, tombstone=True), bytes(1000)) for sub in range(2000)]
+PARTIAL = [
+    (revision_key(4), b"put"),
+    *((revision_key(5, sub, tombstone=True), bytes(100)) for sub in range(500)),
+]
 
 
-class BeforeEachSlice:
-    """A grant that calls a function."""
-
-    def __init__(self, function: Callable[[], None]) -> None:
-        self._function = function
-
-    def __enter__(self) -> None:
-        self._function()
-
-    def __exit__(self, *_: object) -> None:
-        pass
+def write_crashed_database(path: str, last_revision: int) -> None:
+    """Write revisions 2 to `last_revision`, then the first transaction of a partial flush."""
+    with closing(LmdbBackend(path, MAP_SIZE_BYTES)) as backend:
+        fill(backend, 2, last_revision)
+        backend.commit_marks(last_revision, 1, b"")
+        flush(backend)
+    with lmdb.open(path, subdir=False, max_dbs=1) as file, file.begin(write=True) as txn:
+        txn.cursor(file.open_db(b"key", txn=txn)).putmulti(PARTIAL, append=True)
+        txn.put(b"partialFlush", PARTIAL[0][0])
 
 
-def joined(pieces: Iterable[list[Pair]]) -> list[Pair]:
-    return list(chain(*pieces))
+def revision_keys(backend: LmdbBackend) -> list[bytes]:
+    return [key for key, _ in chain(*backend.scan_all())]
 
 
-def apply_entries(backend: LmdbBackend) -> None:
-    fill(backend, 4, 4)
-    backend.append_tombstones(TOMBSTONES)
-    backend.put("lease", b"id", b"lease")
-    fill(backend, 6, 6)
+@pytest.mark.parametrize("last_revision", [1, 3])
+def test_start_rolls_back_a_partial_flush(tmp_path: Path, last_revision: int) -> None:
+    path = str(tmp_path / "db")
+    write_crashed_database(path, last_revision)
+    complete = [revision_key(main) for main in range(2, last_revision + 1)]
+    with closing(LmdbBackend(path, MAP_SIZE_BYTES)) as backend:
+        assert (backend.durable_index, revision_keys(backend)) == (last_revision, complete)
+        fill(backend, 4, 4)
+        flush(backend)
+    with closing(LmdbBackend(path, MAP_SIZE_BYTES)) as backend:
+        assert revision_keys(backend) == [*complete, revision_key(4)], "the marker is gone"
 
 
-def flush_calling(backend: LmdbBackend, function: Callable[[], None]) -> None:
-    job = backend.begin_flush()
-    assert job is not None
-    job.run(BeforeEachSlice(function))
-    backend.finish_flush(job)
-
-
-@pytest.fixture(params=["empty", "with records"])
-def backend(request: pytest.FixtureRequest, open_lmdb: Callable[..., LmdbBackend]) -> LmdbBackend:
-    opened = open_lmdb()
-    if request.param == "with records":
-        fill(opened, 2, 3)
-        flush(opened)
-    return opened
-
-
-def files_during_flush(backend: LmdbBackend) -> list[str]:
-    """Copies of the file as a crash before each slice would leave it."""
-    path = backend._environment.path
-    copies: list[str] = []
-    apply_entries(backend)
-    flush_calling(backend, lambda: copies.append(shutil.copy(path, f"{path}.{len(copies)}")))
-    assert len({Path(copy).stat().st_size for copy in copies}) > 2, "several commits"
-    return copies
-
-
-def test_snapshots_have_every_record_once(backend: LmdbBackend) -> None:
-    apply_entries(backend)
-    expected = joined(backend.scan_all())
-
-    def check() -> None:
-        with closing(backend.open_snapshot()) as snapshot:
-            assert joined(snapshot.items(KEY)) == expected
-            assert joined(snapshot.items("lease")) == [(b"id", b"lease")]
-
-    flush_calling(backend, check)
-    check()
-
-
-def test_tools_read_the_previous_flush(backend: LmdbBackend) -> None:
-    before = joined(backend.scan_all())
-    for path in files_during_flush(backend):
-        with open_file(path) as reader:
-            assert joined(reader.items(KEY)) == before
-            assert list(reader.descending(KEY)) == before[::-1]
-            assert [(key, reader.get(KEY, key)) for key, _ in before] == before
-            assert reader.get(KEY, revision_key(4)) is None
-
-
-def test_restart_rolls_back_and_applies_again(backend: LmdbBackend) -> None:
-    before = backend.marks, joined(backend.scan_all())
-    for path in files_during_flush(backend):
-        with closing(LmdbBackend(path, MAP_SIZE_BYTES)) as restarted:
-            assert (restarted.marks, joined(restarted.scan_all())) == before
-            apply_entries(restarted)
-            flush(restarted)
-        with closing(LmdbBackend(path, MAP_SIZE_BYTES)) as restarted:
-            assert restarted.durable_index == 6
-            assert joined(restarted.scan_all()) == joined(backend.scan_all())
+def test_tools_reject_a_partial_flush(tmp_path: Path) -> None:
+    path = str(tmp_path / "db")
+    write_crashed_database(path, 3)
+    with pytest.raises(FatalError, match="incomplete flush"), open_file(path):
+        pytest.fail("the file was opened")

@@ -14,7 +14,6 @@ from kvserver.storage.bbolt import reader
 from kvserver.storage.bbolt.format import BUCKET, HEADER, LEAF, ImageError
 from kvserver.storage.bbolt.reader import Pair
 from kvserver.storage.bbolt.status import image_status
-from kvserver.storage.bbolt.writer import write_image
 from tests.storage.bbolt.images import (
     contents,
     header,
@@ -25,6 +24,7 @@ from tests.storage.bbolt.images import (
     with_header,
     with_meta,
 )
+from tests.support.bbolt_image import write_image
 
 RECORDS: list[Pair] = [(revision(main), b"z" * 300) for main in range(2, 2002)]
 TREE = write_image([(b"key", RECORDS)])

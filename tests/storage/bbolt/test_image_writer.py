@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 
 from kvserver.storage.bbolt.format import BRANCH, KEY_BYTES_MAX
 from kvserver.storage.bbolt.reader import Image, Pair, branch_elements, leaf_elements
-from kvserver.storage.bbolt.writer import ImageWriter, write_image
+from kvserver.storage.bbolt.writer import ImageWriter
 from tests.storage.bbolt.images import contents, opened, revision
+from tests.support.bbolt_image import write_image
 
 Buckets = dict[bytes, list[Pair]]
 PAGE_SIZES = (1024, 4096, 16384)

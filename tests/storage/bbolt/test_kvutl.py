@@ -16,7 +16,6 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.bbolt.reader import Pair
 from kvserver.storage.bbolt.restore import STAGING_NAME
-from kvserver.storage.bbolt.writer import write_image
 from kvserver.storage.datadir import DataDir, DataDirError, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap import Snapshotter
@@ -24,6 +23,7 @@ from kvserver.storage.wal import Wal, decode_metadata
 from kvserver.tools.cli.printing import human_size, table
 from kvserver.tools.kvutl.main import run
 from tests.storage.bbolt.images import revision, store_image
+from tests.support.bbolt_image import write_image
 from tests.support.snapshots import key_value
 
 URL = "http://localhost:2380"

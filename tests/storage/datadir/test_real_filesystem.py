@@ -1,4 +1,4 @@
-"""The operating system's files keep the promises of `FileSystem`."""
+"""The operating system's files meet the guarantees of `FileSystem`."""
 
 from __future__ import annotations
 

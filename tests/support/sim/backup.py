@@ -10,9 +10,9 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.importer import Bump
 from kvserver.storage.bbolt.restore import NewCluster, restore
-from kvserver.storage.bbolt.writer import write_image
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.mvcc.event import Event, event_of
+from tests.support.bbolt_image import write_image
 from tests.support.linearizability import Start
 from tests.support.model import Model
 from tests.support.sim.machine import TOKEN, Machine, peer_url

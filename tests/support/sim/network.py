@@ -14,16 +14,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from kvserver.rafthttp.peer_urls import PeerUrls
+
 from kvserver.membership import Membership
 from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
-from kvserver.rafthttp.http_client import Answer, HttpClient, PeerUnreachable
+from kvserver.rafthttp.http_client import HttpClient, PeerResponse, PeerUnreachable
 from kvserver.rafthttp.identity import Identity, RefusedPeer
 from kvserver.rafthttp.network import without_stale_acknowledgements
-from kvserver.rafthttp.peer import RaftSide
+from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
-from kvserver.rafthttp.stream_reader import Urls
 from kvserver.transport import HttpRequest, HttpResponse, Remote
 from tests.support.sim.world import World
 
@@ -201,8 +202,8 @@ class SimPeer:
 
     def __init__(self, number: int, urls: tuple[str, ...], process: Process) -> None:
         self.id = number
-        self.urls = Urls(urls)
-        self.stats = process.network.figures_of(number)
+        self.urls = PeerUrls(urls)
+        self.stats = process.network.stats_of(number)
         self._process = process
 
     def up(self) -> None:
@@ -221,7 +222,7 @@ class SimNetwork:
         identity: Identity,
         client: SimHttpClient,
         membership: Membership,
-        inbox: RaftSide,
+        inbox: RaftHandler,
         snapshots: SnapshotSender,
     ) -> None:
         self.identity = identity
@@ -232,7 +233,7 @@ class SimNetwork:
         self._process = process
         self._fabric = process.fabric
         self._peers: dict[int, SimPeer] = {}
-        self._figures: dict[int, PeerStats] = {}
+        self._stats: dict[int, PeerStats] = {}
         self._remotes: set[int] = set()
         self._is_started = False
 
@@ -263,8 +264,8 @@ class SimNetwork:
         if member not in self._peers:
             self._remotes.add(member)
 
-    def figures_of(self, number: int) -> PeerStats:
-        return self._figures.setdefault(number, PeerStats())
+    def stats_of(self, number: int) -> PeerStats:
+        return self._stats.setdefault(number, PeerStats())
 
     # -- incoming
 
@@ -346,19 +347,19 @@ class SimHttpClient(HttpClient):
         body: bytes = b"",
         timeout_seconds: float = 5.0,
         is_repeatable: bool = True,
-    ) -> Answer:
+    ) -> PeerResponse:
         process = self._process
         fabric = process.fabric
         name = fabric.urls.get(url)
         if name is None:
             raise PeerUnreachable(f"dial {url}: connection refused")
-        future: asyncio.Future[Answer] = process.loop.create_future()
+        future: asyncio.Future[PeerResponse] = process.loop.create_future()
         there, back = (process.name, name), (name, process.name)
 
-        def settle(answer: Answer | PeerUnreachable) -> None:
+        def settle(answer: PeerResponse | PeerUnreachable) -> None:
             if future.done():
                 return
-            if isinstance(answer, Answer):
+            if isinstance(answer, PeerResponse):
                 future.set_result(answer)
             else:
                 future.set_exception(answer)
@@ -373,7 +374,7 @@ class SimHttpClient(HttpClient):
         def serve(other: Process) -> None:
             def reply(response: HttpResponse) -> None:
                 assert isinstance(response.body, bytes)
-                answer = Answer(response.status, response.headers, response.body)
+                answer = PeerResponse(response.status, response.headers, response.body)
                 fabric.answer(back, process.loop, settle, answer)
 
             other.serve_http(request, reply)

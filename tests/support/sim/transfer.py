@@ -22,7 +22,7 @@ from kvserver.http.peer_app import PeerHttpApp
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
-from kvserver.rafthttp.peer import RaftSide
+from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
@@ -37,7 +37,7 @@ from tests.support.sim_fs import Crash, SimFs
 if TYPE_CHECKING:
     from tests.support.sim.machine import Process
 
-LIMITS = TransferLimits(stall_seconds=3.0, answer_seconds=5.0, log_hold_seconds=5.0)
+LIMITS = TransferLimits(stall_seconds=3.0, response_seconds=5.0, log_hold_seconds=5.0)
 """The real limits are minutes; these fit a run of one minute."""
 PORT_LIMITS = TransportLimits(stream_window_bytes=8192)
 """Small, so that a body has to wait for its reader."""
@@ -55,7 +55,7 @@ class Transfers:
         self._writing = SimThread(process.loop, latency)
 
     def make_sender(
-        self, client: HttpClient, identity: Identity, inbox: RaftSide, storage: MemberStorage
+        self, client: HttpClient, identity: Identity, inbox: RaftHandler, storage: MemberStorage
     ) -> SnapshotSender:
         process, fs = self._process, self._fs
         return SnapshotSender(

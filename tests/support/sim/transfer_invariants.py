@@ -7,7 +7,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Any
 
 from kvserver.raft import Message
-from kvserver.rafthttp.peer import RaftSide
+from kvserver.rafthttp.peer import RaftHandler
 from tests.support.sim.world import Violation, World
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ class WatchedInbox:
     """The inbox of a member as its network sees it. Passes reports of transfers to the
     invariants."""
 
-    def __init__(self, process: Process, inbox: RaftSide) -> None:
+    def __init__(self, process: Process, inbox: RaftHandler) -> None:
         self._process = process
         self._inbox = inbox
 

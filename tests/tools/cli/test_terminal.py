@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from kvserver.storage.bbolt.writer import write_image
+from tests.support.bbolt_image import write_image
 from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.processes

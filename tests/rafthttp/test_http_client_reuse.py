@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from kvserver.rafthttp import http_client
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 
 WAIT_SECONDS = 60.0
@@ -92,6 +93,16 @@ async def test_connection_closed_during_a_request_is_replaced() -> None:
         other.connections[0].transport.abort()
         assert await asking == "ok"
         assert (len(other.connections), other.requests) == (2, 3)
+
+
+async def test_idle_connection_is_closed_after_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_client, "PEER_IDLE_SECONDS_MAX", 0.01)
+    async with asked(ANSWER) as (other, client), asyncio.timeout(WAIT_SECONDS):
+        await ask(client, other.url)
+        with suppress(ConnectionError):
+            await other.connections[0].wait_closed()
+        assert await ask(client, other.url) == "ok"
+        assert len(other.connections) == 2
 
 
 async def test_missing_server_is_an_error() -> None:

@@ -1,0 +1,47 @@
+"""Validates peer URLs, and chooses among those of one member."""
+
+from __future__ import annotations
+
+import re
+from ipaddress import IPv6Address
+
+from kvserver.rafthttp.http_client import PeerUnreachable
+
+PEER_URL = re.compile(
+    r"(?:https?|unixs?)://(?:[\w.-]+|\[(?P<ipv6>[\da-fA-F:.]+)(?:%25[\w.-]+)?\]):(?P<port>\d{1,5})"
+    r"|unixs?://[\w./-]+",
+    re.ASCII,
+)
+
+
+class PeerUrls:
+    """The peer URLs of a member. After a failure, the next one is used, and after the last the
+    first."""
+
+    def __init__(self, urls: tuple[str, ...]) -> None:
+        self.all = urls
+        self._position = 0
+
+    def current(self) -> str:
+        if not self.all:
+            raise PeerUnreachable("the member has no peer URL")
+        return self.all[self._position % len(self.all)].rstrip("/")
+
+    def failed(self) -> None:
+        self._position += 1
+
+    def replace(self, urls: tuple[str, ...]) -> None:
+        if urls != self.all:
+            self.all, self._position = urls, 0
+
+
+def is_peer_url(url: str) -> bool:
+    """Scheme, host and port and nothing more (spec/cluster.md §3.1). This is stricter than Python's
+    parser, because etcd members stop at a URL that theirs rejects, such as one that ends in `/`."""
+    found = PEER_URL.fullmatch(url)
+    try:
+        if found is not None and found["ipv6"]:
+            IPv6Address(found["ipv6"])
+        return found is not None and int(found["port"] or 0) <= 0xFFFF
+    except ValueError:
+        return False
