@@ -14,7 +14,7 @@ are those of etcd (spec/raft.md), so both can share a cluster.
     inflights      window of unacknowledged appends      read_only    reads confirmed by heartbeats
     quorum         majorities                            status       information for operators
     confchange     configurations and their changes      reconfigure  applies them
-    invariants     assertions in production              errors       exceptions
+    invariants     assertions in production              errors       exceptions, `check`
 """
 
 from kvserver.raft.config import Config

@@ -16,7 +16,7 @@ from kvserver.raft.types import Message, MessageType
 Handler = Callable[[Raft, Message], None]
 
 
-def _give_up_and(handler: Handler) -> Handler:
+def _as_follower(handler: Handler) -> Handler:
     """Another member is the leader of this term: become its follower, then handle the message as a
     follower."""
 
@@ -43,9 +43,9 @@ def _drop_proposal(raft: Raft, message: Message) -> None:
 
 
 _COMMON: Final[Mapping[MessageType, Handler]] = {
-    MessageType.APPEND: _give_up_and(follower.handle_append),
-    MessageType.HEARTBEAT: _give_up_and(follower.handle_heartbeat),
-    MessageType.SNAPSHOT: _give_up_and(follower.handle_snapshot),
+    MessageType.APPEND: _as_follower(follower.handle_append),
+    MessageType.HEARTBEAT: _as_follower(follower.handle_heartbeat),
+    MessageType.SNAPSHOT: _as_follower(follower.handle_snapshot),
     MessageType.PROPOSE: _drop_proposal,
 }
 PRE_CANDIDATE_HANDLERS: Final[Mapping[MessageType, Handler]] = {

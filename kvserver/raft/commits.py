@@ -2,7 +2,7 @@
 
 The leader sends it with entries and heartbeats, or in an append without entries: immediately, or
 when the member loop asks for it (`Config.broadcasts_commits=False`). An early commit hint lets a
-follower derive the commit index from its own disk, one round trip earlier.
+follower derive the commit index from its own disk, one round trip earlier (spec/raft.md §6.6).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvserver.raft.state import Raft
 from kvserver.raft.types import EARLY_COMMIT, Message, MessageType, Role
 
 
-def known(raft: Raft) -> int:
+def min_sent(raft: Raft) -> int:
     """The commit index that has been sent to all active members."""
     committed = raft.log.committed
     lacking = [
@@ -25,7 +25,7 @@ def known(raft: Raft) -> int:
     return min(lacking, default=committed)
 
 
-def tell_all(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
+def broadcast(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
     """Send the commit index in an append without entries to all members that don't have it, or that
     don't have the index `lacking`."""
     index = min(lacking, raft.log.committed)
@@ -34,8 +34,8 @@ def tell_all(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
             replication.maybe_send_append(raft, member, progress)
 
 
-def tell(raft: Raft, member: int) -> None:
-    """Like `tell_all` for one member, unless it can derive the commit index from an early commit
+def send(raft: Raft, member: int) -> None:
+    """Like `broadcast` for one member, unless it can derive the commit index from an early commit
     hint."""
     progress = raft.tracker.progress.get(member)
     committed = raft.log.committed
@@ -49,13 +49,8 @@ def tell(raft: Raft, member: int) -> None:
 
 
 def early_commit_hint(raft: Raft, to: int) -> Message | None:
-    """Tells a member how much of the log is on this leader's disk. Once its own disk has the same,
-    the entries are committed, and the member doesn't have to wait for the commit message: this
-    saves one round trip.
-
-    Only valid if two voters are a majority, no configuration change is pending, and the last entry
-    is of the current term (thesis §3.6.2). From now on, read indexes include the hinted entries.
-    """
+    """Return a message with the last index on this leader's disk, or None if the conditions of
+    spec/raft.md §6.6 don't hold. From now on, read indexes include the hinted entries."""
     log = raft.log
     index = log.persisted
     configuration = raft.configuration
@@ -70,8 +65,8 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
         or configuration.voters_outgoing
         or to not in voters
         or raft.id not in voters
-        or raft.pending_conf_index > log.applied
-        or log.term(index) != raft.term  # true of all that follows what we found at our election
+        or raft.pending_conf_index > log.applied  # also covers the entries of earlier terms
+        or log.term(index) != raft.term
     ):
         return None
     kind, committed = MessageType.APPEND, log.committed

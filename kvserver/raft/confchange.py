@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvserver.raft.invariants import check
+from kvserver.raft.errors import check
 from kvserver.raft.types import (
     NO_ID,
     ConfChangeSingle,
@@ -23,14 +23,14 @@ from kvserver.raft.types import (
     ConfState,
 )
 
-_NOBODY: Final[frozenset[int]] = frozenset()
+_EMPTY: Final[frozenset[int]] = frozenset()
 
 
 class Configuration(NamedTuple):
-    voters: frozenset[int] = _NOBODY
-    voters_outgoing: frozenset[int] = _NOBODY
-    learners: frozenset[int] = _NOBODY
-    learners_next: frozenset[int] = _NOBODY
+    voters: frozenset[int] = _EMPTY
+    voters_outgoing: frozenset[int] = _EMPTY
+    learners: frozenset[int] = _EMPTY
+    learners_next: frozenset[int] = _EMPTY
     auto_leave: bool = False
 
     @property

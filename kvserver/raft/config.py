@@ -19,7 +19,6 @@ class Config:
     heartbeat_ticks: int = 1
     pre_vote: bool = True
     check_quorum: bool = True
-    forwards_proposals: bool = True
     broadcasts_commits: bool = True
     """Whether a leader sends every new commit index at once, if necessary in appends without
     entries. Otherwise the owner decides when (`RawNode.send_commit`); entries and heartbeats always
@@ -32,12 +31,9 @@ class Config:
     """Append messages to one follower that may be unanswered."""
     apply_bytes_max: int = limits.APPLY_BYTES_MAX
     """Committed entries handed out in one Ready; at least one."""
-    uncommitted_bytes_max: int = 0
-    """Data proposed and not yet handed out for apply; 0 for no limit, as etcd has it."""
 
     def __post_init__(self) -> None:
         assert self.id > 0, "a member's ID is not 0"
         assert 0 < self.heartbeat_ticks < self.election_ticks
         assert self.append_bytes_max > 0 and self.apply_bytes_max > 0
         assert self.inflight_appends_max > 0
-        assert self.uncommitted_bytes_max >= 0

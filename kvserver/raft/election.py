@@ -54,17 +54,17 @@ def _pre_campaign(raft: Raft) -> None:
     if raft.tracker.record_vote(raft.id, True) is VoteResult.WON:
         _campaign(raft, is_transfer=False)
     else:
-        _ask_for_votes(raft, MessageType.PRE_VOTE, raft.term + 1, b"")
+        _request_votes(raft, MessageType.PRE_VOTE, raft.term + 1, b"")
 
 
 def _campaign(raft: Raft, is_transfer: bool) -> None:
     """Our own vote is counted when it is on disk, by `vote_persisted`."""
     raft.become_candidate()
     context = CAMPAIGN_TRANSFER if is_transfer else b""
-    _ask_for_votes(raft, MessageType.VOTE, raft.term, context)
+    _request_votes(raft, MessageType.VOTE, raft.term, context)
 
 
-def _ask_for_votes(raft: Raft, kind: MessageType, term: int, context: bytes) -> None:
+def _request_votes(raft: Raft, kind: MessageType, term: int, context: bytes) -> None:
     log = raft.log
     for voter in sorted(raft.configuration.all_voters):
         if voter != raft.id:

@@ -9,6 +9,18 @@ class InvariantViolation(FatalError):
     """A safety property of Raft does not hold; the member must stop."""
 
 
+def check(holds: bool, message: str, *values: object) -> None:
+    """Raise `InvariantViolation` unless `holds`. `message` is a %-format, which is only evaluated
+    in case of failure."""
+    if not holds:
+        raise violation(message, *values)
+
+
+def violation(message: str, *values: object) -> InvariantViolation:
+    """The exception for hot paths, which check the condition themselves to save a call."""
+    return InvariantViolation("raft: " + (message % values if values else message))
+
+
 class MalformedMessage(KeydeckError):
     """The bytes are no valid raftpb message, or no frame of a stream between members."""
 
@@ -18,8 +30,6 @@ class DropReason(Enum):
     CANDIDATE = "an election is going on"
     TRANSFER = "leadership is being transferred"
     REMOVED = "the leader is no member any more"
-    FORWARDING_DISABLED = "this member does not forward proposals"
-    UNCOMMITTED_LIMIT = "too many bytes are waiting to be committed"
 
 
 class ProposalDropped(KeydeckError):

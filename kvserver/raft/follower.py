@@ -24,7 +24,7 @@ from kvserver.raft.types import (
 # -- from the leader
 
 
-def hear_leader(raft: Raft, message: Message) -> None:
+def _record_leader_contact(raft: Raft, message: Message) -> None:
     raft.election_elapsed = 0
     raft.leader = message.from_
 
@@ -52,14 +52,14 @@ def handle_append(raft: Raft, message: Message) -> None:
             commits.accept_early_commit_hint(raft)
         _acknowledge(raft, message.from_, last_new)
     else:
-        _refuse(raft, message)
+        _reject(raft, message)
 
 
 def _acknowledge(raft: Raft, to: int, index: int) -> None:
     raft.send(Message(MessageType.APPEND_RESPONSE, to, raft.id, raft.term, 0, index))
 
 
-def _refuse(raft: Raft, message: Message) -> None:
+def _reject(raft: Raft, message: Message) -> None:
     """Our log differs from the leader's before the append. The response contains the last index at
     which both may agree."""
     log = raft.log
@@ -79,7 +79,7 @@ def _refuse(raft: Raft, message: Message) -> None:
 
 
 def handle_heartbeat(raft: Raft, message: Message) -> None:
-    hear_leader(raft, message)
+    _record_leader_contact(raft, message)
     raft.log.commit_to(message.commit)
     raft.send(
         Message(
@@ -93,7 +93,7 @@ def handle_heartbeat(raft: Raft, message: Message) -> None:
 
 
 def handle_snapshot(raft: Raft, message: Message) -> None:
-    hear_leader(raft, message)
+    _record_leader_contact(raft, message)
     snapshot = message.snapshot
     if snapshot is not None and _restore(raft, snapshot):
         _acknowledge(raft, message.from_, raft.log.last_index)
@@ -132,8 +132,6 @@ def handle_timeout_now(raft: Raft, message: Message) -> None:
 def handle_propose(raft: Raft, message: Message) -> None:
     if raft.leader == NO_ID:
         raise ProposalDropped(DropReason.NO_LEADER)
-    if not raft.config.forwards_proposals:
-        raise ProposalDropped(DropReason.FORWARDING_DISABLED)
     raft.send(message._replace(to=raft.leader, term=0))
 
 

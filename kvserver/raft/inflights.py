@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from kvserver.raft.invariants import violation
+from kvserver.raft.errors import violation
 
 
 class Inflights:

@@ -6,26 +6,10 @@ correctly any more, so the error is fatal.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from kvserver.raft.errors import InvariantViolation
+from kvserver.raft.errors import check, violation
+from kvserver.raft.log import RaftLog
+from kvserver.raft.state import Raft
 from kvserver.raft.types import NO_ID, HardState, Role
-
-if TYPE_CHECKING:
-    from kvserver.raft.log import RaftLog
-    from kvserver.raft.state import Raft
-
-
-def check(holds: bool, message: str, *values: object) -> None:
-    """Raise `InvariantViolation` unless `holds`. `message` is a %-format, which is only evaluated
-    in case of failure."""
-    if not holds:
-        raise violation(message, *values)
-
-
-def violation(message: str, *values: object) -> InvariantViolation:
-    """The exception for hot paths, which check the condition themselves to save a call."""
-    return InvariantViolation("raft: " + (message % values if values else message))
 
 
 def check_hard_state(before: HardState, after: HardState) -> None:
@@ -48,15 +32,15 @@ def check_hard_state(before: HardState, after: HardState) -> None:
 def check_cursors(log: RaftLog) -> None:
     """applied <= handed out for apply <= committed <= last; nothing unpersisted is applied."""
     # Hot: what holds is seen without a call.
-    last, handed_over, persisted, applying = (
+    last, persisting, persisted, applying = (
         log.last_index,
-        log.handed_over,
+        log.persisting,
         log.persisted,
         log.applying,
     )
     if (
         log.applied <= applying <= log.committed <= last
-        and applying <= persisted <= handed_over <= last
+        and applying <= persisted <= persisting <= last
     ):
         return
     check(
@@ -68,10 +52,10 @@ def check_cursors(log: RaftLog) -> None:
         log.last_index,
     )
     check(
-        log.persisted <= log.handed_over <= log.last_index,
-        "log cursors out of order: persisted %d, handed over %d, last %d",
+        log.persisted <= log.persisting <= log.last_index,
+        "log cursors out of order: persisted %d, persisting %d, last %d",
         log.persisted,
-        log.handed_over,
+        log.persisting,
         log.last_index,
     )
     check(

@@ -16,7 +16,7 @@ from kvserver.raft.types import NO_ID, Entry, EntryType, Message, MessageType
 
 def propose_datas(raft: Raft, datas: Sequence[bytes]) -> None:
     """Append and send normal entries. Hot path: hundreds at once, nothing done per entry."""
-    _admit(raft, datas)
+    _check_accepts_proposals(raft)
     replication.append_datas(raft, datas, EntryType.NORMAL)
     replication.broadcast_append(raft)
 
@@ -24,7 +24,7 @@ def propose_datas(raft: Raft, datas: Sequence[bytes]) -> None:
 def handle_propose(raft: Raft, message: Message) -> None:
     """Entries of any type, ours or forwarded."""
     entries = message.entries
-    _admit(raft, [entry.data for entry in entries])
+    _check_accepts_proposals(raft)
     first = raft.log.last_index + 1
     accepted = []
     for index, entry in enumerate(entries, first):
@@ -39,26 +39,12 @@ def handle_propose(raft: Raft, message: Message) -> None:
     replication.broadcast_append(raft)
 
 
-def _admit(raft: Raft, datas: Sequence[bytes]) -> None:
+def _check_accepts_proposals(raft: Raft) -> None:
     """Raise ProposalDropped if this leader accepts no proposals at the moment."""
     if raft.transferee != NO_ID:
         raise ProposalDropped(DropReason.TRANSFER)
     if raft.id not in raft.tracker.progress:
         raise ProposalDropped(DropReason.REMOVED)
-    bytes_max = raft.config.uncommitted_bytes_max
-    if bytes_max:
-        size = sum(map(len, datas))
-        # One proposal is always accepted, whatever its size; empty ones don't count.
-        if raft.uncommitted_bytes and size and raft.uncommitted_bytes + size > bytes_max:
-            raise ProposalDropped(DropReason.UNCOMMITTED_LIMIT)
-        raft.uncommitted_bytes += size
-
-
-def release_uncommitted(raft: Raft, committed: Sequence[Entry]) -> None:
-    """The entries have been returned for applying and no longer count as uncommitted."""
-    size = sum([len(entry.data) for entry in committed])
-    # Entries of leaders before us were never counted.
-    raft.uncommitted_bytes = max(0, raft.uncommitted_bytes - size)
 
 
 def _may_change_configuration(raft: Raft, entry: Entry) -> bool:
@@ -72,7 +58,7 @@ def _may_change_configuration(raft: Raft, entry: Entry) -> bool:
 # -- answers of followers
 
 
-def _known(
+def _with_progress(
     handler: Callable[[Raft, Message, Progress], None],
 ) -> Callable[[Raft, Message], None]:
     """Handle a message only if it is from, or about, a member of the configuration."""
@@ -92,9 +78,9 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
         return
     if message.index > raft.log.last_index:
         return  # No follower can acknowledge entries that we do not have.
-    is_news = progress.acknowledged(message.index)
-    answers_probe = progress.state is ProgressState.PROBE and progress.match == message.index
-    if not is_news and not answers_probe:
+    has_advanced = progress.acknowledged(message.index)
+    confirms_probe = progress.state is ProgressState.PROBE and progress.match == message.index
+    if not has_advanced and not confirms_probe:
         return
     if progress.state is ProgressState.PROBE:
         progress.become_replicate()
@@ -105,7 +91,7 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
         # §6.4).
         progress.become_replicate()
     if progress.match > raft.log.committed:
-        replication.maybe_commit_and_tell(raft)
+        replication.maybe_commit_and_broadcast(raft)
     if raft.config.broadcasts_commits and progress.may_lack_commit(raft.log.committed):
         replication.maybe_send_append(raft, message.from_, progress)
     while progress.next <= raft.log.last_index:  # Hot: most often there is nothing more.
@@ -175,9 +161,9 @@ def _send_timeout_now(raft: Raft, to: int) -> None:
 HANDLERS: Final[Mapping[MessageType, Callable[[Raft, Message], None]]] = {
     MessageType.PROPOSE: handle_propose,
     MessageType.READ_INDEX: handle_read_index,
-    MessageType.APPEND_RESPONSE: _known(_handle_append_response),
-    MessageType.HEARTBEAT_RESPONSE: _known(_handle_heartbeat_response),
-    MessageType.UNREACHABLE: _known(_handle_unreachable),
-    MessageType.SNAPSHOT_STATUS: _known(_handle_snapshot_status),
-    MessageType.TRANSFER_LEADER: _known(_handle_transfer_leader),
+    MessageType.APPEND_RESPONSE: _with_progress(_handle_append_response),
+    MessageType.HEARTBEAT_RESPONSE: _with_progress(_handle_heartbeat_response),
+    MessageType.UNREACHABLE: _with_progress(_handle_unreachable),
+    MessageType.SNAPSHOT_STATUS: _with_progress(_handle_snapshot_status),
+    MessageType.TRANSFER_LEADER: _with_progress(_handle_transfer_leader),
 }

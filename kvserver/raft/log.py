@@ -1,9 +1,9 @@
-"""The log with its cursors: what is committed, handed over, on disk, and applied.
+"""The log with its cursors: what is committed, being written, on disk, and applied.
 
 `MemoryStorage` has all entries in one list, and the cursors are positions in it:
 
     offset < ... applied <= applying <= committed <= last      (state machine)
-                 persisted <= handed_over <= last              (local disk)
+                 persisted <= persisting <= last               (local disk)
 
 Entries after `persisted` may only be in memory. Several writes to the disk may be in progress; they
 finish in order. A truncation also shortens the writes in progress, so that a write that finishes
@@ -19,12 +19,12 @@ from collections import deque
 from collections.abc import Sequence
 from itertools import accumulate
 
-from kvserver.raft.invariants import check, violation
+from kvserver.raft.errors import check, violation
 from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import ENTRY_OVERHEAD_BYTES, Entry, EntryType, Snapshot, entries_bytes
 
 
-class Handover:
+class PendingWrite:
     """Entries up to last_index, term and vote that one Ready passed to the disk."""
 
     __slots__ = ("last_index", "number", "term", "vote")
@@ -43,12 +43,12 @@ class RaftLog:
         "applied",
         "applying",
         "committed",
-        "handed_over",
-        "handovers",
+        "is_snapshot_persisting",
         "last_index",
         "pending_snapshot",
+        "pending_writes",
         "persisted",
-        "snapshot_handed_over",
+        "persisting",
         "storage",
     )
 
@@ -58,7 +58,7 @@ class RaftLog:
         self.last_index = last
         """Stored separately because it is read very often."""
         self.persisted = last
-        self.handed_over = last
+        self.persisting = last
         self.applied = self.applying = max(applied, storage.offset)
         # Applied entries are committed, although the last HardState may not say so: a new commit
         # index alone isn't synced.
@@ -71,8 +71,8 @@ class RaftLog:
         )
         self.pending_snapshot: Snapshot | None = None
         """Received, and not yet installed as the state machine's state."""
-        self.snapshot_handed_over = False
-        self.handovers: deque[Handover] = deque()
+        self.is_snapshot_persisting = False
+        self.pending_writes: deque[PendingWrite] = deque()
 
     # -- reading
 
@@ -113,8 +113,8 @@ class RaftLog:
         Both sides use it to skip whole terms when a follower's log differs (spec/raft.md §6).
         """
         while index > 0:
-            ours = self.storage.term(index)
-            if ours is None or ours <= term:
+            local_term = self.storage.term(index)
+            if local_term is None or local_term <= term:
                 break
             index -= 1
         return index
@@ -157,22 +157,22 @@ class RaftLog:
         kept = index - 1
         self.last_index = kept
         self.persisted = min(self.persisted, kept)
-        self.handed_over = min(self.handed_over, kept)
-        for handover in self.handovers:
-            handover.last_index = min(handover.last_index, kept)
+        self.persisting = min(self.persisting, kept)
+        for write in self.pending_writes:
+            write.last_index = min(write.last_index, kept)
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the whole log by a snapshot; nothing is applied until it is installed."""
         check(snapshot.index > self.committed, "snapshot %d is old", snapshot.index)
         self.storage.restore(snapshot)
         self.pending_snapshot = snapshot
-        self.snapshot_handed_over = False
+        self.is_snapshot_persisting = False
         self.last_index = self.committed = snapshot.index
         # Neither the snapshot nor the log after it is on disk yet. The applied index stays below
         # until the snapshot is installed, so `persisted` may go back to it.
-        self.persisted = self.handed_over = min(self.persisted, self.applying)
-        for handover in self.handovers:
-            handover.last_index = min(handover.last_index, self.persisted)
+        self.persisted = self.persisting = min(self.persisted, self.applying)
+        for write in self.pending_writes:
+            write.last_index = min(write.last_index, self.persisted)
 
     # -- committing and applying
 
@@ -233,32 +233,32 @@ class RaftLog:
     # -- local disk
 
     @property
-    def newest_handover_number(self) -> int:
+    def last_pending_write(self) -> int:
         """The newest Ready whose writes are still under way, which messages have to wait for; 0 if
         there is none."""
-        return self.handovers[-1].number if self.handovers else 0
+        return self.pending_writes[-1].number if self.pending_writes else 0
 
     def take_snapshot(self) -> Snapshot | None:
-        """The snapshot the disk has not been given yet, marked as handed over."""
-        if self.pending_snapshot is None or self.snapshot_handed_over:
+        """The snapshot the disk has not been given yet, which is now being written."""
+        if self.pending_snapshot is None or self.is_snapshot_persisting:
             return None
-        self.snapshot_handed_over = True
+        self.is_snapshot_persisting = True
         return self.pending_snapshot
 
     def take_unpersisted(self) -> list[Entry]:
-        """Entries the disk has not been given yet, marked as handed over."""
-        first = max(self.handed_over, self.storage.offset) + 1
-        self.handed_over = self.last_index
+        """Entries the disk has not been given yet, which are now being written."""
+        first = max(self.persisting, self.storage.offset) + 1
+        self.persisting = self.last_index
         return self.storage.slice(first, self.last_index) if first <= self.last_index else []
 
-    def record_handover(self, number: int, term: int, vote: int) -> None:
+    def record_pending_write(self, number: int, term: int, vote: int) -> None:
         """A Ready took everything up to last_index, and this term and vote, to the disk."""
-        self.handovers.append(Handover(number, self.last_index, term, vote))
+        self.pending_writes.append(PendingWrite(number, self.last_index, term, vote))
 
-    def persisted_up_to(self, number: int) -> Handover | None:
-        """The disk has finished the handovers up to that number; return the last of them."""
+    def persisted_up_to(self, number: int) -> PendingWrite | None:
+        """The disk has finished the writes up to that number; return the last of them."""
         finished = None
-        while self.handovers and self.handovers[0].number <= number:
-            finished = self.handovers.popleft()
+        while self.pending_writes and self.pending_writes[0].number <= number:
+            finished = self.pending_writes.popleft()
             self.persisted = max(self.persisted, finished.last_index)
         return finished

@@ -1,4 +1,4 @@
-"""The order in which a Ready is processed (design D9, spec/raft.md §2).
+"""The order in which a Ready is processed (spec/raft.md §2).
 
 `plan_ready` turns a Ready into steps. The member's loop starts them in this order; a crash may
 come between any two. It decides when they finish, within the rules below. A step with
@@ -95,7 +95,7 @@ def plan_ready(ready: Ready) -> list[Step]:
     if ready.read_states:
         steps.append(NotifyReadStates(ready.read_states))
     if ready.messages_after_persist:
-        steps.append(SendAfterPersist(ready.messages_after_persist, ready.rests_on))
+        steps.append(SendAfterPersist(ready.messages_after_persist, ready.after_persist))
     if ready.snapshot is not None:
         steps.append(InstallSnapshot(ready.snapshot, ready.number))
     return steps

@@ -107,7 +107,7 @@ class Progress:
         elif count:
             self.is_paused_flow = True
 
-    def told_commit(self, commit: int) -> None:
+    def record_sent_commit(self, commit: int) -> None:
         if commit > self.sent_commit:
             self.sent_commit = commit
 

@@ -138,7 +138,7 @@ class RawNode:
     def status(self) -> status.Status:
         return status.status_of(self._raft)
 
-    # -- what happens
+    # -- inputs
 
     def tick(self) -> None:
         """One heartbeat interval of the owner's clock has passed."""
@@ -230,7 +230,7 @@ class RawNode:
         """The last entry that is on the local disk."""
         return self._raft.log.persisted
 
-    # -- telling commits
+    # -- sending the commit index
 
     @property
     def is_alone(self) -> bool:
@@ -239,19 +239,19 @@ class RawNode:
 
     def min_known_commit(self) -> int:
         """The commit index that all active members have been sent."""
-        return commits.known(self._raft)
+        return commits.min_sent(self._raft)
 
     def broadcast_commit(self, lacking: int = INFINITE_INDEX) -> None:
         """Send the commit index, in an append without entries, to all members that don't have it,
         or that don't have the index `lacking`."""
         if self._raft.role is Role.LEADER:
-            commits.tell_all(self._raft, lacking)
+            commits.broadcast(self._raft, lacking)
 
     def send_commit(self, member: int) -> None:
         """The same for one member, unless it can derive the commit index from an early commit
         hint."""
         if self._raft.role is Role.LEADER:
-            commits.tell(self._raft, member)
+            commits.send(self._raft, member)
 
     def early_commit_hint(self, member: int) -> Message | None:
         """A message for a member that understands early commit hints: how much of the log is on
@@ -266,7 +266,7 @@ class RawNode:
         index, or higher after an early commit hint."""
         return commits.observable_commit_index(self._raft)
 
-    # -- what is to be done
+    # -- outputs
 
     def has_ready(self) -> bool:
         raft = self._raft
@@ -276,10 +276,10 @@ class RawNode:
             raft.messages_now
             or raft.messages_after_persist
             or raft.read_states
-            or log.handed_over < log.last_index
+            or log.persisting < log.last_index
             or log.committed != last.commit
             or (log.committed > log.applying and log.appliable > log.applying)
-            or (log.pending_snapshot is not None and not log.snapshot_handed_over)
+            or (log.pending_snapshot is not None and not log.is_snapshot_persisting)
             or raft.term != last.term
             or raft.vote != last.vote
             or raft.leader != seen.leader
@@ -293,7 +293,7 @@ class RawNode:
         invariants.check_state(raft)
         self._number += 1
         # Hot, and with one put after the other it finds the caches cold: a call saved is 1 us.
-        entries = log.take_unpersisted() if log.handed_over < log.last_index else []
+        entries = log.take_unpersisted() if log.persisting < log.last_index else []
         snapshot = log.take_snapshot() if log.pending_snapshot is not None else None
         must_sync = bool(entries) or snapshot is not None
         hard_state = soft_state = None
@@ -305,12 +305,10 @@ class RawNode:
         if raft.leader != self._soft_state.leader or raft.role is not self._soft_state.role:
             soft_state = self._soft_state = raft.soft_state
         if must_sync:
-            log.record_handover(self._number, raft.term, raft.vote)
+            log.record_pending_write(self._number, raft.term, raft.vote)
         committed: list[Entry] = []
         if log.committed > log.applying:
             committed = log.take_committed(raft.config.apply_bytes_max)
-        if raft.uncommitted_bytes and committed:
-            leader.release_uncommitted(raft, committed)
         ready = Ready(  # by position: names cost a lone write 1 us
             self._number,
             raft.role,
@@ -323,7 +321,7 @@ class RawNode:
             raft.read_states,
             raft.messages_now,
             raft.messages_after_persist,
-            log.newest_handover_number,
+            log.last_pending_write,
         )
         raft.read_states, raft.messages_now, raft.messages_after_persist = [], [], []
         return ready

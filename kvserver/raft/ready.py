@@ -39,6 +39,6 @@ class Ready(NamedTuple):
     messages_now: list[Message]
     """May leave at once, before anything of this Ready is written."""
     messages_after_persist: list[Message]
-    """May leave once persisted(n) has been called with n >= rests_on."""
-    rests_on: int
+    """May leave once persisted(n) has been called with n >= after_persist."""
+    after_persist: int
     """Number of the newest Ready, this one or an earlier one, that waits for the disk."""

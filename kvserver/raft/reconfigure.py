@@ -12,8 +12,8 @@ def apply_conf_change(raft: Raft, change: ConfChangeV2) -> None:
     raft.tracker.adopt(confchange.change(raft.configuration, change), raft.log.last_index)
     if raft.role is not Role.LEADER:
         return
-    ours = raft.tracker.progress.get(raft.id)
-    if ours is None or ours.is_learner:
+    own = raft.tracker.progress.get(raft.id)
+    if own is None or own.is_learner:
         # A removed leader continues until it is stopped. It doesn't count its own vote and takes no
         # proposals, but the others must learn of the commit (spec/raft.md S20).
         _abandon_transfer(raft)

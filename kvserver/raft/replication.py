@@ -32,9 +32,9 @@ def append_entries(raft: Raft, entries: Sequence[Entry]) -> None:
 
 def entries_persisted(raft: Raft) -> None:
     """More of the log is on this leader's disk, which counts like that of any voter."""
-    ours = raft.tracker.progress.get(raft.id)
-    if ours is not None and ours.acknowledged(raft.log.persisted):
-        maybe_commit_and_tell(raft)
+    own = raft.tracker.progress.get(raft.id)
+    if own is not None and own.acknowledged(raft.log.persisted):
+        maybe_commit_and_broadcast(raft)
 
 
 def has_committed_in_term(raft: Raft) -> bool:
@@ -60,7 +60,7 @@ def maybe_commit(raft: Raft) -> bool:
     return True
 
 
-def maybe_commit_and_tell(raft: Raft) -> None:
+def maybe_commit_and_broadcast(raft: Raft) -> None:
     """Like `maybe_commit`, and send the new commit index to all members, unless the owner does
     that."""
     if maybe_commit(raft) and raft.config.broadcasts_commits:
@@ -140,7 +140,7 @@ def broadcast_heartbeat(raft: Raft) -> None:
                     context=context,
                 )
             )
-            progress.told_commit(commit)
+            progress.record_sent_commit(commit)
 
 
 def request_read(raft: Raft, from_: int, context: bytes) -> None:
@@ -148,8 +148,9 @@ def request_read(raft: Raft, from_: int, context: bytes) -> None:
     if not has_committed_in_term(raft):
         raft.read_only.postponed.append((from_, context))
     elif raft.tracker.sole_voter == raft.id:
-        answer_read(raft, from_, context, raft.log.committed)
+        respond_to_read(raft, from_, context, raft.log.committed)
     else:
+        # A follower may have committed up to the last hint (spec/raft.md §6.6).
         raft.read_only.add(from_, context, max(raft.log.committed, raft.early_commit_index))
         broadcast_heartbeat(raft)
 
@@ -160,7 +161,7 @@ def release_postponed_reads(raft: Raft) -> None:
         request_read(raft, from_, context)
 
 
-def answer_read(raft: Raft, from_: int, context: bytes, index: int) -> None:
+def respond_to_read(raft: Raft, from_: int, context: bytes, index: int) -> None:
     """Pass a confirmed read to the member that requested it: for this member, as a read state."""
     if from_ == raft.id:
         raft.read_states.append(ReadState(index, context))
@@ -181,4 +182,4 @@ def answer_read(raft: Raft, from_: int, context: bytes, index: int) -> None:
 def confirm_reads(raft: Raft) -> None:
     """Answer the reads that a majority's echoes have confirmed."""
     for read in raft.read_only.take_confirmed(raft.configuration, raft.id):
-        answer_read(raft, read.from_, read.context, read.index)
+        respond_to_read(raft, read.from_, read.context, read.index)

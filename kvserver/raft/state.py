@@ -54,7 +54,6 @@ class Raft:
         "term",
         "tracker",
         "transferee",
-        "uncommitted_bytes",
         "vote",
     )
 
@@ -74,7 +73,6 @@ class Raft:
         self.transferee = NO_ID
         self.pending_conf_index = 0
         """Index of the last conf change that may be unapplied (leader only)."""
-        self.uncommitted_bytes = 0
         self.early_commit_index = 0
         """Of a leader: the index that a member may consider committed before the leader does. Of a
         follower: how much of the log is on the leader's disk."""
@@ -154,10 +152,10 @@ class Raft:
         self._reset(self.term)
         self.role = Role.LEADER
         self.leader = self.id
-        ours = self.tracker.progress[self.id]
-        ours.acknowledged(self.log.persisted)
-        ours.become_replicate()
-        ours.recent_active = True
+        own = self.tracker.progress[self.id]
+        own.acknowledged(self.log.persisted)
+        own.become_replicate()
+        own.recent_active = True
         # Everything up to here may hold a conf change; finding out would mean reading it all.
         self.pending_conf_index = self.log.last_index
 
@@ -174,6 +172,5 @@ class Raft:
         self.tracker.reset_votes()
         self.tracker.reset_progress(self.log.last_index)
         self.pending_conf_index = 0
-        self.uncommitted_bytes = 0
         self.early_commit_index = 0
         self.read_only = ReadOnly()

@@ -46,16 +46,16 @@ def status_of(raft: Raft) -> Status:
     if raft.role is Role.LEADER:
         progress = {
             member: MemberProgress(
-                match=known.match,
-                next=known.next,
-                state=known.state,
-                is_learner=known.is_learner,
-                is_paused=known.is_paused,
-                is_recent_active=known.recent_active,
-                pending_snapshot=known.pending_snapshot,
-                inflight_appends=len(known.inflights),
+                match=each.match,
+                next=each.next,
+                state=each.state,
+                is_learner=each.is_learner,
+                is_paused=each.is_paused,
+                is_recent_active=each.recent_active,
+                pending_snapshot=each.pending_snapshot,
+                inflight_appends=len(each.inflights),
             )
-            for member, known in sorted(raft.tracker.progress.items())
+            for member, each in sorted(raft.tracker.progress.items())
         }
     return Status(
         id=raft.id,

@@ -33,17 +33,17 @@ def step(raft: Raft, message: Message) -> None:
 
     Raises ProposalDropped for a proposal that isn't accepted.
     """
-    if message.term != 0 and message.term != raft.term and not _agree_on_term(raft, message):
+    if message.term != 0 and message.term != raft.term and not _check_term(raft, message):
         return
     handler = _BY_ROLE[raft.role].get(message.type) or _ANY_ROLE.get(message.type)
     if handler is not None:
         handler(raft, message)
 
 
-def _agree_on_term(raft: Raft, message: Message) -> bool:
+def _check_term(raft: Raft, message: Message) -> bool:
     """Adopt the message's term if it is newer. False if the message must not be processed."""
     if message.term < raft.term:
-        _answer_stale(raft, message)
+        _respond_to_stale(raft, message)
         return False
     if message.term > NUMBER_MAX:
         return False
@@ -62,15 +62,14 @@ def _agree_on_term(raft: Raft, message: Message) -> bool:
     return True
 
 
-def _answer_stale(raft: Raft, message: Message) -> None:
+def _respond_to_stale(raft: Raft, message: Message) -> None:
     """Respond with our term to a sender with an older one, in cases in which it would otherwise be
     stuck."""
     if not (raft.config.check_quorum or raft.config.pre_vote):
         return
     if message.type in (MessageType.HEARTBEAT, MessageType.APPEND):
         # A leader that cannot reach us with its old term, nor we it by a vote in its lease.
-        answer = Message(MessageType.APPEND_RESPONSE, to=message.from_, term=raft.term)
-        raft.send(answer)
+        raft.send(Message(MessageType.APPEND_RESPONSE, to=message.from_, term=raft.term))
     elif message.type is MessageType.PRE_VOTE:
         raft.send(
             Message(MessageType.PRE_VOTE_RESPONSE, to=message.from_, term=raft.term, reject=True)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from kvserver.raft.invariants import check, violation
+from kvserver.raft.errors import check, violation
 from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
 
 
@@ -70,11 +70,11 @@ class MemoryStorage:
     def append(self, entries: Sequence[Entry]) -> None:
         """Put entries behind the last one; they must follow it."""
         if entries:
-            ours = self.entries
-            last = self.offset + len(ours)
+            stored = self.entries
+            last = self.offset + len(stored)
             if entries[0].index != last + 1:
                 raise violation("entry %d appended after %d", entries[0].index, last)
-            ours.extend(entries)
+            stored.extend(entries)
 
     def truncate_from(self, index: int) -> None:
         """Forget entry `index` and all after it."""

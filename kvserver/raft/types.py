@@ -21,13 +21,11 @@ NO_ID: Final = 0
 CAMPAIGN_TRANSFER: Final = b"CampaignTransfer"
 """Context of a vote request in a leader transfer; it overrides the lease rule."""
 
-
-EARLY_COMMIT: Final = b"promise"
-"""Context of an append without entries, from a leader whose disk has everything up to its index:
-that is committed as soon as the receiver's disk has it too, for the two are a majority. Releases
-that do not know it see an append without entries."""
-SUPPORTS_EARLY_COMMIT: Final = b"takes promises"
-"""Context of a forwarded proposal whose sender understands EARLY_COMMIT."""
+EARLY_COMMIT: Final = b"EarlyCommit"
+"""Context of an early commit hint: an append without entries, whose index is on the leader's disk
+(spec/raft.md §6.6). A member that doesn't know the context sees an ordinary empty append."""
+SUPPORTS_EARLY_COMMIT: Final = b"SupportsEarlyCommit"
+"""Context of a forwarded proposal whose sender understands early commit hints."""
 
 
 class EntryType(IntEnum):

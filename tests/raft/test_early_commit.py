@@ -252,7 +252,7 @@ def test_new_leader_sends_no_hints_until_its_first_entry_is_applied(pair: Pair) 
 
 
 @pytest.mark.parametrize(
-    ("voters", "learners", "is_promised"),
+    ("voters", "learners", "is_hinted"),
     [
         ((1, 2), (), True),
         ((1, 2, 3), (4,), True),
@@ -262,11 +262,11 @@ def test_new_leader_sends_no_hints_until_its_first_entry_is_applied(pair: Pair) 
     ],
 )
 def test_hints_are_only_sent_if_two_voters_are_a_majority(
-    voters: tuple[int, ...], learners: tuple[int, ...], is_promised: bool
+    voters: tuple[int, ...], learners: tuple[int, ...], is_hinted: bool
 ) -> None:
     pair = Pair(voters, learners)
     pair.put()
-    assert (pair.leader.early_commit_hint(OTHER) is not None) is is_promised
+    assert (pair.leader.early_commit_hint(OTHER) is not None) is is_hinted
     assert pair.leader.early_commit_hint(9) is None, "a stranger"
 
 
@@ -290,6 +290,14 @@ def test_no_hints_during_a_configuration_change(pair: Pair, is_joint: bool) -> N
 
 def test_only_leaders_send_hints(pair: Pair) -> None:
     assert pair.other.early_commit_hint(LEADER) is None
+
+
+def test_hint_with_an_unknown_context_is_an_empty_append(pair: Pair) -> None:
+    index = pair.put()
+    pair.deliver(OTHER)
+    pair.other.step(pair.early_commit_hint()._replace(context=b"unknown"))
+    pair.write(pair.other)
+    assert pair.other.committed == index - 1
 
 
 @pytest.mark.parametrize("supports_early_commit", [True, False])

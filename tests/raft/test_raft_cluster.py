@@ -24,12 +24,12 @@ PROFILES: dict[str, dict[str, object]] = {
         "size": 3,
         "faults": Faults(drop=0.1, duplicate=0.2, reorder=0.8, crash=1.0, read=8.0),
     },
-    "early_commit_hints": {
+    "early commits": {
         "size": 3,
         "broadcasts_commits": False,
         "faults": Faults(drop=0.005, crash=0.3, partition=0.3, read=6.0, early_commit_hint=10.0),
     },
-    "promises in storms": {
+    "early commits in storms": {
         "size": 3,
         "faults": Faults(
             drop=0.005,
@@ -41,7 +41,7 @@ PROFILES: dict[str, dict[str, object]] = {
             early_commit_hint=10.0,
         ),
     },
-    "promises and membership": {
+    "early commits and membership": {
         "size": 5,
         "voters": 3,
         "faults": Faults(drop=0.01, crash=0.3, conf_change=0.3, read=6.0, early_commit_hint=10.0),
@@ -50,13 +50,13 @@ PROFILES: dict[str, dict[str, object]] = {
 }
 SEEDS = 30
 EVENTS = 800
-PROMISES = "early_commit_hints"
-"""They are made where appends flow, so these runs are longer and milder."""
-PROMISES_EVENTS = 2400
+EARLY_COMMITS = "early commits"
+EARLY_COMMIT_EVENTS = 2400
+"""Hints are only sent while appends flow, so these runs are longer and have fewer faults."""
 
 
 def run(profile: str, seed: int) -> Cluster:
-    events = PROMISES_EVENTS if PROMISES in profile else EVENTS
+    events = EARLY_COMMIT_EVENTS if EARLY_COMMITS in profile else EVENTS
     cluster = Cluster(seed, **PROFILES[profile])  # type: ignore[arg-type]
     cluster.run(events)
     cluster.heal_and_check_progress()
@@ -79,7 +79,7 @@ def test_safety_and_progress(profile: str) -> None:
     assert applied > SEEDS * 5
     assert served > SEEDS // 3
     assert elections > SEEDS
-    assert early_commit_hints > SEEDS * 2 or PROMISES not in profile
+    assert early_commit_hints > SEEDS * 2 or EARLY_COMMITS not in profile
 
 
 def test_seed_determines_the_run() -> None:

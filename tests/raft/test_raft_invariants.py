@@ -8,8 +8,8 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.raft import Config, ConfState, Entry, EntryType, HardState, MemoryStorage, Role
-from kvserver.raft.errors import InvariantViolation
-from kvserver.raft.invariants import check, check_cursors, check_hard_state, check_state
+from kvserver.raft.errors import InvariantViolation, check
+from kvserver.raft.invariants import check_cursors, check_hard_state, check_state
 from kvserver.raft.state import Raft
 
 
@@ -58,7 +58,7 @@ def test_hard_state_may_move_on(before: HardState, after: HardState) -> None:
 
 @pytest.mark.parametrize(
     ("cursor", "value"),
-    [("applied", 2), ("applying", 3), ("committed", 4), ("persisted", 4), ("handed_over", 4)],
+    [("applied", 2), ("applying", 3), ("committed", 4), ("persisted", 4), ("persisting", 4)],
 )
 def test_cursors_are_in_order(cursor: str, value: int) -> None:
     log = raft().log

@@ -84,7 +84,7 @@ class TestStorage:
 class TestRestart:
     def test_everything_read_is_persisted(self) -> None:
         read = log(1, 1, 2, commit=2)
-        assert (read.persisted, read.handed_over, read.committed, read.applied) == (3, 3, 2, 0)
+        assert (read.persisted, read.persisting, read.committed, read.applied) == (3, 3, 2, 0)
         assert read.take_unpersisted() == []
 
     def test_applied_entries_count_as_committed_after_a_restart(self) -> None:
@@ -187,7 +187,7 @@ class TestCommitAndApply:
         applying.commit_to(2)
         assert applying.take_committed(10**6) == []
         applying.take_unpersisted()
-        applying.record_handover(1, 1, 0)
+        applying.record_pending_write(1, 1, 0)
         applying.persisted_up_to(1)
         assert applying.take_committed(10**6) == entries(1, 1)
         assert applying.take_committed(10**6) == []
@@ -219,23 +219,23 @@ class TestHandovers:
         for number in (1, 2, 3):
             writing.append(entries(1, first=number))
             assert len(writing.take_unpersisted()) == 1
-            writing.record_handover(number, 1, 0)
-        assert writing.newest_handover_number == 3
+            writing.record_pending_write(number, 1, 0)
+        assert writing.last_pending_write == 3
         finished = writing.persisted_up_to(2)
         assert finished is not None and finished.number == 2
         assert writing.persisted == 2
         assert writing.persisted_up_to(2) is None
         writing.persisted_up_to(3)
-        assert (writing.persisted, writing.newest_handover_number) == (3, 0)
+        assert (writing.persisted, writing.last_pending_write) == (3, 0)
 
     def test_late_write_does_not_count_for_replaced_entries(self) -> None:
         replaced = log(1)
         replaced.append(entries(2, 2, first=2))
         replaced.take_unpersisted()
-        replaced.record_handover(1, 2, 0)
+        replaced.record_pending_write(1, 2, 0)
         replaced.merge(1, entries(3, first=2))
         assert replaced.take_unpersisted() == entries(3, first=2)
-        replaced.record_handover(2, 3, 0)
+        replaced.record_pending_write(2, 3, 0)
         replaced.persisted_up_to(1)
         assert replaced.persisted == 1
         replaced.persisted_up_to(2)
@@ -247,7 +247,7 @@ class TestHandovers:
         for number, term in ((1, 2), (2, 3), (3, 2)):
             back.merge(1, entries(term, first=2))
             back.take_unpersisted()
-            back.record_handover(number, 4, 0)
+            back.record_pending_write(number, 4, 0)
         assert terms(back) == [1, 2]
         back.persisted_up_to(2)
         assert back.persisted == 1
@@ -269,7 +269,7 @@ class TestRestore:
         restored.append(entries(4, first=10))
         restored.commit_to(10)
         assert restored.take_unpersisted() == entries(4, first=10)
-        restored.record_handover(1, 4, 0)
+        restored.record_pending_write(1, 4, 0)
         restored.persisted_up_to(1)
         assert restored.take_committed(10**6) == []
         restored.applied_to(9)
@@ -279,7 +279,7 @@ class TestRestore:
         restored = log(1, commit=1, applied=1)
         restored.append(entries(1, 1, first=2))
         restored.take_unpersisted()
-        restored.record_handover(1, 1, 0)
+        restored.record_pending_write(1, 1, 0)
         restored.restore(Snapshot(9, 4, CONF))
         restored.persisted_up_to(1)
         assert restored.persisted == 1

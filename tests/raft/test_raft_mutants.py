@@ -50,9 +50,9 @@ def counts_replaced_entries_as_written(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def persisted_up_to(self: RaftLog, number: int) -> object:
         finished = None
-        while self.handovers and self.handovers[0].number <= number:
-            finished = self.handovers.popleft()
-            self.persisted = self.handed_over
+        while self.pending_writes and self.pending_writes[0].number <= number:
+            finished = self.pending_writes.popleft()
+            self.persisted = self.persisting
         return finished
 
     monkeypatch.setattr(RaftLog, "persisted_up_to", persisted_up_to)

@@ -58,7 +58,7 @@ class TestElections:
         assert not any(message.type is MessageType.VOTE for message in ready.messages_now)
         votes = [m for m in ready.messages_after_persist if m.type is MessageType.VOTE]
         assert [vote.to for vote in votes] == [2, 3]
-        assert ready.rests_on == ready.number
+        assert ready.after_persist == ready.number
 
     @pytest.mark.parametrize(
         "word", ["Heartbeat term 1 commit 1", "Append term 1 prev 1:1 [] commit 1"]

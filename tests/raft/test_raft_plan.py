@@ -32,7 +32,7 @@ NOTHING = Ready(
     read_states=[],
     messages_now=[],
     messages_after_persist=[],
-    rests_on=0,
+    after_persist=0,
 )
 
 
@@ -50,7 +50,7 @@ def test_full_round() -> None:
         read_states=[read],
         messages_now=[NOW],
         messages_after_persist=[LATER],
-        rests_on=7,
+        after_persist=7,
     )
     assert plan_ready(ready) == [
         plan.SendMessages([NOW]),
@@ -68,7 +68,7 @@ def test_snapshot_is_saved_before_the_log_and_installed_after_it_is_on_disk() ->
         hard_state=HardState(2, 0, 9),
         must_sync=True,
         messages_after_persist=[LATER],
-        rests_on=7,
+        after_persist=7,
     )
     assert plan_ready(ready) == [
         plan.SaveSnapshot(snapshot),
@@ -79,7 +79,7 @@ def test_snapshot_is_saved_before_the_log_and_installed_after_it_is_on_disk() ->
 
 
 def test_answers_wait_for_an_earlier_write_too() -> None:
-    ready = NOTHING._replace(messages_after_persist=[LATER], rests_on=6)
+    ready = NOTHING._replace(messages_after_persist=[LATER], after_persist=6)
     assert plan_ready(ready) == [plan.SendAfterPersist([LATER], after_persist=6)]
 
 

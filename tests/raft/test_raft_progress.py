@@ -174,19 +174,19 @@ class TestSentCommit:
     def test_sent_commit_index_is_not_repeated(self) -> None:
         known = replicating(match=4)
         assert known.may_lack_commit(3)
-        known.told_commit(3)
+        known.record_sent_commit(3)
         assert not known.may_lack_commit(3)
-        known.told_commit(2)
+        known.record_sent_commit(2)
         assert not known.may_lack_commit(3)
 
     def test_commit_index_beyond_sent_entries_is_not_sent(self) -> None:
         """A member cannot commit entries that it was not sent."""
         known = replicating(match=4)
-        known.told_commit(4)
+        known.record_sent_commit(4)
         assert not known.may_lack_commit(9)
 
     def test_stepping_back_forgets_the_sent_commit_index(self) -> None:
         known = progress(9, match=1)
-        known.told_commit(8)
+        known.record_sent_commit(8)
         known.maybe_step_back(8, 3)
         assert known.sent_commit == 3

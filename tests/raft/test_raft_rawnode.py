@@ -159,14 +159,14 @@ class TestReady:
         assert [message.type for message in first.messages_after_persist] == [
             MessageType.APPEND_RESPONSE
         ]
-        assert first.rests_on == first.number
+        assert first.after_persist == first.number
         member.step(append(normal(2, 1)))
         again = member.ready()
         assert not again.must_sync
-        assert again.rests_on == first.number
+        assert again.after_persist == first.number
         member.persisted(first.number)
         member.step(append(normal(2, 1)))
-        assert member.ready().rests_on == 0
+        assert member.ready().after_persist == 0
 
     def test_numbers_of_readys_ascend(self) -> None:
         member = single_leader()
@@ -231,7 +231,6 @@ class TestProposals:
             (lambda: _campaigning(), DropReason.CANDIDATE),
             (lambda: _transferring(), DropReason.TRANSFER),
             (lambda: _removed(), DropReason.REMOVED),
-            (lambda: _following(forwards_proposals=False), DropReason.FORWARDING_DISABLED),
         ],
     )
     def test_dropped_proposal_has_a_reason(self, prepare: object, reason: DropReason) -> None:
@@ -266,20 +265,6 @@ class TestProposals:
             0,
         )
         assert message.entries == (normal(0, 0, b"a"), normal(0, 0, b"b"))
-
-    def test_uncommitted_bytes_are_limited(self) -> None:
-        member = single_leader(uncommitted_bytes_max=10)
-        member.propose([b"12345678901234567890"])
-        with pytest.raises(ProposalDropped) as dropped:
-            member.propose([b"a"])
-        assert dropped.value.reason is DropReason.UNCOMMITTED_LIMIT
-        member.propose([b""])
-        work(member)
-        member.propose([b"12345", b"67890"])
-        with pytest.raises(ProposalDropped):
-            member.propose([b"a"])
-        work(member)
-        member.propose([b"a"])
 
     def test_appends_are_limited_in_bytes_but_never_to_nothing(self) -> None:
         member = leader_of_three(append_bytes_max=1)

@@ -178,8 +178,7 @@ async def test_added_member_gets_its_streams(port: Port) -> None:
         assert (await pieces.get())[0] == 0, "a link heartbeat"
         second = await dial()
         await heads.get()
-        await first.response
-        assert first.is_ended_well, "case 8: the newer stream has replaced it"
+        assert (await first.response).status == 200, "case 8: the newer stream has replaced it"
         await port.member.cluster.MemberRemove(rpc_pb2.MemberRemoveRequest(ID=number))
         await second.response
         gone = await port.client.request(

@@ -110,7 +110,7 @@ class Cluster:
         if receiver.is_up and (message.from_, message.to) not in self.cuts:
             with suppress(ProposalDropped):
                 receiver.node.step(message)
-            self.look(receiver)
+            self.check_member(receiver)
             self._report(message, True)
         else:
             self._report(message, False)
@@ -127,7 +127,7 @@ class Cluster:
 
     # -- events
 
-    def look(self, member: SimMember) -> None:
+    def check_member(self, member: SimMember) -> None:
         member.seen_commit = self.checker.observe(member.id, member.node, member.seen_commit)
 
     def work(self, member: SimMember) -> None:
@@ -140,21 +140,21 @@ class Cluster:
             member.finish_write()
         else:
             member.take_ready()
-        self.look(member)
+        self.check_member(member)
 
     def propose(self, member: SimMember) -> None:
         self.count += 1
         datas = [b"%d.%d" % (self.count, i) for i in range(self.rng.randint(1, 3))]
         with suppress(ProposalDropped):
             member.node.propose(datas)
-        self.look(member)
+        self.check_member(member)
 
     def read(self, member: SimMember) -> None:
         self.count += 1
         context = b"%d" % self.count
         self.checker.read_requested(context)
         member.node.read_index(context)
-        self.look(member)
+        self.check_member(member)
 
     def change_configuration(self, member: SimMember) -> None:
         """Propose a random valid change that keeps at least two voters."""
@@ -180,7 +180,7 @@ class Cluster:
             change = ConfChangeV2((ConfChangeSingle(kind, node_id), other))
         with suppress(ProposalDropped):
             member.node.propose_conf_change(change)
-        self.look(member)
+        self.check_member(member)
 
     def partition(self) -> None:
         """Split the members into two groups, or cut some links in one direction."""

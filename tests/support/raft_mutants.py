@@ -90,7 +90,7 @@ def truncates_committed_entries(monkeypatch: pytest.MonkeyPatch) -> None:
         self.storage.truncate_from(prev_index + 1)
         self.last_index = prev_index
         self.persisted = min(self.persisted, prev_index)
-        self.handed_over = min(self.handed_over, prev_index)
+        self.persisting = min(self.persisting, prev_index)
         self.append(entries)
         return prev_index + len(entries)
 

@@ -187,7 +187,7 @@ def test_early_commit_hint_replaces_the_commit_index(rig: Rig) -> None:
     index = rig.put(THIRD)
     assert rig.early_commit_index == [SECOND]
     assert rig.heard == []
-    assert rig.wait() == [(SECOND, 0, index), (THIRD, 0, index)], "the promise may be lost"
+    assert rig.wait() == [(SECOND, 0, index), (THIRD, 0, index)], "the hint may be lost"
     rig.commits.expect(SECOND)  # a read of one of its clients
     rig.put(THIRD)
     assert rig.early_commit_index == [SECOND, SECOND], "it still takes them"
