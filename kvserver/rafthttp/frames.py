@@ -17,9 +17,9 @@ from typing import ClassVar, Final
 
 from kvserver.limits import PEER_FRAME_BYTES_MAX
 from kvserver.raft import Entry, Message, MessageType
-from kvserver.raft.codec import decode_entry, decode_message, encode_entries, encode_message
+from kvserver.raft.codec import decode_entry, decode_message, encode_message
 from kvserver.raft.errors import MalformedMessage
-from kvserver.wire.raftpb import encode_entries as encode_entries_anew
+from kvserver.wire.raftpb import encode_entries
 
 LENGTH: Final = Struct(">Q")
 ENTRY_BYTES_MIN: Final = 8
