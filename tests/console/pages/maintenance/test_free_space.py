@@ -58,7 +58,7 @@ def test_full_database_accepts_writes_again(as_operator: Browser, full: ServerPr
     job = Job.objects.get()
     assert (job.state, [step["state"] for step in job.steps]) == ("done", ["done"] * 4), job.steps
     page = as_operator.get(answer.headers["Location"])
-    assert states(page) == ["done"] and "MiB" in text_of(page, "#job .said")
+    assert states(page) == ["done"] and "MiB" in text_of(page, "#job .status-text")
     client = full.client()
     Store(client).put(b"/after", b"x" * VALUE_BYTES)
     client.close()

@@ -165,7 +165,7 @@ def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
     try:
         sampler_forgets()
         text = olga.get(url, {"key": prefix.decode()}).text
-        assert (states(text), members_in(text_of(text, ".said"))) == (["warn"], ["m2"])
+        assert (states(text), members_in(text_of(text, ".status-text"))) == (["warn"], ["m2"])
         assert "connection refused" in text
     finally:
         three[2].spawn()
