@@ -38,7 +38,7 @@ UNFLUSHED_BYTES_MAX: Final = 256 * 1024 * 1024
 """Applied bytes that LMDB does not have yet; beyond it new proposals wait (a slow disk, or a
 defragmentation under heavy load, must not grow memory without bound)."""
 FLUSH_SLICE_RECORDS: Final = 1000
-"""Records the flush thread writes per turn it is granted (about 0.3 ms)."""
+"""Records the flush thread writes per pause of the event loop (about 0.3 ms)."""
 FLUSH_SLICE_REMOVALS: Final = 200
 """The same for compacted records: each may copy a page that nothing else touches (5 us)."""
 FLUSH_SLICE_TOMBSTONES: Final = 250

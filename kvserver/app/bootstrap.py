@@ -36,7 +36,7 @@ from kvserver.raft import (
 )
 from kvserver.raft.codec import encode_conf_change
 from kvserver.rafthttp.joining import Joined
-from kvserver.storage.backend.api import NO_GRANT, FileBackend
+from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.mvcc.store import Store
@@ -145,9 +145,9 @@ def defragment_above_threshold(backend: FileBackend, threshold_bytes: int, log: 
     log.info("starting defragment", **sizes)
     job = backend.begin_defragment()
     assert job is not None, "nothing else is under way at the start"
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     outcome, close = backend.finish_defragment(job)
-    close.run(NO_GRANT)
+    close.run(NO_PAUSE)
     log_defragment(log, outcome)
 
 
@@ -194,7 +194,7 @@ def _reopen(
     if backend.marks.consistent_index < snapshot_index and fs.exists(received):
         # The process was killed after recording the leader's snapshot and before installing it.
         log.info("installing a received database", path=received)
-        backend.adopt(received).run(NO_GRANT)
+        backend.adopt(received).run(NO_PAUSE)
     applied = backend.marks.consistent_index
     if applied < snapshot_index:
         raise FatalError(

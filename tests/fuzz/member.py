@@ -24,7 +24,7 @@ from kvserver.config import complete
 from kvserver.errors import Code, KeydeckError
 from kvserver.observability.logs import Level, Logger
 from kvserver.rules.checker import RuleChecker
-from kvserver.storage.backend.api import NO_GRANT
+from kvserver.storage.backend.api import NO_PAUSE
 from kvserver.transport.acceptor import Acceptor
 from kvserver.transport.http2 import frames
 from tests.fuzz.loop import Wire, until, virtual_loop
@@ -56,7 +56,7 @@ class WalThread:
 
 class FlushThread(WalThread):
     def _run(self, job: Any, done: Callable[[Any], None]) -> None:
-        job.run(NO_GRANT)
+        job.run(NO_PAUSE)
         done(job)
 
     async def close(self) -> None:

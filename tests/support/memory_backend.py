@@ -13,10 +13,10 @@ from kvserver.errors import FatalError
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import (
     Defragmented,
-    Grant,
     Job,
     Marks,
     Pair,
+    Pause,
     ReadAheadJob,
     Snapshot,
     Upcoming,
@@ -76,9 +76,9 @@ class _FlushJob:
         self._changes = changes
         self.grown_bytes = 0
 
-    def run(self, grant: Grant) -> None:
+    def run(self, pause: Pause) -> None:
         failpoints.hit("beforeCommit")
-        with grant:
+        with pause:
             self.grown_bytes = _apply(self._durable, self._changes)
         failpoints.hit("afterCommit")
 
@@ -86,7 +86,7 @@ class _FlushJob:
 class _DefragmentJob:
     """Does nothing, because there are no free pages in memory."""
 
-    def run(self, grant: Grant) -> None:
+    def run(self, pause: Pause) -> None:
         failpoints.hit("defragBeforeCopy")
         failpoints.hit("defragBeforeRename")
 
@@ -94,8 +94,8 @@ class _DefragmentJob:
 class _IdleJob:
     """Does nothing, because there is no old file to close."""
 
-    def run(self, grant: Grant) -> None:
-        with grant:
+    def run(self, pause: Pause) -> None:
+        with pause:
             pass
 
 

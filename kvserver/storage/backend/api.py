@@ -15,12 +15,12 @@ from typing import Final, NamedTuple, Protocol
 Pair = tuple[bytes, bytes]
 """A key and its value, or a revision key and its record."""
 
-Grant = AbstractContextManager[object]
+Pause = AbstractContextManager[object]
 """A context manager around a slice of many small LMDB calls. In the flush thread, entering it
 pauses the event loop, because py-lmdb releases the GIL around every call, and next to a busy loop
 it takes a millisecond to get it back."""
 
-NO_GRANT: Final[Grant] = nullcontext()
+NO_PAUSE: Final[Pause] = nullcontext()
 """For callers without an event loop: tests, tools, start and shutdown."""
 
 
@@ -44,7 +44,7 @@ class Defragmented(NamedTuple):
 class Job(Protocol):
     """Work for the flush thread."""
 
-    def run(self, grant: Grant) -> None:
+    def run(self, pause: Pause) -> None:
         """Do the work. Raises FatalError if the member can't continue."""
 
 

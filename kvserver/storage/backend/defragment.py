@@ -16,7 +16,7 @@ import os
 import lmdb
 
 from kvserver.platform import failpoints
-from kvserver.storage.backend.api import Grant
+from kvserver.storage.backend.api import Pause
 from kvserver.storage.backend.environment import (
     Environment,
     create_file,
@@ -47,7 +47,7 @@ class DefragmentJob:
         self._map_size_bytes = map_size_bytes
         self._temporary = temporary_path(environment.path, number)
 
-    def run(self, grant: Grant) -> None:
+    def run(self, pause: Pause) -> None:
         failpoints.hit("defragBeforeCopy")
         try:
             self._copy()
@@ -56,7 +56,7 @@ class DefragmentJob:
             self.failure = str(error)
             return
         with lmdb_errors("the defragmentation failed"):
-            # A few dozen small calls: slow without a grant, but the loop never waits for a file.
+            # A few dozen small calls: slow without a pause, but the loop never waits for a file.
             replacement = Environment(self._temporary, self._map_size_bytes)
             with replacement.begin_read() as txn:
                 self.size_in_use_bytes = replacement.in_use_bytes(txn)
@@ -83,6 +83,6 @@ class CloseJob:
     def __init__(self, environment: Environment | None) -> None:
         self._environment = environment
 
-    def run(self, grant: Grant) -> None:
+    def run(self, pause: Pause) -> None:
         if self._environment is not None:
             self._environment.close()

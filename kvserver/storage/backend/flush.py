@@ -18,7 +18,7 @@ from kvserver.limits import (
     FLUSH_SLICE_TOMBSTONES,
 )
 from kvserver.platform import failpoints
-from kvserver.storage.backend.api import Grant
+from kvserver.storage.backend.api import Pause
 from kvserver.storage.backend.environment import Environment, lmdb_errors
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.backend.write_buffer import WriteBuffer, bounded_slices, slices
@@ -38,22 +38,22 @@ class FlushJob:
         self.size_in_use_bytes = 0
         self.is_durable = False
 
-    def run(self, grant: Grant) -> None:
+    def run(self, pause: Pause) -> None:
         with lmdb_errors("the flush of the backend failed"):
             with self.environment.lmdb.begin(write=True) as txn:
-                self._write_records(txn, grant)
-                self._write_changes(txn, grant)
+                self._write_records(txn, pause)
+                self._write_changes(txn, pause)
                 failpoints.hit("beforeCommit")
             self.size_bytes = self.environment.allocated_bytes()
         self.is_durable = True
         failpoints.hit("afterCommit")
 
-    def _write_records(self, txn: lmdb.Transaction[bytes], grant: Grant) -> None:
+    def _write_records(self, txn: lmdb.Transaction[bytes], pause: Pause) -> None:
         cursor = txn.cursor(self.environment.tables[KEY])
         size = FLUSH_SLICE_TOMBSTONES if self.buffer.tombstones else FLUSH_SLICE_RECORDS
         pieces = bounded_slices(self.buffer.pairs(), size, FLUSH_SLICE_BYTES)
         while True:
-            with grant:
+            with pause:
                 piece = next(pieces, None)
                 if piece is None:
                     return
@@ -64,23 +64,23 @@ class FlushJob:
                         f"{piece[0][0].hex()}. Its file and the log do not belong together."
                     )
 
-    def _write_changes(self, txn: lmdb.Transaction[bytes], grant: Grant) -> None:
+    def _write_changes(self, txn: lmdb.Transaction[bytes], pause: Pause) -> None:
         """Removals and small tables; then the sizes, which need as many small calls."""
         tables = self.environment.tables
         for keys in slices(self.buffer.removed, FLUSH_SLICE_REMOVALS):
             if self.reads_ahead:  # without holding the event loop up
                 for key in keys:
                     txn.get(key, db=tables[KEY])
-            with grant:
+            with pause:
                 for key in keys:
                     txn.delete(key, db=tables[KEY])
         for table, rows in self.buffer.tables.items():
             for changes in slices(rows.items(), FLUSH_SLICE_RECORDS):
-                with grant:
+                with pause:
                     for key, value in changes:
                         if value is None:
                             txn.delete(key, db=tables[table])
                         else:
                             txn.put(key, value, db=tables[table])
-        with grant:
+        with pause:
             self.size_in_use_bytes = self.environment.in_use_bytes(txn)

@@ -20,7 +20,7 @@ from kvserver.storage.backend.write_buffer import WriteBuffer, record_slices, ro
 
 class LmdbSnapshot:
     """Layers, oldest first, none of which changes any more. The loop opens and closes it; its
-    items may be read in the flush thread, with a grant around each step of the iteration."""
+    items may be read in the flush thread, with a pause around each step of the iteration."""
 
     def __init__(
         self,

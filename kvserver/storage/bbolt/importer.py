@@ -16,7 +16,7 @@ from kvserver.limits import FLUSH_BYTES_MAX, FLUSH_RECORDS_MAX
 from kvserver.membership.codec import decode_conf_state, decode_downgrade, decode_member
 from kvserver.membership.ids import parse_id
 from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
-from kvserver.storage.backend.api import NO_GRANT, Backend, Pair
+from kvserver.storage.backend.api import NO_PAUSE, Backend, Pair
 from kvserver.storage.backend.long_names import full_name, stored_key
 from kvserver.storage.backend.tables import (
     ALARM,
@@ -93,7 +93,7 @@ class Importer:
     def flush(self) -> None:
         job = self._backend.begin_flush()
         if job is not None:
-            job.run(NO_GRANT)
+            job.run(NO_PAUSE)
             self._backend.finish_flush(job)
 
     @property

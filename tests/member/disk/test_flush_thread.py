@@ -12,18 +12,18 @@ import pytest
 from kvserver.errors import FatalError
 from kvserver.member.disk.flush_thread import FlushThread, LoopPause
 from kvserver.platform.clock import SystemClock
-from kvserver.storage.backend.api import Grant, Job
+from kvserver.storage.backend.api import Job, Pause
 from kvserver.storage.backend.lmdb import LmdbBackend
 
 PATIENCE_SECONDS = 60.0
 
 
 class CallableJob:
-    def __init__(self, body: Callable[[Grant], None]) -> None:
+    def __init__(self, body: Callable[[Pause], None]) -> None:
         self._body = body
 
-    def run(self, grant: Grant) -> None:
-        self._body(grant)
+    def run(self, pause: Pause) -> None:
+        self._body(pause)
 
 
 class Rig:
@@ -42,7 +42,7 @@ class Rig:
         if self.is_busy:
             self.loop.call_soon(self._turn)
 
-    async def run(self, body: Callable[[Grant], None]) -> None:
+    async def run(self, body: Callable[[Pause], None]) -> None:
         done = asyncio.Event()
         self.thread.submit(CallableJob(body), lambda job: done.set())
         await asyncio.wait_for(done.wait(), PATIENCE_SECONDS)
@@ -57,15 +57,15 @@ async def rig() -> AsyncIterator[Rig]:
     await made.thread.close()
 
 
-def traced_slices(trace: list[str], count: int) -> Callable[[Grant], None]:
+def traced_slices(trace: list[str], count: int) -> Callable[[Pause], None]:
     """Slices that give the GIL up in their middle, as LMDB calls do."""
-    pause = threading.Event()
+    idle = threading.Event()
 
-    def body(grant: Grant) -> None:
+    def body(pause: Pause) -> None:
         for _ in range(count):
-            with grant:
+            with pause:
                 trace.append("begin")
-                pause.wait(0.001)
+                idle.wait(0.001)
                 trace.append("end")
 
     return body
@@ -89,12 +89,12 @@ async def test_overdue_slice_does_not_block_the_loop(
     rig.thread.loop_pause = LoopPause(rig.loop, seconds_max=0.001)
     loop_went_on = threading.Event()
 
-    def body(grant: Grant) -> None:
-        with grant:
+    def body(pause: Pause) -> None:
+        with pause:
             rig.loop.call_soon_threadsafe(loop_went_on.set)
             assert loop_went_on.wait(PATIENCE_SECONDS)
         rig.thread.loop_pause._seconds_max = PATIENCE_SECONDS
-        traced_slices(rig.trace, 5)(grant)
+        traced_slices(rig.trace, 5)(pause)
 
     await rig.run(body)
     assert rig.thread.loop_pause.slices_overdue_total == 1
@@ -104,10 +104,10 @@ async def test_overdue_slice_does_not_block_the_loop(
 
 
 async def test_slice_that_raises_resumes_the_loop(rig: Rig) -> None:
-    def body(grant: Grant) -> None:
-        with pytest.raises(ValueError, match="in a slice"), grant:
+    def body(pause: Pause) -> None:
+        with pytest.raises(ValueError, match="in a slice"), pause:
             raise ValueError("in a slice")
-        traced_slices(rig.trace, 1)(grant)
+        traced_slices(rig.trace, 1)(pause)
 
     await rig.run(body)
     assert "end" in rig.trace
@@ -119,10 +119,10 @@ def test_ended_loop_does_not_block_the_thread() -> None:
         thread = FlushThread(loop, SystemClock(), lambda error: None)
         finished = threading.Event()
 
-        def body(grant: Grant, finished: threading.Event = finished) -> None:
-            with grant:
+        def body(pause: Pause, finished: threading.Event = finished) -> None:
+            with pause:
                 pass
-            with grant:
+            with pause:
                 finished.set()
 
         if is_closed:
@@ -147,7 +147,7 @@ async def test_results_arrive_on_the_loop_in_order(rig: Rig) -> None:
 
     ran_on: list[int] = []
     for number in range(5):
-        job = CallableJob(lambda grant: ran_on.append(threading.get_ident()))
+        job = CallableJob(lambda pause: ran_on.append(threading.get_ident()))
         rig.thread.submit(job, done(number))
     await rig.thread.close()
     assert order == [0, 1, 2, 3, 4]
@@ -158,11 +158,11 @@ async def test_exception_is_fatal_and_stops_later_jobs(rig: Rig) -> None:
     """A failed flush is never retried (lessons: a failed fsync retried)."""
     ran: list[str] = []
 
-    def fail(grant: Grant) -> None:
+    def fail(pause: Pause) -> None:
         raise FatalError("the disk is gone")
 
     rig.thread.submit(CallableJob(fail), lambda job: ran.append("failed job's callback"))
-    rig.thread.submit(CallableJob(lambda grant: ran.append("later")), lambda job: None)
+    rig.thread.submit(CallableJob(lambda pause: ran.append("later")), lambda job: None)
     await rig.thread.close()
     assert [str(error) for error in rig.fatal] == ["the disk is gone"]
     assert ran == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Protocol
 
-from kvserver.storage.backend.api import NO_GRANT, Backend
+from kvserver.storage.backend.api import NO_PAUSE, Backend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from tests.support.memory_backend import MemoryBackend
 
@@ -49,7 +49,7 @@ def flush(backend: Backend) -> int:
     """A whole flush on one thread; the durable index afterwards."""
     job = backend.begin_flush()
     assert job is not None
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     return backend.finish_flush(job)
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 
 from kvserver.platform import failpoints
-from kvserver.storage.backend.api import NO_GRANT
+from kvserver.storage.backend.api import NO_PAUSE
 from kvserver.storage.backend.lmdb import LmdbBackend
 from tests.storage.backend.backends import MAP_SIZE_BYTES, flush, revision_key
 
@@ -32,9 +32,9 @@ def apply_entry(backend: LmdbBackend, index: int) -> None:
 def defragment(backend: LmdbBackend) -> None:
     job = backend.begin_defragment()
     assert job is not None
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     result, close_old = backend.finish_defragment(job)
-    close_old.run(NO_GRANT)
+    close_old.run(NO_PAUSE)
     assert not result.failure, result.failure
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.limits import BACKEND_MAP_BYTES_MIN
-from kvserver.storage.backend.api import NO_GRANT
+from kvserver.storage.backend.api import NO_PAUSE
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.mvcc.revision import revision_key
 
@@ -26,7 +26,7 @@ def filled(path: Path, mains: range, index: int) -> LmdbBackend:
 def flush(backend: LmdbBackend) -> None:
     job = backend.begin_flush()
     assert job is not None
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     backend.finish_flush(job)
 
 
@@ -36,7 +36,7 @@ def test_everything_of_the_old_file_is_forgotten(tmp_path: Path) -> None:
     backend.append(revision_key(5, 0), b"in the buffer")
     backend.put("lease", b"buffered", b"x")
     view = backend.open_snapshot()
-    backend.adopt(str(tmp_path / "new")).run(NO_GRANT)
+    backend.adopt(str(tmp_path / "new")).run(NO_PAUSE)
     assert backend.marks.consistent_index == backend.durable_index == 99
     assert backend.get(revision_key(2, 0)) is None
     assert backend.get(revision_key(5, 0)) is None

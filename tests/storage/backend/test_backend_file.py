@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.errors import FatalError
-from kvserver.storage.backend.api import NO_GRANT, Defragmented, Pair
+from kvserver.storage.backend.api import NO_PAUSE, Defragmented, Pair
 from kvserver.storage.backend.environment import Environment
 from kvserver.storage.backend.flush import FlushJob
 from kvserver.storage.backend.lmdb import LmdbBackend
@@ -36,9 +36,9 @@ def file_size_limit(size_bytes: int) -> Iterator[None]:
 def defragment(backend: LmdbBackend) -> Defragmented:
     job = backend.begin_defragment()
     assert job is not None
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     result, close_old = backend.finish_defragment(job)
-    close_old.run(NO_GRANT)
+    close_old.run(NO_PAUSE)
     return result
 
 
@@ -122,7 +122,7 @@ def test_full_map_is_fatal_with_advice(open_lmdb: Open) -> None:
     job = backend.begin_flush()
     assert job is not None
     with pytest.raises(FatalError, match=r"map is full.*--quota-backend-bytes"):
-        job.run(NO_GRANT)
+        job.run(NO_PAUSE)
     backend.close()
     again = open_lmdb()
     assert again.durable_index == 0 and again.scan(b"", b"\xff", 1) == []
@@ -137,7 +137,7 @@ def test_full_disk_is_fatal_and_keeps_the_last_flush(open_lmdb: Open, tmp_path: 
     job = backend.begin_flush()
     assert job is not None
     with file_size_limit(1024 * 1024), pytest.raises(FatalError, match="the disk's space"):
-        job.run(NO_GRANT)
+        job.run(NO_PAUSE)
     backend.close()
     again = open_lmdb()
     assert again.durable_index == 10
@@ -154,7 +154,7 @@ def test_database_ahead_of_the_log_is_fatal(open_lmdb: Open, tmp_path: Path) -> 
     buffer = WriteBuffer()
     buffer.records[revision_key(4)] = b"record"
     with pytest.raises(FatalError, match="do not belong together"):
-        FlushJob(environment, buffer).run(NO_GRANT)
+        FlushJob(environment, buffer).run(NO_PAUSE)
     environment.close()
 
 
@@ -248,9 +248,9 @@ def test_defragmentation_without_space_keeps_the_old_file(open_lmdb: Open, tmp_p
     job = backend.begin_defragment()
     assert job is not None
     with file_size_limit(256 * 1024):
-        job.run(NO_GRANT)
+        job.run(NO_PAUSE)
     result, close_old = backend.finish_defragment(job)
-    close_old.run(NO_GRANT)
+    close_old.run(NO_PAUSE)
     assert result.failure
     assert result.size_bytes_after == result.size_bytes_before == backend.size_bytes
     assert sorted(os.listdir(tmp_path)) == ["db", "db-lock"]

@@ -21,7 +21,7 @@ from hypothesis.stateful import (
 )
 
 from kvserver.storage.backend import flush
-from kvserver.storage.backend.api import NO_GRANT, Backend, Job, Snapshot
+from kvserver.storage.backend.api import NO_PAUSE, Backend, Job, Snapshot
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import SMALL_TABLES
 from tests.storage.backend.backends import MAP_SIZE_BYTES, revision_key
@@ -111,7 +111,7 @@ class BackendMachine(RuleBasedStateMachine):
             # Only the fake counts a record that came and went within one buffer as a change.
             assert first is None and (second is None or not self.lmdb.pending_records)
             if second is not None:
-                second.run(NO_GRANT)
+                second.run(NO_PAUSE)
                 self.memory.finish_flush(second)
             return
         self.jobs, self.has_run = (first, second), False
@@ -122,7 +122,7 @@ class BackendMachine(RuleBasedStateMachine):
     def run_jobs(self) -> None:
         assert self.jobs is not None
         for job in self.jobs:
-            job.run(NO_GRANT)
+            job.run(NO_PAUSE)
         self.has_run = True
 
     @precondition(lambda self: self.has_run)
@@ -132,7 +132,7 @@ class BackendMachine(RuleBasedStateMachine):
         for backend, job in zip(self.both(), self.jobs, strict=True):
             if self.is_defragmentation:
                 _, close_old = backend.finish_defragment(job)
-                close_old.run(NO_GRANT)
+                close_old.run(NO_PAUSE)
             else:
                 backend.finish_flush(job)
         self.jobs, self.has_run = None, False

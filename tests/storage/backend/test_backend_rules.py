@@ -6,7 +6,7 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.proto import auth_pb2
-from kvserver.storage.backend.api import NO_GRANT, Backend, Defragmented, Marks
+from kvserver.storage.backend.api import NO_PAUSE, Backend, Defragmented, Marks
 from tests.storage.backend.backends import Subject, fill, flush, revision_key
 
 EVERYTHING = (b"", b"\xff", 10**9)
@@ -233,7 +233,7 @@ def test_completed_flush_survives_a_crash_before_it_is_reported(subject: Subject
     job = subject.backend.begin_flush()
     assert job is not None
     fill(subject.backend, 6, 7)
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     assert subject.backend.durable_index == 0  # until finish_flush, nobody may rely on it
     assert mains(subject.backend.scan(*EVERYTHING)) == list(range(1, 8))
     subject.crash()
@@ -247,7 +247,7 @@ def test_changes_during_a_flush_are_in_the_next_one(subject: Subject) -> None:
     job = backend.begin_flush()
     assert job is not None
     fill(backend, 3, 4)
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     assert backend.finish_flush(job) == 2
     assert backend.pending_records == 2
     assert flush(backend) == 4
@@ -261,12 +261,12 @@ def test_only_one_job_runs_at_a_time(subject: Subject) -> None:
     fill(subject.backend, 2, 2)
     assert subject.backend.begin_flush() is None
     assert subject.backend.begin_defragment() is None
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     subject.backend.finish_flush(job)
     job = subject.backend.begin_defragment()
     assert job is not None
     assert subject.backend.begin_flush() is None
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     subject.backend.finish_defragment(job)
     assert flush(subject.backend) == 2
 
@@ -305,7 +305,7 @@ def test_bytes_are_pending_until_their_flush_is_finished(subject: Subject) -> No
     assert job is not None
     fill(subject.backend, 4, 4, size_bytes=92)
     assert subject.backend.pending_bytes == 400
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     subject.backend.finish_flush(job)
     assert subject.backend.pending_bytes == 100
 
@@ -335,7 +335,7 @@ def test_snapshot_during_a_flush_has_every_record_once(subject: Subject) -> None
     job = backend.begin_flush()
     assert job is not None
     fill(backend, 4, 5)
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     snapshot = backend.open_snapshot()
     backend.finish_flush(job)
     assert mains([pair for piece in snapshot.items("key") for pair in piece]) == [1, 2, 3, 4, 5]
@@ -353,9 +353,9 @@ def test_snapshot_survives_flushes_and_a_defragmentation(subject: Subject) -> No
     flush(backend)
     job = backend.begin_defragment()
     assert job is not None
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     _, close_old = backend.finish_defragment(job)
-    close_old.run(NO_GRANT)
+    close_old.run(NO_PAUSE)
     for piece in pieces:
         assert len(piece) <= 1000
         seen += piece
@@ -373,9 +373,9 @@ def test_defragmentation_changes_no_contents(subject: Subject) -> None:
     job = backend.begin_defragment()
     assert job is not None
     fill(backend, 51, 60)
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     result, close_old = backend.finish_defragment(job)
-    close_old.run(NO_GRANT)
+    close_old.run(NO_PAUSE)
     assert isinstance(result, Defragmented) and not result.failure
     assert mains(backend.scan(*EVERYTHING)) == list(range(1, 61))
     assert flush(backend) == 60

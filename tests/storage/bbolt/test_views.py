@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvserver import limits
-from kvserver.storage.backend.api import NO_GRANT, Pair
+from kvserver.storage.backend.api import NO_PAUSE, Pair
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import LEASE
 from kvserver.storage.backend.write_buffer import (
@@ -38,7 +38,7 @@ def backend(tmp_path: Path) -> Iterator[LmdbBackend]:
 def flush(backend: LmdbBackend) -> None:
     job = backend.begin_flush()
     assert job is not None
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     backend.finish_flush(job)
 
 
@@ -70,7 +70,7 @@ def test_all_layers_are_in_the_image_and_later_writes_are_not(backend: LmdbBacke
     builder = ImageBuilder(backend.open_snapshot())
     backend.append(revision(5), b"later")
     backend.commit_marks(8, 3, b"")
-    job.run(NO_GRANT)
+    job.run(NO_PAUSE)
     backend.finish_flush(job)
     found = contents(image_of(builder))
     assert found[b"key"] == [

@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvserver.proto import rpc_pb2
-from kvserver.storage.backend.api import NO_GRANT
+from kvserver.storage.backend.api import NO_PAUSE
 from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
@@ -97,7 +97,7 @@ class Rig:
 def flush(backend: MemoryBackend) -> None:
     job = backend.begin_flush()
     if job is not None:
-        job.run(NO_GRANT)
+        job.run(NO_PAUSE)
         backend.finish_flush(job)
 
 

@@ -344,7 +344,7 @@ def test_orders_behind_a_filter_that_needs_the_record(
 
 @pytest.mark.parametrize("end", [b"", b"l"])
 def test_missing_record_is_fatal(end: bytes) -> None:
-    """The index promised it, so the member must not go on."""
+    """The index refers to it, so the member must not go on."""
     rig = Rig()
     rig.put(b"j")
     rig.put(b"k")

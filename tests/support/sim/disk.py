@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from kvserver.errors import FatalError
-from kvserver.storage.backend.api import NO_GRANT, Job
+from kvserver.storage.backend.api import NO_PAUSE, Job
 from kvserver.storage.snap.snapshotter import snapshot_db_name
 from tests.support.memory_backend import Contents, MemoryBackend
 from tests.support.sim.loop import SimLoop
@@ -122,7 +122,7 @@ class SimBackend(MemoryBackend):
 
 
 class _Nothing:
-    def run(self, grant: Any) -> None:
+    def run(self, pause: Any) -> None:
         """Nothing is left to delete."""
 
 
@@ -189,7 +189,7 @@ class SimFlushThread:
     def __init__(
         self, loop: SimLoop, on_fatal: Callable[[BaseException], None], latency: Latency
     ) -> None:
-        self.loop_pause = NO_GRANT
+        self.loop_pause = NO_PAUSE
         self._loop = loop
         self._on_fatal = on_fatal
         self._latency = latency
@@ -217,7 +217,7 @@ class SimFlushThread:
         job, done = self._jobs.popleft()
         self._is_running = True
         try:
-            job.run(NO_GRANT)
+            job.run(NO_PAUSE)
         except Exception as error:
             self._loop.call_soon(self._on_fatal, error)
             return
@@ -231,4 +231,4 @@ class SimFlushThread:
         """Decide whether the current job was committed before the crash."""
         if self._is_busy and self._jobs and not self._is_running and rng.random() < 0.5:
             with suppress(Death):  # it may reach a failpoint again
-                self._jobs[0][0].run(NO_GRANT)
+                self._jobs[0][0].run(NO_PAUSE)
