@@ -244,7 +244,7 @@ def leader_loses_its_write(cluster: Cluster) -> None:
     one.start()
     isolate(cluster, 1, 3)
     elect(cluster, three)
-    cluster.look(three)
+    cluster.check_member(three)
 
 
 def test_leader_can_lose_an_entry_that_it_has_not_written() -> None:
