@@ -175,7 +175,7 @@ async def test_attributes_are_published_later_if_the_leader_rejects_proposals(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as member:
-        loop, cluster = member.server._core.member, member.server._cluster
+        loop, cluster = member.server._core.member, member.server._core.cluster
         before = loop.applied_index
         loop.proposals.refusal = errors.RequestTooManyRequests
         cluster.published = asyncio.get_running_loop().create_future()

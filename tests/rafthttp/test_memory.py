@@ -31,7 +31,7 @@ APPENDS = 3 * PEER_STREAM_BYTES_MAX // APPEND_BYTES_MAX
 async def test_stopped_reader_causes_a_limited_queue(tmp_path: Path, kind: str) -> None:
     async with running(tmp_path) as member:
         port = Port(member)
-        network = member.server._cluster._network
+        network = member.server._core.network
         stranger = ClusterMember(STRANGER, ("http://127.0.0.1:1",))
         member.server._core.state.membership.apply_change(ADD_LEARNER, stranger)
         network.reconcile()
