@@ -191,7 +191,6 @@ class Serving:
             received=self._received,
             health=health,
             pages=app.pages,
-            transport=self.clients,
             methods=methods,
             features=config.feature_gates,
             is_extensive=config.metrics == "extensive",

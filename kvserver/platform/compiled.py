@@ -54,15 +54,13 @@ MODULES = {
         long_delete range_cursor range_query range_slices revision store txn validation
     """,
     "storage/wal": "encoder payload wal writer",
-    "transport": """
-        control_frame_limiter counters endpoint handler_turns limits outbox traffic turns
-    """,
+    "transport": "context control_frame_limiter handler_turns limits outbox traffic turns",
     "transport/grpc": "deadlines framing method",
     "transport/http1": "paced_input",
     "transport/http2": """
-        connection connection_control continued_block frame_writer frames grpc_call hpack_decoder
-        hpack_encoder huffman keepalive request_head stream stream_manager streaming_call
-        timed_call unary_call
+        connection continued_block control_frames frame_writer frames grpc_call hpack_decoder
+        hpack_encoder huffman keepalive request_head request_reader stream stream_table
+        streaming_call unary_call
     """,
     "watch": """
         deletion_sender delivery encoded_events history_batch hub interval_tree long_revision stream

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any
 
 from kvserver.errors import Code, RequestError
-from kvserver.transport import Method, MethodCounters, Remote, RpcError, StreamingCall, UnaryCall
+from kvserver.transport import Method, Remote, RpcError, StreamingCall, UnaryCall
 
 Metadata = Mapping[str, str | bytes]
 Handler = Callable[[Any, bytes], Any]
@@ -79,11 +79,10 @@ class LocalCall:
         except BaseException as error:
             if isinstance(error, TimeoutError) and deadline.expired():
                 error = RequestError(DEADLINE_TEXT, Code.DEADLINE_EXCEEDED)
-            code = code_of(error)
-            counters.failed[code] = counters.failed.get(code, 0) + 1
+            counters.ended(code_of(error))
             raise error from None
         else:
-            counters.ok += 1
+            counters.ended(Code.OK)
             counters.sent(1, len(reply))
             return reply
         finally:
@@ -253,17 +252,10 @@ class LocalStream:
         if self._timer is not None:
             self._timer.cancel()
         if self.method is not None:
-            self._count(self.method.counters)
+            self.method.counters.ended(Code.OK if failure is None else code_of(failure))
         self.on_cancel = self.on_writable = None
         self._changed.set()
         self._drained.set()
-
-    def _count(self, counters: MethodCounters) -> None:
-        if self.failure is None:
-            counters.ok += 1
-        else:
-            code = code_of(self.failure)
-            counters.failed[code] = counters.failed.get(code, 0) + 1
 
 
 def code_of(error: BaseException) -> int:

@@ -1,11 +1,10 @@
 """A server for gRPC over HTTP/2, HTTP/1.1 and WebSockets on one port.
 
-It knows nothing of etcd and imports no other package of the server. Start with `connection.py` for
-input, `output.py` for output, `call.py` and `stream.py` for the interface of handlers, and
-`accept.py` for the choice of the protocol.
+It knows nothing of etcd. `acceptor.py` chooses the protocol of a connection; `http2/connection.py`
+and `http1/connection.py` serve it. Handlers get a `UnaryCall`, a `StreamingCall` or an
+`HttpRequest`.
 """
 
-from kvserver.transport.counters import Counters, MethodCounters
 from kvserver.transport.errors import RpcError
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http2.streaming_call import StreamingCall
@@ -19,12 +18,10 @@ from kvserver.transport.tls import TlsRefused, TlsSource
 
 __all__ = [
     "ALPN_PROTOCOLS",
-    "Counters",
     "HttpError",
     "HttpRequest",
     "HttpResponse",
     "Method",
-    "MethodCounters",
     "Remote",
     "RpcError",
     "Server",

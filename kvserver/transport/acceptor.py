@@ -18,10 +18,11 @@ import ssl
 from typing import Any
 
 from kvserver.transport.admission import Evictable
-from kvserver.transport.endpoint import Connection, Endpoint
+from kvserver.transport.context import ServerContext
 from kvserver.transport.http1.connection import Http1Connection
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.connection import Http2Connection
+from kvserver.transport.http2.request_head import HeadFactory
 from kvserver.transport.remote import address_of, host_of, remote_of
 from kvserver.transport.tls import TlsRefused, TlsSource, server_name_of, start_tls
 from kvserver.transport.turns import Turns
@@ -31,22 +32,27 @@ _ENDED = "EOF"
 
 
 class Acceptor:
-    """Makes the protocol of each connection that one listener accepts."""
-
-    __slots__ = ("handshakes", "plain", "secure", "starts", "steps", "tls")
+    """The protocol factory of one listener."""
 
     def __init__(
-        self, plain: Endpoint | None, secure: Endpoint | None, tls: TlsSource | None
+        self,
+        context: ServerContext,
+        tls: TlsSource | None = None,
+        serve_grpc: bool = True,
+        serve_http: bool = True,
+        accept_plain: bool = False,
     ) -> None:
-        """`plain` serves connections without TLS, `secure` those with it; None rejects them."""
-        self.plain = plain
-        self.secure = secure
+        """With `tls`, connections without TLS are accepted only if `accept_plain` is set."""
+        self.context = context
         self.tls = tls
+        self.serve_grpc = serve_grpc
+        self.serve_http = serve_http and context.http_handler is not None
+        self.accept_plain = accept_plain or tls is None
         self.handshakes = Evictable()
         """TLS handshakes in progress."""
-        self.starts = None if secure is None else Turns(secure.turns.scheduler)
+        self.starts = Turns(context.turns.scheduler)
         """Handshakes that wait to begin. Their time limit doesn't run yet."""
-        self.steps = None if secure is None else Turns(secure.turns.scheduler)
+        self.steps = Turns(context.turns.scheduler)
         """Input of handshakes in progress, which doesn't wait for those."""
 
     def __call__(self) -> ProtocolDetector:
@@ -55,11 +61,8 @@ class Acceptor:
 
 class ProtocolDetector(asyncio.Protocol):
     def __init__(self, acceptor: Acceptor) -> None:
-        endpoint = acceptor.plain or acceptor.secure
-        assert endpoint is not None
         self._acceptor = acceptor
-        self._endpoint = endpoint
-        """Of a connection that may still be either: the plain one, until its first byte."""
+        self._context = acceptor.context
         self._transport: asyncio.Transport | None = None
         self._data = b""
         self._deadline: asyncio.TimerHandle | None = None
@@ -72,26 +75,26 @@ class ProtocolDetector(asyncio.Protocol):
         self._tls: ssl.SSLObject | None = None
         """The result of a finished handshake."""
         self._server_name = ""
-        self._is_readable = acceptor.secure is None
+        self._is_readable = acceptor.tls is None
         """The first bytes are HTTP, not a TLS handshake."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]
         self._address = address_of(transport)
         self._host = host_of(transport)
-        endpoint = self._endpoint
-        counters, limits = endpoint.counters, endpoint.limits
-        counters.connections_accepted += 1
-        counters.connections_pending += 1
+        context = self._context
+        limits = context.limits
+        context.connections_accepted += 1
+        context.connections_pending += 1
         self._pending = True
-        if self._acceptor.plain is not None:
+        if self._acceptor.accept_plain:
             self._await_preface()
         else:
             seconds = limits.handshake_seconds
-            self._deadline = endpoint.loop.call_later(seconds, self._reject, "i/o timeout")
-        endpoint.unused.add(self, self._host, self._reject)
-        if counters.connections_open + counters.connections_pending > limits.connections_max:
-            endpoint.unused.evict("too many open connections")
+            self._deadline = context.loop.call_later(seconds, self._reject, "i/o timeout")
+        context.unused.add(self, self._host, self._reject)
+        if len(context.connections) + context.connections_pending > limits.connections_max:
+            context.unused.evict("too many open connections")
 
     def data_received(self, data: bytes) -> None:
         if self._rejected:
@@ -101,7 +104,7 @@ class ProtocolDetector(asyncio.Protocol):
         if not self._is_readable and not self._has_hello and self._transport is not None:
             if data[0] == _TLS_HANDSHAKE:
                 self._begin_handshake(data)
-            elif acceptor.plain is not None:
+            elif acceptor.accept_plain:
                 self._is_readable = True
             else:
                 self._transport.pause_reading()
@@ -111,28 +114,27 @@ class ProtocolDetector(asyncio.Protocol):
 
     def _begin_handshake(self, hello: bytes) -> None:
         acceptor = self._acceptor
-        assert self._transport is not None and acceptor.starts is not None and acceptor.secure
+        assert self._transport is not None
         self._transport.pause_reading()
         self._has_hello = True
-        self._endpoint = acceptor.secure
         self._cancel_deadline()
         self._server_name = server_name_of(hello)
         acceptor.starts.add(self._start_task)
 
     def _start_task(self) -> None:
         acceptor = self._acceptor
-        assert acceptor.tls is not None and acceptor.starts and acceptor.steps
+        assert acceptor.tls is not None
         acceptor.starts.is_over = True  # one per iteration, as connections are accepted
-        self._task = self._endpoint.loop.create_task(self._handshake(acceptor.tls, acceptor.steps))
+        self._task = self._context.loop.create_task(self._handshake(acceptor.tls, acceptor.steps))
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self._no_longer_pending()
-        if self._tls is None and (self._has_hello or self._acceptor.plain is None):
+        if self._tls is None and (self._has_hello or not self._acceptor.accept_plain):
             self._reject(_ENDED)
 
     async def _handshake(self, tls: TlsSource, turns: Turns) -> None:
-        transport, limits = self._transport, self._endpoint.limits
+        transport, limits = self._transport, self._context.limits
         if transport is None or transport.is_closing():
             return
         handshakes = self._acceptor.handshakes
@@ -172,7 +174,7 @@ class ProtocolDetector(asyncio.Protocol):
         stays in the socket."""
         assert self._tls is not None
         secured.pause_reading()
-        async with asyncio.timeout(self._endpoint.limits.handshake_seconds):
+        async with asyncio.timeout(self._context.limits.handshake_seconds):
             await tls.check(self._tls, self._host)
         if not secured.is_closing():
             secured.resume_reading()
@@ -183,10 +185,10 @@ class ProtocolDetector(asyncio.Protocol):
             self._deadline = None
 
     def _await_preface(self) -> None:
-        endpoint = self._endpoint
-        self._deadline = endpoint.loop.call_later(endpoint.limits.preface_seconds, self._too_late)
+        context = self._context
+        self._deadline = context.loop.call_later(context.limits.preface_seconds, self._abort)
 
-    def _too_late(self) -> None:
+    def _abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
 
@@ -195,15 +197,14 @@ class ProtocolDetector(asyncio.Protocol):
         if self._rejected:
             return
         self._rejected = True
-        endpoint = self._endpoint
-        endpoint.counters.handshakes_failed += 1
+        context = self._context
         fields: dict[str, Any] = {"remote-addr": self._address, "server-name": self._server_name}
         if self._tls is not None:
             fields |= _names_of(self._tls)
         fields["error"] = reason
         # A client that only checks whether the port is open causes no warning.
         level = "debug" if reason == _ENDED else "warn"
-        endpoint.log(level, f"rejected connection on {endpoint.kind} endpoint", fields)
+        context.log(level, f"rejected connection on {context.kind} endpoint", fields)
         if self._transport is not None:
             self._transport.abort()
 
@@ -216,50 +217,55 @@ class ProtocolDetector(asyncio.Protocol):
             self._become_http1()
 
     def _become_http2(self) -> None:
-        transport = self._handed_over()
-        if not self._endpoint.serve_grpc and self._endpoint is self._acceptor.plain:
+        acceptor, remote = self._acceptor, remote_of(self._address, self._tls)
+        # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
+        serve_http = acceptor.serve_http and remote.is_tls
+        transport = self._hand_over()
+        if not acceptor.serve_grpc and not remote.is_tls:
             transport.abort()
             return
-        connection = Http2Connection(self._endpoint, transport, remote_of(self._address, self._tls))
-        transport.set_protocol(connection)
-        self._await_request(connection)
-        connection.start()
-        rest = self._data[len(frames.PREFACE) :]
-        if rest:
-            connection.data_received(rest)
+        context = self._context
+        heads = HeadFactory(context.methods, context.limits, acceptor.serve_grpc, serve_http)
+        connection = Http2Connection(context, transport, remote, heads)
+        self._start(transport, connection, self._data[len(frames.PREFACE) :])
 
     def _become_http1(self) -> None:
-        transport = self._handed_over()
-        if self._data[:1] == bytes((_TLS_HANDSHAKE,)) or self._endpoint.http_handler is None:
+        transport = self._hand_over()
+        if self._data[:1] == bytes((_TLS_HANDSHAKE,)) or not self._acceptor.serve_http:
             transport.abort()
             return
-        connection = Http1Connection(self._endpoint, transport, remote_of(self._address, self._tls))
-        transport.set_protocol(connection)
-        self._await_request(connection)
-        connection.start()
-        if self._data:
-            connection.data_received(self._data)
+        connection = Http1Connection(self._context, transport, remote_of(self._address, self._tls))
+        self._start(transport, connection, self._data)
 
-    def _handed_over(self) -> asyncio.Transport:
+    def _hand_over(self) -> asyncio.Transport:
         assert self._transport is not None
         self._no_longer_pending()
         return self._transport
 
-    def _await_request(self, connection: Connection) -> None:
-        """A preface or half a request doesn't protect a connection from being replaced."""
-        self._endpoint.unused.add(connection, self._host, lambda reason: connection.abort())
+    def _start(
+        self,
+        transport: asyncio.Transport,
+        connection: Http1Connection | Http2Connection,
+        received: bytes,
+    ) -> None:
+        transport.set_protocol(connection)
+        # A preface or half a request doesn't protect a connection from being replaced.
+        self._context.unused.add(connection, self._host, lambda reason: connection.abort())
+        connection.start()
+        if received:
+            connection.data_received(received)
 
     def _no_longer_pending(self) -> None:
         self._cancel_deadline()
-        self._endpoint.unused.discard(self)
+        self._context.unused.discard(self)
         self._acceptor.handshakes.discard(self)
         if self._pending:
             self._pending = False
-            self._endpoint.counters.connections_pending -= 1
+            self._context.connections_pending -= 1
 
 
 def _names_of(tls: ssl.SSLObject) -> dict[str, list[str]]:
-    """For whom the certificate is that was shown."""
+    """The subject's alternative names in the client's certificate, for the log."""
     certificate: Any = tls.getpeercert() or {}
     names = certificate.get("subjectAltName", ())
     return {

@@ -1,4 +1,4 @@
-"""Limits control frames, which cause work but don't advance a request (verification.md, lessons).
+"""Limits control frames, which cause work but don't advance a request.
 
 Empty DATA, PRIORITY, SETTINGS, PING, RST_STREAM, WINDOW_UPDATE and unknown frames are cheap to
 send, but have to be parsed or answered. Each adds to a debt. Completed calls, messages and sent
@@ -30,7 +30,7 @@ class ControlFrameLimiter:
         """The part of the connection's credit that has been used."""
 
     def add(self, cost: int = 1) -> bool:
-        """Adds `cost`; whether the debt has to be looked at with `exceeded`."""
+        """Add `cost` to the debt. Returns whether `exceeded` has to be checked."""
         self._debt += cost
         return self._debt > self._burst
 

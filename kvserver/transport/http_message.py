@@ -8,6 +8,10 @@ from typing import NamedTuple
 
 from kvserver.transport.remote import Remote
 
+TEXT_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
+JSON_HEADERS = {"Content-Type": "application/json"}
+BODILESS = frozenset((204, 304))
+
 
 class HttpError(Exception):
     """The request is answered with this status and a line of text."""
@@ -44,3 +48,41 @@ class HttpResponse:
     """Called when an iterator may write, with a function that writes a part of the body directly
     instead of taking two iterations of the loop. The function returns False if the peer doesn't
     read at the moment; then the iterator continues. HTTP/1.1 only."""
+
+
+def text_response(status: int, line: str, **headers: str) -> HttpResponse:
+    return HttpResponse(status, TEXT_HEADERS | headers, f"{line}\n".encode())
+
+
+NOT_FOUND = text_response(404, "404 page not found")
+
+
+def response_headers(response: HttpResponse, head_only: bool) -> list[tuple[str, str]]:
+    """Name-value pairs in lower case, with date and content-length where they belong."""
+    headers = [(name.lower(), str(value)) for name, value in response.headers.items()]
+    names = {name for name, _ in headers}
+    if "date" not in names:
+        from email.utils import formatdate  # takes a while, and gRPC never needs it
+
+        headers.append(("date", formatdate(usegmt=True)))
+    body = response.body
+    if (
+        isinstance(body, bytes)
+        and "content-length" not in names
+        and response.status not in BODILESS
+        and not (head_only and not body)
+    ):
+        headers.append(("content-length", str(len(body))))
+    return [(name, _one_line(value)) for name, value in headers]
+
+
+def _one_line(value: str) -> str:
+    """Removes line breaks, because a header value with text from a request could otherwise add
+    headers to the response."""
+    return value.replace("\r", " ").replace("\n", " ")
+
+
+async def close_body(body: bytes | AsyncIterator[bytes]) -> None:
+    close = getattr(body, "aclose", None)
+    if close is not None:
+        await close()

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
-from kvserver.transport.endpoint import Endpoint
+from kvserver.transport.context import Connection
 from kvserver.transport.grpc.method import Handler, Method
+from kvserver.transport.http2.connection import Http2Connection
 from kvserver.transport.http2.stream import Http2Stream
-from kvserver.transport.http2.stream_manager import StreamManager
 from kvserver.transport.http2.unary_call import UnaryCall
 
 CHECKS_PER_THRESHOLD = 2
@@ -70,12 +70,12 @@ class SlowCallMonitor:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        endpoints: Callable[[], Iterable[Endpoint]],
+        connections: Iterable[Connection],
         threshold_seconds: float,
         report: CallReporter,
     ) -> None:
         self._loop = loop
-        self._endpoints = endpoints
+        self._connections = connections
         self._threshold_seconds = threshold_seconds
         self._interval_seconds = max(threshold_seconds / CHECKS_PER_THRESHOLD, INTERVAL_SECONDS_MIN)
         self._report = report
@@ -109,10 +109,9 @@ class SlowCallMonitor:
                 yield stream
 
     def _streams(self) -> Iterable[Http2Stream]:
-        for endpoint in self._endpoints():
-            for connection in endpoint.connections:
-                if isinstance(connection, StreamManager):
-                    yield from connection.streams.values()
+        for connection in self._connections:
+            if isinstance(connection, Http2Connection):
+                yield from connection.table.streams.values()
 
 
 def report_all_calls(methods: Iterable[Method], report: CallReporter) -> None:
@@ -122,7 +121,7 @@ def report_all_calls(methods: Iterable[Method], report: CallReporter) -> None:
         def observed(call: Any, body: bytes) -> Any:
             if isinstance(call, UnaryCall):  # those of the gateway are calls of another kind
                 call.is_monitored = True
-                observe_completion(call, call.connection.endpoint.loop.time(), report)
+                observe_completion(call, call.context.loop.time(), report)
             return handler(call, body)
 
         return observed
@@ -140,8 +139,8 @@ def observe_completion(call: UnaryCall, since: float, report: CallReporter) -> N
         call.on_end = None  # the closure and the call refer to each other
         if earlier is not None:
             earlier(code, parts)
-        took = call.connection.endpoint.loop.time() - since
-        remote = call.remote.address if call.remote is not None else ""
+        took = call.context.loop.time() - since
+        remote = call.remote.address
         report(
             CompletedCall(
                 call.method.path, remote, took, call.request, code, parts, call.item_count

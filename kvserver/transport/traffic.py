@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from kvserver.transport.endpoint import Endpoint
+from kvserver.transport.context import Connection
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.slow_calls import CallReporter, SlowCall, SlowCallMonitor
 
@@ -23,10 +23,10 @@ class Traffic:
     ) -> None:
         """`report_slow_call` is called for unary calls that took at least `slow_call_seconds`."""
         self.outbox = Outbox(loop)
-        self.endpoints: list[Endpoint] = []
+        self.connections: set[Connection] = set()
         self.recent_slow_calls = deque() if recent_slow_calls is None else recent_slow_calls
         self.slow_calls: SlowCallMonitor | None = None
         if report_slow_call is not None:
             self.slow_calls = SlowCallMonitor(
-                loop, lambda: self.endpoints, slow_call_seconds, report_slow_call
+                loop, self.connections, slow_call_seconds, report_slow_call
             )

@@ -25,7 +25,6 @@ from kvserver.errors import Code, KeydeckError
 from kvserver.observability.logs import Level, Logger
 from kvserver.rules.checker import RuleChecker
 from kvserver.storage.backend.api import NO_PAUSE
-from kvserver.transport.acceptor import Acceptor
 from kvserver.transport.http2 import frames
 from tests.fuzz.loop import Wire, until, virtual_loop
 
@@ -148,10 +147,10 @@ class Member:
 
     def connect(self, port: str = "client", *, is_tls: bool = False) -> Wire:
         """With `is_tls`, the connection is served as if a TLS handshake had been done."""
-        accept = virtual_loop().listeners[f"{port}:0"].accept
+        detector = virtual_loop().listeners[f"{port}:0"].accept()
         if is_tls:
-            accept = Acceptor(self._clients.acceptor(tls=object()).secure, None, None)
-        return Wire(accept())
+            detector._tls = SimpleNamespace(getpeercert=lambda: None)
+        return Wire(detector)
 
     async def expect_closed(self, wire: Wire) -> None:
         """End a connection. The member must forget it, and serve others."""
@@ -160,7 +159,7 @@ class Member:
         await until(wire.is_closing, 0.1)
         wire.close()
         await self.ask("Maintenance/Status")
-        assert await until(lambda: not self._clients.open_connections, 1), "a connection is left"
+        assert await until(lambda: not self._clients.context.connections, 1), "a connection is left"
 
     async def call(self, path: str, *requests: Message | bytes, seconds: float = 0.1) -> Answer:
         """Make a gRPC call. If it doesn't end within `seconds`, it stays open."""

@@ -163,6 +163,14 @@ class Running:
     def target(self) -> str:
         return f"127.0.0.1:{self.port}"
 
+    @property
+    def open_connections(self) -> int:
+        return len(self.server.context.connections)
+
+    @property
+    def open_streams(self) -> int:
+        return sum(connection.open_streams for connection in self.server.context.connections)
+
     async def until(self, condition: Any) -> None:
         """Lets the loop turn until `condition()` holds."""
         async with asyncio.timeout(WAIT_SECONDS):
@@ -219,9 +227,9 @@ async def running(
         yield run
     finally:
         await server.drain(0)
-    await run.until(lambda: server.open_connections == 0)
+    await run.until(lambda: run.open_connections == 0)
     assert run.problems == [], run.problems
-    assert server.open_streams == 0
+    assert run.open_streams == 0
 
 
 class H2Client:

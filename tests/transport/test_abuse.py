@@ -55,7 +55,7 @@ async def test_floods_end_the_connection(run: Running, flood: Callable[[int], by
     for number in range(200):
         client.send(flood(number))
     await calmed(client)
-    await run.until(lambda: run.server.open_streams == 0)
+    await run.until(lambda: run.open_streams == 0)
 
 
 async def test_continuation_flood_is_stopped(run: Running) -> None:
@@ -183,14 +183,15 @@ async def test_client_that_ignores_goaway_is_disconnected(
     run: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A socket nobody reads does not outlive its connection."""
-    monkeypatch.setattr("kvserver.transport.http2.connection_control.LINGER_SECONDS", 0.05)
+    monkeypatch.setattr("kvserver.transport.http2.connection.LINGER_SECONDS", 0.05)
     run.service.chunks, run.service.chunk = 2000, b"x" * 60_000
     hello = frames.PREFACE + frames.settings([(4, 2**31 - 1)])
     grant = frames.window_update(0, 2**31 - 1 - 65_535)
     reader, writer = await asyncio.open_connection(sock=await slow_socket(run.port), limit=1024)
     writer.write(hello + grant + opened(1, "Source") + frames.frame(0, 1, 1, message(b"go")))
     await run.until(lambda: run.service.streams and not run.service.streams[0].writable)
-    run.service.streams[0].connection.fault(ENHANCE_YOUR_CALM, "test")
-    await run.until(lambda: run.server.open_connections == 0)
+    (connection,) = run.server.context.connections
+    connection.fault(ENHANCE_YOUR_CALM, "test")
+    await run.until(lambda: run.open_connections == 0)
     writer.transport.abort()
     assert not reader.at_eof()

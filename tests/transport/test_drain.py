@@ -61,7 +61,7 @@ async def test_grace_period_ends_open_calls() -> None:
         await wait_for(run.service.arrived)
         await run.server.drain(0.05)
         await wait_for(run.service.cancelled)
-        assert run.server.open_connections == 0
+        assert run.open_connections == 0
         await client.until_closed()
         await client.close()
 

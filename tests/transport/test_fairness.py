@@ -79,7 +79,7 @@ async def test_call_is_answered_while_another_connection_sends_without_pause() -
             for number in range(1, 4001, 2)
         ]
         busy.sendall(frames.PREFACE + frames.settings([]))
-        await run.until(lambda: run.server.open_connections == 2)
+        await run.until(lambda: run.open_connections == 2)
         # The loop does not run in between: it finds both sockets ready.
         busy.setblocking(False)
         busy.send(b"".join(calls))
@@ -99,7 +99,8 @@ class Waiting:
 
     def __init__(self, stream_id: int) -> None:
         self.stream_id = stream_id
-        self.queued_bytes = 10
+        self.queued_bytes = 0
+        self.queue = None
 
     @property
     def send_window(self) -> int:
@@ -109,10 +110,10 @@ class Waiting:
 
 async def test_streams_without_window_are_not_looked_at_again() -> None:
     loop = asyncio.get_running_loop()
-    output = FrameWriter(loop, TransportLimits(), Outbox(loop))
+    output = FrameWriter(asyncio.Transport(), lambda: None, TransportLimits(), Outbox(loop))
     Waiting.looks = 0
     for number in range(1000):
-        output.enqueue(Waiting(number), 10)  # type: ignore[arg-type]
+        output.enqueue(Waiting(number), [bytes(10)])  # type: ignore[arg-type]
     for _ in range(1000):
         output.send_window += 1
         output.pump()
@@ -148,7 +149,7 @@ async def test_messages_of_one_stream_do_not_delay_other_connections() -> None:
         other = await RawClient.connect(run.port)
         other.call(1, b"other")
         await other.answered(1)
-        counters = run.server.counters.methods["/pkg.Svc/Bidi"]
+        counters = run.server.context.methods["/pkg.Svc/Bidi"].counters
         assert counters.messages_sent < 12_000
         await busy.until(lambda _: counters.messages_sent == 12_000)
         await busy.close()
@@ -162,7 +163,7 @@ async def test_closed_connection_ends_all_its_calls() -> None:
             client.call(number, b"x", "/pkg.Svc/Never")
         await run.until(lambda: len(run.service.calls) == 200)
         await client.close()
-        await run.until(lambda: run.server.open_connections == 0)
+        await run.until(lambda: run.open_connections == 0)
         assert all(call.cancelled for call in run.service.calls)
 
 

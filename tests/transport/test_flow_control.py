@@ -66,7 +66,7 @@ async def test_fifty_megabytes_are_streamed_with_default_windows() -> None:
                 credited = total
         assert total == 1600 * 32_768
         # The handler waited in drain(): the queue held one mark and one message at most.
-        assert peak <= run.server._limits.stream_high_water_bytes + 32_768
+        assert peak <= run.server.context.limits.stream_high_water_bytes + 32_768
         await client.close()
 
 
@@ -158,16 +158,16 @@ async def test_stopped_reader_only_blocks_its_stream() -> None:
         await run.until(lambda: run.service.streams)
         stream = run.service.streams[0]
         await run.until(lambda: not stream.writable)
-        connection = stream.connection
-        assert connection.write_paused
+        (connection,) = run.server.context.connections
+        assert connection.writer.write_paused
         assert stream.queued_bytes <= limits.stream_high_water_bytes + 65_005
-        assert connection.transport.get_write_buffer_size() <= 64 * 1024 + 2 * 65_005
+        assert connection.writer.transport.get_write_buffer_size() <= 64 * 1024 + 2 * 65_005
         other = await RawClient.connect(run.port)
         other.call(1, b"served")
         assert (await other.answered(1))["grpc-status"] == "0"
         await other.close()
         sock.close()
-        await run.until(lambda: run.server.open_connections == 0)
+        await run.until(lambda: run.open_connections == 0)
 
 
 async def test_input_is_not_parsed_while_the_socket_is_full() -> None:
@@ -180,12 +180,12 @@ async def test_input_is_not_parsed_while_the_socket_is_full() -> None:
         body = b"b" * 16_000
         calls = [opened(2 * n + 1, "Echo", body) for n in range(1000)]
         sending = asyncio.ensure_future(loop.sock_sendall(sock, b"".join(calls)))
-        await run.until(lambda: run.server.open_connections)
-        (connection,) = run.server._endpoints[0].connections
-        await run.until(lambda: connection.write_paused)
+        await run.until(lambda: run.open_connections)
+        (connection,) = run.server.context.connections
+        await run.until(lambda: connection.writer.write_paused)
         handled = len(run.service.calls)
         assert handled < 1000
-        assert connection.transport.get_write_buffer_size() < 300_000
+        assert connection.writer.transport.get_write_buffer_size() < 300_000
         # The peer reads again: everything is answered, in order.
         size = 0
         while size < 1000 * 16_000:
@@ -223,10 +223,10 @@ async def test_half_sent_requests_are_bounded() -> None:
             client.send(fields, frames.frame(frames.DATA, 0, 2 * n + 1, prefix))
         assert (await client.first(frames.RST_STREAM)).error_code == REFUSED_STREAM
         assert (await client.first(frames.RST_STREAM)).stream_id == 15
-        (connection,) = run.server._endpoints[0].connections
-        assert connection.received_bytes == 7 * 9005
+        (connection,) = run.server.context.connections
+        assert connection.table.held_bytes == 7 * 9005
         client.send(*(frames.rst_stream(2 * n + 1, 8) for n in range(7)))
-        await run.until(lambda: connection.received_bytes == 0)
+        await run.until(lambda: connection.table.held_bytes == 0)
         await client.close()
 
 
@@ -240,11 +240,11 @@ async def test_unread_messages_of_a_stream_hold_its_window() -> None:
             client.h2.send_data(stream, message(b"m" * 16_000))
         client.flush()
         handler = run.service.streams[0]
-        await run.until(lambda: handler.connection.received_bytes == 64_000)
+        await run.until(lambda: handler.table.held_bytes == 64_000)
         assert client.h2.local_flow_control_window(stream) <= before - 64_000
         run.service.release.set()
         await client.ended(stream)
-        assert handler.connection.received_bytes == 0
+        assert handler.table.held_bytes == 0
         await client.close()
 
 

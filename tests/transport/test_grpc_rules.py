@@ -236,7 +236,7 @@ async def test_disconnect_cancels_everything(run: Running) -> None:
     client.request("/pkg.Svc/Never", message(b"x"))
     await wait_for(run.service.arrived)
     client.writer.transport.abort()
-    await run.until(lambda: run.server.open_connections == 0)
+    await run.until(lambda: run.open_connections == 0)
     assert run.service.calls[0].cancelled
     assert run.service.streams[0].cancelled
     await wait_for(run.service.cancelled)

@@ -41,7 +41,7 @@ async def test_many_unary_calls_at_once(run: Running, channel: grpc.aio.Channel)
     call = channel.unary_unary("/pkg.Svc/Later")
     bodies = [b"%d" % n for n in range(300)]
     assert await asyncio.gather(*(call(body, timeout=60) for body in bodies)) == bodies
-    counters = run.server.counters.methods["/pkg.Svc/Later"]
+    counters = run.server.context.methods["/pkg.Svc/Later"].counters
     assert counters.started == counters.ok == 300
     assert counters.messages_received == counters.messages_sent == 300
 
@@ -127,7 +127,7 @@ async def test_cancel_reaches_the_handler(run: Running, channel: grpc.aio.Channe
     call.cancel()
     await wait_for(run.service.cancelled)
     run.service.calls[0].fail(13, "too late")
-    assert run.server.counters.methods["/pkg.Svc/Never"].handled == {1: 1}
+    assert run.server.context.methods["/pkg.Svc/Never"].counters.handled == {1: 1}
 
 
 async def test_cancel_stops_the_task(run: Running, channel: grpc.aio.Channel) -> None:

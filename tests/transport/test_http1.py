@@ -235,8 +235,8 @@ async def test_slow_reader_pauses_its_stream(run: Running) -> None:
     reader, writer = await asyncio.open_connection(sock=await slow_socket(run.port), limit=1024)
     writer.write(get("/stream"))
     await reader.readexactly(1024)
-    (connection,) = run.server._endpoints[0].connections
-    await run.until(lambda: connection._paused_writing)  # type: ignore[attr-defined]
+    (connection,) = run.server.context.connections
+    await run.until(lambda: not connection._writable.is_set())  # type: ignore[attr-defined]
     assert produced < 900
     writer.transport.abort()
 

@@ -23,7 +23,7 @@ def test_deadline_counts_from_the_arrival_and_not_from_the_start_of_the_iteratio
         ) as run:
             client = await H2Client.connect(run.port)
             await client.ended(client.request("/pkg.Svc/Echo", message(b"")))
-            (connection,) = [c for e in run.server._endpoints for c in e.connections]
+            (connection,) = run.server.context.connections
             client.flush = lambda: None  # type: ignore[method-assign]
             client.request("/pkg.Svc/Never", message(b""), [("grpc-timeout", "5S")])
             busy_until = time.monotonic() + 0.02
@@ -43,7 +43,7 @@ async def test_write_ends_with_unavailable_after_its_deadline(
 ) -> None:
     monkeypatch.setattr(deadlines, "WRITE_GRACE_SECONDS", 0.05)
     async with running() as run:
-        run.server._methods[f"/pkg.Svc/{name}"].write_timeout_text = "timed out"
+        run.server.context.methods[f"/pkg.Svc/{name}"].write_timeout_text = "timed out"
         client = await H2Client.connect(run.port)
         stream = client.request(f"/pkg.Svc/{name}", message(b"x"), [("grpc-timeout", "30m")])
         fields, _ = await client.answer(stream)
@@ -70,7 +70,7 @@ async def test_stream_beyond_the_last_one_of_goaway_is_not_run(end: Any) -> None
         client = await H2Client.connect(run.port)
         first = client.request("/pkg.Svc/Echo", message(b"first"))
         await client.ended(first)
-        (connection,) = [c for e in run.server._endpoints for c in e.connections]
+        (connection,) = run.server.context.connections
         client.flush = lambda: None  # type: ignore[method-assign]
         second = client.request("/pkg.Svc/Echo", end=False)
         headers = client.h2.data_to_send()

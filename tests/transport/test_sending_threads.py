@@ -102,10 +102,10 @@ async def test_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatc
         sock = await slow_socket(run.port)
         await loop.sock_sendall(sock, HELLO + opened(1))
         await run.until(lambda: sizes)
-        (connection,) = run.server._endpoints[0].connections
-        await run.until(lambda: connection.transport.get_write_buffer_size())  # type: ignore[attr-defined]
+        (connection,) = run.server.context.connections
+        await run.until(lambda: connection.writer.transport.get_write_buffer_size())  # type: ignore[attr-defined]
         received = bytearray()
-        while run.server.open_streams or len(received) < connection.bytes_sent:  # type: ignore[attr-defined]
+        while run.open_streams or len(received) < connection.writer.bytes_sent:  # type: ignore[attr-defined]
             received += await asyncio.wait_for(loop.sock_recv(sock, 1 << 20), WAIT_SECONDS)
         client = RawClient(None, None)  # type: ignore[arg-type]
         client._cut(bytes(received))
@@ -121,8 +121,8 @@ async def test_goaway_follows_what_a_thread_sends(
         client = await RawClient.connect(run.port, HELLO)
         client.send(opened(1))
         await run.until(lambda: sizes)
-        (connection,) = run.server._endpoints[0].connections
-        assert connection._thread_sends  # type: ignore[attr-defined]
+        (connection,) = run.server.context.connections
+        assert connection.writer.is_thread_sending  # type: ignore[attr-defined]
         connection.fault(11, "enough")  # type: ignore[attr-defined]
         may_write.set()
         await client.until_closed()
@@ -142,7 +142,7 @@ async def test_client_that_disconnects_leaves_nothing_open(monkeypatch: pytest.M
             client.send(opened(1))
             await run.until(lambda: sizes)
             client.writer.transport.abort()
-        await run.until(lambda: run.server.open_connections == 0)
+        await run.until(lambda: run.open_connections == 0)
         await run.until(lambda: len(os.listdir("/proc/self/fd")) <= before)
 
 
@@ -173,7 +173,7 @@ def test_rest_of_parts(parts: list[bytes], data: st.DataObject) -> None:
 async def test_response_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     async with sending(monkeypatch) as (run, sizes):
         parts = [CHUNK[:600_000], b"-", CHUNK[600_000:]]
-        method = run.server._methods["/pkg.Svc/Later"]
+        method = run.server.context.methods["/pkg.Svc/Later"]
         method.handler = lambda call, _: call.reply(parts[0], parts[1:])
         client = await RawClient.connect(run.port, HELLO)
         client.call(1, b"", "/pkg.Svc/Later")

@@ -128,10 +128,10 @@ async def test_http_over_http2_has_its_limits(certificates: Certificates) -> Non
         stream = client.request("/v3/kv", b"x" * 1001, content_type="", end=False)
         assert (await client.answer(stream))[0][":status"] == "413"
         cancelled = client.request("/upload", b"x", content_type="", end=False)
-        await run.until(lambda: run.server.open_streams == 1)
+        await run.until(lambda: run.open_streams == 1)
         client.h2.reset_stream(cancelled)
         client.flush()
-        await run.until(lambda: run.server.open_streams == 0)
+        await run.until(lambda: run.open_streams == 0)
         await client.close()
         assert client.of(h2.events.ConnectionTerminated) == []
 
@@ -175,7 +175,7 @@ async def test_plain_text_on_a_tls_port(certificates: Certificates) -> None:
         client = await RawClient.connect(run.port)
         await client.until_closed()
         assert str((await rejected(run))["remote-addr"]).startswith("127.0.0.1:")
-        assert run.server.counters.handshakes_failed == 1
+        assert len(run.log) == 1
         await client.close()
 
 
@@ -213,10 +213,10 @@ async def test_oldest_stalled_handshake_makes_room(certificates: Certificates) -
         stalled = [await RawClient.connect(run.port, HALF_A_HELLO) for _ in range(3)]
         assert (await rejected(run))["error"] == "too many TLS handshakes in progress"
         client = await served(run, client_context(certificates, ["h2"]))
-        await run.until(lambda: run.server.counters.connections_pending == 1)
+        await run.until(lambda: run.server.context.connections_pending == 1)
         for each in (client, *stalled):
             await each.close()
-        await run.until(lambda: run.server.counters.connections_pending == 0)
+        await run.until(lambda: run.server.context.connections_pending == 0)
 
 
 @pytest.mark.parametrize("sent", [b"", HALF_A_HELLO, b"GET / H", frames.PREFACE])
@@ -296,7 +296,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
         clients = [socket.create_connection(("127.0.0.1", run.port)) for _ in range(30)]
         for client in clients:
             client.send(hello[:sent_before])
-        await run.until(lambda: run.server.counters.connections_accepted == len(clients))
+        await run.until(lambda: run.server.context.connections_accepted == len(clients))
         for _ in range(10 * len(clients)):
             await asyncio.sleep(0)
         for client in clients:
@@ -308,7 +308,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
         assert len(set(seen)) == len(clients)
         for client in clients:
             client.close()
-        await run.until(lambda: run.server.counters.connections_pending == 0)
+        await run.until(lambda: run.server.context.connections_pending == 0)
 
 
 async def test_connections_that_end_at_any_step_leave_nothing(certificates: Certificates) -> None:
@@ -327,27 +327,27 @@ async def test_connections_that_end_at_any_step_leave_nothing(certificates: Cert
             await connect(iterations)
             await asyncio.gather(*(connect(iterations + more) for more in range(6)))
         await (await served(run, context)).close()
-        await run.until(lambda: run.server.counters.connections_pending == 0)
-        await run.until(lambda: not run.server._unused)
+        await run.until(lambda: run.server.context.connections_pending == 0)
+        await run.until(lambda: not run.server.context.unused)
 
 
 async def test_open_connections_are_limited(certificates: Certificates) -> None:
     """What is left of the file descriptors belongs to the log and the backend."""
     limits = TransportLimits(connections_max=2)
     async with running(limits, ssl=server_context(certificates)) as run:
-        counters = run.server.counters
+        context = run.server.context
         client, second = [await served(run, client_context(certificates, ["h2"])) for _ in range(2)]
         third = await RawClient.connect(run.port, b"")
         await third.until_closed()
         assert (await rejected(run))["error"] == "too many open connections"
         await second.close()
-        await run.until(lambda: counters.connections_open == 1)
+        await run.until(lambda: run.open_connections == 1)
         # Whoever fails the handshake, or is refused after it, makes room as well.
         for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x00\x04junk"):
             failed = await RawClient.connect(run.port, garbage)
             await failed.until_closed()
             await failed.close()
-        await run.until(lambda: counters.connections_pending == 0)
+        await run.until(lambda: context.connections_pending == 0)
         again = await H2Client.connect(run.port, client_context(certificates, ["h2"]))
         call = again.request("/pkg.Svc/Echo", message(b"x"))
         assert (await again.answer(call))[0]["grpc-status"] == "0"
@@ -377,7 +377,7 @@ async def test_listener_that_accepts_plain_too_serves_grpc_and_http_both_ways(
             writer.close()
         for client in silent:
             await client.close()
-        await run.until(lambda: run.server.counters.connections_pending == 0)
+        await run.until(lambda: run.server.context.connections_pending == 0)
 
 
 async def test_client_rejected_after_the_handshake_leaves_no_connection(
@@ -395,7 +395,7 @@ async def test_client_rejected_after_the_handshake_leaves_no_connection(
         assert fields["error"] == "not you"
         assert fields["dns-names"] == ["localhost"]
         assert fields["ip-addresses"] == ["127.0.0.1"]
-        await run.until(lambda: run.server.counters.connections_pending == 0)
+        await run.until(lambda: run.server.context.connections_pending == 0)
 
 
 @pytest.mark.parametrize("name", ["localhost", "db.internal", ""])

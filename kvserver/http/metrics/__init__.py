@@ -26,7 +26,6 @@ from kvserver.http.metrics.work import register_work
 from kvserver.observability.metrics import Registry
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.transport import Method
-from kvserver.transport import Server as Transport
 
 if TYPE_CHECKING:
     from kvserver.member.disk.storage import MemberStorage
@@ -51,7 +50,6 @@ def register_metrics(
     received: SnapshotReceiver,
     health: HealthCounters,
     pages: PageCounters,
-    transport: Transport,
     methods: Sequence[Method],
     features: Mapping[str, bool],
     is_extensive: bool,
@@ -70,7 +68,7 @@ def register_metrics(
     register_unused(registry)
     register_page(registry, pages)
     register_watch_times(registry, member.watch_times)
-    register_grpc(registry, transport, methods)
+    register_grpc(registry, methods)
     registry.single(
         "keydeck_loop_lag_seconds_max",
         "gauge",

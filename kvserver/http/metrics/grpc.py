@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from kvserver.observability.histogram import Histogram
 from kvserver.observability.metrics import Family, Registry, Samples
 from kvserver.transport import Method
-from kvserver.transport import Server as Transport
 
 CODES = (
     "OK",
@@ -71,7 +70,7 @@ def register_handling_times(registry: Registry, methods: Sequence[Method]) -> No
     )
 
 
-def register_grpc(registry: Registry, transport: Transport, methods: Sequence[Method]) -> None:
+def register_grpc(registry: Registry, methods: Sequence[Method]) -> None:
     labelled = [(_labels(method), method.counters) for method in methods]
 
     def started() -> Samples:
@@ -124,13 +123,13 @@ def register_grpc(registry: Registry, transport: Transport, methods: Sequence[Me
         "etcd_network_client_grpc_sent_bytes_total",
         "counter",
         "The total number of bytes sent to grpc clients.",
-        lambda: sum(each.bytes_sent for each in transport.counters.methods.values()),
+        lambda: sum(method.counters.bytes_sent for method in methods),
     )
     registry.single(
         "etcd_network_client_grpc_received_bytes_total",
         "counter",
         "The total number of bytes received from grpc clients.",
-        lambda: sum(each.bytes_received for each in transport.counters.methods.values()),
+        lambda: sum(method.counters.bytes_received for method in methods),
     )
 
 

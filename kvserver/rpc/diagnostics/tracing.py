@@ -95,7 +95,7 @@ class Tracing:
                         }
                     )
                     observe_completion(
-                        call, call.connection.loop.time(), lambda end: self._end(span, end)
+                        call, call.context.loop.time(), lambda end: self._end(span, end)
                     )
             return handler(call, body)
 

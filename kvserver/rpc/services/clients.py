@@ -71,9 +71,9 @@ class ClientsService:
         watches = self._watch_streams()
         response = clients_pb2.ClientsResponse()
         for connection in islice(connections, CLIENTS_MAX):
-            client = self._describe(connection, watches[connection])
+            client = self._describe(connection, watches[connection.table])
             if address:
-                client.watches.extend(islice(_open_watches(watches[connection]), WATCHES_MAX))
+                client.watches.extend(islice(_open_watches(watches[connection.table]), WATCHES_MAX))
             response.clients.append(client)
         response.slow_calls.extend(
             clients_pb2.SlowCall(
@@ -107,7 +107,7 @@ class ClientsService:
         """The client may connect again; most do so by themselves."""
         address = parse(clients_pb2.DisconnectRequest, body).address
         connection = self._connection(address)
-        if call.remote is not None and call.remote.address == address:
+        if call.remote.address == address:
             raise errors.RequestError(
                 "keydeck: this is your own connection", errors.Code.INVALID_ARGUMENT
             )
@@ -118,7 +118,7 @@ class ClientsService:
     def cancel_watch(self, call: AnyCall, body: bytes) -> bytes:
         """The client is told that its watch is cancelled. Most libraries don't renew it."""
         request = parse(clients_pb2.CancelWatchRequest, body)
-        for stream, watches in self._watch_streams()[self._connection(request.address)]:
+        for stream, watches in self._watch_streams()[self._connection(request.address).table]:
             if stream.stream_id == request.stream_id and request.watch_id in watches.watchers:
                 self._hub.cancel(watches, request.watch_id)
                 self._log.warn(
@@ -131,10 +131,9 @@ class ClientsService:
         raise errors.RequestError("keydeck: there is no such watch", errors.Code.NOT_FOUND)
 
     def _connections(self) -> Iterator[Http2Connection]:
-        for endpoint in self._traffic.endpoints:
-            for connection in endpoint.connections:
-                if isinstance(connection, Http2Connection):
-                    yield connection
+        for connection in self._traffic.connections:
+            if isinstance(connection, Http2Connection):
+                yield connection
 
     def _connection(self, address: str) -> Http2Connection:
         for connection in self._connections():
@@ -145,11 +144,11 @@ class ClientsService:
         )
 
     def _watch_streams(self) -> defaultdict[object, list[tuple[StreamingCall, StreamState]]]:
-        """The watch streams by connection."""
+        """The watch streams by the stream table of their connection."""
         found: defaultdict[object, list[tuple[StreamingCall, StreamState]]] = defaultdict(list)
         for watches in self._hub.streams:
             if isinstance(watches.output, StreamingCall):  # or one of the JSON gateway
-                found[watches.output.connection].append((watches.output, watches))
+                found[watches.output.table].append((watches.output, watches))
         return found
 
     def _describe(
@@ -157,21 +156,21 @@ class ClientsService:
     ) -> clients_pb2.ConnectedClient:
         paths = Counter(
             stream.method.path
-            for stream in connection.streams.values()
+            for stream in connection.table.streams.values()
             if isinstance(stream, GrpcCall)
         )
-        head = connection.newest_head
+        head = connection.requests.decoder.newest_head
         metadata = {} if head is None else head.metadata
         name = connection.remote.common_name or ""
         return clients_pb2.ConnectedClient(
             address=connection.remote.address,
             user=self._access.user_name(metadata, name),
             agent=str(metadata.get("user-agent", "")).encode(errors="replace").decode(),
-            connected_seconds=int(connection.loop.time() - connection.opened_at),
-            requests=connection.calls_ended,
-            messages=connection.stream_messages,
+            connected_seconds=int(connection.table.context.loop.time() - connection.opened_at),
+            requests=connection.table.calls_ended,
+            messages=connection.writer.stream_messages,
             bytes_received=connection.bytes_received,
-            bytes_sent=connection.bytes_sent,
+            bytes_sent=connection.writer.bytes_sent,
             open_calls=paths.total(),
             watch_count=sum(len(each.watchers) for _, each in watches),
             lease_streams=paths[KEEP_ALIVE],

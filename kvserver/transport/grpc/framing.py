@@ -1,4 +1,4 @@
-"""gRPC over HTTP/2 as pure functions: deadlines, message framing, compression."""
+"""gRPC's wire format: length-prefixed messages, their compression, and `grpc-timeout`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,7 @@ MALFORMED_TIMEOUT: Final = -1.0
 TIMEOUT_SECONDS_MAX: Final = 1e9
 ENCODINGS: Final = (b"identity", b"gzip", b"deflate")
 
-_UNIT_SECONDS: Final = {
-    72: 3600.0,
-    77: 60.0,
-    83: 1.0,
-    109: 1e-3,
-    117: 1e-6,
-    110: 1e-9,
-}  # H M S m u n
+_UNIT_SECONDS: Final = dict(zip(b"HMSmun", (3600.0, 60.0, 1.0, 1e-3, 1e-6, 1e-9), strict=True))
 _WINDOW_BITS: Final = {b"gzip": 16 + zlib.MAX_WBITS, b"deflate": zlib.MAX_WBITS}
 
 
@@ -45,8 +38,14 @@ def message_length(data: bytes, at: int) -> int:
     return data[at + 1] << 24 | data[at + 2] << 16 | data[at + 3] << 8 | data[at + 4]
 
 
+def is_one_message(data: bytes, size_max: int) -> bool:
+    """Whether `data` is exactly one uncompressed message of at most `size_max` bytes."""
+    size = len(data) - PREFIX_BYTES
+    return 0 <= size <= size_max and not data[0] and message_length(data, 0) == size
+
+
 def message(body: bytes) -> bytes:
-    return message_head(len(body)) + body
+    return b"\x00" + len(body).to_bytes(4) + body
 
 
 def too_large(size: int, size_max: int) -> RpcError:

@@ -1,4 +1,4 @@
-"""A gRPC method as the transport knows it: a path, a kind, a handler, a bound."""
+"""A gRPC method: its path, handler, request size limit and counters."""
 
 from __future__ import annotations
 
@@ -6,11 +6,51 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Literal
 
-from kvserver.transport.counters import MethodCounters
-
 Handler = Callable[..., Any]
 """`unary`: (call, body) -> bytes | None, or a coroutine function of the same that gives bytes.
 `stream`: a coroutine function of (stream)."""
+
+
+class MethodCounters:
+    """Counters of one method, which the metrics read. `failed` counts by gRPC status code."""
+
+    __slots__ = (
+        "bytes_received",
+        "bytes_sent",
+        "failed",
+        "messages_received",
+        "messages_sent",
+        "ok",
+        "started",
+    )
+
+    def __init__(self) -> None:
+        self.started = 0
+        self.ok = 0
+        self.failed: dict[int, int] = {}
+        self.messages_received = 0
+        self.messages_sent = 0
+        self.bytes_received = 0
+        """Of the messages, without compression and framing."""
+        self.bytes_sent = 0
+
+    def received(self, count: int, size: int) -> None:
+        self.messages_received += count
+        self.bytes_received += size
+
+    def sent(self, count: int, size: int) -> None:
+        self.messages_sent += count
+        self.bytes_sent += size
+
+    def ended(self, code: int) -> None:
+        if code:
+            self.failed[code] = self.failed.get(code, 0) + 1
+        else:
+            self.ok += 1
+
+    @property
+    def handled(self) -> dict[int, int]:
+        return {0: self.ok, **self.failed} if self.ok else dict(self.failed)
 
 
 class Method:
@@ -19,7 +59,6 @@ class Method:
         "handler",
         "is_task",
         "is_unary",
-        "kind",
         "on_handled",
         "path",
         "request_bytes_max",
@@ -35,7 +74,6 @@ class Method:
     ) -> None:
         assert path.startswith("/") and path.count("/") == 2, path
         self.path = path
-        self.kind = kind
         self.handler = handler
         self.request_bytes_max = request_bytes_max
         self.is_unary = kind == "unary"

@@ -10,21 +10,21 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Mapping
+from http import HTTPStatus
 from importlib import import_module
 from types import ModuleType
 
 import httptools
 
 from kvserver.transport.body_stream import BodyStream
-from kvserver.transport.endpoint import Endpoint
+from kvserver.transport.context import ServerContext
 from kvserver.transport.handler_turns import HandlerTurns
 from kvserver.transport.http1.paced_input import PacedInput
-from kvserver.transport.http_message import HttpRequest, HttpResponse
-from kvserver.transport.http_respond import (
+from kvserver.transport.http_message import (
     BODILESS,
+    HttpRequest,
+    HttpResponse,
     close_body,
-    reason_phrase,
-    respond,
     response_headers,
     text_response,
 )
@@ -39,19 +39,21 @@ Queued = tuple[HttpRequest | HttpResponse, bool]
 
 
 class Http1Connection(asyncio.Protocol):
-    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, remote: Remote) -> None:
-        self.endpoint = endpoint
+    def __init__(
+        self, context: ServerContext, transport: asyncio.Transport, remote: Remote
+    ) -> None:
+        self.context = context
         self.transport = transport
         self.remote = remote
         self._parser = httptools.HttpRequestParser(self)
-        self._input = PacedInput(endpoint.turns, transport, self._parse, self._wanted)
-        self._turns = HandlerTurns(endpoint.loop, endpoint.turns)
+        self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
+        self._turns = HandlerTurns(context.loop, context.turns)
         self._queue: deque[Queued] = deque()
         self._task: asyncio.Task[None] | None = None
         self._refused = False
         self._draining = False
-        self._paused_writing = False
-        self._writable: asyncio.Future[None] | None = None
+        self._writable = asyncio.Event()
+        self._writable.set()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._half_closed_timer: asyncio.TimerHandle | None = None
         self._is_streaming = False
@@ -63,7 +65,7 @@ class Http1Connection(asyncio.Protocol):
         self._reset_message()
 
     def start(self) -> None:
-        self.endpoint.opened(self)
+        self.context.opened(self)
         self._arm_idle()
 
     # Connection, for the server
@@ -86,10 +88,10 @@ class Http1Connection(asyncio.Protocol):
         if not self._refused:
             self._input.feed(data)
 
-    def _wanted(self) -> int:
+    def _parse_bytes_max(self) -> int:
         """The number of bytes that are parsed at once: the rest of a body, or a few request
         heads."""
-        limits = self.endpoint.limits
+        limits = self.context.limits
         if len(self._queue) >= limits.http_pipelined_max:
             return 0
         if self._stream is not None and self._stream.held_bytes > limits.stream_window_bytes:
@@ -111,7 +113,7 @@ class Http1Connection(asyncio.Protocol):
             return
         except httptools.HttpParserError:
             self._refuse(400, "Bad Request")
-        if self._head_bytes > self.endpoint.limits.header_list_bytes_max:
+        if self._head_bytes > self.context.limits.header_list_bytes_max:
             self._refuse(431, "Request Header Fields Too Large")
 
     def _decline_upgrade(self, rest: bytes) -> None:
@@ -138,17 +140,15 @@ class Http1Connection(asyncio.Protocol):
         # TLS can't half-close.
         if self._is_streaming or not self.open_streams or self.remote.is_tls:
             return False
-        seconds = self.endpoint.limits.http_half_closed_seconds
-        self._half_closed_timer = self.endpoint.loop.call_later(seconds, self.transport.close)
+        seconds = self.context.limits.http_half_closed_seconds
+        self._half_closed_timer = self.context.loop.call_later(seconds, self.transport.close)
         return True
 
     def pause_writing(self) -> None:
-        self._paused_writing = True
+        self._writable.clear()
 
     def resume_writing(self) -> None:
-        self._paused_writing = False
-        if self._writable is not None and not self._writable.done():
-            self._writable.set_result(None)
+        self._writable.set()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._queue.clear()
@@ -160,7 +160,7 @@ class Http1Connection(asyncio.Protocol):
                 timer.cancel()
         if self._task is not None:
             self._task.cancel()
-        self.endpoint.lost(self)
+        self.context.lost(self)
 
     # httptools callbacks
 
@@ -187,12 +187,12 @@ class Http1Connection(asyncio.Protocol):
         self._fields.setdefault(name.decode("latin-1").lower(), []).append(value.decode("latin-1"))
 
     def on_headers_complete(self) -> None:
-        self.endpoint.unused.discard(self)
+        self.context.unused.discard(self)
         self._head_bytes = 0
         if self._refused:
             return
         self._headers = {name: ", ".join(values) for name, values in self._fields.items()}
-        if self.endpoint.websocket_refusal is not None and not self.open_streams:
+        if self.context.websocket_refusal is not None and not self.open_streams:
             request = self._request(b"", None)
             if _is_websocket_handshake(request):
                 self._handshake = request
@@ -201,11 +201,10 @@ class Http1Connection(asyncio.Protocol):
         if self._asks_upgrade:
             return
         length = self._headers.get("content-length", "")
-        limits = self.endpoint.limits
+        limits = self.context.limits
         method = self._parser.get_method().decode("latin-1")
         path = self._url.partition(b"?")[0].decode("latin-1")
-        wants_stream = self.endpoint.wants_body_stream
-        streamed = wants_stream is not None and wants_stream(method, path)
+        streamed = self.context.wants_body_stream(method, path)
         self._body_left = int(length or 0)  # the parser has seen that it is a number
         if self._body_left > limits.http_body_bytes_max and not streamed:
             self._refuse(413, "Request Entity Too Large")
@@ -213,7 +212,7 @@ class Http1Connection(asyncio.Protocol):
         if self._headers.get("expect", "").lower() == "100-continue" and not self.open_streams:
             self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         if streamed:
-            self._stream = BodyStream(self.endpoint.loop, self._body_taken)
+            self._stream = BodyStream(self._body_taken)
             self._enqueue(self._request(b"", self._stream))
 
     def on_body(self, body: bytes) -> None:
@@ -223,7 +222,7 @@ class Http1Connection(asyncio.Protocol):
             self._stream.feed(body)
             return
         self._body_bytes += len(body)
-        if self._body_bytes > self.endpoint.limits.http_body_bytes_max:
+        if self._body_bytes > self.context.limits.http_body_bytes_max:
             self._refuse(413, "Request Entity Too Large")
         if not self._refused:
             self._body.append(body)
@@ -241,7 +240,7 @@ class Http1Connection(asyncio.Protocol):
 
     def _count_field(self, size: int) -> None:
         self._fields_bytes += size
-        limits = self.endpoint.limits
+        limits = self.context.limits
         if (
             self._fields_bytes > limits.header_list_bytes_max
             or self._field_count > limits.header_fields_max
@@ -251,7 +250,7 @@ class Http1Connection(asyncio.Protocol):
 
     def _body_taken(self, size: int) -> None:
         if self._stream is not None and (
-            self._stream.held_bytes <= self.endpoint.limits.stream_window_bytes // 2
+            self._stream.held_bytes <= self.context.limits.stream_window_bytes // 2
         ):
             self._input.resume()
 
@@ -265,19 +264,19 @@ class Http1Connection(asyncio.Protocol):
     def _upgrade(self, request: HttpRequest, rest: bytes) -> None:
         """From here on the connection is a WebSocket's, unless it is refused. The first one imports
         the module, in a thread: it takes 50 ms. Naming it before that ends would wait for it."""
-        if self.endpoint.has_websocket_module:
+        if self.context.has_websocket_module:
             self._become_websocket(request, rest)
             return
 
         def imported(future: asyncio.Future[ModuleType]) -> None:
             future.result()
-            self.endpoint.has_websocket_module = True
+            self.context.has_websocket_module = True
             if not self.transport.is_closing():
                 self.transport.resume_reading()
                 self._become_websocket(request, rest)
 
         self.transport.pause_reading()
-        importing = self.endpoint.loop.run_in_executor(None, import_module, WEBSOCKET)
+        importing = self.context.loop.run_in_executor(None, import_module, WEBSOCKET)
         importing.add_done_callback(imported)
 
     def _become_websocket(self, request: HttpRequest, rest: bytes) -> None:
@@ -287,8 +286,8 @@ class Http1Connection(asyncio.Protocol):
             handshake_fields,
         )
 
-        assert self.endpoint.websocket_refusal is not None
-        refusal = self.endpoint.websocket_refusal(as_post(request))
+        assert self.context.websocket_refusal is not None
+        refusal = self.context.websocket_refusal(as_post(request))
         if refusal is not None:
             self._refused = True
             self._put(refusal, keep_alive=False)
@@ -296,9 +295,9 @@ class Http1Connection(asyncio.Protocol):
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         head = _head("GET /", self._parser, handshake_fields(request))
-        socket = WebSocketConnection(self.endpoint, self.transport, request, head)
-        self.endpoint.opened(socket)
-        self.endpoint.lost(self)
+        socket = WebSocketConnection(self.context, self.transport, request, head)
+        self.context.opened(socket)
+        self.context.lost(self)
         self.transport.set_protocol(socket)
         if rest:
             socket.data_received(rest)
@@ -320,11 +319,11 @@ class Http1Connection(asyncio.Protocol):
             self._idle_timer = None
         self._queue.append((item, keep_alive))
         if self._task is None:
-            self._task = self.endpoint.loop.create_task(self._work())
+            self._task = self.context.loop.create_task(self._work())
 
     def _arm_idle(self) -> None:
-        seconds = self.endpoint.limits.http_idle_seconds
-        self._idle_timer = self.endpoint.loop.call_later(seconds, self.transport.close)
+        seconds = self.context.limits.http_idle_seconds
+        self._idle_timer = self.context.loop.call_later(seconds, self.transport.close)
 
     async def _work(self) -> None:
         try:
@@ -344,19 +343,18 @@ class Http1Connection(asyncio.Protocol):
     async def _answer(self, item: HttpRequest | HttpResponse, keep_alive: bool) -> bool:
         """Sends one response. Returns whether the connection stays open."""
         if isinstance(item, HttpRequest):
-            response = await respond(self.endpoint, item)
+            response = await self.context.respond(item)
             head_only = item.method == "HEAD"
         else:
             response, head_only = item, False
-        keep_alive = keep_alive and not self._draining and not self.endpoint.draining
+        keep_alive = keep_alive and not self._draining and not self.context.is_draining
         if isinstance(response.body, bytes):
             self.transport.write(
-                self._head(response, head_only, keep_alive) + _shown(response, head_only)
+                self._head(response, head_only, keep_alive) + _body_of(response, head_only)
             )
         else:
             keep_alive = await self._stream_body(response, head_only, keep_alive)
-        if self._paused_writing:
-            await self._wait_writable()
+        await self._writable.wait()
         if isinstance(item, HttpRequest) and item.chunks is not None and self._stream is not None:
             return False  # the handler did not want the rest of the body
         return keep_alive
@@ -372,11 +370,10 @@ class Http1Connection(asyncio.Protocol):
                 async for piece in response.body:
                     if piece:
                         self.transport.write(b"%x\r\n%b\r\n" % (len(piece), piece))
-                    if self._paused_writing:
-                        await self._wait_writable()
+                    await self._writable.wait()
                 self.transport.write(b"0\r\n\r\n")
         except Exception as error:
-            self.endpoint.log("error", "http handler failed", {"error": repr(error)})
+            self.context.log("error", "http handler failed", {"error": repr(error)})
             return False  # without the last chunk the client sees that something is missing
         finally:
             self._is_streaming = False
@@ -384,7 +381,7 @@ class Http1Connection(asyncio.Protocol):
         return keep_alive
 
     def _head(self, response: HttpResponse, head_only: bool, keep_alive: bool) -> bytes:
-        lines = [f"HTTP/1.1 {response.status} {reason_phrase(response.status)}"]
+        lines = [f"HTTP/1.1 {response.status} {_reason_phrase(response.status)}"]
         headers = response_headers(response, head_only)
         lines += [f"{_title(name)}: {value}" for name, value in headers]
         if not isinstance(response.body, bytes):
@@ -396,14 +393,17 @@ class Http1Connection(asyncio.Protocol):
     def _write_piece(self, piece: bytes) -> bool:
         """Writes a part of a streamed body directly, before its iterator continues."""
         # Hot: once per message between members.
-        if self._paused_writing or not self._is_streaming or self.transport.is_closing():
+        if not (self._is_streaming and self._writable.is_set()) or self.transport.is_closing():
             return False
         self.transport.write(b"%x\r\n%b\r\n" % (len(piece), piece))
         return True
 
-    async def _wait_writable(self) -> None:
-        self._writable = self.endpoint.loop.create_future()
-        await self._writable
+
+def _reason_phrase(status: int) -> str:
+    try:
+        return HTTPStatus(status).phrase
+    except ValueError:
+        return "Unknown"
 
 
 def _is_websocket_handshake(request: HttpRequest) -> bool:
@@ -418,7 +418,7 @@ def _head(line: str, parser: httptools.HttpRequestParser, headers: Mapping[str, 
     return "\r\n".join([*lines, "", ""]).encode("latin-1")
 
 
-def _shown(response: HttpResponse, head_only: bool) -> bytes:
+def _body_of(response: HttpResponse, head_only: bool) -> bytes:
     hidden = head_only or response.status in BODILESS
     assert isinstance(response.body, bytes)
     return b"" if hidden else response.body

@@ -21,11 +21,10 @@ from websockets.server import ServerProtocol
 from websockets.typing import Subprotocol
 
 from kvserver.transport.body_stream import BodyStream
+from kvserver.transport.context import ServerContext
 from kvserver.transport.control_frame_limiter import ControlFrameLimiter
-from kvserver.transport.endpoint import Endpoint
 from kvserver.transport.http1.paced_input import PacedInput
-from kvserver.transport.http_message import HttpRequest, HttpResponse
-from kvserver.transport.http_respond import close_body
+from kvserver.transport.http_message import HttpRequest, HttpResponse, close_body
 
 PARSED_BYTES = 128
 """Input that is parsed at once. A frame may have only six bytes and costs as much as a request."""
@@ -81,24 +80,28 @@ class WebSocketConnection(asyncio.Protocol):
     """A connection from its handshake on. Takes the transport over from `Http1Connection`."""
 
     def __init__(
-        self, endpoint: Endpoint, transport: asyncio.Transport, request: HttpRequest, head: bytes
+        self,
+        context: ServerContext,
+        transport: asyncio.Transport,
+        request: HttpRequest,
+        head: bytes,
     ) -> None:
-        self._endpoint = endpoint
+        self._context = context
         self._transport = transport
         self._request = request
-        self._input = PacedInput(endpoint.turns, transport, self._parse, self._wanted)
-        self._body = BodyStream(endpoint.loop, self._taken)
+        self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
+        self._body = BodyStream(self._taken)
         self._fragments: list[bytes] = []
-        self._writable: asyncio.Future[None] | None = None
-        self._is_paused = False
+        self._writable = asyncio.Event()
+        self._writable.set()
         self._closing: asyncio.TimerHandle | None = None
         self._control_frames = ControlFrameLimiter(
-            CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND, endpoint.loop.time()
+            CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND, context.loop.time()
         )
         self._protocol = ServerProtocol(
             subprotocols=[Subprotocol(BEARER)],
             select_subprotocol=_bearer_if_offered,
-            max_size=endpoint.limits.http_body_bytes_max,
+            max_size=context.limits.http_body_bytes_max,
         )
         self._protocol.receive_data(head)
         self._task: asyncio.Task[None] | None = None
@@ -108,7 +111,7 @@ class WebSocketConnection(asyncio.Protocol):
             answer = self._protocol.accept(handshake)
             self._protocol.send_response(answer)
             if answer.status_code == 101:
-                self._task = endpoint.loop.create_task(self._serve())
+                self._task = context.loop.create_task(self._serve())
         self._flush()
 
     # Connection, for the server
@@ -128,9 +131,9 @@ class WebSocketConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._input.feed(data)
 
-    def _wanted(self) -> int:
-        is_full = self._body.held_bytes > self._endpoint.limits.stream_window_bytes
-        return 0 if is_full or self._is_paused else PARSED_BYTES
+    def _parse_bytes_max(self) -> int:
+        is_full = self._body.held_bytes > self._context.limits.stream_window_bytes
+        return 0 if is_full or not self._writable.is_set() else PARSED_BYTES
 
     def _parse(self, data: bytes) -> None:
         self._protocol.receive_data(data)
@@ -151,16 +154,14 @@ class WebSocketConnection(asyncio.Protocol):
             self._closing.cancel()
         if self._task is not None:
             self._task.cancel()
-        self._endpoint.lost(self)
+        self._context.lost(self)
 
     def pause_writing(self) -> None:
-        self._is_paused = True
+        self._writable.clear()
 
     def resume_writing(self) -> None:
-        self._is_paused = False
+        self._writable.set()
         self._input.resume()
-        if self._writable is not None and not self._writable.done():
-            self._writable.set_result(None)
 
     # In
 
@@ -184,16 +185,16 @@ class WebSocketConnection(asyncio.Protocol):
     def _is_flooded(self) -> bool:
         """Counts a frame without content; whether there are too many."""
         frames = self._control_frames
-        return frames.add() and frames.exceeded(self._endpoint.loop.time(), 0, 0)
+        return frames.add() and frames.exceeded(self._context.loop.time(), 0, 0)
 
     def _taken(self, size: int) -> None:
-        if self._body.held_bytes <= self._endpoint.limits.stream_window_bytes // 2:
+        if self._body.held_bytes <= self._context.limits.stream_window_bytes // 2:
             self._input.resume()
 
     # Out
 
     async def _serve(self) -> None:
-        handler = self._endpoint.http_handler
+        handler = self._context.http_handler
         assert handler is not None
         code, reason = NORMAL, ""
         try:
@@ -203,18 +204,16 @@ class WebSocketConnection(asyncio.Protocol):
             return
         except Exception as error:
             fields = {"path": self._request.path, "error": repr(error), "exc": error}
-            self._endpoint.log("error", "http handler failed", fields)
+            self._context.log("error", "http handler failed", fields)
             code, reason = INTERNAL, "internal error"
         self._close(code, reason)
 
     async def _whole_request(self) -> HttpRequest:
         """A unary method's request is the first message; a stream's are all of them."""
         post = as_post(self._request)
-        wants_stream = self._endpoint.wants_body_stream
-        is_stream = wants_stream is not None and wants_stream("POST", post.path)
-        body = b"" if is_stream else await anext(self._body, b"")
-        chunks = self._body if is_stream else None
-        return HttpRequest("POST", post.path, post.query, post.headers, body, post.remote, chunks)
+        if self._context.wants_body_stream("POST", post.path):
+            return post._replace(chunks=self._body)
+        return post._replace(body=await anext(self._body, b""))
 
     async def _send(self, response: HttpResponse) -> None:
         if isinstance(response.body, bytes):
@@ -231,9 +230,7 @@ class WebSocketConnection(asyncio.Protocol):
             if line:
                 self._protocol.send_text(line)
                 self._flush()
-        if self._is_paused:
-            self._writable = self._endpoint.loop.create_future()
-            await self._writable
+        await self._writable.wait()
 
     def _close(self, code: int, reason: str) -> None:
         with contextlib.suppress(WebSocketException):  # it is closed, or closing
@@ -247,8 +244,8 @@ class WebSocketConnection(asyncio.Protocol):
             else:
                 self._transport.close()  # behind what has been written
         if self._protocol.close_expected() and self._closing is None:
-            seconds = self._endpoint.limits.http_half_closed_seconds
-            self._closing = self._endpoint.loop.call_later(seconds, self._transport.close)
+            seconds = self._context.limits.http_half_closed_seconds
+            self._closing = self._context.loop.call_later(seconds, self._transport.close)
 
 
 def _bearer_if_offered(

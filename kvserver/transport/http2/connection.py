@@ -1,11 +1,10 @@
-"""One HTTP/2 connection: frames in, streams, frames out (RFC 9113).
+"""One HTTP/2 connection (RFC 9113): splits its input into frames, and starts and ends it.
 
-`data_received` parses whole frames and hands requests to their handlers at once; the two frames of
-the common unary call (HEADERS whose block is known, one DATA with the whole message) are handled
-inline. After a slice of input the rest waits until other connections have had theirs (turns.py).
-Everything rarer is in `control.py`, everything about sending in `output.py`.
+`RequestReader` gets the frames of requests and runs their handlers at once; `ControlFrames` gets
+all others. `StreamTable` has the open streams, and `FrameWriter` sends. After a slice of input the
+rest waits until other connections have had their turn.
 
-Invariants: frames are handled in order; a frame is looked at only when it is whole; between the
+Invariants: frames are handled in order; a frame is handled only when it is whole; between the
 frames of a header block nothing else is accepted; while the socket has no room for our output, no
 input is parsed; while whole frames are held, the socket is not read. Every protocol error of the
 client is answered with RST_STREAM or GOAWAY, and never raises an exception. Owner: the loop.
@@ -16,172 +15,265 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from kvserver.transport.endpoint import Endpoint
+from kvserver.transport.context import ServerContext
 from kvserver.transport.errors import (
     FRAME_SIZE_ERROR,
     INTERNAL_ERROR,
+    NO_ERROR,
     PROTOCOL_ERROR,
     ConnectionFault,
 )
-from kvserver.transport.grpc.framing import message_length
 from kvserver.transport.http2 import frames
-from kvserver.transport.http2.connection_control import ConnectionControl
-from kvserver.transport.http2.unary_call import UnaryCall
+from kvserver.transport.http2.control_frames import ControlFrames
+from kvserver.transport.http2.frame_writer import FrameWriter
+from kvserver.transport.http2.keepalive import DRAIN_PAYLOAD, PING_PAYLOAD, Keepalive
+from kvserver.transport.http2.request_head import HeadFactory
+from kvserver.transport.http2.request_reader import RequestReader
+from kvserver.transport.http2.stream_table import StreamTable
 from kvserver.transport.remote import Remote
 from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES
 
-_ID: Final = frames.STREAM_ID_MAX  # without the reserved bit
+LINGER_SECONDS: Final = 5.0
+"""How long a closed connection may take to send its last output."""
+STREAMS_CANCELLED_PER_TURN: Final = 16
 
 
-class Http2Connection(ConnectionControl, asyncio.Protocol):
-    def __init__(self, endpoint: Endpoint, transport: asyncio.Transport, remote: Remote) -> None:
-        super().__init__(endpoint, transport, remote)
+class Http2Connection(asyncio.Protocol):
+    def __init__(
+        self,
+        context: ServerContext,
+        transport: asyncio.Transport,
+        remote: Remote,
+        heads: HeadFactory,
+    ) -> None:
+        limits = context.limits
+        transport.set_write_buffer_limits(high=limits.socket_high_water_bytes)
+        self.remote = remote
+        self.opened_at = context.loop.time()
+        self.bytes_received = 0
+        self.writer = FrameWriter(
+            transport, self._resume_input, limits, context.outbox, context.sending_threads
+        )
+        self.table = StreamTable(context, remote, self.writer, self._on_drained)
+        self.requests = RequestReader(self.table, heads, lambda: context.unused.discard(self))
+        self._control_frames = ControlFrames(self.table)
+        self._keepalive = Keepalive(
+            context.loop,
+            limits.keepalive_seconds,
+            limits.keepalive_timeout_seconds,
+            ping=lambda: self.writer.emit(frames.ping(PING_PAYLOAD)),
+            lost=self.abort,
+        )
+        self._context = context
+        self._turns = context.turns
         self._held = b""
         self._handled = 0
         """Number of bytes in `_held` that have been processed. The rest is copied once, not for
         each slice."""
-        self._turns = endpoint.turns
         self._awaits_turn = False
-        self._parsing = False
-        self._settings_came = False
+        self._is_parsing = False
+        self._has_settings = False
+        self._linger: asyncio.TimerHandle | None = None
 
-    # Called by the event loop
+    def start(self) -> None:
+        """Send the settings and the connection's window. The preface has been read."""
+        limits = self._context.limits
+        self.writer.emit(
+            frames.settings(
+                [
+                    (frames.SETTING_MAX_CONCURRENT_STREAMS, limits.concurrent_streams_max),
+                    (frames.SETTING_INITIAL_WINDOW_SIZE, limits.stream_window_bytes),
+                    (frames.SETTING_MAX_HEADER_LIST_SIZE, limits.header_list_bytes_max),
+                ]
+            )
+        )
+        growth = limits.connection_window_bytes - frames.WINDOW_BYTES_DEFAULT
+        if growth:
+            self.writer.emit(frames.window_update(0, growth))
+        self._context.opened(self)
+
+    # asyncio.Protocol
 
     def data_received(self, data: bytes) -> None:
         self.bytes_received += len(data)
-        self.keepalive.on_read()
+        self._keepalive.on_read()
         if self._held:
             data = self._held[self._handled :] + data
             self._handled = 0
-        if self.write_paused or self._awaits_turn:
+        if self.writer.write_paused or self._awaits_turn:
             self._held = data
             return
-        if not self._settings_came and len(data) > 3:
-            if data[3] != frames.SETTINGS:
+        if not self._has_settings and len(data) > frames.TYPE_OFFSET:
+            if data[frames.TYPE_OFFSET] != frames.SETTINGS:
                 self.fault(PROTOCOL_ERROR, "the first frame is not SETTINGS")
                 return
-            self._settings_came = True
+            self._has_settings = True
         if self._turns.count():
             self._held = data
             self._await_turn()
         else:
             self._parse(data, 0)
 
-    def eof_received(self) -> bool | None:
-        return None
-
     def pause_writing(self) -> None:
-        super().pause_writing()
-        if self.transport is not None:
-            self.transport.pause_reading()
+        self.writer.pause_writing()
 
     def resume_writing(self) -> None:
-        super().resume_writing()
-        if not self._parsing and not self._awaits_turn:
-            self._go_on()
+        self.writer.resume_writing()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._held = b""
-        self.lost()
+        self.writer.closing = True
+        self.writer.transport = None
+        self._keepalive.close()
+        if self._linger is not None:
+            self._linger.cancel()
+        self._cancel_streams()
 
-    # Turns
+    # Input
 
     def _await_turn(self) -> None:
         self._awaits_turn = True
-        if self.transport is not None:
-            self.transport.pause_reading()
+        if self.writer.transport is not None:
+            self.writer.transport.pause_reading()
         self._turns.add(self._take_turn)
 
     def _take_turn(self) -> None:
         self._awaits_turn = False
-        self._go_on()
+        self._resume_input()
 
-    def _go_on(self) -> None:
+    def _resume_input(self) -> None:
         """Process the held input; when it is empty, read from the socket again."""
-        if self._held and not self.write_paused:
+        if self._is_parsing or self._awaits_turn:
+            return
+        writer = self.writer
+        if self._held and not writer.write_paused:
             self._parse(self._held, self._handled)
-        if not (self.write_paused or self._awaits_turn or self.closing or self.transport is None):
-            self.transport.resume_reading()
-
-    # Parsing
+        is_paused = writer.write_paused or self._awaits_turn or writer.closing
+        if not is_paused and writer.transport is not None:
+            writer.transport.resume_reading()
 
     def _parse(self, data: bytes, position: int) -> None:
-        # Output of this turn leaves at its end, without a trip through the loop.
-        flush_was_due, self._flush_due = self._flush_due, True
-        self._parsing = True
+        # The output is flushed at the end of this call, which saves an iteration of the loop.
+        writer = self.writer
+        flush_was_due, writer.is_flush_due = writer.is_flush_due, True
+        self._is_parsing = True
         try:
-            position = self._frames(data, position)
+            position = self._handle_frames(data, position)
         except ConnectionFault as fault:
             self.fault(fault.code, fault.reason)
         except Exception as error:
             fields = {"peer": self.remote.address, "error": repr(error), "exc": error}
-            self.endpoint.log("error", "connection failed", fields)
+            self._context.log("error", "connection failed", fields)
             self.fault(INTERNAL_ERROR, "internal error")
-        self._parsing = False
-        if self.closing:
+        self._is_parsing = False
+        if writer.closing:
             self._held, self._handled = b"", 0
-        elif self._awaits_turn or self.write_paused:
+        elif self._awaits_turn or writer.write_paused:
             self._held, self._handled = data, position
         else:
             self._held, self._handled = data[position:], 0
-        if flush_was_due:
-            return
-        self.flush()
+        if not flush_was_due:
+            writer.flush()
 
-    def _frames(self, data: bytes, position: int) -> int:
-        """Handles a slice of the whole frames from `position` on; where the next one begins."""
+    def _handle_frames(self, data: bytes, position: int) -> int:
+        """Handle one slice of whole frames. Returns the position of the next frame."""
         size = len(data)
-        turns = self._turns
+        turns, writer, requests = self._turns, self.writer, self.requests
         slice_end = position + SLICE_BYTES
         check_at = position + CLOCK_CHECK_BYTES
-        streams = self.streams
-        while size - position >= 9:
+        while size - position >= frames.HEADER_BYTES and not writer.closing:
             length = data[position] << 16 | data[position + 1] << 8 | data[position + 2]
-            kind, flags = data[position + 3], data[position + 4]
-            stream_id = frames.uint32_at(data, position + 5)
-            start = position + 9
-            end = start + length
+            kind = data[position + frames.TYPE_OFFSET]
+            flags = data[position + frames.FLAGS_OFFSET]
+            stream_id = frames.uint31_at(data, position + frames.STREAM_ID_OFFSET)
+            start = position + frames.HEADER_BYTES
             if length > frames.FRAME_BYTES_DEFAULT:
                 raise ConnectionFault(FRAME_SIZE_ERROR, "frame too long")
-            if end > size:
+            if start + length > size:
                 break
             if position > check_at or turns.is_over:
                 if turns.check_clock() or position > slice_end:
                     self._await_turn()
                     break
                 check_at = position + CLOCK_CHECK_BYTES
-            position = end
-            if self.continued_block is not None and kind != frames.CONTINUATION:
+            position = start + length
+            payload = data[start:position]
+            if kind == frames.CONTINUATION:
+                requests.on_continuation(stream_id, flags, payload)
+            elif requests.continued_block is not None:
                 raise ConnectionFault(PROTOCOL_ERROR, "header block interrupted")
-            if kind == 0:
-                stream = streams.get(stream_id)
-                # The common DATA: all of one uncompressed message, and the end of the request.
-                if (
-                    flags == 1
-                    and type(stream) is UnaryCall
-                    and stream._reader is None
-                    and length >= 5
-                    and not data[start]
-                    and message_length(data, start) == length - 5
-                    and length - 5 <= stream.method.request_bytes_max
-                    and stream.head.content_length in (None, length)
-                    and not stream.ended
-                ):
-                    self.receive_window -= length
-                    if self.receive_window < self.receive_window_low:
-                        self.restore_receive_window()
-                    stream.ended = True
-                    stream.dispatch(data[start + 5 : end])
-                    if self._out_bytes > self.flush_bytes:
-                        self.flush()
-                    if self.write_paused:
-                        break
-                else:
-                    self.on_data(stream_id & _ID, flags, data[start:end])
-            elif kind == 1 and flags & 0x2C == 4:
-                self.on_header_block(stream_id & _ID, flags, data[start:end])
+            elif kind == frames.HEADERS:
+                requests.on_headers(stream_id, flags, payload)
+            elif kind == frames.DATA:
+                requests.on_data(stream_id, flags, payload)
+                if writer.pending_bytes > writer.limits.flush_bytes:
+                    writer.flush()
+                if writer.write_paused:
+                    break
             else:
-                self.on_frame(kind, flags, stream_id & _ID, data[start:end])
-            if self.closing:
-                break
+                self._control_frames.on_frame(kind, flags, stream_id, payload)
         return position
+
+    # The end of the connection
+
+    @property
+    def open_streams(self) -> int:
+        return len(self.table.streams)
+
+    def fault(self, code: int, reason: str) -> None:
+        """Send the reason to the client and close the connection."""
+        if self.writer.closing:
+            return
+        fields = {"peer": self.remote.address, "code": code, "error": reason}
+        self._context.log("debug", "closed a client connection", fields)
+        self.writer.emit(frames.goaway(self.table.last_stream_id, code, reason.encode()))
+        self._close()
+
+    def begin_drain(self) -> None:
+        """Announce the end. New streams are refused once the client has answered the ping."""
+        if self.table.is_draining or self.writer.closing:
+            return
+        self.table.is_draining = True
+        self.writer.emit(frames.goaway(frames.STREAM_ID_MAX, NO_ERROR))
+        self.writer.emit(frames.ping(DRAIN_PAYLOAD))
+
+    def abort(self) -> None:
+        """End the connection now; open calls are cancelled."""
+        if not self.writer.closing:
+            self.writer.emit(frames.goaway(self.table.last_stream_id, NO_ERROR))
+            self._end_calls()
+        if self.writer.transport is not None:
+            self.writer.transport.abort()
+
+    def _on_drained(self) -> None:
+        if self.table.is_draining:
+            self._close()
+
+    def _end_calls(self) -> None:
+        self.writer.flush()
+        self.writer.closing = True  # nothing is sent from now on
+        self.table.is_accepting = False  # the client repeats streams after the one in GOAWAY
+        self._keepalive.close()
+        self._cancel_streams()
+
+    def _close(self) -> None:
+        self._end_calls()
+        transport = self.writer.transport
+        if transport is not None:
+            if not self.writer.is_thread_sending:
+                transport.close()
+            # A client that reads nothing would keep the socket and its buffer for ever.
+            self._linger = self._context.loop.call_later(LINGER_SECONDS, transport.abort)
+
+    def _cancel_streams(self) -> None:
+        """Cancel the streams in slices, because each may have a task that ends now."""
+        streams = self.table.streams
+        for _ in range(min(len(streams), STREAMS_CANCELLED_PER_TURN)):
+            _, stream = streams.popitem()
+            self.writer.discard_queue(stream)
+            stream.closed()
+        self._turns.charge_task()
+        if streams:
+            self._turns.add(self._cancel_streams)
+        elif self.writer.transport is None:
+            self._context.lost(self)

@@ -1,7 +1,7 @@
 """A header block that continues in CONTINUATION frames.
 
 Decoding a megabyte of Huffman code at once would block the event loop. So each fragment is decoded
-when it arrives, and the result is the same block with plain strings, which `hpack_cache.py` only
+when it arrives, and the result is the same block with plain strings, which the decoder only
 has to copy. Owner: the connection.
 """
 

@@ -13,17 +13,16 @@ trailers. Owner: the loop.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
 from struct import Struct
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvserver.transport.http2 import frames, hpack_encoder
+from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.sending_threads import PARTS_MAX, SendingThreads
-
-if TYPE_CHECKING:
-    from kvserver.transport.http2.stream import Http2Stream
 
 _RESPONSE: Final = hpack_encoder.GRPC_RESPONSE
 _TRAILERS: Final = hpack_encoder.GRPC_OK_TRAILERS
@@ -31,36 +30,34 @@ _TRAILERS: Final = hpack_encoder.GRPC_OK_TRAILERS
 # A whole reply is one pack call around the body instead of five frames glued together.
 _REPLY_HEAD: Final = Struct(f">5sL{len(_RESPONSE)}sHBHLBL")
 _REPLY_TAIL: Final = Struct(f">5sL{len(_TRAILERS)}s")
-_MESSAGE_HEAD: Final = Struct(">HBHLBL")
 _HEADERS_START: Final = frames.frame(frames.HEADERS, frames.END_HEADERS, 0, _RESPONSE)[:5]
 _TRAILERS_START: Final = frames.frame(
     frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, 0, _TRAILERS
 )[:5]
 _pack_reply_head: Final = _REPLY_HEAD.pack
-_pack_message_head: Final = _MESSAGE_HEAD.pack
 _pack_tail: Final = _REPLY_TAIL.pack
 
 
 class FrameWriter:
-    """Base of the connection; knows streams only as queues."""
-
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
+        transport: asyncio.Transport,
+        on_writable: Callable[[], None],
         limits: TransportLimits,
         outbox: Outbox,
         threads: SendingThreads | None = None,
     ) -> None:
-        self.loop = loop
+        self._on_writable = on_writable
         self._outbox = outbox
         self.limits = limits
-        self.transport: asyncio.Transport | None = None
+        self.transport: asyncio.Transport | None = transport
+        """None once the connection is lost."""
         self.send_window = frames.WINDOW_BYTES_DEFAULT
         self.initial_window = frames.WINDOW_BYTES_DEFAULT
         self.frame_bytes_max = frames.FRAME_BYTES_DEFAULT
         self.bytes_sent = 0
         self.stream_messages = 0
-        """Of streams, either way: honest peers answer each with window updates and pings."""
+        """Messages of streaming calls in both directions."""
         self.unsent_bytes = 0
         """Queued DATA of all streams."""
         self.closing = False
@@ -69,11 +66,10 @@ class FrameWriter:
         self.output_seen = False
         """HEADERS or DATA left since the last ping: a ping then is no strike."""
         self._out: list[bytes | memoryview] = []
-        self._out_bytes = 0
-        self._flush_due = False
+        self.pending_bytes = 0
+        self.is_flush_due = False
         self._threads = threads
-        self._thread_sends = False
-        self._fast = True
+        self.is_thread_sending = False
         self._table_update_due = False
         self._encoder_table_bytes = 4096
         self._sendable: OrderedDict[int, Http2Stream] = OrderedDict()
@@ -82,15 +78,14 @@ class FrameWriter:
 
     def emit(self, data: bytes) -> None:
         self._out.append(data)
-        self._out_bytes += len(data)
-        if not self._flush_due:
-            self._flush_due = True
+        self.pending_bytes += len(data)
+        if not self.is_flush_due:
+            self.is_flush_due = True
             self._outbox.add(self)
 
     def emit_headers(self, stream_id: int, block: bytes, end_stream: bool) -> None:
         if self._table_update_due:
             self._table_update_due = False
-            self._fast = True
             block = hpack_encoder.TABLE_SIZE_ZERO + block
         self.output_seen = True
         flags = frames.END_STREAM if end_stream else 0
@@ -104,9 +99,6 @@ class FrameWriter:
             piece = block[start : start + size]
             self.emit(frames.frame(frames.CONTINUATION, last, stream_id, piece))
 
-    def emit_end(self, stream_id: int) -> None:
-        self.emit(frames.frame(frames.DATA, frames.END_STREAM, stream_id))
-
     def emit_reply(self, stream: Http2Stream, body: bytes) -> bool:
         """HEADERS, DATA and OK trailers in one piece; False if the windows do not admit it."""
         size = len(body) + 5
@@ -114,7 +106,7 @@ class FrameWriter:
             size > self.send_window
             or size > stream.send_window
             or size > self.frame_bytes_max
-            or not self._fast
+            or self._table_update_due
         ):
             return False
         self.send_window -= size
@@ -135,16 +127,16 @@ class FrameWriter:
             + body
             + _pack_tail(_TRAILERS_START, stream_id, _TRAILERS)
         )
-        self._out_bytes += size
+        self.pending_bytes += size
         self.output_seen = True
-        if not self._flush_due:
-            self._flush_due = True
+        if not self.is_flush_due:
+            self.is_flush_due = True
             self._outbox.add(self)
         return True
 
-    def emit_message(self, stream: Http2Stream, body: bytes) -> bool:
-        """One message of a stream in one DATA frame; False if it has to be queued."""
-        size = len(body) + 5
+    def emit_messages(self, stream: Http2Stream, messages: bytes, count: int) -> bool:
+        """Emit `count` framed messages in one DATA frame; False if they have to be queued."""
+        size = len(messages)
         if (
             size > self.send_window
             or size > stream.send_window
@@ -155,47 +147,22 @@ class FrameWriter:
             return False
         self.send_window -= size
         stream.send_window -= size
-        self._out.append(
-            _pack_message_head(size >> 8, size & 0xFF, 0, stream.stream_id, 0, size - 5) + body
-        )
-        self.stream_messages += 1
-        self._out_bytes += size
-        self.output_seen = True
-        if not self._flush_due:
-            self._flush_due = True
-            self._outbox.add(self)
-        return True
-
-    def emit_messages(self, stream: Http2Stream, bodies: list[bytes]) -> bool:
-        """Several messages of a stream in one DATA frame; False if they have to go one by one."""
-        payload = b"".join([b"\0" + len(body).to_bytes(4) + body for body in bodies])
-        size = len(payload)
-        if (
-            size > self.send_window
-            or size > stream.send_window
-            or size > self.frame_bytes_max
-            or self.write_paused
-            or stream.queued_bytes
-        ):
-            return False
-        self.send_window -= size
-        stream.send_window -= size
-        self.emit(frames.frame(frames.DATA, 0, stream.stream_id, payload))
-        self.stream_messages += len(bodies)
+        self.emit(frames.header(frames.DATA, 0, stream.stream_id, size) + messages)
+        self.stream_messages += count
         self.output_seen = True
         return True
 
     def flush(self) -> None:
         """Hands the output of this turn to the socket in one write."""
-        self._flush_due = False
+        self.is_flush_due = False
         out = self._out
-        if not out or self._thread_sends:
+        if not out or self.is_thread_sending:
             return
-        if self._out_bytes >= self.limits.thread_bytes_min and self._send_in_thread():
+        if self.pending_bytes >= self.limits.thread_bytes_min and self._send_in_thread():
             return
         data = out[0] if len(out) == 1 else b"".join(out)
         out.clear()
-        self._out_bytes = 0
+        self.pending_bytes = 0
         self.bytes_sent += len(data)
         if self.transport is not None and not self.closing:
             self.transport.write(data)
@@ -210,19 +177,19 @@ class FrameWriter:
             or len(self._out) > PARTS_MAX
             or transport.get_write_buffer_size()
             or transport.get_extra_info("ssl_object") is not None
-            or not threads.send(transport, self._out, self._thread_has_sent)
+            or not threads.send(transport, self._out, self._on_thread_done)
         ):
             return False
         parts, self._out = self._out, []
-        self._out_bytes = 0
+        self.pending_bytes = 0
         self.bytes_sent += sum(map(len, parts))
-        self._thread_sends = True
+        self.is_thread_sending = True
         self.pause_writing()
         return True
 
-    def _thread_has_sent(self, rest: list[bytes | memoryview]) -> None:
+    def _on_thread_done(self, rest: list[bytes | memoryview]) -> None:
         """A thread has sent everything but `rest`, for which the socket had no room."""
-        self._thread_sends = False
+        self.is_thread_sending = False
         transport = self.transport
         if transport is None or transport.is_closing():
             return
@@ -234,7 +201,7 @@ class FrameWriter:
             returned = rest[1:]
             size = sum(map(len, returned))
             self._out[:0] = returned
-            self._out_bytes += size
+            self.pending_bytes += size
             self.bytes_sent -= size
             # The transport calls `resume_writing` as soon as the socket has taken this part.
             transport.set_write_buffer_limits(high=0)
@@ -246,16 +213,22 @@ class FrameWriter:
 
     # Flow control
 
-    def enqueue(self, stream: Http2Stream, added_bytes: int) -> None:
-        """`stream` has `added_bytes` more to send."""
-        self.unsent_bytes += added_bytes
+    def enqueue(self, stream: Http2Stream, parts: Sequence[bytes]) -> None:
+        """Queue `parts` as DATA, and send as much as the windows allow."""
+        if stream.queue is None:
+            stream.queue = deque()
+        stream.queue.extend(parts)
+        size = sum(map(len, parts))
+        stream.queued_bytes += size
+        self.unsent_bytes += size
         self.window_opened(stream)
 
-    def forget_output(self, stream: Http2Stream) -> None:
-        """The stream is over: what it had queued will not be sent."""
+    def discard_queue(self, stream: Http2Stream) -> None:
+        """Drop the queued output of the stream."""
         self._sendable.pop(stream.stream_id, None)
         self.unsent_bytes -= stream.queued_bytes
         stream.queued_bytes = 0
+        stream.queue = None
 
     def window_opened(self, stream: Http2Stream) -> None:
         """The stream may have something to send and a window for it."""
@@ -272,7 +245,7 @@ class FrameWriter:
         flush_bytes = limits.thread_bytes_max if is_large else limits.flush_bytes
         while sendable and self.send_window > 0 and not self.write_paused:
             stream_id, stream = sendable.popitem(last=False)
-            count = 1 if sendable else max(flush_bytes - self._out_bytes, 0) // frame_bytes + 1
+            count = 1 if sendable else max(flush_bytes - self.pending_bytes, 0) // frame_bytes + 1
             size = min(self.send_window, stream.send_window, count * frame_bytes)
             size = min(size, stream.queued_bytes)
             self.send_window -= size
@@ -284,7 +257,7 @@ class FrameWriter:
                 stream.drained()
             elif stream.send_window > 0:
                 sendable[stream_id] = stream
-            if self._out_bytes > flush_bytes:
+            if self.pending_bytes > flush_bytes:
                 self.flush()
 
     def _emit_data(self, stream_id: int, parts: list[bytes | memoryview], size: int) -> None:
@@ -294,7 +267,7 @@ class FrameWriter:
         unframed = size - room
         header = frames.header(frames.DATA, 0, stream_id, room)
         self.emit(header)
-        self._out_bytes += size
+        self.pending_bytes += size
         for part in parts:
             at, length = 0, len(part)
             if length > room:
@@ -331,14 +304,16 @@ class FrameWriter:
         if size < self._encoder_table_bytes:
             self._encoder_table_bytes = 0
             self._table_update_due = True
-            self._fast = False
 
     # Socket backpressure
 
     def pause_writing(self) -> None:
         self.write_paused = True
+        if self.transport is not None:
+            self.transport.pause_reading()
 
     def resume_writing(self) -> None:
         self.write_paused = False
         self.pump()
         self.flush()
+        self._on_writable()

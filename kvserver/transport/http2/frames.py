@@ -32,6 +32,9 @@ SETTING_MAX_HEADER_LIST_SIZE: Final = 0x6
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HEADER_BYTES: Final = 9
+TYPE_OFFSET: Final = 3
+FLAGS_OFFSET: Final = 4
+STREAM_ID_OFFSET: Final = 5
 FRAME_BYTES_DEFAULT: Final = 16_384
 FRAME_BYTES_MAX: Final = 2**24 - 1
 WINDOW_BYTES_DEFAULT: Final = 65_535
@@ -53,9 +56,10 @@ def header(kind: int, flags: int, stream_id: int, length: int) -> bytes:
     return FRAME_HEADER.pack(length >> 8, length & 0xFF, kind, flags, stream_id)
 
 
-def uint32_at(data: bytes, at: int) -> int:
-    """A big-endian number. When compiled, this creates no objects, unlike `struct`."""
-    return data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
+def uint31_at(data: bytes, at: int) -> int:
+    """A stream ID or window increment, without the reserved bit. When compiled, this creates no
+    objects, unlike `struct`."""
+    return (data[at] & 0x7F) << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
 
 
 def settings(values: Iterable[tuple[int, int]]) -> bytes:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from kvserver.transport.errors import CANCELLED, UNAVAILABLE
 from kvserver.transport.grpc.deadlines import Expiring, expiry_seconds, expiry_status
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http2 import hpack_encoder
-from kvserver.transport.http2.request_head import RequestHead
+from kvserver.transport.http2.request_head import MetadataValue, RequestHead
 from kvserver.transport.http2.stream import Http2Stream
-
-if TYPE_CHECKING:
-    from kvserver.transport.http2.stream_manager import StreamManager
+from kvserver.transport.http2.stream_table import StreamTable
+from kvserver.transport.remote import Remote
 
 
 class GrpcCall(Http2Stream):
@@ -26,17 +25,30 @@ class GrpcCall(Http2Stream):
     _task: asyncio.Task[Any] | None = None
 
     def __init__(
-        self, connection: StreamManager, stream_id: int, head: RequestHead, method: Method
+        self, table: StreamTable, stream_id: int, head: RequestHead, method: Method
     ) -> None:
-        self.connection = connection
+        self.table = table
+        self.context = table.context
         self.stream_id = stream_id
         self.head = head
-        self.send_window = connection.initial_window
+        self.send_window = table.writer.initial_window
         self.method = method
         method.counters.started += 1
 
+    @property
+    def metadata(self) -> Mapping[str, MetadataValue]:
+        return self.head.metadata
+
+    @property
+    def remote(self) -> Remote:
+        return self.table.remote
+
+    def drained(self) -> None:
+        if self.trailers is not None:
+            self.table.finish(self, self.trailers)
+
     def set_timeout(self, seconds: float) -> None:
-        wheel = self.connection.endpoint.wheel
+        wheel = self.context.deadlines
         now = wheel.clock()
         self.deadline = now + seconds
         self._slot = wheel.add(now + expiry_seconds(self.method, seconds), self)
@@ -47,14 +59,14 @@ class GrpcCall(Http2Stream):
             return
         self._settle(code)
         if self.headers_sent:
-            self._finish(hpack_encoder.grpc_trailers(code, message))
+            self.table.finish(self, hpack_encoder.grpc_trailers(code, message))
         else:
-            self._finish(hpack_encoder.grpc_trailers_only(code, message))
+            self.table.finish(self, hpack_encoder.grpc_trailers_only(code, message))
 
     def expire(self) -> None:
         """The deadline has passed (called by the wheel)."""
         self._slot = None
-        self._discard_queue()
+        self.table.writer.discard_queue(self)
         code, message = expiry_status(self.method)
         self._cancel_with(code, message)
 
@@ -83,12 +95,12 @@ class GrpcCall(Http2Stream):
             try:
                 on_cancel()
             except Exception as error:
-                self.connection.endpoint.status_of(error, self.method.path)
+                self.context.status_of(error, self.method.path)
 
     def fail_with(self, error: BaseException) -> None:
         """End the call as if its handler had raised `error`."""
         if not self.done:
-            code, message = self.connection.endpoint.status_of(error, self.method.path)
+            code, message = self.context.status_of(error, self.method.path)
             self.fail(code, message)
 
     def _settle(self, code: int) -> None:
@@ -100,17 +112,12 @@ class GrpcCall(Http2Stream):
             self._slot = None
         self.on_cancel = None
         self._task = None
-        if code:
-            failed = self.method.counters.failed
-            failed[code] = failed.get(code, 0) + 1
-        else:
-            self.method.counters.ok += 1
+        self.method.counters.ended(code)
 
     def _run(self, *request: bytes) -> None:
         """Runs the method's handler as a task."""
-        endpoint = self.connection.endpoint
-        endpoint.turns.charge_task()
-        task = endpoint.loop.create_task(self.method.handler(self, *request))
+        self.context.turns.charge_task()
+        task = self.context.loop.create_task(self.method.handler(self, *request))
         if not task.done():
             self._task = task
         task.add_done_callback(self._task_done)

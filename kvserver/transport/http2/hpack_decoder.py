@@ -12,7 +12,7 @@ construction:
 `grpc-timeout` is kept apart from the list, because clients with deadlines send a new one with
 every call, most of them inserting it: such a call costs one walk over a few bytes and one lookup.
 
-Not here: what a field list means (`head.py`). Owner: the connection.
+Not here: what a field list means (`request_head.py`). Owner: the connection.
 """
 
 from __future__ import annotations

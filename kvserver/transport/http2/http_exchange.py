@@ -7,12 +7,14 @@ import asyncio
 from kvserver.transport.body_stream import BodyStream
 from kvserver.transport.errors import ENHANCE_YOUR_CALM, INTERNAL_ERROR
 from kvserver.transport.http2 import hpack_encoder
+from kvserver.transport.http2.request_head import RequestHead
 from kvserver.transport.http2.stream import Http2Stream
-from kvserver.transport.http_message import HttpRequest, HttpResponse
-from kvserver.transport.http_respond import (
+from kvserver.transport.http2.stream_table import StreamTable
+from kvserver.transport.http_message import (
     BODILESS,
+    HttpRequest,
+    HttpResponse,
     close_body,
-    respond,
     response_headers,
     text_response,
 )
@@ -20,20 +22,21 @@ from kvserver.transport.http_respond import (
 
 class HttpExchange(Http2Stream):
     _task: asyncio.Task[None] | None = None
-    _drained: asyncio.Future[None] | None = None
     _chunks: BodyStream | None = None
-    _body: bytearray
 
-    def start(self, ended: bool) -> None:
+    def __init__(self, table: StreamTable, stream_id: int, head: RequestHead) -> None:
+        super().__init__(stream_id, head, table.writer.initial_window)
+        self.table = table
+        self.context = table.context
         self._body = bytearray()
+        self._drained = asyncio.Event()
         pseudo = {name: value.decode("latin-1") for name, value in self.head.fields}
         self._method, target = pseudo[b":method"], pseudo[b":path"]
         self._path, _, self._query = target.partition("?")
-        wants_stream = self.connection.endpoint.wants_body_stream
-        if wants_stream is not None and wants_stream(self._method, self._path):
-            self._chunks = BodyStream(
-                self.connection.loop, lambda size: self.connection.consumed(self, size)
-            )
+
+    def start(self, ended: bool) -> None:
+        if self.context.wants_body_stream(self._method, self._path):
+            self._chunks = BodyStream(lambda size: self.table.consumed(self, size))
             self._run(b"")
         if ended:
             self.ended = True
@@ -47,13 +50,13 @@ class HttpExchange(Http2Stream):
             if ended:
                 self._chunks.end()
             return
-        limits = self.connection.limits
+        limits = self.table.limits
         self._body += payload
         if len(self._body) > limits.http_body_bytes_max:
             self._send_whole(text_response(413, "Request Entity Too Large"))
             return
-        if self.connection.hold(self, len(payload), ENHANCE_YOUR_CALM):
-            self.connection.consumed(self, len(payload))
+        if self.table.hold(self, len(payload), ENHANCE_YOUR_CALM):
+            self.table.consumed(self, len(payload))
             if ended:
                 self._run(bytes(self._body))
 
@@ -66,21 +69,20 @@ class HttpExchange(Http2Stream):
 
     def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
-        if self.queued_bytes <= self.connection.limits.stream_low_water_bytes:
-            self._release_drain()
+        if self.queued_bytes <= self.table.limits.stream_low_water_bytes:
+            self._drained.set()
         return parts
 
+    def drained(self) -> None:
+        if self.trailers is not None:
+            self.table.finish(self, self.trailers)
+
     def _settle(self) -> None:
-        self.connection.received_bytes -= len(self._body)
+        self.table.held_bytes -= len(self._body)
         self._body = bytearray()
         if self._chunks is not None:
             self._chunks.fail()
-        self._release_drain()
-
-    def _release_drain(self) -> None:
-        drained, self._drained = self._drained, None
-        if drained is not None and not drained.done():
-            drained.set_result(None)
+        self._drained.set()
 
     def _run(self, body: bytes) -> None:
         fields: dict[str, list[str]] = {}
@@ -92,13 +94,13 @@ class HttpExchange(Http2Stream):
                 fields.setdefault(key, []).append(text)
         headers = {key: ", ".join(texts) for key, texts in fields.items()}
         request = HttpRequest(
-            self._method, self._path, self._query, headers, body, self.remote, self._chunks
+            self._method, self._path, self._query, headers, body, self.table.remote, self._chunks
         )
-        self.connection.endpoint.turns.charge_task()
-        self._task = self.connection.loop.create_task(self._serve(request))
+        self.context.turns.charge_task()
+        self._task = self.context.loop.create_task(self._serve(request))
 
     async def _serve(self, request: HttpRequest) -> None:
-        response = await respond(self.connection.endpoint, request)
+        response = await self.context.respond(request)
         if isinstance(response.body, bytes):
             self._send_whole(response)
             return
@@ -106,16 +108,16 @@ class HttpExchange(Http2Stream):
             self._send_head(response)
             async for piece in response.body:
                 if piece:
-                    self._queue_parts([piece])
-                if self.queued_bytes > self.connection.limits.stream_high_water_bytes:
-                    self._drained = self.connection.loop.create_future()
-                    await self._drained
+                    self.table.writer.enqueue(self, [piece])
+                if self.queued_bytes > self.table.limits.stream_high_water_bytes:
+                    self._drained.clear()
+                    await self._drained.wait()
         except Exception as error:
-            self.connection.endpoint.log(
+            self.context.log(
                 "error", "http handler failed", {"path": self._path, "error": repr(error)}
             )
             if not self.done:
-                self.connection.reset(self, INTERNAL_ERROR)
+                self.table.reset(self, INTERNAL_ERROR)
             return
         finally:
             await close_body(response.body)
@@ -128,7 +130,7 @@ class HttpExchange(Http2Stream):
             if name not in ("connection", "transfer-encoding")
         ]
         block = hpack_encoder.block(response.status, fields)
-        self.connection.emit_headers(self.stream_id, block, end_stream)
+        self.table.writer.emit_headers(self.stream_id, block, end_stream)
 
     def _send_whole(self, response: HttpResponse) -> None:
         if self.done:
@@ -137,17 +139,11 @@ class HttpExchange(Http2Stream):
         assert isinstance(body, bytes)
         self._send_head(response)
         if body and self._method != "HEAD" and response.status not in BODILESS:
-            self._queue_parts([body])
+            self.table.writer.enqueue(self, [body])
         self._end()
 
     def _end(self) -> None:
         if not self.done:
             self.done = True
             self._settle()
-            self._finish(b"")
-
-    def _emit_trailers(self) -> None:
-        # HTTP has no trailers here: an empty DATA frame ends the stream.
-        self._trailers = None
-        self.connection.emit_end(self.stream_id)
-        self._ended_by_us()
+            self.table.finish(self, b"")

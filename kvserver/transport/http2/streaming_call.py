@@ -50,12 +50,12 @@ class StreamingCall(GrpcCall):
         self._taken += 1
         if self._taken > MESSAGES_PER_TURN and self._messages:
             self._taken = 0
-            await self.connection.handlers.next_turn()
+            await self.table.handlers.next_turn()
         while not self._messages:
             self._taken = 0
             if self.ended or self.done:
                 raise StopAsyncIteration
-            self._waiter = self.connection.endpoint.loop.create_future()
+            self._waiter = self.context.loop.create_future()
             await self._waiter
         body = self._messages.popleft()
         self._release(1, len(body))
@@ -80,7 +80,7 @@ class StreamingCall(GrpcCall):
     def data(self, payload: bytes, ended: bool) -> None:
         reader = self._reader
         if self.done or reader is None:
-            self.connection.consumed(self, len(payload))
+            self.table.consumed(self, len(payload))
             return
         try:
             before = reader.held_bytes
@@ -92,29 +92,29 @@ class StreamingCall(GrpcCall):
             return
         size = sum(map(len, messages))
         self.method.counters.received(len(messages), size)
-        self.connection.stream_messages += len(messages)
+        self.table.writer.stream_messages += len(messages)
         self._messages.extend(messages)
         self._uncredited += len(payload)
-        if self._uncredited + self.received > self.connection.limits.stream_window_bytes:
-            self.connection.reset(self, FLOW_CONTROL_ERROR)
+        if self._uncredited + self.unacknowledged_bytes > self.table.limits.stream_window_bytes:
+            self.table.reset(self, FLOW_CONTROL_ERROR)
             return
         if not self._messages:
             # Part of a message: the handler cannot take it before the rest has come.
             self._credit(self._uncredited)
         growth = size + reader.held_bytes - before
         self._held_bytes += growth
-        if not self.connection.hold(self, growth, ENHANCE_YOUR_CALM):
+        if not self.table.hold(self, growth, ENHANCE_YOUR_CALM):
             return
         if messages or ended:
             self._wake()
 
     def _hold(self, growth: int) -> None:
         self._held_bytes += growth
-        self.connection.received_bytes += growth
+        self.table.held_bytes += growth
 
     def _credit(self, size: int) -> None:
         self._uncredited -= size
-        self.connection.consumed(self, size)
+        self.table.consumed(self, size)
 
     def _wake(self) -> None:
         waiter, self._waiter = self._waiter, None
@@ -135,8 +135,9 @@ class StreamingCall(GrpcCall):
         self.method.counters.sent(1, len(body))
         if not self.headers_sent:
             self.send_headers()
-        if not self.connection.emit_message(self, body):
-            self._queue_message([message(body)])
+        framed = message(body)
+        if not self.table.writer.emit_messages(self, framed, 1):
+            self._queue_message([framed])
 
     def send_parts(self, parts: list[bytes]) -> None:
         """The same as `send` for the joined `parts`, but long ones are not copied."""
@@ -149,8 +150,8 @@ class StreamingCall(GrpcCall):
             self._queue_message([message_head(size), *filter(None, parts)])
 
     def _queue_message(self, parts: list[bytes]) -> None:
-        self._queue_parts(parts)
-        if self.queued_bytes >= self.connection.limits.stream_high_water_bytes:
+        self.table.writer.enqueue(self, parts)
+        if self.queued_bytes >= self.table.limits.stream_high_water_bytes:
             self._full = True
 
     def send_many(self, bodies: list[bytes]) -> None:
@@ -159,7 +160,8 @@ class StreamingCall(GrpcCall):
             return
         if not self.headers_sent:
             self.send_headers()
-        if self.connection.emit_messages(self, bodies):
+        framed = b"".join([message(body) for body in bodies])
+        if self.table.writer.emit_messages(self, framed, len(bodies)):
             self.method.counters.sent(len(bodies), sum(map(len, bodies)))
             return
         for body in bodies:
@@ -169,23 +171,23 @@ class StreamingCall(GrpcCall):
         """Send the response headers now. Otherwise they are sent with the first message."""
         if not self.headers_sent and not self.done:
             self.headers_sent = True
-            self.connection.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, False)
+            self.table.writer.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, False)
 
     async def drain(self) -> None:
         """Returns when the stream is writable; after a full queue, below the low-water mark."""
         if not self._full or self.done:
             return
         if self._drained is None:
-            self._drained = self.connection.endpoint.loop.create_future()
+            self._drained = self.context.loop.create_future()
         await asyncio.shield(self._drained)
 
     def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
-        if self._full and self.queued_bytes <= self.connection.limits.stream_low_water_bytes:
+        if self._full and self.queued_bytes <= self.table.limits.stream_low_water_bytes:
             self._full = False
             self._release_drain()
             if self.on_writable is not None and not self.done:
-                self.connection.loop.call_soon(self._notify_writable)
+                self.context.loop.call_soon(self._notify_writable)
         return parts
 
     def _notify_writable(self) -> None:
@@ -194,7 +196,7 @@ class StreamingCall(GrpcCall):
             try:
                 on_writable()
             except Exception as error:
-                self._cancel_with(*self.connection.endpoint.status_of(error, self.method.path))
+                self._cancel_with(*self.context.status_of(error, self.method.path))
 
     def _release_drain(self) -> None:
         drained, self._drained = self._drained, None
@@ -206,9 +208,9 @@ class StreamingCall(GrpcCall):
     def _returned(self, result: Any) -> None:
         self._settle(OK)
         if self.headers_sent:
-            self._finish(hpack_encoder.GRPC_OK_TRAILERS)
+            self.table.finish(self, hpack_encoder.GRPC_OK_TRAILERS)
         else:
-            self._finish(hpack_encoder.GRPC_RESPONSE + hpack_encoder.GRPC_OK_TRAILERS)
+            self.table.finish(self, hpack_encoder.GRPC_RESPONSE + hpack_encoder.GRPC_OK_TRAILERS)
 
     def _settle(self, code: int) -> None:
         super()._settle(code)
@@ -218,7 +220,3 @@ class StreamingCall(GrpcCall):
         self.on_writable = None
         self._wake()
         self._release_drain()
-
-    def closed(self) -> None:
-        self._discard_queue()
-        super().closed()

@@ -6,7 +6,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from kvserver.transport.errors import INTERNAL, OK, REFUSED_STREAM, RpcError
-from kvserver.transport.grpc.framing import MessageReader, message_head
+from kvserver.transport.grpc.framing import (
+    PREFIX_BYTES,
+    MessageReader,
+    is_one_message,
+    message_head,
+)
 from kvserver.transport.http2 import hpack_encoder
 from kvserver.transport.http2.grpc_call import GrpcCall
 
@@ -23,6 +28,12 @@ class UnaryCall(GrpcCall):
     """Called once with the status code and, for OK, the response's parts (slow_calls.py)."""
     item_count = 0
     """Repeated items of a response in several parts, for the log."""
+
+    def report_duration(self, report: Callable[[float], None]) -> None:
+        """Report the seconds from now to the end of the call."""
+        loop = self.context.loop
+        started = loop.time()
+        self.on_end = lambda code, parts: report(loop.time() - started)
 
     def dispatch(self, body: bytes) -> None:
         """The request is complete: runs the handler."""
@@ -49,23 +60,24 @@ class UnaryCall(GrpcCall):
         self.method.counters.sent(1, len(body) + sum(map(len, more)) if more else len(body))
         if self.on_end is not None:
             self.on_end(OK, (body, *more))
-        connection = self.connection
-        if not more and connection.emit_reply(self, body):
-            connection.release(self)
+        writer = self.table.writer
+        if not more and writer.emit_reply(self, body):
+            self.table.release(self)
             return
         self.headers_sent = True
-        connection.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, end_stream=False)
+        writer.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, end_stream=False)
         parts = [body, *more]
-        self._queue_parts([message_head(sum(map(len, parts))), *parts])
-        self._finish(hpack_encoder.GRPC_OK_TRAILERS)
+        writer.enqueue(self, [message_head(sum(map(len, parts))), *parts])
+        self.table.finish(self, hpack_encoder.GRPC_OK_TRAILERS)
 
     def data(self, payload: bytes, ended: bool) -> None:
-        """Handles DATA frames, except the common one that has a whole message and ends the
-        stream."""
         if self.done:
             return
         reader = self._reader
         if reader is None:
+            if ended and is_one_message(payload, self.method.request_bytes_max):  # hot
+                self.dispatch(payload[PREFIX_BYTES:])
+                return
             reader = MessageReader(self.head.encoding, self.method.request_bytes_max)
             self._reader = reader
         try:
@@ -88,15 +100,15 @@ class UnaryCall(GrpcCall):
             self.dispatch(whole)
             return
         self._held_bytes += len(payload)
-        if self.connection.hold(self, len(payload), REFUSED_STREAM):
-            self.connection.consumed(self, len(payload))
+        if self.table.hold(self, len(payload), REFUSED_STREAM):
+            self.table.consumed(self, len(payload))
 
     def closed(self) -> None:
         self._release_held()
         super().closed()
 
     def _release_held(self) -> None:
-        self.connection.received_bytes -= self._held_bytes
+        self.table.held_bytes -= self._held_bytes
         self._held_bytes = 0
 
     def _settle(self, code: int) -> None:

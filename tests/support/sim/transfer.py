@@ -29,6 +29,7 @@ from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.transfer import TransferLimits
 from kvserver.storage.bbolt.spool import TEMPORARY_PREFIX
 from kvserver.transport import Server, TransportLimits
+from kvserver.transport.acceptor import Acceptor
 from tests.support.sim.disk import Latency
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.world import Death, Violation
@@ -93,7 +94,7 @@ class Transfers:
         server = Server(
             (), app, PORT_LIMITS, self._tell, wants_body_stream=wants_body_stream, kind="peer"
         )
-        self._process.loop.accept = server.acceptor()
+        self._process.loop.accept = Acceptor(server.context)
 
     def _tell(self, level: str, message: str, fields: dict[str, Any]) -> None:
         """Log a line. A failed request handler is a violation unless the disk has failed."""

@@ -1,0 +1,99 @@
+"""The state that all connections of one server share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from kvserver.transport.admission import Evictable
+from kvserver.transport.errors import INTERNAL, RpcError
+from kvserver.transport.grpc.deadlines import DeadlineWheel
+from kvserver.transport.grpc.method import Method
+from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse, text_response
+from kvserver.transport.limits import TransportLimits
+from kvserver.transport.outbox import Outbox
+from kvserver.transport.sending_threads import SendingThreads
+from kvserver.transport.turns import Turns
+
+Log = Callable[[str, str, dict[str, Any]], None]
+"""(level, message, fields)"""
+ErrorStatus = Callable[[BaseException], tuple[int, str] | None]
+"""The gRPC status of an exception that is not an RpcError, or None if it has none."""
+HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
+WantsBodyStream = Callable[[str, str], bool]
+"""(method, path) -> whether the handler starts before the body has arrived."""
+WebSocketRefusal = Callable[[HttpRequest], HttpResponse | None]
+"""Why a handshake is refused, or None to accept it; asked before anything is answered."""
+
+
+class Connection(Protocol):
+    """The interface of a connection for the server, for all protocols."""
+
+    @property
+    def open_streams(self) -> int: ...
+    def begin_drain(self) -> None: ...
+    def abort(self) -> None: ...
+
+
+@dataclass
+class ServerContext:
+    """Owner: the event loop."""
+
+    loop: asyncio.AbstractEventLoop
+    limits: TransportLimits
+    kind: str
+    """The kind of clients, for the log: "client" or "peer"."""
+    methods: dict[str, Method]
+    http_handler: HttpHandler | None
+    wants_body_stream: WantsBodyStream
+    websocket_refusal: WebSocketRefusal | None
+    error_status: ErrorStatus
+    log: Log
+    turns: Turns
+    deadlines: DeadlineWheel
+    outbox: Outbox
+    sending_threads: SendingThreads | None
+    connections: set[Connection]
+    unused: Evictable = field(default_factory=Evictable)
+    """The connections that have sent no request yet."""
+    connection_closed: asyncio.Event = field(default_factory=asyncio.Event)
+    connections_accepted: int = 0
+    connections_pending: int = 0
+    """Accepted, and their protocol not known yet."""
+    is_draining: bool = False
+    has_websocket_module: bool = False
+
+    def opened(self, connection: Connection) -> None:
+        self.connections.add(connection)
+        if self.is_draining:
+            connection.begin_drain()
+
+    def lost(self, connection: Connection) -> None:
+        self.unused.discard(connection)
+        self.connections.discard(connection)
+        self.connection_closed.set()
+
+    def status_of(self, error: BaseException, path: str) -> tuple[int, str]:
+        """The gRPC status for a handler's exception. An unexpected one is logged, and the client
+        doesn't get its text."""
+        if isinstance(error, RpcError):
+            return error.code, error.message
+        status = self.error_status(error)
+        if status is not None:
+            return status
+        self.log("error", "handler failed", {"method": path, "error": repr(error), "exc": error})
+        return INTERNAL, "internal error"
+
+    async def respond(self, request: HttpRequest) -> HttpResponse:
+        """Run the HTTP handler, and turn its exceptions into responses."""
+        assert self.http_handler is not None
+        try:
+            return await self.http_handler(request)
+        except HttpError as error:
+            return text_response(error.status, error.message)
+        except Exception as error:
+            fields = {"path": request.path, "error": repr(error), "exc": error}
+            self.log("error", "http handler failed", fields)
+            return text_response(500, "Internal Server Error")

@@ -1,0 +1,139 @@
+"""Handles the frames that are no part of a request (RFC 9113 §6)."""
+
+from __future__ import annotations
+
+from kvserver.transport.errors import (
+    ENHANCE_YOUR_CALM,
+    FLOW_CONTROL_ERROR,
+    FRAME_SIZE_ERROR,
+    PROTOCOL_ERROR,
+    ConnectionFault,
+)
+from kvserver.transport.http2 import frames
+from kvserver.transport.http2.keepalive import DRAIN_PAYLOAD, PingPolicy
+from kvserver.transport.http2.stream_table import StreamTable
+
+
+class ControlFrames:
+    """The control frames of one connection. Owner: the event loop."""
+
+    def __init__(self, table: StreamTable) -> None:
+        limits = table.limits
+        self._table = table
+        self._writer = table.writer
+        self._pings = PingPolicy(limits.ping_interval_seconds_min, limits.ping_without_stream)
+
+    def on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        if kind == frames.WINDOW_UPDATE:
+            self._on_window_update(stream_id, payload)
+        elif kind == frames.PING:
+            self._on_ping(flags, stream_id, payload)
+        elif kind == frames.RST_STREAM:
+            self._on_rst_stream(stream_id, payload)
+        elif kind == frames.SETTINGS:
+            self._on_settings(flags, stream_id, payload)
+        elif kind == frames.PRIORITY:
+            self._on_priority(stream_id, payload)
+        elif kind == frames.GOAWAY:
+            self._on_goaway(stream_id, payload)
+        elif kind == frames.PUSH_PROMISE:
+            raise ConnectionFault(PROTOCOL_ERROR, "PUSH_PROMISE from a client")
+        else:
+            self._table.count_control_frame()  # unknown types are ignored (RFC 9113 §5.5)
+
+    def _on_priority(self, stream_id: int, payload: bytes) -> None:
+        self._table.count_control_frame()
+        if stream_id == 0:
+            raise ConnectionFault(PROTOCOL_ERROR, "PRIORITY on stream 0")
+        if len(payload) != 5:
+            raise ConnectionFault(FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
+
+    def _on_rst_stream(self, stream_id: int, payload: bytes) -> None:
+        if len(payload) != 4:
+            raise ConnectionFault(FRAME_SIZE_ERROR, "RST_STREAM of a wrong size")
+        if self._table.is_idle(stream_id):
+            raise ConnectionFault(PROTOCOL_ERROR, "RST_STREAM on an idle stream")
+        self._table.count_control_frame()
+        self._table.half_open.pop(stream_id, None)
+        stream = self._table.streams.get(stream_id)
+        if stream is not None:
+            self._table.drop(stream)
+
+    def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if stream_id:
+            raise ConnectionFault(PROTOCOL_ERROR, "SETTINGS on a stream")
+        if flags & frames.ACK:
+            if payload:
+                raise ConnectionFault(FRAME_SIZE_ERROR, "SETTINGS ack with a payload")
+            return
+        if len(payload) % 6:
+            raise ConnectionFault(FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
+        # A new initial window walks over all streams, so it costs more if there are many.
+        self._table.count_control_frame(1 + len(self._table.streams) // 100)
+        # The peer counts with a new window from our acknowledgement on: it has to go first.
+        self._writer.emit(frames.SETTINGS_ACK)
+        for key, value in dict(frames.parse_settings(payload)).items():
+            self._apply_setting(key, value)
+
+    def _apply_setting(self, key: int, value: int) -> None:
+        if key == frames.SETTING_HEADER_TABLE_SIZE:
+            self._writer.change_header_table(value)
+        elif key == frames.SETTING_INITIAL_WINDOW_SIZE:
+            if value > frames.WINDOW_BYTES_MAX or not self._writer.change_initial_window(
+                self._table.streams, value
+            ):
+                raise ConnectionFault(FLOW_CONTROL_ERROR, "initial window too large")
+        elif key == frames.SETTING_MAX_FRAME_SIZE:
+            if not frames.FRAME_BYTES_DEFAULT <= value <= frames.FRAME_BYTES_MAX:
+                raise ConnectionFault(PROTOCOL_ERROR, "max frame size out of range")
+            self._writer.frame_bytes_max = min(value, self._table.limits.flush_bytes)
+        elif key == frames.SETTING_ENABLE_PUSH and value > 1:
+            raise ConnectionFault(PROTOCOL_ERROR, "ENABLE_PUSH is 0 or 1")
+
+    def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if stream_id:
+            raise ConnectionFault(PROTOCOL_ERROR, "PING on a stream")
+        if len(payload) != 8:
+            raise ConnectionFault(FRAME_SIZE_ERROR, "PING of a wrong size")
+        if flags & frames.ACK:
+            if payload == DRAIN_PAYLOAD and self._table.is_draining:
+                self._table.stop_accepting()
+            return
+        self._table.count_control_frame()
+        self._writer.emit(frames.ping(payload, ack=True))
+        seen, self._writer.output_seen = self._writer.output_seen, False
+        if self._pings.too_many(self._table.context.loop.time(), seen, bool(self._table.streams)):
+            raise ConnectionFault(ENHANCE_YOUR_CALM, "too_many_pings")
+
+    def _on_goaway(self, stream_id: int, payload: bytes) -> None:
+        if stream_id:
+            raise ConnectionFault(PROTOCOL_ERROR, "GOAWAY on a stream")
+        if len(payload) < 8:
+            raise ConnectionFault(FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
+        self._table.count_control_frame()
+
+    def _on_window_update(self, stream_id: int, payload: bytes) -> None:
+        if len(payload) != 4:
+            raise ConnectionFault(FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
+        self._table.count_control_frame()
+        increment = frames.uint31_at(payload, 0)
+        if stream_id == 0:
+            self._writer.send_window += increment
+            if not increment:
+                raise ConnectionFault(PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
+            if self._writer.send_window > frames.WINDOW_BYTES_MAX:
+                raise ConnectionFault(FLOW_CONTROL_ERROR, "connection window too large")
+            self._writer.pump()
+            return
+        if self._table.is_idle(stream_id):
+            raise ConnectionFault(PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
+        stream = self._table.streams.get(stream_id)
+        if stream is None:
+            return
+        stream.send_window += increment
+        if not increment:
+            self._table.reset(stream, PROTOCOL_ERROR)
+        elif stream.send_window > frames.WINDOW_BYTES_MAX:
+            self._table.reset(stream, FLOW_CONTROL_ERROR)
+        else:
+            self._writer.window_opened(stream)

@@ -1,0 +1,210 @@
+"""Reads the frames of requests (HEADERS, CONTINUATION, DATA), and opens their streams.
+
+Invariants: every byte of DATA reduces the connection's window, which is restored when half of it is
+used; a request's head is checked before its handler runs. Owner: the event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvserver.transport.errors import (
+    FLOW_CONTROL_ERROR,
+    FRAME_SIZE_ERROR,
+    NO_ERROR,
+    PROTOCOL_ERROR,
+    REFUSED_STREAM,
+    STREAM_CLOSED,
+    ConnectionFault,
+)
+from kvserver.transport.http2 import frames
+from kvserver.transport.http2.continued_block import ContinuedBlock
+from kvserver.transport.http2.hpack_decoder import HeaderDecoder
+from kvserver.transport.http2.http_exchange import HttpExchange
+from kvserver.transport.http2.request_head import MALFORMED_TIMEOUT, HeadFactory, RequestHead
+from kvserver.transport.http2.stream import Http2Stream
+from kvserver.transport.http2.stream_table import StreamTable
+from kvserver.transport.http2.streaming_call import StreamingCall
+from kvserver.transport.http2.unary_call import UnaryCall
+
+
+class RequestReader:
+    def __init__(
+        self, table: StreamTable, heads: HeadFactory, on_first_request: Callable[[], None]
+    ) -> None:
+        self.decoder = HeaderDecoder(heads)
+        self.continued_block: ContinuedBlock | None = None
+        self._table = table
+        self._writer = table.writer
+        self._limits = table.limits
+        self._on_first_request = on_first_request
+        self._window = table.limits.connection_window_bytes
+        self._large_heads: dict[int, int] = {}
+        """Counted bytes by stream ID. Streams that have ended are removed when room is needed."""
+        self._large_head_bytes = 0
+
+    # Header blocks
+
+    def on_headers(self, stream_id: int, flags: int, payload: bytes) -> None:
+        if flags & frames.PADDED:
+            payload = _unpadded(payload)
+        if flags & frames.PRIORITY_FLAG:
+            if len(payload) < 5:
+                raise ConnectionFault(FRAME_SIZE_ERROR, "HEADERS too short for its priority")
+            if frames.uint31_at(payload, 0) == stream_id:
+                raise ConnectionFault(PROTOCOL_ERROR, "stream depends on itself")
+            payload = payload[5:]
+        if flags & frames.END_HEADERS:
+            self._on_header_block(stream_id, flags, payload)
+            return
+        if not payload:
+            self._table.count_control_frame()
+        self.continued_block = ContinuedBlock(stream_id, flags, self._limits)
+        self.continued_block.feed(payload)
+
+    def on_continuation(self, stream_id: int, flags: int, payload: bytes) -> None:
+        block = self.continued_block
+        if block is None or block.stream_id != stream_id:
+            raise ConnectionFault(PROTOCOL_ERROR, "CONTINUATION without HEADERS")
+        if len(payload) < 64:
+            self._table.count_control_frame()
+        block.feed(payload)
+        if flags & frames.END_HEADERS:
+            self.continued_block = None
+            self._on_header_block(stream_id, block.flags, block.finish())
+
+    def _on_header_block(self, stream_id: int, flags: int, block: bytes) -> None:
+        head, timeout = self.decoder.decode(block)
+        ended = bool(flags & frames.END_STREAM)
+        table = self._table
+        if stream_id <= table.last_stream_id or not stream_id & 1:
+            self._on_later_headers(stream_id, ended)
+            return
+        if not table.last_stream_id:
+            self._on_first_request()
+        table.last_stream_id = stream_id
+        if (
+            not table.is_accepting
+            or len(table.streams) >= self._limits.concurrent_streams_max
+            or self._writer.unsent_bytes > self._limits.unsent_bytes_max
+            or (head.counted_bytes and not self._hold_head(stream_id, head.counted_bytes))
+        ):
+            table.count_control_frame()
+            table.reject(stream_id, REFUSED_STREAM, ended)  # the client may repeat the request
+            return
+        if timeout is not None and timeout < 0 and head.method is not None:
+            head = MALFORMED_TIMEOUT
+        method = head.method
+        if method is None:
+            self._on_other_request(stream_id, head, ended)
+            return
+        call: UnaryCall | StreamingCall
+        if method.is_unary:
+            call = UnaryCall(table, stream_id, head, method)
+            if method.on_handled is not None:
+                call.report_duration(method.on_handled)
+        else:
+            call = StreamingCall(table, stream_id, head, method)
+        table.streams[stream_id] = call
+        if timeout is not None:
+            call.set_timeout(timeout)
+        if type(call) is StreamingCall:
+            call.ended = ended
+            call.start()
+        elif ended:
+            self._deliver(call, b"", True)
+
+    def _hold_head(self, stream_id: int, size: int) -> bool:
+        """Counts a large header list; False if the open streams have too many."""
+        bytes_max = self._limits.received_bytes_max
+        held = self._large_heads
+        if self._large_head_bytes + size > bytes_max or len(held) > 2 * len(self._table.streams):
+            held = self._large_heads = {
+                key: held[key] for key in held if key in self._table.streams
+            }
+            self._large_head_bytes = sum(held.values())
+            if self._large_head_bytes + size > bytes_max:
+                return False
+        held[stream_id] = size
+        self._large_head_bytes += size
+        return True
+
+    def _on_later_headers(self, stream_id: int, ended: bool) -> None:
+        """A header block for a stream that is not new: request trailers, or a fault."""
+        stream = self._table.streams.get(stream_id)
+        if stream is None:
+            if stream_id in self._table.half_open:
+                self._table.count_control_frame()
+                return
+            code = STREAM_CLOSED if stream_id & 1 else PROTOCOL_ERROR
+            raise ConnectionFault(code, "HEADERS on a stream that cannot be opened")
+        if stream.ended:
+            self._table.reset(stream, STREAM_CLOSED)
+        elif not ended:
+            self._table.reset(stream, PROTOCOL_ERROR)
+        else:
+            self._deliver(stream, b"", True)
+
+    def _on_other_request(self, stream_id: int, head: RequestHead, ended: bool) -> None:
+        if head.kind == "malformed":
+            self._table.count_control_frame()
+            self._table.reject(stream_id, PROTOCOL_ERROR, ended)
+        elif head.kind == "refused":
+            self._writer.emit_headers(stream_id, head.refusal, end_stream=True)
+            if not ended:
+                self._table.reject(stream_id, NO_ERROR, ended)
+        else:
+            exchange = HttpExchange(self._table, stream_id, head)
+            self._table.streams[stream_id] = exchange
+            exchange.start(ended)
+
+    # DATA
+
+    def on_data(self, stream_id: int, flags: int, payload: bytes) -> None:
+        frame_bytes, full = len(payload), self._limits.connection_window_bytes
+        self._window -= frame_bytes
+        if self._window < full // 2:
+            if self._window < 0:
+                raise ConnectionFault(FLOW_CONTROL_ERROR, "connection window overrun")
+            self._writer.emit(frames.window_update(0, full - self._window))
+            self._window = full
+        if flags & frames.PADDED:
+            payload = _unpadded(payload)
+        ended = bool(flags & frames.END_STREAM)
+        if not payload and not ended:
+            self._table.count_control_frame()
+        stream = self._table.streams.get(stream_id)
+        if stream is None:
+            self._on_stray_data(stream_id, ended)
+        elif stream.ended:
+            self._table.reset(stream, STREAM_CLOSED)
+        else:
+            if len(payload) < frame_bytes:  # padding
+                self._table.consumed(stream, frame_bytes - len(payload))
+            self._deliver(stream, payload, ended)
+
+    def _on_stray_data(self, stream_id: int, ended: bool) -> None:
+        if stream_id in self._table.half_open:
+            if ended:
+                del self._table.half_open[stream_id]
+        elif self._table.is_idle(stream_id):
+            raise ConnectionFault(PROTOCOL_ERROR, "DATA on an idle stream")
+        else:
+            self._table.count_control_frame()
+            self._writer.emit(frames.rst_stream(stream_id, STREAM_CLOSED))
+
+    def _deliver(self, stream: Http2Stream, payload: bytes, ended: bool) -> None:
+        expected = stream.head.content_length
+        if expected is not None:
+            stream.body_bytes += len(payload)
+            if stream.body_bytes > expected or (ended and stream.body_bytes != expected):
+                self._table.reset(stream, PROTOCOL_ERROR)
+                return
+        stream.ended = ended
+        stream.data(payload, ended)
+
+
+def _unpadded(payload: bytes) -> bytes:
+    if not payload or payload[0] >= len(payload):
+        raise ConnectionFault(PROTOCOL_ERROR, "padding as long as its frame")
+    return payload[1 : len(payload) - payload[0]]

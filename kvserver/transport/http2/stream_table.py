@@ -1,0 +1,139 @@
+"""The open streams of one connection: their request bytes, and how they end.
+
+Invariants: `streams` contains exactly the streams on which a frame may still be sent; stream IDs
+only grow. Owner: the event loop.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from kvserver.transport.context import ServerContext
+from kvserver.transport.control_frame_limiter import ControlFrameLimiter
+from kvserver.transport.errors import ENHANCE_YOUR_CALM, NO_ERROR, ConnectionFault
+from kvserver.transport.handler_turns import HandlerTurns
+from kvserver.transport.http2 import frames
+from kvserver.transport.http2.frame_writer import FrameWriter
+from kvserver.transport.http2.stream import Http2Stream
+from kvserver.transport.remote import Remote
+
+HALF_OPEN_STREAMS_MAX: Final = 1000
+
+
+class StreamTable:
+    def __init__(
+        self,
+        context: ServerContext,
+        remote: Remote,
+        writer: FrameWriter,
+        on_drained: Callable[[], None],
+    ) -> None:
+        """`on_drained` is called when no stream is left and no new one is accepted."""
+        limits = self.limits = context.limits
+        self.context = context
+        self.remote = remote
+        self.writer = writer
+        self.handlers = HandlerTurns(context.loop, context.turns)
+        self.streams: dict[int, Http2Stream] = {}
+        self.half_open: OrderedDict[int, None] = OrderedDict()
+        """Streams that the server ended before the client did. Their frames are ignored."""
+        self.last_stream_id = 0
+        self.is_draining = False
+        self.is_accepting = True
+        self.held_bytes = 0
+        """Request bytes that wait until their message is complete or their handler reads them."""
+        self.calls_ended = 0
+        self._on_drained = on_drained
+        self._limiter = ControlFrameLimiter(
+            limits.control_frames_burst, limits.control_frames_per_second, context.loop.time()
+        )
+
+    def is_idle(self, stream_id: int) -> bool:
+        """Whether the client has never opened this stream (RFC 9113 §5.1)."""
+        return stream_id > self.last_stream_id or not stream_id & 1
+
+    def hold(self, stream: Http2Stream, growth: int, code: int) -> bool:
+        """Counts request bytes that have to wait; False if that was too much for the stream."""
+        self.held_bytes += growth
+        if self.held_bytes <= self.limits.received_bytes_max:
+            return True
+        self.reset(stream, code)
+        return False
+
+    def consumed(self, stream: Http2Stream, size: int) -> None:
+        """The stream can accept `size` more bytes; the peer is told when half of the window is
+        used."""
+        stream.unacknowledged_bytes += size
+        if stream.unacknowledged_bytes * 2 >= self.limits.stream_window_bytes:
+            if not stream.ended:
+                self.writer.emit(
+                    frames.window_update(stream.stream_id, stream.unacknowledged_bytes)
+                )
+            stream.unacknowledged_bytes = 0
+
+    # The end of a stream
+
+    def finish(self, stream: Http2Stream, trailers: bytes) -> None:
+        """End the stream with `trailers`, or with an empty DATA frame if there are none. While
+        output is queued, the stream keeps them and calls this again when it is `drained`."""
+        if stream.queued_bytes:
+            stream.trailers = trailers
+            return
+        stream.trailers = None
+        if trailers:
+            self.writer.emit_headers(stream.stream_id, trailers, end_stream=True)
+        else:
+            self.writer.emit(frames.frame(frames.DATA, frames.END_STREAM, stream.stream_id))
+        if not stream.ended:
+            # The client may still be sending: ask it to stop (RFC 9113 §8.1).
+            self.reject(stream.stream_id, NO_ERROR, False)
+        self.release(stream)
+
+    def release(self, stream: Http2Stream) -> None:
+        """Remove a stream whose last frame has been emitted."""
+        self.calls_ended += 1
+        self.streams.pop(stream.stream_id, None)
+        if not self.is_accepting and not self.streams:
+            self._on_drained()
+
+    def reset(self, stream: Http2Stream, code: int) -> None:
+        """Ends the stream with RST_STREAM."""
+        self.reject(stream.stream_id, code, False)
+        self.drop(stream)
+
+    def drop(self, stream: Http2Stream) -> None:
+        """Remove a stream that has been reset."""
+        self.streams.pop(stream.stream_id, None)
+        self.writer.discard_queue(stream)
+        stream.closed()
+        if not self.is_accepting and not self.streams:
+            self._on_drained()
+
+    def reject(self, stream_id: int, code: int, ended: bool) -> None:
+        """Send RST_STREAM. Unless the client has `ended` the stream, more frames may arrive."""
+        self.writer.emit(frames.rst_stream(stream_id, code))
+        if ended:
+            return
+        self.half_open[stream_id] = None
+        if len(self.half_open) > HALF_OPEN_STREAMS_MAX:
+            self.half_open.popitem(last=False)
+
+    def stop_accepting(self) -> None:
+        """Send the final GOAWAY, and refuse further streams."""
+        if self.is_accepting:
+            self.is_accepting = False
+            self.writer.emit(frames.goaway(self.last_stream_id, NO_ERROR))
+            if not self.streams:
+                self._on_drained()
+
+    def count_control_frame(self, cost: int = 1) -> None:
+        """Count a frame that doesn't advance any request."""
+        if self._limiter.add(cost) and self._limiter.exceeded(
+            self.context.loop.time(),
+            self.writer.bytes_sent,
+            self.calls_ended,
+            self.writer.stream_messages,
+        ):
+            raise ConnectionFault(ENHANCE_YOUR_CALM, "too many control frames")
