@@ -16,9 +16,8 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import LEASE
 from kvserver.storage.backend.write_buffer import (
     WriteBuffer,
-    bounded_pieces,
-    merge_rows,
-    row_pieces,
+    bounded_slices,
+    row_slices,
 )
 from kvserver.storage.bbolt import spool
 from kvserver.storage.bbolt.spool import STEP_RECORDS, ImageBuilder, SpoolFile
@@ -184,9 +183,10 @@ def test_rows_in_pieces_are_the_rows_at_once(
         layer = WriteBuffer()
         layer.tables[LEASE] = changes
         layers.append(layer)
-    pieces = list(row_pieces(iter(sorted(stored.items())), layers, LEASE, size))
+    pieces = list(row_slices(iter(sorted(stored.items())), layers, LEASE, size))
     rows = [row for piece in pieces for row in piece]
-    assert rows == merge_rows(stored.items(), layers, LEASE)
+    merged = {**stored, **older, **newer}
+    assert rows == sorted((key, value) for key, value in merged.items() if value is not None)
 
 
 @given(st.lists(st.integers(0, 50)), st.integers(1, 5), st.integers(1, 60))
@@ -194,7 +194,7 @@ def test_pieces_end_with_the_record_that_fills_them(
     sizes: list[int], count: int, bytes_max: int
 ) -> None:
     pairs = [(number.to_bytes(4), bytes(size)) for number, size in enumerate(sizes)]
-    pieces = list(bounded_pieces(iter(pairs), count, bytes_max))
+    pieces = list(bounded_slices(iter(pairs), count, bytes_max))
     assert [pair for piece in pieces for pair in piece] == pairs
     for piece in pieces:
         assert 1 <= len(piece) <= count
