@@ -55,11 +55,11 @@ from kvserver.rpc.services.changes import ChangesService
 from kvserver.rpc.services.clients import ClientsService
 from kvserver.rpc.services.cluster import ClusterService
 from kvserver.rpc.services.downgrade import DowngradeService
-from kvserver.rpc.services.health import Health
+from kvserver.rpc.services.health import HealthService
 from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
 from kvserver.rpc.services.maintenance import MaintenanceService
-from kvserver.rpc.services.reflection import Reflection
+from kvserver.rpc.services.reflection import ReflectionService
 from kvserver.rpc.services.snapshot import SnapshotService
 from kvserver.rpc.services.watch import WatchService, progress_interval
 from kvserver.storage.datadir import DataDir
@@ -202,7 +202,7 @@ class Serving:
         """Adds the reflection service to `methods`."""
         config = self._config
         names = {method.path[1:].rpartition("/")[0] for method in methods}
-        methods += Reflection(sorted(names)).methods()
+        methods += ReflectionService(sorted(names)).methods()
         access.require_rules(methods)
         mark_writes(methods)
         self._busy_keys.observe(methods)
@@ -275,7 +275,7 @@ class Serving:
             member, self._network, self._clock, config.strict_reconfig_check
         )
         yield from ClusterService(member, interceptor, self._changes).methods(size)
-        health = Health()
+        health = HealthService()
         stops_on_defragment = config.has_feature("StopGRPCServiceOnDefrag")
         yield from MaintenanceService(
             member,

@@ -89,8 +89,3 @@ def default_route_host() -> str:
         except OSError:
             return ""
         return str(probe.getsockname()[0])
-
-
-def field_names() -> frozenset[str]:
-    """The fields of `Config`, which a test compares with the table of flags."""
-    return frozenset(Config._fields)

@@ -20,7 +20,7 @@ from kvserver.platform.clock import Clock, SystemClock, local, utc
 _STAMP = r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}"
 _STAMP_FORMAT = "%Y-%m-%dT%H-%M-%S.%f"
 SECONDS_PER_DAY = 86_400
-PACKED = ".gz"
+GZIP_SUFFIX = ".gz"
 
 
 class Rotation(NamedTuple):
@@ -44,12 +44,12 @@ class FileSink:
         self._path = path
         self._rotation = rotation or Rotation()
         self._lock = threading.Lock()
-        self._packer: threading.Thread | None = None
+        self._compressor: threading.Thread | None = None
         directory, name = os.path.split(path)
         self._directory = directory or "."
         self._stem, self._suffix = os.path.splitext(name)
         self._backup = re.compile(
-            re.escape(self._stem) + f"-({_STAMP})" + re.escape(self._suffix) + f"({PACKED})?"
+            re.escape(self._stem) + f"-({_STAMP})" + re.escape(self._suffix) + f"({GZIP_SUFFIX})?"
         )
         self._open()
 
@@ -67,8 +67,8 @@ class FileSink:
 
     def close(self) -> None:
         os.close(self._descriptor)
-        if self._packer is not None:
-            self._packer.join()
+        if self._compressor is not None:
+            self._compressor.join()
 
     def _open(self) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
@@ -88,9 +88,13 @@ class FileSink:
         os.close(former)
         with contextlib.suppress(OSError):
             self._remove_old()
-        if self._rotation.is_compressed and (self._packer is None or not self._packer.is_alive()):
-            self._packer = threading.Thread(target=self._pack, name="log-packer", daemon=True)
-            self._packer.start()
+        if self._rotation.is_compressed and (
+            self._compressor is None or not self._compressor.is_alive()
+        ):
+            self._compressor = threading.Thread(
+                target=self._compress, name="log-compressor", daemon=True
+            )
+            self._compressor.start()
 
     def _stamp(self, wall_seconds: float) -> str:
         date = local(wall_seconds) if self._rotation.is_local_time else utc(wall_seconds)
@@ -115,20 +119,20 @@ class FileSink:
             if backup not in kept:
                 os.unlink(backup[1])
 
-    def _pack(self) -> None:
+    def _compress(self) -> None:
         """In its own thread, because a hundred megabytes take seconds. A file that was interrupted
         is compressed again after the next rotation."""
         for _, path in self._backups():
-            if path.endswith(PACKED):
+            if path.endswith(GZIP_SUFFIX):
                 continue
             partial = f"{path}.partial"
             with contextlib.suppress(OSError):
                 with open(path, "rb") as source, open(partial, "wb", opener=_private) as target:
-                    with gzip.GzipFile(filename="", mode="wb", fileobj=target) as packed:
-                        shutil.copyfileobj(source, packed)
+                    with gzip.GzipFile(filename="", mode="wb", fileobj=target) as compressed:
+                        shutil.copyfileobj(source, compressed)
                     target.flush()
                     os.fsync(target.fileno())
-                os.rename(partial, path + PACKED)
+                os.rename(partial, path + GZIP_SUFFIX)
                 os.unlink(path)
 
 

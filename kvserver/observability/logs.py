@@ -80,7 +80,7 @@ def _plain(value: object) -> object:
 
 
 class Logger:
-    """Lines of at least `level` to the sinks. `bind` makes one with fixed fields."""
+    """Lines of at least `level` to the sinks."""
 
     def __init__(
         self,

@@ -23,9 +23,9 @@ from kvserver.proto import profile_pb2
 
 T = TypeVar("T")
 NANOSECONDS = 1_000_000_000
-Spot = tuple[CodeType, int]
+Location = tuple[CodeType, int]
 """A function, and the number of the current line in it."""
-Stack = tuple[Spot, ...]
+Stack = tuple[Location, ...]
 """Innermost first."""
 Cost = tuple[int, ...]
 Unit = tuple[str, str]
@@ -35,11 +35,11 @@ THREAD_UNITS: tuple[Unit, ...] = (("threads", "count"),)
 
 
 def stack_of(frame: FrameType | None) -> Stack:
-    spots: list[Spot] = []
-    while frame is not None and len(spots) < PROFILE_DEPTH_MAX:
-        spots.append((frame.f_code, frame.f_lineno))
+    locations: list[Location] = []
+    while frame is not None and len(locations) < PROFILE_DEPTH_MAX:
+        locations.append((frame.f_code, frame.f_lineno))
         frame = frame.f_back
-    return tuple(spots)
+    return tuple(locations)
 
 
 def stacks_now() -> Iterable[tuple[threading.Thread, Stack]]:
@@ -80,7 +80,7 @@ class Sampler:
         signal.setitimer(signal.ITIMER_PROF, 0)
         Sampler._current = None
 
-    def look(self, frame: FrameType | None) -> None:
+    def sample(self, frame: FrameType | None) -> None:
         """Charge each thread with its processor time since the last call. `frame` is the position
         at which the calling thread was interrupted."""
         own = threading.get_ident()
@@ -105,7 +105,7 @@ class Sampler:
 
 def _interrupted(number: int, frame: FrameType | None) -> None:
     if Sampler._current is not None:
-        Sampler._current.look(frame)
+        Sampler._current.sample(frame)
 
 
 def packed_profile(
@@ -125,19 +125,19 @@ def packed_profile(
     for name, unit in units:
         profile.sample_type.add(type=texts[name], unit=texts[unit])
     profile.period_type.CopyFrom(profile.sample_type[-1])
-    locations: _Numbers[Spot] = _Numbers(1)
+    locations: _Numbers[Location] = _Numbers(1)
     functions: _Numbers[CodeType] = _Numbers(1)
     for thread, stack, cost in costs:
-        sample = profile.sample.add(location_id=[locations[spot] for spot in stack], value=cost)
+        sample = profile.sample.add(location_id=[locations[each] for each in stack], value=cost)
         sample.label.add(key=texts["thread"], str=texts[thread])
     for (code, line), location in locations.items():
         profile.location.add(id=location).line.add(function_id=functions[code], line=line)
     for code, function in functions.items():
-        name_of_it = texts[f"{_module(code)}.{code.co_qualname}"]
+        function_name = texts[f"{_module(code)}.{code.co_qualname}"]
         profile.function.add(
             id=function,
-            name=name_of_it,
-            system_name=name_of_it,
+            name=function_name,
+            system_name=function_name,
             filename=texts[code.co_filename],
             start_line=code.co_firstlineno,
         )

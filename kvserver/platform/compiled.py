@@ -43,7 +43,7 @@ MODULES = {
         state status step storage tracker types
     """,
     "rafthttp": "frames",
-    "rpc": "access interceptor operations prefix_rules",
+    "rpc": "access interceptor prefix_rules",
     "rpc/diagnostics": "read_times",
     "rpc/peers": "lease_forwarder",
     "rpc/services": "kv lease watch",

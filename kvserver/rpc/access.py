@@ -27,6 +27,7 @@ from kvserver.auth import (
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
+from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.transport import Method
 
@@ -36,7 +37,7 @@ UNKNOWN_CALLER_BYTES_MAX: Final = 64 * 1024
 CHECKED_BY_HANDLER: Final = frozenset(
     {MethodAccess.REQUEST, MethodAccess.APPLY, MethodAccess.INNER}
 )
-"""Rules that ask nothing before the handler."""
+"""Rules that are not checked before the handler runs."""
 GATEWAY_REFUSAL: Final = (
     "CommonName of client sending a request against gateway will be ignored and not used as "
     "expected"
@@ -50,9 +51,6 @@ class AppliedState(Protocol):
 
     @property
     def applied_index(self) -> int: ...
-
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop: ...
 
     @property
     def reads(self) -> ReadIndexQueue: ...
@@ -69,8 +67,9 @@ class Access:
         self._member = member
         self._client_cert_auth = client_cert_auth
         self._log = log
+        self._tasks = CallTasks()
 
-    # -- who
+    # -- identity
 
     def identity(self, call: AnyCall | AnyStream) -> Identity:
         """Raises `InvalidAuthToken` for an invalid token, even if there is a certificate."""
@@ -138,15 +137,14 @@ class Access:
 
     def run(self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes) -> Any:
         """Run a unary call while authentication is enabled. If the entry that created its token
-        isn't applied here yet, the call waits for it (trap 7). This is safe because handlers check
+        isn't applied here yet, the call waits for it. This is safe because handlers check
         the user before they change anything."""
         try:
             return self._run_now(handler, call, body)
         except TokenAhead:
             if call.method is not None and call.method.is_task:  # which awaits the result
                 return self._run_later(handler, call, body)
-            task = self._member.loop.create_task(self._answer_later(handler, call, body))
-            call.on_cancel = lambda: _cancel(task)
+            self._tasks.start(call, self._run_later, handler, call, body)
             return None
 
     def _run_now(self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes) -> Any:
@@ -168,18 +166,7 @@ class Access:
             reply = await reply
         return reply
 
-    async def _answer_later(
-        self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes
-    ) -> None:
-        try:
-            reply = await self._run_later(handler, call, body)
-        except Exception as error:
-            call.fail_with(error)
-        else:
-            if reply is not None:
-                call.reply(reply)
-
-    async def settle(self, stream: AnyStream) -> None:
+    async def wait_for_token(self, stream: AnyStream) -> None:
         """Return when the token of the stream is known here, if it is valid."""
         if not self.store.is_enabled:
             return
@@ -191,7 +178,7 @@ class Access:
         except errors.InvalidAuthToken:
             return
 
-    # -- what handlers ask
+    # -- checks for handlers
 
     def permit(self, call: AnyCall | AnyStream, request: Any) -> None:
         if self.store.is_enabled:
@@ -216,7 +203,3 @@ class Access:
     def gateway_refusal(self, common_name: str | None) -> str | None:
         """Why a gateway request over TLS must be refused, or None."""
         return GATEWAY_REFUSAL if self.store.is_enabled and common_name else None
-
-
-def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any, Final, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -12,7 +12,7 @@ from kvserver import errors
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import AnyCall, AnyStream
-from kvserver.transport import UnaryCall
+from kvserver.transport import Method, UnaryCall
 from kvserver.wire.decoding import decode_request
 
 UnaryHandler = Callable[[AnyCall, bytes], Any]
@@ -30,20 +30,10 @@ class MemberState(Protocol):
     def has_leader(self) -> bool: ...
 
 
-class AuthSwitch(Protocol):
-    is_enabled: bool
-
-
-class NoAuth:
-    is_enabled = False
-
-
 API_VERSIONS: Final = frozenset(f"3.{minor}" for minor in range(10))
 UNKNOWN: Final = "unknown"
 """Version of clients that send none or an unknown one, because clients must not be able to create
 any number of metrics."""
-
-NO_AUTH: Final[AuthSwitch] = NoAuth()
 
 
 class RequestMetadata:
@@ -65,15 +55,26 @@ class Interceptor:
         self._access = access
         self._parsed: dict[tuple[str, str, bool], RequestMetadata] = {}
 
+    def methods(
+        self,
+        prefix: str,
+        handlers: Mapping[str, UnaryHandler],
+        request_bytes_max: int,
+        served_by_learners: Container[str] = (),
+    ) -> Iterator[Method]:
+        """The unary methods of a service, from its handlers by name."""
+        for name, handler in handlers.items():
+            wrapped = self.unary(handler, learner_ok=name in served_by_learners)
+            yield Method(prefix + name, "unary", wrapped, request_bytes_max)
+
     def unary(self, handler: UnaryHandler, *, learner_ok: bool = False) -> UnaryHandler:
         """Wraps a handler: first checks the metadata and whether this member can serve the
         request."""
         member = self._member
         access = self._access
-        auth = NO_AUTH if access is None else access.store
 
-        def guarded(call: AnyCall, body: bytes) -> Any:
-            # Hot: what the metadata means is worked out once per distinct list of header fields.
+        def intercepted(call: AnyCall, body: bytes) -> Any:
+            # Hot: the metadata is parsed once for each distinct list of header fields.
             metadata = call.head.parsed_metadata if isinstance(call, UnaryCall) else None
             if metadata is None:
                 metadata = self._parse_metadata("unary", call.metadata)
@@ -84,12 +85,11 @@ class Interceptor:
                 raise errors.NotSupportedForLearner
             if metadata.needs_leader and not member.has_leader:
                 raise errors.NoLeader
-            if auth.is_enabled:
-                assert access is not None
+            if access is not None and access.store.is_enabled:
                 return access.run(handler, call, body)
             return handler(call, body)
 
-        return guarded
+        return intercepted
 
     def open_stream(self, stream: AnyStream, *, learner_ok: bool = False) -> None:
         """The same checks at the opening of a stream."""
@@ -124,18 +124,17 @@ class Interceptor:
             yield kind, version, sum(found.requests for found in both if found is not None)
 
     @property
-    def is_open(self) -> bool:
-        """Whether authentication is off, so that no identity is needed."""
+    def is_auth_disabled(self) -> bool:
         return self._access is not None and not self._access.store.is_enabled
 
     def identity(self, call: AnyCall | AnyStream) -> Identity:
         """In whose name a command is proposed. Raises `InvalidAuthToken`."""
         return NOBODY if self._access is None else self._access.identity(call)
 
-    async def settle(self, stream: AnyStream) -> None:
-        """Before a request of a stream is judged: wait for a token that is not applied here yet."""
+    async def wait_for_token(self, stream: AnyStream) -> None:
+        """Wait until the entry that created the stream's token is applied here."""
         if self._access is not None:
-            await self._access.settle(stream)
+            await self._access.wait_for_token(stream)
 
 
 def error_status(error: BaseException) -> tuple[int, str] | None:

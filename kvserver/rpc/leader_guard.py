@@ -36,12 +36,12 @@ class LeaderGuard:
         self._member = member
         self._loop = loop
         self._seconds = election_timeout_seconds
-        self._streams: dict[GuardedStream, Callable[[], None]] = {}
+        self._streams: dict[GuardedStream, Callable[[], object]] = {}
         self._leaderless = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, stream: GuardedStream, ended: Callable[[], None] = lambda: None) -> None:
-        """Watch over a stream; `ended` is called after the guard has ended it."""
+    def add(self, stream: GuardedStream, ended: Callable[[], object] = lambda: None) -> None:
+        """`ended` is called after the guard has ended the stream."""
         self._streams[stream] = ended
         if self._timer is None:
             self._leaderless = 0

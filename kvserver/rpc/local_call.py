@@ -26,24 +26,13 @@ DEADLINE_TEXT = "context deadline exceeded"
 LOW_WATER_BYTES = HIGH_WATER_BYTES // 2
 
 
-class LocalCall:
-    """A unary call whose response is awaited. `method` is None if the handler itself checks
-    permissions."""
+class FutureWaiter:
+    """Receives the result of a proposal or call in a future."""
 
-    __slots__ = ("cancelled", "deadline", "future", "metadata", "method", "on_cancel", "remote")
+    __slots__ = ("future",)
 
-    def __init__(self, metadata: Metadata, remote: Remote, method: Method | None = None) -> None:
-        self.metadata = metadata
-        self.remote = remote
-        self.method = method
-        self.deadline: float | None = None
-        self.cancelled = False
-        self.on_cancel: Callable[[], None] | None = None
+    def __init__(self) -> None:
         self.future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-
-    @property
-    def done(self) -> bool:
-        return self.future.done()
 
     def reply(self, body: bytes) -> None:
         if not self.future.done():
@@ -55,6 +44,26 @@ class LocalCall:
     def fail_with(self, error: BaseException) -> None:
         if not self.future.done():
             self.future.set_exception(error)
+
+
+class LocalCall(FutureWaiter):
+    """A unary call whose response is awaited. `method` is None if the handler itself checks
+    permissions."""
+
+    __slots__ = ("cancelled", "deadline", "metadata", "method", "on_cancel", "remote")
+
+    def __init__(self, metadata: Metadata, remote: Remote, method: Method | None = None) -> None:
+        super().__init__()
+        self.metadata = metadata
+        self.remote = remote
+        self.method = method
+        self.deadline: float | None = None
+        self.cancelled = False
+        self.on_cancel: Callable[[], object] | None = None
+
+    @property
+    def done(self) -> bool:
+        return self.future.done()
 
     def cancel(self) -> None:
         """The caller no longer waits for the response."""
@@ -75,7 +84,7 @@ class LocalCall:
         started_at = loop.time()
         try:
             async with asyncio.timeout_at(self.deadline) as deadline:
-                reply = await self.ask(self.method.handler, body)
+                reply = await self.call_handler(self.method.handler, body)
         except BaseException as error:
             if isinstance(error, TimeoutError) and deadline.expired():
                 error = RequestError(DEADLINE_TEXT, Code.DEADLINE_EXCEEDED)
@@ -89,7 +98,7 @@ class LocalCall:
             if on_handled is not None:
                 on_handled(loop.time() - started_at)
 
-    async def ask(self, handler: Handler, body: bytes) -> bytes:
+    async def call_handler(self, handler: Handler, body: bytes) -> bytes:
         """The handler's answer. Raises what it raises, or `RequestError` for what it fails with."""
         reply = handler(self, body)
         if asyncio.iscoroutine(reply):
@@ -125,7 +134,7 @@ class LocalStream:
         self.deadline: float | None = None
         self.cancelled = False
         self.done = False
-        self.on_cancel: Callable[[], None] | None = None
+        self.on_cancel: Callable[[], object] | None = None
         self.on_writable: Callable[[], None] | None = None
         self.queued_bytes = 0
         self.failure: BaseException | None = None
@@ -186,7 +195,7 @@ class LocalStream:
         if self._task is not None:
             self._task.cancel()  # it may be waiting for a request
 
-    # -- for who opened it
+    # -- for the caller
 
     def start(self, work: Coroutine[Any, Any, None], seconds: float | None = None) -> None:
         """Run the handler in its own task, with a time limit."""
@@ -218,21 +227,20 @@ class LocalStream:
 
     def close(self) -> None:
         """The caller no longer reads."""
+        self._cancel(RequestError("context canceled", Code.CANCELLED))
+
+    def _expire(self) -> None:
+        self._cancel(RequestError(DEADLINE_TEXT, Code.DEADLINE_EXCEEDED))
+
+    def _cancel(self, error: RequestError) -> None:
         if not self.done:
             self.cancelled = True
             on_cancel = self.on_cancel
-            self._end(RequestError("context canceled", Code.CANCELLED))
+            self._end(error)
             if on_cancel is not None:
                 on_cancel()
         if self._task is not None:
             self._task.cancel()
-
-    def _expire(self) -> None:
-        on_cancel = self.on_cancel
-        self.cancelled = True
-        self.fail(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)
-        if on_cancel is not None:
-            on_cancel()
 
     def _notify_writable(self) -> None:
         if self.on_writable is not None:

@@ -180,7 +180,7 @@ class PrefixRules:
                 self._propose_checked(kind, request, call, identity, concerned)
                 return
         task = self._spawn(self._propose_later(kind, request, call, identity, checks))
-        call.on_cancel = lambda: _cancel(task)
+        call.on_cancel = task.cancel
 
     async def _propose_later(
         self,
@@ -351,7 +351,3 @@ def _values(branches: Branches) -> list[tuple[bytes, bytes]]:
 
 def _name(key: bytes) -> str:
     return shown(key.removeprefix(RULES_PREFIX))
-
-
-def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()

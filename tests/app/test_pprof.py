@@ -121,15 +121,15 @@ def test_profile_charges_each_thread_with_its_own_time() -> None:
     waiting.start()
     used = {main.native_id: 3.0, waiting.native_id: 1.0}
     sampler = Sampler(lambda thread: used.get(thread, 0.0))
-    sampler.look(sys._getframe())
+    sampler.sample(sys._getframe())
     assert not sampler.costs  # that was used before
     used[main.native_id] = 3.25
-    sampler.look(sys._getframe())
+    sampler.sample(sys._getframe())
     (((thread, stack), cost),) = sampler.costs.items()
     assert (thread, cost) == ("MainThread", [1, 250_000_000])
     assert stack[0][0].co_name == "test_profile_charges_each_thread_with_its_own_time"
     used[waiting.native_id] = 1.5
-    sampler.look(sys._getframe())
+    sampler.sample(sys._getframe())
     stacks = dict(sampler.costs.keys())
     assert any(code.co_name == "wait" for code, _ in stacks["waits"])
     other.set()

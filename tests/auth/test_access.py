@@ -137,10 +137,10 @@ async def test_member_without_leader_rejects_unknown_tokens() -> None:
 async def test_stream_waits_for_its_token_before_it_is_checked() -> None:
     rig, member = Rig(), FakeMember(applied=5, committed=7)
     access = make_access(member=member, rig=rig)
-    await access.settle(call_of(None))
-    await access.settle(call_of(None, token="x.1"))  # bad is bad: said where it is used
+    await access.wait_for_token(call_of(None))
+    await access.wait_for_token(call_of(None, token="x.1"))  # bad is bad: said where it is used
     assert member.read_count == 0
-    await access.settle(call_of(None, token="x.7"))
+    await access.wait_for_token(call_of(None, token="x.7"))
     assert member.read_count == 1 and member.applied_index == 7
     with pytest.raises(errors.InvalidAuthToken):
         access.permit_watch(call_of(None, token="x.7"), b"a", b"")
@@ -174,7 +174,7 @@ async def test_stream_continues_if_its_token_cannot_be_checked() -> None:
 
     member.readable = readable  # type: ignore[method-assign]
     access = make_access(member=member)
-    await access.settle(call_of(None, token="x.9"))
+    await access.wait_for_token(call_of(None, token="x.9"))
     with pytest.raises(errors.InvalidAuthToken):
         access.permit_watch(call_of(None, token="x.9"), b"a", b"")
 

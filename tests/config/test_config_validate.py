@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvserver.config import Config, ConfigError, complete, load
 from kvserver.config.flags import ALIASES, FLAGS, GATE_FLAGS, GROUPS, REMOVED, lookup
-from kvserver.config.load import add_other_sources, default_route_host, field_names
+from kvserver.config.load import add_other_sources, default_route_host
 from kvserver.config.sources import read_arguments, resolve_older_names
 from kvserver.config.usage import usage_text
 from kvserver.config.validate import warnings
@@ -249,7 +249,7 @@ def test_probably_unintended_values_cause_warnings() -> None:
 
 def test_config_has_a_field_for_every_flag() -> None:
     fields = {flag.field for flag in FLAGS.values()}
-    assert field_names() == fields | {
+    assert set(Config._fields) == fields | {
         "explicit",
         "auto_compaction_seconds",
         "auto_compaction_revisions",

@@ -34,8 +34,8 @@ async def test_timeout_of_a_write_that_waited_for_its_token_is_no_invalid_token(
     member: Any = SimpleNamespace(reads=SimpleNamespace(readable=readable))
     checker: Any = SimpleNamespace(store=None)
     call = LocalCall({}, Remote("test"))
-    await Access(checker, member, False, None)._answer_later(write, call, b"")
-    assert str(call.future.exception()) == errors.Timeout.message
+    with pytest.raises(errors.Timeout):
+        await Access(checker, member, False, None)._run_later(write, call, b"")
 
 
 async def test_lock_that_is_not_cancelled_at_its_deadline_ends_with_unavailable(

@@ -11,8 +11,8 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool
 
 from kvserver.proto import health_pb2, reflection_pb2, rpc_pb2
-from kvserver.rpc.services.health import Health
-from kvserver.rpc.services.reflection import Reflection
+from kvserver.rpc.services.health import HealthService
+from kvserver.rpc.services.reflection import ReflectionService
 from kvserver.transport import Method, Server
 
 Request = reflection_pb2.ServerReflectionRequest
@@ -32,7 +32,7 @@ async def channel_to(methods: list[Method]) -> AsyncIterator[grpc.aio.Channel]:
 
 
 async def test_check() -> None:
-    health = Health()
+    health = HealthService()
     async with channel_to(health.methods()) as channel:
         check = channel.unary_unary(
             "/grpc.health.v1.Health/Check",
@@ -49,7 +49,7 @@ async def test_check() -> None:
 
 
 async def test_watch_sees_changes() -> None:
-    health = Health()
+    health = HealthService()
     async with channel_to(health.methods()) as channel:
         watch = channel.unary_stream(
             "/grpc.health.v1.Health/Watch",
@@ -70,7 +70,7 @@ async def test_watch_sees_changes() -> None:
 
 @pytest.mark.parametrize("version", ["v1", "v1alpha"])
 async def test_reflection_stream(version: str) -> None:
-    reflection = Reflection(SERVICES)
+    reflection = ReflectionService(SERVICES)
     async with channel_to(reflection.methods()) as channel:
         call = channel.stream_stream(
             f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo",
@@ -106,7 +106,7 @@ def _load(files: list[bytes]) -> descriptor_pool.DescriptorPool:
 
 
 def test_reflection_answers() -> None:
-    reflection = Reflection(SERVICES)
+    reflection = ReflectionService(SERVICES)
     by_name = reflection.answer(Request(file_by_filename="kvserver/proto/kv.proto"))
     assert len(by_name.file_descriptor_response.file_descriptor_proto) == 1
     alpha = "kvserver/proto/reflection_v1alpha.proto"
@@ -129,6 +129,6 @@ def test_reflection_answers() -> None:
     ],
 )
 def test_reflection_errors(request_: Request, code: int) -> None:
-    answer = Reflection(SERVICES).answer(request_)
+    answer = ReflectionService(SERVICES).answer(request_)
     assert answer.error_response.error_code == code
     assert answer.original_request == request_

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import closing
 
 from google.protobuf.message import Message
 
@@ -13,15 +14,15 @@ from kvserver.rpc.concurrency.lock_queue import (
     LockQueue,
     Participant,
     Work,
+    as_unknown,
     created_at,
     deletion,
     first_of,
-    method,
     participant_key,
     put,
     queue_prefix,
     read,
-    unknown,
+    task_method,
 )
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
@@ -53,7 +54,7 @@ class ElectionService:
             "Resign": (election_pb2.ResignRequest, self.resign),
         }
         for name, (message, work) in unary.items():
-            yield method(PREFIX + name, self._interceptor, message, work, request_bytes_max)
+            yield task_method(PREFIX + name, self._interceptor, message, work, request_bytes_max)
         yield Method(PREFIX + "Observe", "stream", self.observe, request_bytes_max)
 
     async def campaign(
@@ -63,7 +64,7 @@ class ElectionService:
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
-        taken = await self._queues.enter(
+        entered = await self._queues.enter(
             call,
             Participant(prefix, key, 0),
             rpc_pb2.TxnRequest(
@@ -72,17 +73,17 @@ class ElectionService:
                 failure=[read(rpc_pb2.RangeRequest(key=key))],
             ),
         )
-        revision = taken.header.revision
-        if not taken.succeeded:
-            existing = taken.responses[0].response_range.kvs[0]
+        revision = entered.header.revision
+        if not entered.succeeded:
+            existing = entered.responses[0].response_range.kvs[0]
             revision = existing.create_revision
         leader = election_pb2.LeaderKey(name=request.name, key=key, rev=revision, lease=lease_id)
-        if not taken.succeeded and existing.value != request.value:
+        if not entered.succeeded and existing.value != request.value:
             await self._proclaim(call, leader, request.value)
         participant = Participant(prefix, key, revision)
         async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
             await self._queues.wait(call, participant)
-        return election_pb2.CampaignResponse(header=taken.header, leader=leader)
+        return election_pb2.CampaignResponse(header=entered.header, leader=leader)
 
     async def proclaim(
         self, call: AnyCall, request: election_pb2.ProclaimRequest
@@ -139,13 +140,13 @@ class ElectionService:
         if stream.metadata.get("hasleader") == "true":
             task = asyncio.current_task()
             assert task is not None
-            self._guard.add(stream, lambda: _cancel(task))
+            self._guard.add(stream, task.cancel)
         try:
             async for body in stream:
                 request = parse(election_pb2.LeaderRequest, body)
                 await self._observe(stream, queue_prefix(request.name))
         except errors.RequestError as error:
-            raise unknown(error) from None
+            raise as_unknown(error) from None
         finally:
             self._guard.discard(stream)
 
@@ -175,26 +176,20 @@ class ElectionService:
             start_revision=revision + 1,
             filters=[_NO_DELETES],
         )
-        watch = self._client.watch(stream, request)
-        try:
+        with closing(self._client.watch(stream, request)) as watch:
             async for response in watch:
                 return response.events[0].kv
-        finally:
-            watch.close()
         return None
 
     async def _follow(self, stream: AnyStream, key: bytes, revision: int) -> None:
         """Each later value of this leader, until its key is deleted."""
         request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
-        watch = self._client.watch(stream, request)
-        try:
+        with closing(self._client.watch(stream, request)) as watch:
             async for response in watch:
                 for event in response.events:
                     if event.type == kv_pb2.Event.DELETE:
                         return
                     await _send_leader(stream, response.header, event.kv)
-        finally:
-            watch.close()
 
 
 async def _send_leader(
@@ -203,7 +198,3 @@ async def _send_leader(
     stream.send(election_pb2.LeaderResponse(header=header, kv=kv).SerializeToString())
     if not stream.writable:
         await stream.drain()
-
-
-def _cancel(task: asyncio.Task[object]) -> None:
-    task.cancel()

@@ -53,10 +53,6 @@ class LocalClient:
         """Like `txn`, but no rule for a prefix refuses it."""
         await self._request(caller, self._kv.txn, request, CleanUpCall)
 
-    def start_txn(self, caller: Caller, request: rpc_pb2.TxnRequest) -> asyncio.Task[Any]:
-        """The same in its own task, which continues after the caller has ended."""
-        return asyncio.ensure_future(self.txn(caller, request))
-
     async def range_(self, caller: Caller, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
         reply = await self._request(caller, self._kv.range_, request)
         return rpc_pb2.RangeResponse.FromString(reply)
@@ -85,9 +81,9 @@ class LocalClient:
     async def _request(
         self, caller: Caller, handler: Handler, request: Any, kind: type[LocalCall] = LocalCall
     ) -> bytes:
-        await self._access.settle(caller)  # type: ignore[arg-type]
+        await self._access.wait_for_token(caller)  # type: ignore[arg-type]
         call = kind(caller.metadata, caller.remote)
-        return await call.ask(handler, request.SerializeToString())
+        return await call.call_handler(handler, request.SerializeToString())
 
 
 async def _once(body: bytes) -> AsyncIterator[bytes]:

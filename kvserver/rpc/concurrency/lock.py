@@ -11,11 +11,11 @@ from kvserver.rpc.concurrency.lock_queue import (
     Participant,
     created_at,
     first_of,
-    method,
     participant_key,
     put,
     queue_prefix,
     read,
+    task_method,
 )
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.local_call import AnyCall
@@ -35,8 +35,8 @@ class LockService:
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         interceptor, size = self._interceptor, request_bytes_max
-        yield method(PREFIX + "Lock", interceptor, lock_pb2.LockRequest, self.lock, size)
-        yield method(PREFIX + "Unlock", interceptor, lock_pb2.UnlockRequest, self.unlock, size)
+        yield task_method(PREFIX + "Lock", interceptor, lock_pb2.LockRequest, self.lock, size)
+        yield task_method(PREFIX + "Unlock", interceptor, lock_pb2.UnlockRequest, self.unlock, size)
 
     async def lock(self, call: AnyCall, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
         """Locking again with the lease that holds the lock changes nothing (L3)."""
@@ -44,7 +44,7 @@ class LockService:
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
         first = read(first_of(prefix))
-        taken = await self._queues.enter(
+        entered = await self._queues.enter(
             call,
             Participant(prefix, key, 0),
             rpc_pb2.TxnRequest(
@@ -53,10 +53,10 @@ class LockService:
                 failure=[read(rpc_pb2.RangeRequest(key=key)), first],
             ),
         )
-        participant = Participant(prefix, key, _create_revision(taken))
-        holders = taken.responses[1].response_range.kvs
+        participant = Participant(prefix, key, _create_revision(entered))
+        holders = entered.responses[1].response_range.kvs
         if not holders or holders[0].create_revision == participant.revision:
-            return lock_pb2.LockResponse(header=taken.header, key=key)
+            return lock_pb2.LockResponse(header=entered.header, key=key)
         async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
             await self._queues.wait(call, participant, serializable=True)
             own = await self._client.range_(call, rpc_pb2.RangeRequest(key=key))
@@ -72,7 +72,7 @@ class LockService:
         return lock_pb2.UnlockResponse(header=deleted.header)
 
 
-def _create_revision(taken: rpc_pb2.TxnResponse) -> int:
-    if taken.succeeded:
-        return taken.header.revision
-    return taken.responses[0].response_range.kvs[0].create_revision
+def _create_revision(entered: rpc_pb2.TxnResponse) -> int:
+    if entered.succeeded:
+        return entered.header.revision
+    return entered.responses[0].response_range.kvs[0].create_revision

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
@@ -114,7 +114,7 @@ class LockQueue:
     ) -> rpc_pb2.TxnResponse:
         """Run the transaction that creates the participant's key. If the caller ends meanwhile, the
         key is deleted again."""
-        entering = self.client.start_txn(call, request)
+        entering = asyncio.ensure_future(self.client.txn(call, request))
         try:
             return await asyncio.shield(entering)
         except asyncio.CancelledError:
@@ -180,12 +180,9 @@ class LockQueue:
         request = rpc_pb2.WatchCreateRequest(
             key=key, start_revision=revision + 1, filters=[rpc_pb2.WatchCreateRequest.NOPUT]
         )
-        watch = self.client.watch(call, request)
-        try:
+        with closing(self.client.watch(call, request)) as watch:
             async for _ in watch:
                 return
-        finally:
-            watch.close()
 
     def leave(self, call: AnyCall, participant: Participant) -> None:
         """Delete the key without waiting for it, even when the caller has gone."""
@@ -198,7 +195,7 @@ class LockQueue:
             await self.client.clean_up(call, deletion(participant))
 
 
-def method(
+def task_method(
     path: str, interceptor: Interceptor, message: type[Message], work: Work, request_bytes_max: int
 ) -> Method:
     """A unary method in a task. Every refusal of an inner call leaves as UNKNOWN with its text
@@ -207,18 +204,18 @@ def method(
     def begin(call: AnyCall, body: bytes) -> Any:
         return work(call, parse(message, body))
 
-    guarded: Callable[[AnyCall, bytes], Any] = interceptor.unary(begin)
+    intercepted: Callable[[AnyCall, bytes], Any] = interceptor.unary(begin)
 
     async def handler(call: AnyCall, body: bytes) -> bytes:
-        working = guarded(call, body)
+        working = intercepted(call, body)
         try:
             response: Message = await working
         except errors.RequestError as error:
-            raise unknown(error) from None
+            raise as_unknown(error) from None
         return response.SerializeToString()
 
     return Method(path, "unary", handler, request_bytes_max)
 
 
-def unknown(error: errors.RequestError) -> errors.RequestError:
+def as_unknown(error: errors.RequestError) -> errors.RequestError:
     return errors.RequestError(error.message, errors.Code.UNKNOWN)

@@ -1,4 +1,4 @@
-"""Counts requests by key, for as long as somebody asks for it: otherwise no request pays for it."""
+"""Counts requests by key, only while a client asks for the counts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.diagnostics.request_stats import parsed
 from kvserver.rpc.local_call import AnyCall
-from kvserver.rpc.operations import operations_of
 from kvserver.transport import Method
 
 REQUESTS: Final[dict[str, Any]] = {
@@ -85,7 +84,17 @@ class BusyKeys:
 def _uses(request: Any) -> Iterator[KeyUse]:
     """The keys of a request. For a transaction, those that are used if its conditions are met."""
     is_txn = isinstance(request, rpc_pb2.TxnRequest)
-    for each in operations_of(request.success) if is_txn else (request,):
+    for each in _operations(request.success) if is_txn else (request,):
         end = b"" if isinstance(each, rpc_pb2.PutRequest) else each.range_end
         if each.key and len(each.key) + len(end) <= KEY_BYTES_MAX:
             yield KeyUse(each.key, end, not isinstance(each, rpc_pb2.RangeRequest))
+
+
+def _operations(branch: Iterable[rpc_pb2.RequestOp]) -> Iterator[Any]:
+    """The operations of a branch, with both branches of nested transactions."""
+    for each in branch:
+        kind = each.WhichOneof("request")
+        if kind == "request_txn":
+            yield from _operations([*each.request_txn.success, *each.request_txn.failure])
+        elif kind is not None:
+            yield getattr(each, kind)

@@ -21,6 +21,7 @@ from kvserver.platform.clock import Clock
 from kvserver.raft.types import ConfChangeType
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.peer_urls import is_peer_url
+from kvserver.rpc.local_call import FutureWaiter
 
 
 class MemberChanges:
@@ -45,7 +46,7 @@ class MemberChanges:
     # -- changes; each returns when it is applied here, and raises `RequestError`
 
     async def add(self, peer_urls: Sequence[str], is_learner: bool) -> Member:
-        urls = _checked(peer_urls)
+        urls = _checked_urls(peer_urls)
         number = member_id(urls, "", int(self._clock.wall()))
         added = Member(number, urls, is_learner=is_learner)
         kind = ConfChangeType.ADD_LEARNER_NODE if is_learner else ConfChangeType.ADD_NODE
@@ -72,7 +73,7 @@ class MemberChanges:
             await self._propose(ConfChangeType.REMOVE_NODE, number, b"")
 
     async def update(self, number: int, peer_urls: Sequence[str]) -> None:
-        urls = _checked(peer_urls)
+        urls = _checked_urls(peer_urls)
         async with self._lock:
             known = self._membership.get(number)
             if known is None:
@@ -149,7 +150,7 @@ class MemberChanges:
                 raise errors.MemberNotEnoughStarted
         return False
 
-    # -- how
+    # -- helpers
 
     def _connected(self) -> set[int]:
         """Members with a link that has been up for a while, ourselves among them."""
@@ -158,27 +159,12 @@ class MemberChanges:
         return found | {self._member.member_id}
 
     async def _propose(self, kind: ConfChangeType, number: int, context: bytes) -> None:
-        waiter = _Outcome(self._member.loop)
+        waiter = FutureWaiter()
         self._member.proposals.propose_conf_change(kind, number, context, waiter)
         await waiter.future
 
 
-def _checked(peer_urls: Sequence[str]) -> tuple[str, ...]:
+def _checked_urls(peer_urls: Sequence[str]) -> tuple[str, ...]:
     if not peer_urls or not all(map(is_peer_url, peer_urls)):
         raise errors.MemberBadURLs
     return tuple(peer_urls)
-
-
-class _Outcome:
-    """A future that waits for a change's outcome."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.future: asyncio.Future[None] = loop.create_future()
-
-    def reply(self, body: bytes) -> None:
-        if not self.future.done():
-            self.future.set_result(None)
-
-    def fail(self, code: int, message: str) -> None:
-        if not self.future.done():
-            self.future.set_exception(errors.RequestError(message, errors.Code(code)))

@@ -7,11 +7,10 @@ The password of a login is checked here too, and the log only contains the user 
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import secrets
 import string
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from google.protobuf.message import Message
@@ -26,8 +25,9 @@ from kvserver.member.loop import MemberLoop
 from kvserver.member.password_hasher import PasswordHasher
 from kvserver.proto import auth_pb2, internal_pb2, rpc_pb2
 from kvserver.rpc.access import Access
-from kvserver.rpc.interceptor import Interceptor, parse
-from kvserver.rpc.local_call import AnyCall
+from kvserver.rpc.call_tasks import CallTasks
+from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
+from kvserver.rpc.local_call import AnyCall, FutureWaiter
 from kvserver.transport import Method
 
 PREFIX = "/etcdserverpb.Auth/"
@@ -57,9 +57,6 @@ READS: dict[str, tuple[Kind, type[Message]]] = {
     "RoleGet": (Kind.AUTH_ROLE_GET, rpc_pb2.AuthRoleGetRequest),
     "RoleList": (Kind.AUTH_ROLE_LIST, rpc_pb2.AuthRoleListRequest),
 }
-Handler = Callable[[AnyCall, bytes], bytes | None]
-Work = Callable[..., Coroutine[Any, Any, None]]
-"""Takes the call first."""
 
 
 class AuthService:
@@ -71,7 +68,7 @@ class AuthService:
         applier: AuthApplier,
         access: Access,
         interceptor: Interceptor,
-        hashing: PasswordHasher,
+        hasher: PasswordHasher,
         bcrypt_cost: int,
         choose: Callable[[str], str] = secrets.choice,
     ) -> None:
@@ -81,32 +78,30 @@ class AuthService:
         self._store = applier.store
         self._access = access
         self._interceptor = interceptor
-        self._hashing = hashing
+        self._hasher = hasher
         self._bcrypt_cost = bcrypt_cost
         self._choose = choose
+        self._tasks = CallTasks()
         self._decoy: bytes | None = None
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        unary: dict[str, Handler] = {
+        unary: dict[str, UnaryHandler] = {
             "Authenticate": self.authenticate,
             "UserAdd": self.user_add,
             "UserChangePassword": self.user_change_password,
         }
         unary |= {name: self._write(*what) for name, what in WRITES.items()}
         unary |= {name: self._read(*what) for name, what in READS.items()}
-        for name, handler in unary.items():
-            yield Method(
-                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
-            )
+        return self._interceptor.methods(PREFIX, unary, request_bytes_max)
 
-    def _write(self, kind: Kind, message: type[Message]) -> Handler:
+    def _write(self, kind: Kind, message: type[Message]) -> UnaryHandler:
         def handler(call: AnyCall, body: bytes) -> None:
             request = parse(message, body)
             self._propose(kind, request, call, self._access.identity(call))
 
         return handler
 
-    def _read(self, kind: Kind, message: type[Message]) -> Handler:
+    def _read(self, kind: Kind, message: type[Message]) -> UnaryHandler:
         """By ReadIndex instead of an entry (spec/raft-wire.md W3)."""
 
         def handler(call: AnyCall, body: bytes) -> bytes | None:
@@ -131,14 +126,16 @@ class AuthService:
             request.password = request.hashedPassword = ""
             self._propose(Kind.AUTH_USER_ADD, request, call, identity)
         else:
-            self._start(call, self._hash_and_propose, Kind.AUTH_USER_ADD, request, identity)
+            self._tasks.start(
+                call, self._hash_and_propose, call, Kind.AUTH_USER_ADD, request, identity
+            )
 
     def user_change_password(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.AuthUserChangePasswordRequest, body)
         identity = self._access.identity(call)
         kind = Kind.AUTH_USER_CHANGE_PASSWORD
         if request.password:
-            self._start(call, self._hash_and_propose, kind, request, identity)
+            self._tasks.start(call, self._hash_and_propose, call, kind, request, identity)
         else:  # with the client's own hash; with an empty one, this user cannot log in (§1)
             self._propose(kind, request, call, identity)
 
@@ -146,9 +143,9 @@ class AuthService:
         self, call: AnyCall, kind: Kind, request: Any, identity: Identity
     ) -> None:
         await self._member.reads.readable()
-        # Judged at apply; asked here too, so that strangers cannot keep the hashers busy.
+        # Checked at apply, and here too, so that anonymous clients can't keep the hashers busy.
         self._access.checker.permit_admin(identity)
-        hashed = await self._hashing.run(hash_password, request.password, self._bcrypt_cost)
+        hashed = await self._hasher.run(hash_password, request.password, self._bcrypt_cost)
         request.hashedPassword = base64.b64encode(hashed).decode()
         self._propose(kind, request, call, identity)
 
@@ -171,9 +168,9 @@ class AuthService:
         request = parse(rpc_pb2.AuthenticateRequest, body)
         if not self._store.is_enabled:
             raise errors.AuthNotEnabled
-        self._start(call, self._authenticate, request)
+        self._tasks.start(call, self._authenticate, request)
 
-    async def _authenticate(self, call: AnyCall, request: rpc_pb2.AuthenticateRequest) -> None:
+    async def _authenticate(self, request: rpc_pb2.AuthenticateRequest) -> bytes:
         """Starts again if users or roles have changed meanwhile (§7.1)."""
         store = self._store
         while True:
@@ -183,15 +180,15 @@ class AuthService:
             entry = internal_pb2.InternalAuthenticateRequest(
                 name=request.name, simple_token=self._letters()
             )
-            outcome = Outcome(self._member.loop.create_future())
-            self._member.proposals.propose(Kind.AUTHENTICATE, entry, outcome, NOBODY)
-            reply = await outcome.future
+            waiter = FutureWaiter()
+            self._member.proposals.propose(Kind.AUTHENTICATE, entry, waiter, NOBODY)
+            reply = await waiter.future
             if store.revision == revision:
                 break
-        signed = await self._hashing.run(store.tokens.sign, request.name, revision)
+        signed = await self._hasher.run(store.tokens.sign, request.name, revision)
         if signed is not None:
             reply += rpc_pb2.AuthenticateResponse(token=signed).SerializeToString()
-        call.reply(reply)
+        return reply
 
     async def _check_password(self, user: auth_pb2.User | None, password: str) -> None:
         """An unknown user takes as long as a wrong password and gets the same error."""
@@ -200,46 +197,13 @@ class AuthService:
         if user is None:
             if self._decoy is None:
                 decoy = self._letters()
-                self._decoy = await self._hashing.run(hash_password, decoy, self._bcrypt_cost)
-            await self._hashing.run(password_matches, password, self._decoy)
+                self._decoy = await self._hasher.run(hash_password, decoy, self._bcrypt_cost)
+            await self._hasher.run(password_matches, password, self._decoy)
             raise errors.AuthFailed
         if user.options.no_password:
             raise NoPasswordUser
-        if not await self._hashing.run(password_matches, password, user.password):
+        if not await self._hasher.run(password_matches, password, user.password):
             raise errors.AuthFailed
 
     def _letters(self) -> str:
         return "".join(self._choose(string.ascii_letters) for _ in range(TOKEN_LETTERS))
-
-    def _start(self, call: AnyCall, work: Work, *arguments: Any) -> None:
-        """Answer the call from a task, which ends when the client disconnects."""
-        task = self._member.loop.create_task(_answered(call, work, *arguments))
-        call.on_cancel = lambda: _cancel(task)
-
-
-async def _answered(call: AnyCall, work: Work, *arguments: Any) -> None:
-    try:
-        await work(call, *arguments)
-    except Exception as error:
-        call.fail_with(error)
-
-
-def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()
-
-
-class Outcome:
-    """A waiter for a result that a coroutine awaits."""
-
-    __slots__ = ("future",)
-
-    def __init__(self, future: asyncio.Future[bytes]) -> None:
-        self.future = future
-
-    def reply(self, body: bytes) -> None:
-        if not self.future.done():
-            self.future.set_result(body)
-
-    def fail(self, code: int, message: str) -> None:
-        if not self.future.done():
-            self.future.set_exception(errors.RequestError(message, errors.Code(code)))

@@ -32,9 +32,8 @@ class ChangesService:
         self._loop = loop
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        for name, handler in (("Authors", self.authors), ("RevisionAt", self.revision_at)):
-            guarded = self._interceptor.unary(handler, learner_ok=True)
-            yield Method(PREFIX + name, "unary", guarded, request_bytes_max)
+        unary = {"Authors": self.authors, "RevisionAt": self.revision_at}
+        return self._interceptor.methods(PREFIX, unary, request_bytes_max, served_by_learners=unary)
 
     def authors(self, call: AnyCall, body: bytes) -> None:
         request = parse(changes_pb2.AuthorsRequest, body)

@@ -56,14 +56,13 @@ class ClientsService:
         self._log = log
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        for name, handler in (
-            ("List", self.list_clients),
-            ("BusyKeys", self.count_busy_keys),
-            ("Disconnect", self.disconnect),
-            ("CancelWatch", self.cancel_watch),
-        ):
-            guarded = self._interceptor.unary(handler, learner_ok=True)
-            yield Method(PREFIX + name, "unary", guarded, request_bytes_max)
+        unary = {
+            "List": self.list_clients,
+            "BusyKeys": self.count_busy_keys,
+            "Disconnect": self.disconnect,
+            "CancelWatch": self.cancel_watch,
+        }
+        return self._interceptor.methods(PREFIX, unary, request_bytes_max, served_by_learners=unary)
 
     def list_clients(self, call: AnyCall, body: bytes) -> bytes:
         address = parse(clients_pb2.ClientsRequest, body).address

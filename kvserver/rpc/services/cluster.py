@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
 from google.protobuf.message import Message
@@ -10,6 +9,7 @@ from google.protobuf.message import Message
 from kvserver.member.loop import MemberLoop
 from kvserver.membership.member import Member
 from kvserver.proto import rpc_pb2
+from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall
 from kvserver.rpc.peers.member_changes import MemberChanges
@@ -27,7 +27,7 @@ class ClusterService:
         self._member = member
         self._interceptor = interceptor
         self._changes = changes
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = CallTasks()
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary = {
@@ -37,10 +37,7 @@ class ClusterService:
             "MemberUpdate": self.member_update,
             "MemberPromote": self.member_promote,
         }
-        for name, handler in unary.items():
-            yield Method(
-                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
-            )
+        return self._interceptor.methods(PREFIX, unary, request_bytes_max)
 
     # -- the list
 
@@ -99,16 +96,7 @@ class ClusterService:
     def _run(self, call: AnyCall, change: Callable[[], Awaitable[bytes]]) -> None:
         """A change continues when its client disconnects, because a part of it may have been done
         already."""
-
-        async def work() -> None:
-            try:
-                call.reply(await change())
-            except Exception as error:
-                call.fail_with(error)
-
-        task = self._member.loop.create_task(work())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(call, change, outlives_call=True)
 
     def _reply(self, response: Message) -> bytes:
         return self._member.header(0) + response.SerializeToString()

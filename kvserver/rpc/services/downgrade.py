@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.member.loop import MemberLoop
-from kvserver.member.proposals import CallbackWaiter
 from kvserver.proto import membership_pb2, rpc_pb2
 from kvserver.rafthttp.version_monitor import previous_minor
+from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
-from kvserver.rpc.local_call import AnyCall
+from kvserver.rpc.local_call import AnyCall, FutureWaiter
 from kvserver.transport import Method
 from kvserver.version import minor_version
 
@@ -36,7 +36,7 @@ class DowngradeService:
     def __init__(self, member: MemberLoop, interceptor: Interceptor) -> None:
         self._member = member
         self._interceptor = interceptor
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = CallTasks()
         self._lock = asyncio.Lock()
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
@@ -45,22 +45,15 @@ class DowngradeService:
 
     def downgrade(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.DowngradeRequest, body)
-        # The change goes on when its caller goes away, and is seen in Status.
-        task = self._member.loop.create_task(self._run(call, request))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(call, self._run, request, outlives_call=True)
 
-    async def _run(self, call: AnyCall, request: rpc_pb2.DowngradeRequest) -> None:
-        try:
-            async with self._lock:
-                await self._act(request)
-        except Exception as error:
-            call.fail_with(error)
-            return
+    async def _run(self, request: rpc_pb2.DowngradeRequest) -> bytes:
+        async with self._lock:
+            await self._act(request)
         member = self._member
         major, minor = minor_version(member.membership.version or "0.0.0") or (0, 0)
         response = rpc_pb2.DowngradeResponse(version=f"{major}.{minor}")
-        call.reply(member.header(member.store.revision) + response.SerializeToString())
+        return member.header(member.store.revision) + response.SerializeToString()
 
     async def _act(self, request: rpc_pb2.DowngradeRequest) -> None:
         if request.action == Action.VALIDATE:
@@ -90,16 +83,6 @@ class DowngradeService:
 
     async def _propose(self, enabled: bool, target: str) -> None:
         request = membership_pb2.DowngradeInfoSetRequest(enabled=enabled, ver=target)
-        outcome: asyncio.Future[None] = self._member.loop.create_future()
-
-        def done(error: errors.RequestError | None) -> None:
-            if outcome.done():
-                return
-            if error is None:
-                outcome.set_result(None)
-            else:
-                outcome.set_exception(error)
-
-        waiter = CallbackWaiter(done)
+        waiter = FutureWaiter()
         self._member.proposals.propose(Kind.DOWNGRADE_INFO_SET, request, waiter)
-        await outcome
+        await waiter.future

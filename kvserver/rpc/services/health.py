@@ -34,7 +34,7 @@ def _service_of(body: bytes) -> str:
         raise RpcError(Code.INTERNAL, "grpc: the request is not a HealthCheckRequest") from error
 
 
-class Health:
+class HealthService:
     def __init__(self) -> None:
         self._serving = True
         self._changed = asyncio.Event()

@@ -75,17 +75,13 @@ class KVService:
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary: dict[str, UnaryHandler] = {
+            "Range": self.range_,
             "Put": self.put,
             "DeleteRange": self.delete_range,
             "Txn": self.txn,
             "Compact": self.compact,
         }
-        for name, handler in unary.items():
-            yield Method(
-                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
-            )
-        guarded = self._interceptor.unary(self.range_, learner_ok=True)
-        yield Method(PREFIX + "Range", "unary", guarded, request_bytes_max)
+        yield from self._interceptor.methods(PREFIX, unary, request_bytes_max, {"Range"})
         yield Method(PREFIX + "RangeStream", "stream", self.range_stream, request_bytes_max)
 
     # -- writes
@@ -264,7 +260,7 @@ class KVService:
             check_range_stream(request)
             if not request.serializable:
                 await self._member.reads.readable()
-            await self._access.settle(stream)
+            await self._access.wait_for_token(stream)
             self._permit_read(stream, request)
             auth_revision = self._auth.revision
             for chunk in range_stream(self._member.store, request, self._member.header):

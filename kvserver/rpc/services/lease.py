@@ -20,9 +20,10 @@ from kvserver.member.loop import MemberLoop
 from kvserver.member.proposals import ProposalQueue
 from kvserver.platform import failpoints
 from kvserver.proto import internal_pb2, rpc_pb2
+from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
-from kvserver.rpc.local_call import AnyCall, AnyStream
+from kvserver.rpc.local_call import AnyCall, AnyStream, FutureWaiter
 from kvserver.rpc.prefix_rules import PrefixRules
 from kvserver.transport import Method, StreamingCall
 from kvserver.wire.plain_requests import plain_keep_alive
@@ -71,6 +72,7 @@ class LeaseService:
         self._guard = guard
         self._leader = leader
         self._authorize = authorize
+        self._tasks = CallTasks()
         self._promotion: asyncio.Event | None = None
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
@@ -80,10 +82,7 @@ class LeaseService:
             "LeaseTimeToLive": self.time_to_live,
             "LeaseLeases": self.leases,
         }
-        for name, handler in unary.items():
-            yield Method(
-                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
-            )
+        yield from self._interceptor.methods(PREFIX, unary, request_bytes_max)
         yield Method(PREFIX + "LeaseKeepAlive", "stream", self.keep_alive, request_bytes_max)
 
     # -- through the log
@@ -125,8 +124,7 @@ class LeaseService:
         is_delayed = failpoints.is_armed("beforeLookupWhenLeaseTimeToLive")
         if member.lessor.is_primary and not self._is_behind() and not is_delayed:
             return self._time_to_live(call, request)
-        task = member.loop.create_task(self._time_to_live_later(call, request))
-        call.on_cancel = lambda: _cancel(task)
+        self._tasks.start(call, self._time_to_live_later, call, request)
         return None
 
     def _time_to_live(self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest) -> bytes:
@@ -142,7 +140,7 @@ class LeaseService:
 
     async def _time_to_live_later(
         self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest
-    ) -> None:
+    ) -> bytes:
         member = self._member
         try:
             if not member.lessor.is_primary and self._leader is not None:
@@ -152,16 +150,13 @@ class LeaseService:
                         self._permit(call, "read", sorted(response.keys))
                     response.ClearField("header")
                     header = member.header(member.store.revision)
-                    call.reply(header + response.SerializeToString())
-                    return
-            await self._primary()
-            await self._applied()
+                    return header + response.SerializeToString()
+            await self._wait_until_primary()
+            await self._wait_until_applied()
             await failpoints.wait("beforeLookupWhenLeaseTimeToLive")
-            call.reply(self._time_to_live(call, request))
+            return self._time_to_live(call, request)
         except NotPrimary:
-            call.fail(errors.LeaderChanged.code, errors.LeaderChanged.message)
-        except Exception as error:
-            call.fail_with(error)
+            raise errors.LeaderChanged from None
 
     # -- renewals
 
@@ -195,7 +190,7 @@ class LeaseService:
         """Whether a renewal needs neither a permission nor another member."""
         return (
             self._member.lessor.is_primary
-            and (self._authorize is None or self._interceptor.is_open)
+            and (self._authorize is None or self._interceptor.is_auth_disabled)
             and self._member.is_active_leader(now)
             and not self._may_lack_commit()
             and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
@@ -224,7 +219,7 @@ class LeaseService:
         member = self._member
         lessor = member.lessor
         if self._authorize is not None:
-            await self._interceptor.settle(stream)
+            await self._interceptor.wait_for_token(stream)
             self._authorize(stream, "write", member.state.lease_keys(lease_id))
         while True:
             ttl = await self.renew_here(lease_id) if lessor.is_primary else None
@@ -232,7 +227,7 @@ class LeaseService:
                 ttl = await self._leader.renew(lease_id)
             if ttl is not None:
                 return ttl
-            await self._primary()
+            await self._wait_until_primary()
 
     async def renew_here(self, lease_id: int) -> int | None:
         """The same at the primary; None when this member's lessor is not it, or may not be."""
@@ -240,7 +235,7 @@ class LeaseService:
         lessor = member.lessor
         if self._may_lack_commit():  # another member may have seen the lease's end
             with suppress(errors.RequestError):
-                await self._applied()
+                await self._wait_until_applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
         while lessor.is_primary and not member.is_blocked(member.clock.monotonic()):
             now = member.clock.monotonic()
@@ -252,30 +247,28 @@ class LeaseService:
             if ttl:
                 return ttl
             if ttl is None:
-                await self._renewable(lease_id)
+                await self._wait_until_renewable(lease_id)
             elif self._is_behind():  # it may be in the entries not applied yet (K7)
-                await self._applied()
+                await self._wait_until_applied()
             else:
                 return 0
         return None
 
-    async def _renewable(self, lease_id: int) -> None:
+    async def _wait_until_renewable(self, lease_id: int) -> None:
         """Wait until a lease that could not be renewed may be, or is gone (K4, K10)."""
         member = self._member
-        ended: asyncio.Future[None] = member.loop.create_future()
+        waiter = FutureWaiter()
         if member.lessor.is_expired(lease_id, member.clock.monotonic()):
-            member.lessor.when_ended(lease_id, lambda: _settle(ended))
-            await ended
-            return
-        request = internal_pb2.LeaseCheckpointRequest()
-        request.checkpoints.add(ID=lease_id, remaining_TTL=0)
-        waiter = _FutureWaiter(ended)
-        member.proposals.propose(Kind.LEASE_CHECKPOINT, request, waiter)
-        await ended
+            member.lessor.when_ended(lease_id, lambda: waiter.reply(b""))
+        else:
+            request = internal_pb2.LeaseCheckpointRequest()
+            request.checkpoints.add(ID=lease_id, remaining_TTL=0)
+            member.proposals.propose(Kind.LEASE_CHECKPOINT, request, waiter)
+        await waiter.future
 
     # -- waiting
 
-    async def _primary(self) -> None:
+    async def _wait_until_primary(self) -> None:
         """Wait until this member's lessor is primary; `NoLeader` after the request timeout (K6)."""
         if self._member.lessor.is_primary:
             return
@@ -289,7 +282,7 @@ class LeaseService:
             raise errors.NoLeader from None
         self._promotion = None
 
-    async def _applied(self) -> None:
+    async def _wait_until_applied(self) -> None:
         """Wait until everything committed is applied here (K7, T3)."""
         try:
             async with asyncio.timeout(APPLIED_WAIT_SECONDS_MAX):
@@ -310,28 +303,3 @@ class LeaseService:
     def _permit(self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]) -> None:
         if self._authorize is not None:
             self._authorize(call, access, keys)
-
-
-def _settle(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)
-
-
-def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()
-
-
-class _FutureWaiter:
-    """A future that waits for a proposal's outcome."""
-
-    __slots__ = ("_future",)
-
-    def __init__(self, future: asyncio.Future[None]) -> None:
-        self._future = future
-
-    def reply(self, body: bytes) -> None:
-        _settle(self._future)
-
-    def fail(self, code: int, message: str) -> None:
-        if not self._future.done():
-            self._future.set_exception(errors.RequestError(message, errors.Code(code)))

@@ -6,7 +6,6 @@ Snapshot and Downgrade have files of their own.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 
 from kvserver import errors
@@ -17,9 +16,10 @@ from kvserver.member.loop import MemberLoop
 from kvserver.member.reads import answer_late
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
+from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall
-from kvserver.rpc.services.health import Health
+from kvserver.rpc.services.health import HealthService
 from kvserver.storage.mvcc.backend_hash import BackendHash
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.transport import Method
@@ -37,7 +37,7 @@ class MaintenanceService:
         storage: MemberStorage,
         interceptor: Interceptor,
         access: Access,
-        health: Health | None = None,
+        health: HealthService | None = None,
     ) -> None:
         """`health` is set to NOT_SERVING during a defragmentation."""
         self._health = health
@@ -47,22 +47,18 @@ class MaintenanceService:
         self._interceptor = interceptor
         self._access = access
         self._defragmenting: list[AnyCall] = []
-        self._moving: asyncio.Task[None] | None = None
+        self._tasks = CallTasks()
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary = {
+            "Status": self.status,
             "Alarm": self.alarm,
             "Defragment": self.defragment,
             "Hash": self.hash,
             "HashKV": self.hash_kv,
             "MoveLeader": self.move_leader,
         }
-        for name, handler in unary.items():
-            yield Method(
-                PREFIX + name, "unary", self._interceptor.unary(handler), request_bytes_max
-            )
-        status = self._interceptor.unary(self.status, learner_ok=True)
-        yield Method(PREFIX + "Status", "unary", status, request_bytes_max)
+        return self._interceptor.methods(PREFIX, unary, request_bytes_max, {"Status"})
 
     def alarm(self, call: AnyCall, body: bytes) -> None:
         """All three actions go through the log (spec/maintenance.md A5). Changes are for admins
@@ -102,7 +98,7 @@ class MaintenanceService:
             yield f"memberID:{member_id} alarm:{alarm_name(kind)} "
 
     def defragment(self, call: AnyCall, body: bytes) -> None:
-        """Online (design D8). Calls that come while one runs get its outcome."""
+        """Requests continue meanwhile. Concurrent calls share one defragmentation."""
         parse(rpc_pb2.DefragmentRequest, body)
         self._defragmenting.append(call)
         if len(self._defragmenting) == 1:
@@ -132,16 +128,12 @@ class MaintenanceService:
         known = member.membership.get(target)
         if known is None or known.is_learner:
             raise errors.BadLeaderTransferee
-        self._moving = member.loop.create_task(self._move_leader(call, target))
+        self._tasks.start(call, self._move_leader, target, outlives_call=True)
         return None
 
-    async def _move_leader(self, call: AnyCall, target: int) -> None:
-        try:
-            await self._member.move_leader(target)
-        except Exception as error:
-            call.fail_with(error)
-        else:
-            call.reply(b"")
+    async def _move_leader(self, target: int) -> bytes:
+        await self._member.move_leader(target)
+        return b""
 
     def hash(self, call: AnyCall, body: bytes) -> None:
         parse(rpc_pb2.HashRequest, body)

@@ -41,7 +41,7 @@ def _alpha_descriptor() -> bytes:
     return proto.SerializeToString()
 
 
-def _asked(request: reflection_pb2.ServerReflectionRequest) -> str:
+def _subject(request: reflection_pb2.ServerReflectionRequest) -> str:
     kind = request.WhichOneof("message_request")
     return str(getattr(request, kind)).strip() if kind else ""
 
@@ -56,7 +56,7 @@ def _with_dependencies(file: FileDescriptor, seen: set[str]) -> list[bytes]:
     return files
 
 
-class Reflection:
+class ReflectionService:
     def __init__(self, service_names: Iterable[str]) -> None:
         own = [f"{package}.ServerReflection" for package in _PACKAGES]
         self._services = sorted({*service_names, *own})
@@ -101,7 +101,7 @@ class Reflection:
                 response.error_response.error_message = "no question in the request"
         except KeyError:
             response.error_response.error_code = Code.NOT_FOUND
-            response.error_response.error_message = f"not found: {_asked(request)}"
+            response.error_response.error_message = f"not found: {_subject(request)}"
         return response
 
     def methods(self) -> list[Method]:

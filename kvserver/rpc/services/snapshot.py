@@ -60,7 +60,7 @@ class SnapshotService:
         self._thread.shutdown(wait=False)
 
     async def snapshot(self, stream: AnyStream) -> None:
-        await self._interceptor.settle(stream)
+        await self._interceptor.wait_for_token(stream)
         self._interceptor.open_stream(stream, learner_ok=True)
         async for body in stream:
             parse(rpc_pb2.SnapshotRequest, body)

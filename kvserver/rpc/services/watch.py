@@ -105,7 +105,7 @@ class WatchService:
         timer = member.hub.timer
 
         async for body in stream:
-            await self._interceptor.settle(stream)
+            await self._interceptor.wait_for_token(stream)
             request = parse(rpc_pb2.WatchRequest, body)
             began = timer.now()
             watches.request(request)

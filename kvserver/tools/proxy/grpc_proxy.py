@@ -24,7 +24,7 @@ from kvserver.observability.metrics import CONTENT_TYPE, Registry
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
 from kvserver.rpc.retries import READS
-from kvserver.rpc.services.health import Health
+from kvserver.rpc.services.health import HealthService
 from kvserver.tools.proxy.keepalives import PATH as KEEP_ALIVE
 from kvserver.tools.proxy.keepalives import KeepAlives
 from kvserver.tools.proxy.namespace import REQUESTS, RESPONSES, Namespace
@@ -102,7 +102,7 @@ class GrpcProxy:
             default = ("stream", self._stream) if is_stream else ("unary", self._unary)
             kind, handler = special.get(path, default)
             yield Method(path, kind, handler, self._request_bytes_max)
-        yield from Health().methods()
+        yield from HealthService().methods()
 
     async def _unary(self, call: UnaryCall, body: bytes) -> bytes:
         """Forward a unary call that has no special handler."""

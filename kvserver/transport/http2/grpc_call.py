@@ -19,7 +19,7 @@ from kvserver.transport.remote import Remote
 class GrpcCall(Http2Stream):
     deadline: float | None = None
     """Monotonic time, or None."""
-    on_cancel: Callable[[], None] | None = None
+    on_cancel: Callable[[], object] | None = None
     """Called once if the call ends before its answer: reset, disconnect or deadline."""
     _slot: set[Expiring] | None = None
     _task: asyncio.Task[Any] | None = None
@@ -87,7 +87,7 @@ class GrpcCall(Http2Stream):
         self._stop_handler(on_cancel, task)
 
     def _stop_handler(
-        self, on_cancel: Callable[[], None] | None, task: asyncio.Task[Any] | None
+        self, on_cancel: Callable[[], object] | None, task: asyncio.Task[Any] | None
     ) -> None:
         if task is not None:
             task.cancel()

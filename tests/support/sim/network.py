@@ -14,8 +14,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from kvserver.rafthttp.peer_urls import PeerUrls
-
 from kvserver.membership import Membership
 from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
@@ -23,6 +21,7 @@ from kvserver.rafthttp.http_client import HttpClient, PeerResponse, PeerUnreacha
 from kvserver.rafthttp.identity import Identity, RefusedPeer
 from kvserver.rafthttp.network import without_stale_acknowledgements
 from kvserver.rafthttp.peer import RaftHandler
+from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.transport import HttpRequest, HttpResponse, Remote
