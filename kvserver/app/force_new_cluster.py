@@ -16,8 +16,6 @@ from kvserver.raft.codec import decode_conf_change, encode_conf_change
 
 OWN_URL = "http://localhost:2380"
 """For a member that its own log does not name; the operator corrects it by MemberUpdate."""
-JOINS = {ConfChangeType.ADD_NODE: False, ConfChangeType.ADD_LEARNER_NODE: True}
-"""Whether a change of this type adds a learner."""
 
 
 def committed_members(conf_state: ConfState, entries: Iterable[Entry]) -> tuple[set[int], set[int]]:
@@ -29,14 +27,14 @@ def committed_members(conf_state: ConfState, entries: Iterable[Entry]) -> tuple[
         if entry.type == EntryType.NORMAL:
             continue
         for change in decode_conf_change(entry).as_v2().changes:
-            is_learner = JOINS.get(change.type)
             if change.type is ConfChangeType.REMOVE_NODE:
                 voters.discard(change.node_id)
                 learners.discard(change.node_id)
-            elif is_learner is not None:
-                (learners if is_learner else voters).add(change.node_id)
-                if not is_learner:
-                    learners.discard(change.node_id)
+            elif change.type is ConfChangeType.ADD_NODE:
+                voters.add(change.node_id)
+                learners.discard(change.node_id)
+            elif change.type is ConfChangeType.ADD_LEARNER_NODE:
+                learners.add(change.node_id)
     return voters, learners
 
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from kvserver.app.bootstrap import Recovered, defragment_above_threshold, recover
 from kvserver.app.convert import Limits, from_etcd
+from kvserver.app.core import Core, Dependencies
 from kvserver.app.listeners import Listeners
-from kvserver.app.member import Core, Dependencies
 from kvserver.app.new_cluster import new_cluster_from
-from kvserver.app.services import Serving, client_traffic
+from kvserver.app.services import Services, client_traffic
 from kvserver.app.systemd import notify_ready
 from kvserver.apply.command import OPERATIONS
 from kvserver.auth.passwords import hash_password
@@ -125,7 +125,7 @@ class MemberServer:
         )
         self._core = Core(self._config, self._recovered, deps)
         self._removed = self._core.member.inbox.removed
-        self._serving = Serving(self._core, deps, self._layout)
+        self._services = Services(self._core, deps, self._layout)
 
     def _make_network(
         self, identity: Identity, membership: Membership, inbox: RaftInbox, storage: MemberStorage
@@ -186,22 +186,22 @@ class MemberServer:
         self._flush_thread.start()
         await self._serve_failpoints()
         self._core.storage.read_ahead.start()
-        serving = self._serving
+        services = self._services
         if self._config.has_feature("InitialCorruptCheck") and self._recovered.applied_index:
-            await serving.corruption.check_before_start()
+            await services.corruption.check_before_start()
         self._log.info("configuring peer listeners", listen_peer_urls=self._config.listen_peer_urls)
-        await self._listeners.listen_to_peers(serving.peers)
+        await self._listeners.listen_to_peers(services.peers)
         freeze_gc()
         self._core.start()
-        serving.start()
+        services.start()
         await self.wait(self._core.cluster.published)
         if self._removed.done():
             return
-        await serving.rules.start()  # now that the log has been replayed
+        await services.rules.start()  # now that the log has been replayed
         self._log.info(
             "configuring client listeners", listen_client_urls=self._config.listen_client_urls
         )
-        await self._listeners.listen_to_clients(serving.clients, serving.monitoring)
+        await self._listeners.listen_to_clients(services.clients, services.monitoring)
         self._log.info("ready to serve client requests")
         notify_ready(os.environ, self._log)
 
@@ -227,18 +227,18 @@ class MemberServer:
         The grace is for the leadership transfer and open requests together, because supervisors
         count from their signal."""
         ends_at = self._clock.monotonic() + grace_seconds
-        serving = self._serving
+        services = self._services
         place = {"name": self._config.name, "data_dir": self._config.data_dir}
         self._log.info("closing etcd server", **place)
         if not self._fatal.done():
             await self._core.cluster.transfer_leadership(grace_seconds)
         left = ends_at - self._clock.monotonic()
-        await serving.clients.drain(max(left, min(grace_seconds, SHUTDOWN_GRACE_SECONDS_MIN)))
+        await services.clients.drain(max(left, min(grace_seconds, SHUTDOWN_GRACE_SECONDS_MIN)))
         self._core.cluster.stop()
-        serving.stop_peers()
-        await serving.peers.drain(0)
-        await serving.monitoring.drain(0)
-        serving.stop()
+        services.stop_peers()
+        await services.peers.drain(0)
+        await services.monitoring.drain(0)
+        services.stop()
         self._core.stop()
         if not self._fatal.done():
             durable: asyncio.Future[None] = self._loop.create_future()

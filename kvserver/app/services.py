@@ -1,6 +1,6 @@
 """Everything that a member serves: gRPC services, plain HTTP, the peer port and the metrics.
 
-The transports listen when the server says so (app/server.py). Owner: the event loop.
+The transports are started by app/server.py. Owner: the event loop.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from kvserver.app.bootstrap import map_bytes
-from kvserver.app.member import Core, Dependencies
+from kvserver.app.core import Core, Dependencies
 from kvserver.config import Config
 from kvserver.http.endpoints import HealthCounters, HttpApp, MonitoringApp
 from kvserver.http.gateway import ClientApp, Gateway, HttpAccessControl
@@ -79,12 +79,8 @@ def client_traffic(
     """The shared state of the client port, which reports calls that took long."""
     slow_seconds = config.warning_unary_request_duration
     recent: deque[SlowCall] = deque(maxlen=SLOW_CALLS_KEPT)
-    return Traffic(
-        loop,
-        min(slow_seconds or TRACE_SECONDS, TRACE_SECONDS),
-        call_reporter(config, clock, log, recent),
-        recent,
-    )
+    threshold_seconds = min(slow_seconds or TRACE_SECONDS, TRACE_SECONDS)
+    return Traffic(loop, threshold_seconds, call_reporter(config, clock, log, recent), recent)
 
 
 def call_reporter(
@@ -103,7 +99,7 @@ def call_reporter(
     return report
 
 
-class Serving:
+class Services:
     """The transports of one member and the handlers behind them."""
 
     def __init__(self, core: Core, deps: Dependencies, layout: DataDir) -> None:
@@ -119,7 +115,7 @@ class Serving:
         self._traffic = deps.clients
         self._bcrypt_cost = core.bcrypt_cost
         self._log = log
-        self._received = SnapshotReceiver(
+        self._snapshot_receiver = SnapshotReceiver(
             scheduler=deps.scheduler,
             network=network,
             flusher=deps.flush_thread,
@@ -129,7 +125,7 @@ class Serving:
             map_bytes=lambda size: map_bytes(max(size, config.quota_bytes)),
             log=log,
         )
-        self._hashing = PasswordHasher(loop)
+        self._password_hasher = PasswordHasher(loop)
         self._turns = Turns(deps.scheduler, member.step_peer_messages)
         access = Access(member.applier.auth.checker, member, config.client_cert_auth, log)
         interceptor = Interceptor(member, access)
@@ -160,9 +156,9 @@ class Serving:
         self._tracing = Tracing(config, log) if config.enable_distributed_tracing else None
         methods = list(self._methods(interceptor, access))
         self.clients = self._client_transport(methods, access, app, limits)
-        raft = RaftHttp(network, self._received, clock)
-        side = PeerApi(member, network.identity, self._changes, self._leases)
-        peers = PeerHttpApp(member, recovered.cluster_id, app, raft, side)
+        raft = RaftHttp(network, self._snapshot_receiver, clock)
+        peer_api = PeerApi(member, network.identity, self._changes, self._leases)
+        peers = PeerHttpApp(member, recovered.cluster_id, app, raft, peer_api)
         self.peers = Transport(
             (),
             peers,
@@ -188,7 +184,7 @@ class Serving:
             interceptor=interceptor,
             changes=self._changes,
             network=network,
-            received=self._received,
+            received=self._snapshot_receiver,
             health=health,
             pages=app.pages,
             methods=methods,
@@ -242,13 +238,7 @@ class Serving:
         )
         self.rules = PrefixRules(member, self._log)
         kv = KVService(
-            member,
-            interceptor,
-            access,
-            config.max_txn_ops,
-            times,
-            self._turns,
-            self.rules,
+            member, interceptor, access, config.max_txn_ops, times, self._turns, self.rules
         )
         yield from kv.methods(size)
         guard = LeaderGuard(member, self._loop, config.election_timeout / 1000)
@@ -263,10 +253,9 @@ class Serving:
             self._tracing.watch_created if self._tracing else None,
         ).methods(size)
         forwarded = LeaseForwarder(member, self._network, self._shares.forwarded)
-        lease = LeaseService(
+        lease = self._leases = LeaseService(
             member, interceptor, guard, forwarded, access.permit_lease_keys, self.rules
         )
-        self._leases = lease
         yield from lease.methods(size)
         queues = LockQueue(LocalClient(member, kv, lease, access))
         yield from LockService(queues, interceptor).methods(size)
@@ -301,7 +290,7 @@ class Serving:
             member.applier.auth,
             access,
             interceptor,
-            self._hashing,
+            self._password_hasher,
             self._bcrypt_cost,
             secrets.choice,
         ).methods(size)
@@ -318,13 +307,13 @@ class Serving:
     def stop_peers(self) -> None:
         """End the communication with other members."""
         self.corruption.stop()
-        self._received.stop()
+        self._snapshot_receiver.stop()
         self._network.stop()
 
     def stop(self) -> None:
         """Stop what works for clients."""
         self.rules.stop()
-        self._hashing.stop()
+        self._password_hasher.stop()
         self._snapshots.stop()
         if self._tracing is not None:
             self._tracing.stop()

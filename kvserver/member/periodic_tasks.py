@@ -105,7 +105,7 @@ class PeriodicTasks:
 
     def start(self) -> None:
         self.lag.start()
-        self._every(self._heartbeat_seconds, self._tick)
+        self._every(self._heartbeat_seconds, lambda: self._member.tick(self._clock.monotonic()))
         self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._collect_expired)
         self._every(PURGE_INTERVAL_SECONDS, self._storage.purge)
         self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._checkpoint_leases)
@@ -125,9 +125,6 @@ class PeriodicTasks:
             self._handles[task] = self._loop.call_later(seconds, run)
 
         self._handles[task] = self._loop.call_later(seconds, run)
-
-    def _tick(self) -> None:
-        self._member.tick(self._clock.monotonic())
 
     # -- leases (spec/lease.md §8)
 

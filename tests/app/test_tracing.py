@@ -96,7 +96,7 @@ async def use(member: Member, metadata: list[tuple[str, str]]) -> None:
 
 async def flushed(member: Member) -> None:
     """In a thread: the collector runs in this loop."""
-    provider = member.server._serving._tracing._provider  # type: ignore[union-attr]
+    provider = member.server._services._tracing._provider  # type: ignore[union-attr]
     assert await asyncio.to_thread(provider.force_flush, 20_000)
 
 
@@ -146,7 +146,7 @@ async def test_without_a_collector_the_member_serves_and_logs(tmp_path: Path) ->
     nowhere.address = "127.0.0.1:1"
     async with running(tmp_path, **tracing(nowhere)) as member:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"), metadata=SAMPLED)
-        provider = member.server._serving._tracing._provider  # type: ignore[union-attr]
+        provider = member.server._services._tracing._provider  # type: ignore[union-attr]
         await asyncio.to_thread(provider.force_flush, 20_000)
         assert member.log.find("tracing")
 

@@ -141,7 +141,7 @@ class Member:
     def __init__(self, running: server.MemberServer) -> None:
         self.core = running._core
         self.node = self.core.member.node
-        self._clients = running._serving.clients
+        self._clients = running._services.clients
         self.token = ""
         """Sent with every call."""
 

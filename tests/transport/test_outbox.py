@@ -73,7 +73,7 @@ class CountingOutbox:
 
 async def test_response_to_a_write_is_sent_in_the_iteration_that_applies_it(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        traffic = member.server._serving._traffic
+        traffic = member.server._services._traffic
         counting = CountingOutbox(traffic.outbox)
         traffic.outbox = counting  # type: ignore[assignment]
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))

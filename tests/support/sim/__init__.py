@@ -1,4 +1,4 @@
-"""Cluster simulator: runs the real member code, from `kvserver.app.member` inwards, in one thread.
+"""Cluster simulator: runs the real member code, from `kvserver.app.core` inwards, in one thread.
 
     world      simulated time, the queue of callbacks and the trace
     loop       an asyncio event loop and the clocks of a machine, on simulated time

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from kvserver.app.member import RaftLimits
+from kvserver.app.core import RaftLimits
 from kvserver.platform import failpoints
 from tests.support.sim.machine import Machine, Settings
 from tests.support.sim.network import LinkConditions, split

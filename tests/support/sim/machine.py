@@ -1,6 +1,6 @@
 """One machine of the cluster and the member process that runs on it.
 
-The process runs the real code of `kvserver.app.member` and below: raft, the WAL, the member loop,
+The process runs the real code of `kvserver.app.core` and below: raft, the WAL, the member loop,
 apply, store, watches, leases, membership and the gRPC services. Only files, network and clocks are
 simulated.
 """
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvserver.app.bootstrap import NewCluster, recover
-from kvserver.app.member import Core, Dependencies, RaftLimits
+from kvserver.app.core import Core, Dependencies, RaftLimits
 from kvserver.config import Config, complete
 from kvserver.errors import FatalError
 from kvserver.http.peer_api import PeerApi

@@ -16,7 +16,7 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from kvserver.app.member import Core
+from kvserver.app.core import Core
 from kvserver.errors import FatalError
 from kvserver.http.peer_app import PeerHttpApp
 from kvserver.member.disk.storage import MemberStorage

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from kvserver.app.bootstrap import Recovered, make_state
-from kvserver.app.cluster import ClusterMember
+from kvserver.app.cluster_member import ClusterMember
 from kvserver.auth import AuthStore, make_tokens
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
 from kvserver.config import Config
@@ -39,14 +39,6 @@ from kvserver.storage.filesystem import FileSystem
 from kvserver.transport.traffic import Traffic
 
 
-class MakeNetwork(Protocol):
-    """Builds the connections to the other members."""
-
-    def __call__(
-        self, identity: Identity, membership: Membership, inbox: RaftInbox, storage: MemberStorage
-    ) -> PeerNetwork: ...
-
-
 class RaftLimits(NamedTuple):
     """Limits that only tests change."""
 
@@ -64,7 +56,7 @@ class Dependencies(NamedTuple):
     fs: FileSystem
     wal_thread: LogThread
     flush_thread: FlushThread
-    make_network: MakeNetwork
+    make_network: Callable[[Identity, Membership, RaftInbox, MemberStorage], PeerNetwork]
     clients: Traffic
     random: Callable[[int, int], int]
     """An integer between both bounds, including them."""
@@ -89,7 +81,7 @@ class Core:
         )
         membership = Membership(recovered.backend, config.max_learners, recovered.known_members)
         auth = self._make_auth(deps, membership)
-        state = make_state(recovered.backend, membership, auth, config)
+        state = self.state = make_state(recovered.backend, membership, auth, config)
         interrupted_compaction = state.restore(recovered.backend)
         node = self._make_node(deps)
         disk = Disk(
@@ -100,18 +92,15 @@ class Core:
             deps.flush_thread,
             deps.authors,
         )
-        storage = MemberStorage(runtime, disk, node, state.membership)
+        storage = self.storage = MemberStorage(runtime, disk, node, membership)
         inbox = RaftInbox(runtime, node)
         urls = tuple(config.initial_advertise_peer_urls)
         identity = Identity(recovered.member_id, recovered.cluster_id, urls)
-        network = deps.make_network(identity, state.membership, inbox, storage)
+        network = self.network = deps.make_network(identity, membership, inbox, storage)
         member = MemberLoop(runtime, node, state, storage, inbox, network, deps.clients, deps.plan)
+        self.member = member
         if interrupted_compaction is not None:
             member.compactions.add(interrupted_compaction)
-        self.state = state
-        self.storage = storage
-        self.network = network
-        self.member = member
         self.cluster = ClusterMember(runtime, member, network)
         self.periodic = PeriodicTasks(runtime, member, storage, deps.lag_probe_seconds)
 
