@@ -17,7 +17,7 @@ from kvserver.proto.election_pb2 import ResignResponse
 from kvserver.proto.lock_pb2 import LockResponse, UnlockResponse
 from kvserver.rpc.concurrency.lock_queue import LockQueue
 from kvserver.watch import WatchHub
-from kvserver.watch.deletion_sender import HeldOutput
+from kvserver.watch.deletion_sender import ResponseQueue
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.hunt import explain, run_seed
@@ -47,7 +47,7 @@ def test_fixed_seeds_reach_every_feature(monkeypatch: pytest.MonkeyPatch) -> Non
     """Otherwise their runs say nothing about it."""
     places = {
         "long deletion": (WatchHub, "notify_deletion"),
-        "output held behind a long deletion": (HeldOutput, "send"),
+        "output held behind a long deletion": (ResponseQueue, "send"),
         "waiting in a queue": (LockQueue, "_gone"),
     }
     missing = {*places, "repeated call", "lock", "election", "watch at a bumped compact revision"}
