@@ -12,12 +12,14 @@ from console.cluster_api.personal_credentials import password_of
 from console.encryption import decrypt
 from console.models import Cluster, PersonalCredentials
 from kvserver.client import Client, ClientConfig, Endpoint
+from kvserver.client.observer import Observer
 
 
 @dataclass(slots=True)
 class _Kept:
     stamp: object
     client: Client
+    observer: Observer
     used_at: float
 
 
@@ -30,6 +32,12 @@ class Clients:
         self._clients: dict[tuple[int, PersonalCredentials | None], _Kept] = {}
 
     def of(self, cluster: Cluster) -> Client:
+        return self._entry(cluster).client
+
+    def observer_of(self, cluster: Cluster) -> Observer:
+        return self._entry(cluster).observer
+
+    def _entry(self, cluster: Cluster) -> _Kept:
         now = time.monotonic()
         with self._lock:
             kept = self._clients.get((cluster.pk, cluster.own))
@@ -37,10 +45,11 @@ class Clients:
                 if kept is not None:
                     kept.client.close()
                 self._drop_unused(now)
-                kept = _Kept(cluster.changed_at, Client(client_config(cluster)), now)
+                client = Client(client_config(cluster))
+                kept = _Kept(cluster.changed_at, client, Observer(client), now)
                 self._clients[cluster.pk, cluster.own] = kept
             kept.used_at = now
-            return kept.client
+            return kept
 
     def forget(self, cluster: Cluster) -> None:
         """Drop the client that has this person's password. A call in progress can finish."""

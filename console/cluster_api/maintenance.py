@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from console.cluster_api.conversion import STATUS_SECONDS, status_of
 from console.cluster_api.errors import ClusterError, domain_error
-from console.cluster_api.reader import Reader
+from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import WRITE_SECONDS, Writer
-from console.domain.cluster.health import Member, MemberStatus
 from console.domain.maintenance.plan import MemberHash, Sizes
 from kvserver.client import CallFailed, Endpoint
+from kvserver.client.observation import Member, MemberStatus
+from kvserver.client.observer import status_of
 from kvserver.proto import rpc_pb2
 
 DEFRAGMENT_SECONDS_MAX = 3600.0

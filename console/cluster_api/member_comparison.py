@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from console.cluster_api import conversion
 from console.cluster_api.reader import Reader
-from console.domain.cluster.health import Member
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading
 from kvserver.client import Endpoint, EndpointResult
+from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
 
 COMPARISON_SECONDS_MAX = 2.0

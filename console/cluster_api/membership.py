@@ -11,9 +11,9 @@ from typing import Any
 
 from console.cluster_api.errors import domain_error
 from console.cluster_api.writer import WRITE_SECONDS, Writer
-from console.domain.cluster.health import Member
 from kvserver.client import CallFailed, Endpoint
 from kvserver.client.client import MethodSelector
+from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
 
 PROMOTE_SECONDS = 15.0

@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from console.cluster_api.client_pool import client_config
-from console.cluster_api.conversion import why_silent
 from console.models import Cluster
 from kvserver.client import CallFailed, Client, EndpointResult
+from kvserver.client.observation import Cause
+from kvserver.client.observer import cause_of, failure_reason
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -30,7 +31,7 @@ HINTS = (
     ("tlsv1 alert", "The endpoint refused the handshake: it may want a client certificate."),
     ("certificate required", "The endpoint wants a client certificate."),
     ("Connection refused", "Nothing listens there."),
-    ("no answer within", "Nothing answered: a firewall, or TLS where plain text was tried."),
+    ("timed out", "Nothing answered: a firewall, or TLS where plain text was tried."),
     ("Socket closed", "The connection was cut: TLS where plain text was tried, or the reverse."),
     ("DNS", "The host name is not known here."),
 )
@@ -102,24 +103,18 @@ def _result(answer: EndpointResult) -> ProbeResult:
             round_trip_seconds=answer.round_trip_seconds,
         )
     assert answer.failure is not None
-    if _is_refusal(answer.failure):
+    if cause_of(answer.failure) is Cause.CREDENTIALS:
         # It speaks etcd and does not want this user: the connection itself is good.
         return ProbeResult(endpoint, True, f"answers, and refuses: {answer.failure.message}")
-    description = why_silent(answer.failure)
+    description = failure_reason(answer.failure)
     whole = f"{answer.failure.message} {description}"
     hint = next((words for part, words in HINTS if part in whole), "")
     return ProbeResult(endpoint, False, description, hint)
 
 
-def _is_refusal(failure: CallFailed) -> bool:
-    return failure.code in {Code.UNAUTHENTICATED, Code.PERMISSION_DENIED} or (
-        failure.code is Code.INVALID_ARGUMENT and failure.message.startswith("etcdserver: ")
-    )
-
-
 def _read(client: Client, answers: Sequence[EndpointResult]) -> tuple[str, int]:
     """A read and the member list, as the connection's user; why not, and how many members."""
-    if not any(a.failure is None or _is_refusal(a.failure) for a in answers):
+    if not any(a.failure is None or cause_of(a.failure) is Cause.CREDENTIALS for a in answers):
         return "No endpoint answers.", 0
     try:
         client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"\0"), PROBE_SECONDS)

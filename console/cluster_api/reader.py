@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from console.cluster_api import conversion
+from console.cluster_api.certificates import certificates
 from console.cluster_api.client_pool import clients
-from console.cluster_api.conversion import STATUS_SECONDS
 from console.cluster_api.errors import Denied, TooLarge, domain_error
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
-from console.cluster_api.status_poller import UNRESPONSIVE_TIMEOUT_SECONDS, looks
-from console.domain.cluster.health import Member
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
-from kvserver.client import CallFailed, Client
+from kvserver.client import CallFailed, Client, Endpoint
 from kvserver.client.client import MethodSelector
+from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.key_ranges import KeyRange
-from kvserver.errors import Code
+from kvserver.client.metrics import LATENCIES, Metrics, read_metrics
+from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0
+STATUS_SECONDS = 2.0
 
 
 class Reader:
@@ -186,40 +188,16 @@ class Reader:
                 found.append(one)
         return LeaseList(tuple(found), len(ids), unseen, why)
 
-    def members(self) -> tuple[list[Member], str | None]:
-        """Every member with its own Status, asked at once; the second value says why the list
-        itself could not be had, in which case the endpoints stand for the members. One that is
-        silent costs a moment (status_poller.py)."""
-        client = self._client
-        configured = client.config.endpoints
-        are_silent = looks.are_silent(client, configured)
-        try:
-            listed = client.read(
-                lambda stubs: stubs.cluster.MemberList,
-                # Served by any member alone, so that a cluster without quorum can be looked at.
-                rpc_pb2.MemberListRequest(linearizable=False),
-                UNRESPONSIVE_TIMEOUT_SECONDS if are_silent else STATUS_SECONDS,
-            )
-        except CallFailed as error:
-            if error.code is Code.DEADLINE_EXCEEDED:
-                looks.note_silent(client, configured)
-            return self._members_by_endpoint(), f"{error.code.name}: {error.message}"
-        advertised = [
-            endpoint
-            for member in listed.members
-            for endpoint in conversion.endpoints_of(member.clientURLs)
-            # Credentials of a TLS connection never leave over plain text.
-            if endpoint.is_tls or not any(one.is_tls for one in configured)
-        ]
-        answers = looks.status(client, list(dict.fromkeys([*configured, *advertised])))
-        ours = [a for a in answers if conversion.is_of(a, listed.header.cluster_id)]
-        members = [conversion.member_of(member, ours, answers) for member in listed.members]
-        return sorted(members, key=lambda member: (member.name, member.id)), None
+    def health(self) -> Health:
+        """Ask all members. An unresponsive one delays only the first call."""
+        observation = clients.observer_of(self.cluster).observe(STATUS_SECONDS)
+        ends = certificates.ends(observation.members)
+        return diagnose(replace(observation, certificate_ends=ends))
 
-    def _members_by_endpoint(self) -> list[Member]:
-        client = self._client
-        answers = looks.status(client, client.config.endpoints)
-        return [conversion.nameless_member(answer) for answer in answers]
+    def latency_metrics(self, member: Member) -> Metrics:
+        """The latency histograms of a member that has responded. Raises OSError."""
+        endpoint = Endpoint.parse(member.reached_at)
+        return read_metrics(self._client.config, endpoint, STATUS_SECONDS, *LATENCIES.values())
 
     def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
         request.serializable = self.is_serializable

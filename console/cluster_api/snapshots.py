@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from console.cluster_api.errors import domain_error
 from console.cluster_api.maintenance import check_is
 from console.cluster_api.reader import Reader
-from console.domain.cluster.health import Member
 from kvserver.client import CallFailed, Endpoint
 from kvserver.client.backup import BackupError, BackupStatus, backup_status
+from kvserver.client.observation import Member
 from kvserver.client.snapshot_download import SnapshotDownload
 
 SNAPSHOT_SECONDS_MAX = 4 * 3600.0

@@ -6,8 +6,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from time import time
 
-from console.domain.cluster.health import Health
 from console.models import Cluster, LeaderChange
+from kvserver.client.diagnosis import Health
 
 HOUR, DAY = 3600, 24 * 3600
 

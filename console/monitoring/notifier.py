@@ -13,13 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from django.db import connections
 from django.urls import reverse
 
-from console.domain.cluster.health import Level
 from console.domain.cluster.verdict import Verdict
 from console.encryption import SecretLost, decrypt
 from console.models import Cluster, NotificationTarget
 from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
 from console.monitoring.ticker import Ticker
+from kvserver.client.diagnosis import Severity
 
 CHECK_SECONDS = 10.0
 CHECKS_MIN = 3
@@ -57,7 +57,7 @@ class Notifier:
 
     def _should_report(self, cluster: Cluster, verdict: Verdict) -> bool:
         """Whether this process is the one that reports a lasting change."""
-        problem = verdict.title if verdict.level is not Level.OK else ""
+        problem = verdict.title if verdict.severity is not Severity.OK else ""
         before, count = self._seen.get(cluster.pk, ("", 0))
         count = count + 1 if problem == before else 1
         self._seen[cluster.pk] = (problem, count)
@@ -72,7 +72,7 @@ class Notifier:
         try:
             for target in targets:
                 # An end is reported to everybody: it may be that of a graver problem.
-                if verdict.level is Level.OK or verdict.level >= target.level_min:
+                if verdict.severity is Severity.OK or verdict.severity >= target.level_min:
                     self._deliver(target, *message(cluster, verdict, target.base_url))
         finally:
             connections.close_all()

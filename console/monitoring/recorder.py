@@ -13,12 +13,13 @@ from time import monotonic, time
 
 from django.db import connections
 
-from console.cluster_api.disk_times import Histograms, histograms_of
-from console.domain.cluster.health import Health
+from console.cluster_api import Reader
 from console.models import Cluster, LeaderChange, Sample
 from console.monitoring.sampler import sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
+from kvserver.client.diagnosis import Health
+from kvserver.client.metrics import Metrics
 
 SAMPLE_SECONDS = 10
 THIN_EVERY_SECONDS = 300.0
@@ -88,7 +89,7 @@ class DiskTimes:
     """The latest histograms of each member; what they have grown by is the newest sample."""
 
     def __init__(self) -> None:
-        self._before: dict[tuple[int, str], Histograms] = {}
+        self._before: dict[tuple[int, str], Metrics] = {}
         self._slowest: dict[tuple[int, str], dict[str, float]] = {}
 
     def look(self, cluster: Cluster, health: Health) -> None:
@@ -99,11 +100,12 @@ class DiskTimes:
             if member.status is None or not member.reached_at:
                 continue
             try:
-                now = histograms_of(cluster, member.reached_at)
-            except (OSError, ValueError):
+                now = Reader(cluster).latency_metrics(member)
+            except OSError:
                 continue  # a chart has a gap
             if key in self._before:
-                self._slowest[key] = now.slowest_ms(self._before[key])
+                p99 = now.p99_seconds(since=self._before[key])
+                self._slowest[key] = {name: 1000 * seconds for name, seconds in p99.items()}
             self._before[key] = now
 
     def slowest_ms(self, cluster: Cluster, member: str) -> dict[str, float]:

@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from console.cluster_api import NoLeader, Reader
-from console.domain.cluster.health import Health, Member, assess
 from console.models import Cluster
+from kvserver.client.diagnosis import Health
+from kvserver.client.observation import Member
 
 _looks = ThreadPoolExecutor(8, thread_name_prefix="look")
 """Looks that a page waits for with a limit."""
@@ -31,7 +32,6 @@ class Snapshot:
     health: Health
     seen_seconds: dict[int, float | None]
     last_status: dict[int, Member]
-    list_failure: str | None = None
     taken_at: datetime = field(default_factory=lambda: datetime.now(UTC))
 
 
@@ -96,16 +96,16 @@ class Sampler:
         If no member answers quickly, the call itself reports the error."""
         snapshot = self.within(cluster, LEADER_SECONDS)
         health = snapshot.health if snapshot else None
-        if health and health.leader is None and any(row.member.status for row in health.rows):
+        if health and health.is_leaderless:
             raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
 
     def check_quorum(self, cluster: Cluster) -> None:
         """Raises NoLeader if a quorum was missing at the last sample and still is. Costs nothing
         while the cluster is healthy."""
         last = self.latest(cluster)
-        if last is not None and _has_lost_quorum(last.health):
+        if last is not None and last.health.is_quorum_lost:
             now = self.within(cluster, LEADER_SECONDS)
-            if now is not None and _has_lost_quorum(now.health):
+            if now is not None and now.health.is_quorum_lost:
                 raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
 
     def forget(self, cluster: Cluster) -> None:
@@ -117,33 +117,19 @@ class Sampler:
                 slot.snapshot = None
 
     def _take(self, cluster: Cluster, slot: _Slot) -> Snapshot:
-        members, list_failure = Reader(cluster).members()
-        if list_failure and slot.last and not any(member.status for member in members):
-            # No member answers: show the last known members instead of the configured endpoints.
-            members = [_silent(member, members) for member in slot.last.values()]
+        health = Reader(cluster).health()
+        members = [row.member for row in health.rows]
         now = time.monotonic()
         for member in members:
             if member.status:
                 slot.seen_at[member.id] = now
                 slot.last[member.id] = member
-        if not list_failure:
-            present = {member.id for member in members}
-            slot.last = {i: member for i, member in slot.last.items() if i in present}
+        slot.last = {one.id: slot.last[one.id] for one in members if one.id in slot.last}
         seen = {
             member.id: now - slot.seen_at[member.id] if member.id in slot.seen_at else None
             for member in members
         }
-        return Snapshot(assess(members, list_failure), seen, dict(slot.last), list_failure)
-
-
-def _has_lost_quorum(health: Health) -> bool:
-    up = sum(1 for row in health.rows if row.member.status and not row.member.is_learner)
-    return 0 < up < health.quorum
-
-
-def _silent(member: Member, answers: list[Member]) -> Member:
-    failure = next((answer.failure for answer in answers if answer.failure), None)
-    return Member(member.id, member.name, member.is_learner, member.endpoints, None, failure)
+        return Snapshot(health, seen, dict(slot.last))
 
 
 sampler = Sampler()

@@ -12,18 +12,19 @@ from time import time
 from django.db.models import F, Max
 
 from console.cluster_api.certificates import Expiry, certificates
-from console.domain.cluster.health import Health, Level, MemberStatus
-from console.domain.cluster.verdict import Verdict, judge
+from console.domain.cluster.verdict import Verdict, verdict_for
 from console.models import Cluster, Sample
 from console.models import Snapshot as Backup
 from console.monitoring.sampler import Snapshot, sampler
 from console.monitoring.thinning import FINE_SECONDS
+from kvserver.client.diagnosis import Health, Severity
+from kvserver.client.observation import MemberStatus
 
 WAIT_SECONDS = 0.8
 HOUR_SECONDS = 3600
 SLOT_SECONDS = 120
 SPARK_WIDTH, SPARK_HEIGHT = 84, 20
-UNKNOWN = Verdict(Level.WARN, "Unknown", "The members haven't been asked yet.", is_known=False)
+UNKNOWN = Verdict(Severity.WARN, "Unknown", "The members haven't been asked yet.", is_known=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +61,7 @@ class Summary:
 
     @property
     def up(self) -> list[bool]:
-        return [row.member.status is not None for row in self.health.rows] if self.health else []
+        return [row.is_running for row in self.health.rows] if self.health else []
 
     @property
     def up_count(self) -> int:
@@ -82,24 +83,19 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
             cluster,
             verdict_of(snapshot),
             snapshot.health if snapshot else None,
-            certificates.soonest(_endpoints(snapshot)),
+            certificates.soonest(row.member for row in snapshot.health.rows) if snapshot else None,
             backups.get(cluster.pk),
             writes[cluster.pk],
         )
         for cluster, snapshot in zip(clusters, snapshots, strict=True)
     ]
-    return sorted(found, key=lambda one: (-one.verdict.level, one.cluster.name))
+    return sorted(found, key=lambda one: (-one.verdict.severity, one.cluster.name))
 
 
 def verdict_of(snapshot: Snapshot | None) -> Verdict:
     if snapshot is None:
         return UNKNOWN
-    return judge(snapshot.health, snapshot.seen_seconds, certificates.soonest(_endpoints(snapshot)))
-
-
-def _endpoints(snapshot: Snapshot | None) -> list[str]:
-    rows = snapshot.health.rows if snapshot else ()
-    return [endpoint for row in rows for endpoint in row.member.endpoints]
+    return verdict_for(snapshot.health, snapshot.seen_seconds)
 
 
 def _writes(clusters: Sequence[Cluster]) -> dict[int, Writes]:

@@ -22,11 +22,13 @@ from console.domain.keys.search import Excerpt
 from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
 from console.monitoring.authors import Change
+from console.monitoring.leader_tenure import leader_tenure
 from console.monitoring.sampler import sampler
 from console.monitoring.summary import verdict_of
 from console.monitoring.time_lookup import utc_text, when
 from console.web import key_urls
 from console.web.icons import PATHS
+from kvserver.client.diagnosis import Health
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from kvserver.client.txn import Guard, Operation, Put
 
@@ -176,6 +178,12 @@ def per_second(rate: float) -> str:
 def cluster_state(cluster: Cluster) -> Verdict:
     """What the console saw last, without asking the members."""
     return verdict_of(sampler.latest(cluster))
+
+
+@register.simple_tag
+def leader_tenure_suffix(cluster: Cluster, health: Health) -> str:
+    """How long the leader has been leading, after a space; empty if that is unknown."""
+    return f" {leader_tenure(cluster, health)}".rstrip()
 
 
 @register.filter

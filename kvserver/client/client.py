@@ -286,14 +286,15 @@ class Client:
             request, timeout=seconds, metadata=metadata
         )
 
-    def metadata(self) -> tuple[tuple[str, str], ...]:
-        """What is sent with every call: the token. Signs in if there is none."""
+    def metadata(self, *, signs_in: bool = True) -> tuple[tuple[str, str], ...]:
+        """The metadata of every call: the token. With `signs_in` a missing one is requested, which
+        needs a quorum."""
         if self.config.token:
             return (("token", self.config.token),)
         if not self.config.user:
             return ()
         token = self._token
-        if token is None:
+        if token is None and signs_in:
             token = self._token = self._authenticate()
         return (("token", token),) if token else ()
 

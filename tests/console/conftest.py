@@ -29,7 +29,6 @@ from tests.support.servers import KEYDECK, ServerProcess, kinds, program
 TIMEOUTS = (
     "cluster_api.events.HISTORY_SECONDS",
     "cluster_api.member_comparison.COMPARISON_SECONDS_MAX",
-    "cluster_api.status_poller.STATUS_SECONDS",
     "cluster_api.reader.READ_SECONDS",
     "cluster_api.reader.STATUS_SECONDS",
     "cluster_api.writer.WRITE_SECONDS",

@@ -10,7 +10,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from console.domain.cluster.health import Health, Member, Row
+from kvserver.client.diagnosis import Health, MemberHealth, State, quorum
+from kvserver.client.observation import Member
 
 IN_SYNC_PERCENT = 90
 """Of the leader's log, so much has to be on a learner before it may vote (spec/cluster.md §3.4)."""
@@ -20,14 +21,14 @@ VOTERS_USUAL_MAX = 7
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """Voters, and how many of them answer."""
+    """Voters, and how many of them are known to run."""
 
     voters: int
     up: int
 
     @property
     def needed(self) -> int:
-        return self.voters // 2 + 1
+        return quorum(self.voters)
 
     @property
     def survives(self) -> int:
@@ -39,7 +40,7 @@ class Quorum:
     def next_failure(self) -> str:
         """The effect of the next failure of a voter."""
         if self.survives < 0:
-            return "there is no quorum: writes have stopped"
+            return "too few voters are known to run"
         if self.voters == 1:
             return "the next failure stops the cluster"
         if self.survives == 0:
@@ -77,9 +78,9 @@ class Plan:
         return all(check.is_met for check in self.checks if check.is_required)
 
 
-def quorum_of(rows: Iterable[Row]) -> Quorum:
+def quorum_of(rows: Iterable[MemberHealth]) -> Quorum:
     voters = [row for row in rows if not row.member.is_learner]
-    return Quorum(len(voters), sum(1 for row in voters if row.member.status))
+    return Quorum(len(voters), sum(row.is_running for row in voters))
 
 
 def start_flags(
@@ -131,7 +132,7 @@ def plan_add(
 ) -> Plan:
     before = quorum_of(health.rows)
     after = Quorum(before.voters + 1, before.up) if as_voter else before
-    waiting = [row.member for row in health.rows if row.state == "not started"]
+    waiting = [row.member for row in health.rows if row.state is State.NOT_STARTED]
     learners = [row.member for row in health.rows if row.member.is_learner]
     taken = {url: member.label for member in members for url in member.peer_urls}
     used = [f"{url} is already used by {taken[url]}" for url in urls if url in taken]
@@ -189,7 +190,7 @@ def plan_add(
     return Plan(before, after, tuple(checks), tuple(points))
 
 
-def plan_promote(health: Health, row: Row) -> Plan:
+def plan_promote(health: Health, row: MemberHealth) -> Plan:
     before = quorum_of(health.rows)
     is_up = row.member.status is not None
     after = Quorum(before.voters + 1, before.up + is_up)
@@ -214,15 +215,15 @@ def plan_promote(health: Health, row: Row) -> Plan:
     return Plan(before, after, checks, tuple(points))
 
 
-def plan_remove(health: Health, row: Row) -> Plan:
+def plan_remove(health: Health, row: MemberHealth) -> Plan:
     member = row.member
     before = quorum_of(health.rows)
-    is_up = member.status is not None
+    is_up = row.is_running
     after = before if member.is_learner else Quorum(max(0, before.voters - 1), before.up - is_up)
     others_down = [
         other.member.label
         for other in health.rows
-        if other.member.id != member.id and not other.member.is_learner and not other.member.status
+        if other.member.id != member.id and not other.member.is_learner and not other.is_running
     ]
     checks = [
         *_leadership(health),
@@ -271,12 +272,14 @@ def plan_remove(health: Health, row: Row) -> Plan:
         "can't be used again.",
         "Clients configured with only this member's address will lose access.",
     ]
-    if not is_up:
+    if row.state is State.DOWN:
         points.append("This member is already down, so removing it doesn't reduce availability.")
     return Plan(before, after, tuple(checks), tuple(points))
 
 
-def plan_update(health: Health, row: Row, members: Sequence[Member], urls: Sequence[str]) -> Plan:
+def plan_update(
+    health: Health, row: MemberHealth, members: Sequence[Member], urls: Sequence[str]
+) -> Plan:
     before = quorum_of(health.rows)
     taken = {url: m.label for m in members if m.id != row.member.id for url in m.peer_urls}
     used = [f"{url} is already used by {taken[url]}" for url in urls if url in taken]
@@ -295,7 +298,7 @@ def plan_update(health: Health, row: Row, members: Sequence[Member], urls: Seque
     return Plan(before, before, checks, points)
 
 
-def plan_move(health: Health, row: Row) -> Plan:
+def plan_move(health: Health, row: MemberHealth) -> Plan:
     before = quorum_of(health.rows)
     member = row.member
     leader = health.leader
@@ -308,7 +311,7 @@ def plan_move(health: Health, row: Row) -> Plan:
             member.status is not None,
             f"{member.label} answers" if member.status else f"{member.label} is {row.state}",
         ),
-        Check("caught-up", row.state != "behind", f"{member.label} has caught up"),
+        Check("caught-up", row.state is not State.BEHIND, f"{member.label} has caught up"),
     )
     points = (
         f"{leader.label if leader else 'The leader'} transfers the leadership. Writes wait for "
@@ -332,11 +335,11 @@ def _leadership(health: Health) -> list[Check]:
     return checks
 
 
-def _short(quorum: Quorum) -> str:
-    return f"{quorum.up} of the {quorum.needed} voters a quorum needs answer"
+def _short(count: Quorum) -> str:
+    return f"Only {count.up} of {count.voters} voters are known to run; {count.needed} are required"
 
 
-def _synced_percent(health: Health, row: Row) -> int:
+def _synced_percent(health: Health, row: MemberHealth) -> int:
     head = max((r.member.status.raft_index for r in health.rows if r.member.status), default=0)
     if row.member.status is None or not head:
         return 0

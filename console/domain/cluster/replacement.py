@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from console.domain.cluster.health import Health, Member, Row
+from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.observation import Member
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +30,8 @@ class Step:
 class Replacement:
     """`old` is None once it is gone; `new` is None until it was added."""
 
-    old: Row | None
-    new: Row | None
+    old: MemberHealth | None
+    new: MemberHealth | None
     steps: tuple[Step, ...]
 
     @property
@@ -65,5 +66,5 @@ def _is_voter(member: Member) -> bool:
     return not member.is_learner and member.status is not None
 
 
-def _label(row: Row | None) -> str:
+def _label(row: MemberHealth | None) -> str:
     return row.member.label if row else "the old member"

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from console.domain.cluster.health import Health, Member, MemberStatus, Row
+from kvserver.client.diagnosis import Health, MemberHealth, State
+from kvserver.client.observation import Member, MemberStatus
 
 FRAGMENTED_PERCENT = 20
 """Below this share of free pages a rolling defragmentation passes a member over by default."""
@@ -39,21 +40,21 @@ class Sizes:
         return 100 * self.free_bytes // self.size_bytes if self.size_bytes > 0 else 0
 
 
-def in_order(rows: Sequence[Row]) -> list[Row]:
+def in_order(rows: Sequence[MemberHealth]) -> list[MemberHealth]:
     """Learners, followers, the leader."""
     return sorted(rows, key=lambda row: (row.is_leader, not row.member.is_learner))
 
 
-def is_due(row: Row, threshold_percent: int) -> bool:
+def is_due(row: MemberHealth, threshold_percent: int) -> bool:
     """Whether a member is worth defragmenting. One that has run out of space always is: until its
     next write, etcd doesn't report what a compaction has freed."""
     status = row.member.status
     if status is None:
         return False
-    return "NOSPACE" in row.state or Sizes.of(status).free_percent >= threshold_percent
+    return row.state is State.NOSPACE or Sizes.of(status).free_percent >= threshold_percent
 
 
-def next_of(health: Health, waiting: Collection[int]) -> Row | None:
+def next_of(health: Health, waiting: Collection[int]) -> MemberHealth | None:
     """The next member, by the current roles: the leadership may have moved."""
     return next((row for row in in_order(health.rows) if row.member.id in waiting), None)
 
@@ -67,7 +68,7 @@ def successor(health: Health, leader: Member) -> Member | None:
         if row.member.id != leader.id
         and not row.member.is_learner
         and row.member.status
-        and row.state in {"healthy", "near quota", "NOSPACE"}
+        and row.state in {State.HEALTHY, State.NEAR_QUOTA, State.NOSPACE}
     ]
     return min(fit, key=lambda row: row.raft_lag).member if fit else None
 
@@ -78,7 +79,7 @@ def blockers(health: Health) -> tuple[str, ...]:
     for row in health.rows:
         if row.member.status is None:
             reasons.append(f"{row.member.label} is {row.state}")
-        elif row.state in {"behind", "no leader"}:
+        elif row.state in {State.BEHIND, State.NO_LEADER}:
             reasons.append(f"{row.member.label}: {row.state}")
     reasons += [f"CORRUPT on {alarm.member}" for alarm in health.alarms if alarm.kind == "CORRUPT"]
     return tuple(reasons)
@@ -89,7 +90,7 @@ def stops_writes(health: Health, member: Member) -> bool:
     if member.is_learner:
         return False
     others = [r for r in health.rows if not r.member.is_learner and r.member.id != member.id]
-    return sum(1 for row in others if row.member.status) < health.quorum
+    return sum(row.is_running for row in others) < health.quorum
 
 
 def proposed_revision(newest: int, compacted: int) -> int:

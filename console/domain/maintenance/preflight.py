@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from console.domain.cluster.health import Health, Row
 from console.domain.maintenance.plan import MemberHash, verdict
+from kvserver.client.diagnosis import Health, MemberHealth
 
 SPACE_SHARE_MAX = 0.95
 """A database fuller than this share of its quota raises NOSPACE again at the next writes."""
@@ -39,7 +39,7 @@ def space_checks(health: Health) -> list[Check]:
     return [_space(row) for row in health.rows]
 
 
-def _space(row: Row) -> Check:
+def _space(row: MemberHealth) -> Check:
     label, status = row.member.label, row.member.status
     if status is None:
         return Check(label, "warn", f"does not answer ({row.member.failure or row.state})")

@@ -15,11 +15,12 @@ from console.cluster_api import ClusterError, Reader
 from console.cluster_api.snapshots import BackupError, BackupStatus, SnapshotStream, backup_status
 from console.domain.backups import backup_index
 from console.domain.backups.archive import Archive, ArchiveError, Kept, to_remove
-from console.domain.cluster.health import Health, Member
 from console.jobs import runner
 from console.jobs.worker import Actor, Step, Worker, create_for, stage
 from console.models import Account, Cluster, Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
+from kvserver.client.diagnosis import Health
+from kvserver.client.observation import Member
 
 SCHEDULE = "schedule"
 RETRY_MINUTES = 15
@@ -62,7 +63,7 @@ def source(health: Health, wanted: str = "") -> Member | None:
     rows = [row for row in health.rows if row.member.status and row.member.reached_at]
     if wanted:
         return next((row.member for row in rows if row.member.hex_id == wanted), None)
-    rows.sort(key=lambda row: (row.member.is_learner, int(row.level), row.is_leader))
+    rows.sort(key=lambda row: (row.member.is_learner, int(row.severity), row.is_leader))
     return rows[0].member if rows else None
 
 

@@ -16,10 +16,11 @@ from console.cluster_api import (
     maintenance,
     membership,
 )
-from console.domain.cluster.health import Health, Member, Row, assess
 from console.domain.maintenance.plan import Sizes, blockers, is_due, next_of, successor
 from console.jobs.worker import Actor, Step, Worker
 from console.models import Cluster, Job
+from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.observation import Member
 
 HEALTH_CHECKS_MAX = 120
 HEALTH_CHECK_SECONDS = 1.0
@@ -39,7 +40,7 @@ class Dependencies:
 def dependencies_for(cluster: Cluster) -> Dependencies:
     writer = Writer(cluster)
     return Dependencies(
-        read_health=lambda: assess(*writer.members()),
+        read_health=writer.health,
         defragment=lambda one: maintenance.defragment(writer, one),
         move=lambda leader, target: membership.move_leader(writer, leader, target),
     )
@@ -119,7 +120,7 @@ class Defragmentation(Worker):
         step["state"], step["detail"] = "blocked", "waits: " + ", ".join(reasons)
         self.save()
 
-    def _successor(self, health: Health, row: Row) -> Member | None:
+    def _successor(self, health: Health, row: MemberHealth) -> Member | None:
         """The member that takes over the leadership before the leader is defragmented; None if it
         isn't the leader."""
         if not self._is_rolling or not row.is_leader or self._has_moved:
@@ -148,7 +149,7 @@ class Defragmentation(Worker):
             return f"{leader.label} could not hand the leadership over to {target.label}."
         return ""
 
-    def _take(self, step: Step, row: Row) -> str:
+    def _take(self, step: Step, row: MemberHealth) -> str:
         """Defragment one member. A returned text ends the job."""
         member = row.member
         if member.status is None:

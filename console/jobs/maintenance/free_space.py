@@ -11,7 +11,6 @@ from typing import Any
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Writer, maintenance
 from console.domain.byte_size import bytesize
-from console.domain.cluster.health import Alarm, Health, Member
 from console.domain.maintenance.preflight import SPACE_SHARE_MAX
 from console.domain.maintenance.sizes import Forecast, forecast
 from console.jobs.maintenance.defragmentation import (
@@ -23,6 +22,8 @@ from console.jobs.maintenance.defragmentation import (
 from console.jobs.worker import Actor, Step, stage
 from console.models import Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
+from kvserver.client.diagnosis import Alarm, Health
+from kvserver.client.observation import Member
 
 COMPACT, DISARM, TEST = "compact", "disarm", "test"
 TITLES = {

@@ -9,12 +9,12 @@ from typing import Any
 
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.walk import Walk
-from console.domain.cluster.health import Health, assess
 from console.domain.maintenance.prefixes import Groups, rolled_up
 from console.domain.maintenance.sizes import Weight
 from console.domain.records import Event, History, Key
 from console.jobs.worker import Step, Worker, stage
 from console.models import Cluster, Job, PrefixSize
+from kvserver.client.diagnosis import Health
 from kvserver.client.key_ranges import prefix_range
 
 EVERYTHING = prefix_range(b"")
@@ -54,7 +54,7 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
         return scan, scan.covered
 
     return Dependencies(
-        read_health=lambda: assess(*reader.members()),
+        read_health=reader.health,
         walk=lambda: Walk(reader),
         window=window,
         replay=replay,

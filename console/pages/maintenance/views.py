@@ -11,7 +11,6 @@ from django.shortcuts import redirect, render
 from console.audit_log import etcdctl_for, note
 from console.cluster_api import Reader
 from console.cluster_api.maintenance import hashes
-from console.domain.cluster.health import Alarm, Health
 from console.domain.maintenance.plan import MemberHash, Sizes
 from console.domain.maintenance.preflight import MEANINGS, REMEDIES
 from console.domain.roles import Role
@@ -20,6 +19,7 @@ from console.models import Job
 from console.pages.maintenance.job_context import job_context
 from console.pages.overview.context import MemberRow, health_now
 from console.web.access import ConsoleRequest, allow
+from kvserver.client.diagnosis import Alarm, Health
 
 JOBS_SHOWN = 8
 

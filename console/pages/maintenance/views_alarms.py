@@ -8,7 +8,6 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, maintenance
-from console.domain.cluster.health import Alarm, Health
 from console.domain.maintenance.preflight import (
     MEANINGS,
     REMEDIES,
@@ -22,6 +21,7 @@ from console.pages.maintenance.views import hashes_now, section_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
+from kvserver.client.diagnosis import Alarm, Health
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)

@@ -7,7 +7,6 @@ from typing import Any
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.domain.cluster.health import Health, Row
 from console.domain.maintenance.plan import (
     FRAGMENTED_PERCENT,
     Sizes,
@@ -25,6 +24,7 @@ from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import plain
+from kvserver.client.diagnosis import Health, MemberHealth
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
@@ -45,7 +45,9 @@ def defragment(request: WriteRequest) -> HttpResponse:
     return _plan_one(request, health, row, "")
 
 
-def _plan_one(request: ConsoleRequest, health: Health, row: Row, error: str) -> HttpResponse:
+def _plan_one(
+    request: ConsoleRequest, health: Health, row: MemberHealth, error: str
+) -> HttpResponse:
     assert row.member.status
     context = section_context(f"Defragment {row.member.label}") | {
         "row": row,
@@ -110,7 +112,9 @@ def _plan_rolling(
     return render(request, "maintenance/rolling.html", context, status=status)
 
 
-def _start(request: ConsoleRequest, kind: str, rows: list[Row], threshold: int) -> HttpResponse:
+def _start(
+    request: ConsoleRequest, kind: str, rows: list[MemberHealth], threshold: int
+) -> HttpResponse:
     try:
         job = worker.create(request, kind, steps_of([row.member for row in rows]), threshold)
     except worker.Busy:

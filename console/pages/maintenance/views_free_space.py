@@ -9,7 +9,6 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError
-from console.domain.cluster.health import Member
 from console.domain.maintenance.plan import blockers, in_order
 from console.domain.roles import Role
 from console.jobs import runner, worker
@@ -22,6 +21,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
 from kvserver.client.key_ranges import prefix_range
+from kvserver.client.observation import Member
 
 EVERYTHING = prefix_range(b"")
 TITLE = "Free up space"

@@ -9,11 +9,12 @@ from typing import Any
 from django.http import HttpResponse
 from django.urls import reverse
 
-from console.domain.cluster.health import Health, Member, Row
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import plain
 from console.web.redirects import next_path
+from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.observation import Member
 
 NAME_CHARACTERS_MAX = 200
 URLS_CHARACTERS_MAX = 4000
@@ -35,7 +36,7 @@ def members_of(health: Health) -> list[Member]:
     return [row.member for row in health.rows]
 
 
-def row_of(request: ConsoleRequest, health: Health) -> Row | None:
+def row_of(request: ConsoleRequest, health: Health) -> MemberHealth | None:
     """The member that the request names by its hexadecimal id."""
     wanted = value(request, "member")
     return next((row for row in health.rows if wanted and row.member.hex_id == wanted), None)

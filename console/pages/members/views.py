@@ -9,7 +9,6 @@ from django.shortcuts import render
 from django.urls import reverse
 
 from console.audit_log import etcdctl_for
-from console.domain.cluster.health import Health, Member, Row
 from console.domain.cluster.membership_plan import quorum_of, start_flags
 from console.domain.cluster.replacement import follow
 from console.domain.roles import Role
@@ -17,6 +16,8 @@ from console.pages.members import forms
 from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import query_url
+from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.observation import Member
 
 PROGRAMS = (("Keydeck", "python -m kvserver"), ("etcd", "etcd"))
 
@@ -51,7 +52,7 @@ def live_context(request: ConsoleRequest) -> dict[str, Any]:
 
 @allow(Role.VIEWER)
 @forms.with_member
-def start_member(request: ConsoleRequest, health: Health, row: Row) -> HttpResponse:
+def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
     """The flags to start an added member, ready to copy."""
     name = forms.value(request, "name") or row.member.name
     context = forms.section_context(f"Start {name or row.member.hex_id}") | {

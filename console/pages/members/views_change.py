@@ -16,7 +16,6 @@ from django.urls import reverse
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, OutcomeUnknown, membership
-from console.domain.cluster.health import Health, Row
 from console.domain.cluster.membership_plan import (
     Plan,
     bad_peer_urls,
@@ -32,6 +31,7 @@ from console.pages.members import forms
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import query_url
+from kvserver.client.diagnosis import Health, MemberHealth
 
 NOT_MET = "Nothing was changed: a check is not met."
 NOT_KNOWN = (
@@ -87,7 +87,7 @@ def add_member(request: WriteRequest) -> HttpResponse:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
-def promote_member(request: WriteRequest, health: Health, row: Row) -> HttpResponse:
+def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
     page = Page(
         request,
@@ -111,7 +111,7 @@ def promote_member(request: WriteRequest, health: Health, row: Row) -> HttpRespo
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
-def update_member(request: WriteRequest, health: Health, row: Row) -> HttpResponse:
+def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
     urls = forms.urls_in(request) or list(member.peer_urls)
     errors = {"peer_urls": why} if (why := bad_peer_urls(urls)) else {}
@@ -139,7 +139,7 @@ def update_member(request: WriteRequest, health: Health, row: Row) -> HttpRespon
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
-def remove_member(request: WriteRequest, health: Health, row: Row) -> HttpResponse:
+def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
     page = Page(
         request,
@@ -162,7 +162,7 @@ def remove_member(request: WriteRequest, health: Health, row: Row) -> HttpRespon
     return page.answer("remove member", f"{member.label} {member.hex_id}", act)
 
 
-def _via(health: Health, row: Row) -> Any:
+def _via(health: Health, row: MemberHealth) -> Any:
     """The member to send the request to: the leader, or another that answers, but not the one that
     is about to stop."""
     others = [r for r in health.rows if r.member.id != row.member.id and r.member.reached_at]
@@ -172,7 +172,7 @@ def _via(health: Health, row: Row) -> Any:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
-def move_leader(request: WriteRequest, health: Health, row: Row) -> HttpResponse:
+def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member, leader = row.member, health.leader
     ctl = etcdctl_for(request.cluster)
     at_leader = ctl.at(leader.reached_at) if leader and leader.reached_at else ctl
@@ -211,7 +211,7 @@ class Page:
         heading: str,
         verb: str,
         command: Any,
-        row: Row | None = None,
+        row: MemberHealth | None = None,
         fields: dict[str, Any] | None = None,
         errors: dict[str, str] | None = None,
         wants_reason: bool = False,

@@ -5,13 +5,12 @@ from __future__ import annotations
 from django.http import HttpResponse
 from django.shortcuts import render
 
-from console.domain.cluster.health import Health, Row
-from console.domain.cluster.verdict import listed
 from console.domain.roles import Role
 from console.models import Snapshot
 from console.pages.members import forms
 from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
+from kvserver.client.diagnosis import Health, MemberHealth
 
 PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
 
@@ -19,9 +18,8 @@ PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
 @allow(Role.VIEWER)
 def recovery(request: ConsoleRequest) -> HttpResponse:
     health, rows = health_now(request.cluster)
-    silent = [row for row in rows if not row.row.member.status and not row.row.member.is_learner]
-    missing = max(0, health.quorum - (health.voters - len(silent)))
-    survivor = newest_survivor(health)
+    silent = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
+    survivor = newest_survivor(health) if health.is_quorum_lost else None
     backup = (
         Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
         .order_by("-taken_at")
@@ -31,8 +29,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "health": health,
         "restores": "restore" in request.GET,
         "silent": silent,
-        "missing": missing,
-        "silent_names": listed([row.row.member.label for row in silent]),
+        "finding": health.quorum_finding,
         "survivor": survivor,
         "survivor_commands": _continue_from(survivor) if survivor else [],
         "backup": backup,
@@ -42,19 +39,19 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     return render(request, "members/recovery.html", context)
 
 
-def newest_survivor(health: Health) -> Row | None:
+def newest_survivor(health: Health) -> MemberHealth | None:
     """The voter that answers and has the most of the log."""
-    known = [
-        (row.member.status.raft_index, -place, row)
-        for place, row in enumerate(health.rows)
-        if row.member.status and not row.member.is_learner
-    ]
-    return max(known)[2] if known else None
+    running = [row for row in health.rows if row.is_running and not row.member.is_learner]
+    return min(running, key=lambda row: (row.member.status is None, row.raft_lag), default=None)
 
 
-def _continue_from(row: Row) -> list[tuple[str, str]]:
+def _continue_from(row: MemberHealth) -> list[tuple[str, str]]:
     member = row.member
-    flags = [f"--name={member.name}", "--data-dir=ITS-DATA-DIRECTORY", "--force-new-cluster"]
+    flags = [
+        f"--name={member.name or 'ITS-NAME'}",
+        "--data-dir=ITS-DATA-DIRECTORY",
+        "--force-new-cluster",
+    ]
     return [(label, " \\\n  ".join([server, *flags])) for label, server, _ in PROGRAMS]
 
 
@@ -76,7 +73,7 @@ def _restore(health: Health) -> list[tuple[str, str]]:
     ]
 
 
-def _changes_lost(survivor: Row | None, backup: Snapshot | None) -> int | None:
+def _changes_lost(survivor: MemberHealth | None, backup: Snapshot | None) -> int | None:
     """Revisions that the survivor has and the backup does not."""
     status = survivor.member.status if survivor else None
     if status is None or backup is None or backup.revision is None:

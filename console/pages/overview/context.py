@@ -8,18 +8,17 @@ from zlib import crc32
 
 from django.template.loader import render_to_string
 
-from console.domain.cluster.health import Health, Row, assess
-from console.domain.cluster.verdict import judge
+from console.domain.cluster.verdict import verdict_for
 from console.models import Cluster
-from console.monitoring.leader_tenure import leader_tenure
 from console.monitoring.sampler import Snapshot, sampler
+from kvserver.client.diagnosis import Health, MemberHealth
 
 
 @dataclass(frozen=True, slots=True)
 class MemberRow:
     """A row as shown: a member that is silent shows what it said last, marked as old."""
 
-    row: Row
+    row: MemberHealth
     shown: Any
     seen_seconds: float | None
 
@@ -51,35 +50,27 @@ def _percent(part: int, whole: int) -> float:
 
 
 def live_context(cluster: Cluster, snapshot: Snapshot) -> dict[str, Any]:
-    health = told(cluster, snapshot)
+    health = snapshot.health
     rows = [member_row(row, snapshot) for row in health.rows]
     known = [row.shown for row in rows if row.shown and not row.is_stale]
     return {
         "cluster": cluster,
         "health": health,
-        "verdict": judge(health, snapshot.seen_seconds),
+        "verdict": verdict_for(health, snapshot.seen_seconds),
         "rows": rows,
         "largest": max(known, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": snapshot.taken_at,
     }
 
 
-def told(cluster: Cluster, snapshot: Snapshot) -> Health:
-    """The members' health, including what the console knows about earlier leaders."""
-    health = snapshot.health
-    leads = leader_tenure(cluster, health)
-    members = [row.member for row in health.rows]
-    return assess(members, snapshot.list_failure, leads=leads) if leads else health
-
-
 def health_now(cluster: Cluster) -> tuple[Health, list[MemberRow]]:
     """For other pages: the same health, including the last known values of silent members."""
     snapshot = sampler.snapshot(cluster)
-    health = told(cluster, snapshot)
+    health = snapshot.health
     return health, [member_row(row, snapshot) for row in health.rows]
 
 
-def member_row(row: Row, snapshot: Snapshot) -> MemberRow:
+def member_row(row: MemberHealth, snapshot: Snapshot) -> MemberRow:
     last = snapshot.last_status.get(row.member.id)
     shown = row.member.status or (last.status if last else None)
     return MemberRow(row, shown, snapshot.seen_seconds.get(row.member.id))

@@ -295,11 +295,12 @@ def datascale(
 
 def _memory_bytes(connection: Connection, settings: CtlSettings, when: str) -> float:
     """The memory of the first endpoint's process, from its metrics."""
-    from kvserver.tools.kvctl.metrics import read_metrics  # only here: it takes a while to import
+    from kvserver.client.metrics import read_metrics  # only here: it takes a while to import
 
     try:
-        metrics = read_metrics(str(connection.client.config.endpoints[0]), settings)
-    except (OSError, ValueError) as error:
+        config = connection.client.config
+        metrics = read_metrics(config, config.endpoints[0], settings.command_timeout, MEMORY_METRIC)
+    except OSError as error:
         print(f"fetch error: {error}", file=sys.stderr)
     else:
         found = metrics.total(MEMORY_METRIC)

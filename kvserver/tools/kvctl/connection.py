@@ -198,7 +198,9 @@ class Connection:
     Failed calls raise CommandFailed with etcdctl's message.
     """
 
-    def __init__(self, settings: CtlSettings, endpoints: Sequence[str] = ()) -> None:
+    def __init__(
+        self, settings: CtlSettings, endpoints: Sequence[str] = (), *, signs_in: bool = True
+    ) -> None:
         is_interactive = "write_out" not in settings.given and os.isatty(1)
         self.output = Output(settings.write_out, settings.hex, is_interactive)
         self.seconds = settings.command_timeout
@@ -209,7 +211,7 @@ class Connection:
                 print(f"{option.envvar}={shown}", file=sys.stderr)
         self.client = Client(client_config(settings, self.endpoints))
         try:
-            self.client.metadata()  # sign in
+            self.client.metadata(signs_in=signs_in)
         except CallFailed as failure:
             raise command_failure(failure, EXIT_BAD_CONNECTION) from None
 

@@ -19,18 +19,20 @@ from rich.text import Text
 from kvserver.client import CallFailed, Endpoint, Events, ResumableWatch
 from kvserver.client.client import monotonic
 from kvserver.client.clients_service import busy_keys, list_clients, traffic_bytes
+from kvserver.client.metrics import Metrics, read_metrics
+from kvserver.client.observation import Member
+from kvserver.client.observer import Observer
 from kvserver.proto import clients_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.clients import client_cells, range_text
-from kvserver.tools.kvctl.connection import Connection, CtlSettings, failure_text
-from kvserver.tools.kvctl.members import role_of
-from kvserver.tools.kvctl.metrics import Metrics, read_metrics
+from kvserver.tools.kvctl.connection import Connection, CtlSettings
 from kvserver.tools.kvctl.revision_at import connect_to_all_members
 
 REQUESTS = "grpc_server_handled_total"
 STREAMED = "grpc_server_msg_received_total"
+CPU, MEMORY = "process_cpu_seconds_total", "process_resident_memory_bytes"
 ROWS_MAX = 10
 INTERVAL_SECONDS_MAX = 60
 
@@ -42,10 +44,11 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
     writes = WriteCounter(connection, max(depth, 1))
     threading.Thread(target=writes.run, daemon=True).start()
     interval = min(max(interval, 1), INTERVAL_SECONDS_MAX)
-    before = sample(connection, settings)
+    observer = Observer(connection.client)
+    before = sample(connection, observer)
     if not os.isatty(1):
         keys = count_keys(connection, interval)
-        after = sample(connection, settings)
+        after = sample(connection, observer)
         Console(width=100, markup=False).print(*tables(before, after, writes.take(), keys))
         return
     # A key may contain what would be markup.
@@ -54,7 +57,7 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
     ) as live:
         while True:
             keys = count_keys(connection, interval)
-            after = sample(connection, settings)
+            after = sample(connection, observer)
             live.update(Group(*tables(before, after, writes.take(), keys)), refresh=True)
             before = after
 
@@ -122,39 +125,24 @@ class Sample:
     """What the members say at one moment, by name."""
 
     at: float
-    statuses: dict[str, Any]
-    """By member. A text is the reason why a member doesn't answer."""
+    members: dict[str, Member]
     metrics: dict[str, Metrics] = field(default_factory=dict)
     clients: dict[str, clients_pb2.ConnectedClient] = field(default_factory=dict)
     """By address. Only Keydeck's members know them."""
 
 
-def sample(connection: Connection, settings: CtlSettings) -> Sample:
-    """Ask every member; one that doesn't answer has the reason as its status."""
-    listed = connection.read(
-        lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest(linearizable=False)
-    )
-    urls = {
-        each.name or f"{each.ID:x}": each.clientURLs[0]
-        for each in listed.members
-        if each.clientURLs
-    }
-    results = connection.client.fan_out(
-        map(Endpoint.parse, urls.values()),
-        lambda stubs: stubs.maintenance.Status,
-        rpc_pb2.StatusRequest(),
-        settings.command_timeout,
-    )
-    found = Sample(monotonic(), {})
-    for (name, url), result in zip(urls.items(), results, strict=True):
-        if result.failure is not None:
-            found.statuses[name] = failure_text(result.failure)
-            continue
-        found.statuses[name] = result.response
-        with suppress(OSError, ValueError):
-            found.metrics[name] = read_metrics(url, settings)
+def sample(connection: Connection, observer: Observer) -> Sample:
+    config, seconds = connection.client.config, connection.seconds
+    members = observer.observe(seconds).members
+    found = Sample(monotonic(), {member.label: member for member in members})
+    names = (REQUESTS, STREAMED, CPU, MEMORY)
+    for member in members:
+        if member.reached_at.startswith("http"):
+            endpoint = Endpoint.parse(member.reached_at)
+            with suppress(OSError):
+                found.metrics[member.label] = read_metrics(config, endpoint, seconds, *names)
     with suppress(CallFailed):  # not Keydeck, or not permitted
-        connected = list_clients(connection.client, settings.command_timeout)
+        connected = list_clients(connection.client, connection.seconds)
         found.clients = {client.address: client for client in connected}
     return found
 
@@ -195,24 +183,23 @@ def _table(title: str, *columns: str) -> Table:
 def _member_table(before: Sample, after: Sample) -> Table:
     table = _table("Members", "member", "role", "CPU", "memory", "database", "applied/s")
     seconds = after.at - before.at
-    for name, status in after.statuses.items():
-        if isinstance(status, str):
-            table.add_row(name, Text(one_line(status), "red"), "", "", "", "")
+    for name, member in after.members.items():
+        status = member.status
+        if status is None:
+            table.add_row(name, Text(one_line(member.failure or ""), "red"), "", "", "", "")
             continue
+        is_leader = status.leader_id == member.id
+        role = "leader" if is_leader else "learner" if status.is_learner else "follower"
         now, then = after.metrics.get(name), before.metrics.get(name)
         cpu = memory = ""
         if now is not None and then is not None:
-            used = now.total("process_cpu_seconds_total") - then.total("process_cpu_seconds_total")
+            used = now.total(CPU) - then.total(CPU)
             cpu = f"{used / seconds:.0%}"
-            memory = human_size(int(now.total("process_resident_memory_bytes")))
-        earlier = before.statuses.get(name)
-        applied = (
-            status.raftAppliedIndex - earlier.raftAppliedIndex
-            if earlier is not None and not isinstance(earlier, str)
-            else 0
-        )
-        size = human_size(status.dbSize)
-        table.add_row(name, role_of(status), cpu, memory, size, f"{applied / seconds:.1f}")
+            memory = human_size(int(now.total(MEMORY)))
+        earlier = before.members.get(name, member).status or status
+        applied = status.applied_index - earlier.applied_index
+        size = human_size(status.db_size_bytes)
+        table.add_row(name, role, cpu, memory, size, f"{applied / seconds:.1f}")
     return table
 
 

@@ -3,90 +3,71 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
+from kvserver.client.diagnosis import Health, diagnose
+from kvserver.client.errors import FAILOVER_CODES
+from kvserver.client.observation import Cause, Member, MemberStatus, Observation
+from kvserver.client.observer import Observer
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.tools.operator.spec import ClusterSpec
 
 CALL_SECONDS = 5.0
 LONG_CALL_SECONDS = 600.0
-CAUGHT_UP_ENTRIES = 1000
-"""A member that is fewer entries behind the leader counts as caught up."""
 FREED_LOOK_SECONDS, FREED_LOOKS_MAX = 0.25, 40
 FREEABLE_SHARE = 0.8
 """Of the quota: if less is in use, a defragmentation helps a full member (R12)."""
 
 
 @dataclass(frozen=True, slots=True)
-class MemberStatus:
-    """What a member says about itself."""
-
-    version: str
-    leader: int
-    applied_index: int
-    raft_index: int
-    db_size: int
-    db_size_in_use: int
-    is_learner: bool
-    downgrades_to: str
-    """The version that a downgrade is announced for, or empty."""
-
-
-@dataclass(frozen=True, slots=True)
-class ListedMember:
-    id: int
-    name: str
-    peer_url: str
-    is_learner: bool
-    is_corrupt: bool
-    status: MemberStatus | None
-    """None if it doesn't answer."""
-
-
-@dataclass(frozen=True, slots=True)
 class Report:
-    """Everything that the members have said at one time."""
+    """The state of a cluster that has a quorum and accepts the operator's requests."""
 
-    members: tuple[ListedMember, ...]
+    health: Health
     cluster_id: int
-    leader: int
-    is_full: bool
     has_history: bool
     """Whether a full cluster has old revisions that a compaction would remove."""
     has_auth: bool
 
-    def has_caught_up(self, member: ListedMember) -> bool:
-        newest = max((one.status.raft_index for one in self.members if one.status), default=0)
-        return (
-            member.status is not None and newest - member.status.applied_index < CAUGHT_UP_ENTRIES
-        )
+    @property
+    def statuses(self) -> list[MemberStatus]:
+        return [row.member.status for row in self.health.rows if row.member.status]
+
+    @property
+    def version(self) -> str:
+        """The lowest version that runs, which decides on upgrades."""
+        versions = [status.version for status in self.statuses]
+        return min(versions, key=lambda text: [int(part) for part in text.split(".")[:2]])
+
+    @property
+    def is_full(self) -> bool:
+        return self.health.has_finding("database-full")
 
     def can_free_space(self, quota_bytes: int) -> bool:
         """Whether compaction and defragmentation may make a full cluster writable again."""
-        used = [member.status.db_size_in_use for member in self.members if member.status]
-        return self.has_history or (bool(used) and max(used) < FREEABLE_SHARE * quota_bytes)
+        used_bytes = max(status.db_in_use_bytes for status in self.statuses)
+        return self.has_history or used_bytes < FREEABLE_SHARE * quota_bytes
 
 
 class Members:
-    """A client of the cluster's pods. Every method raises `CallFailed`."""
+    """A client of the cluster's pods. Methods that change the cluster raise `CallFailed`."""
 
     def __init__(
         self,
         spec: ClusterSpec,
-        addresses: Mapping[str, str],
+        endpoints: Mapping[str, Endpoint],
         tls: Mapping[str, bytes],
         root_password: str,
+        known: Sequence[Member],
     ) -> None:
-        """`addresses`: IPs of pods by member name. `tls`: content of the clients' Secret."""
+        """`endpoints`: by member name. `tls`: content of the clients' Secret. `known`
+        is used until the member list has been read."""
         self._spec = spec
-        self._endpoints = {
-            name: Endpoint.parse(f"{spec.scheme}://{_bracketed(address)}:2379")
-            for name, address in addresses.items()
-        }
+        self._endpoints = endpoints
         self._client = Client(
             ClientConfig(
                 endpoints=tuple(self._endpoints.values()),
@@ -98,62 +79,37 @@ class Members:
                 password=root_password or None,
             )
         )
+        self._observer = Observer(self._client, known, self._locate)
         self._root_password = root_password
         self._voters: list[Endpoint] = []
-        """Those that answered `report`."""
+        """The voters that responded in the last observation."""
 
     def close(self) -> None:
         self._client.close()
 
-    def report(self) -> Report:
-        """Raises `CallFailed` if there is no quorum."""
-        statuses = self._statuses()
-        self._voters = [
-            self._endpoints[name] for name, status in statuses.items() if not status.is_learner
-        ]
-        request = rpc_pb2.MemberListRequest(linearizable=True)
-        listed = self._read(lambda stubs: stubs.cluster.MemberList, request)
-        alarms = self._alarms()
-        corrupt = {one.memberID for one in alarms if one.alarm == rpc_pb2.CORRUPT}
-        members = []
-        for member in listed.members:
-            url = member.peerURLs[0] if member.peerURLs else ""
-            name = self._spec.member_of(url)
-            status = statuses.get(name)
-            members.append(
-                ListedMember(member.ID, name, url, member.isLearner, member.ID in corrupt, status)
-            )
-        is_full = any(one.alarm == rpc_pb2.NOSPACE for one in alarms)
-        return Report(
-            members=tuple(members),
-            cluster_id=listed.header.cluster_id,
-            leader=next((status.leader for status in statuses.values() if status.leader), 0),
-            is_full=is_full,
-            has_history=is_full and self._has_history(),
-            has_auth=self._has_auth(),
-        )
+    def observe(self) -> Observation:
+        return self._observer.observe(CALL_SECONDS)
 
-    def _statuses(self) -> dict[str, MemberStatus]:
-        answers = self._client.fan_out(
-            self._endpoints.values(),
-            lambda stubs: stubs.maintenance.Status,
-            rpc_pb2.StatusRequest(),
-            CALL_SECONDS,
-        )
-        return {
-            name: MemberStatus(
-                found.version,
-                found.leader,
-                found.raftAppliedIndex,
-                found.raftIndex,
-                found.dbSize,
-                found.dbSizeInUse,
-                found.isLearner,
-                found.downgradeInfo.targetVersion if found.downgradeInfo.enabled else "",
-            )
-            for name, answer in zip(self._endpoints, answers, strict=True)
-            if (found := answer.response) is not None
-        }
+    def _locate(self, member: Member) -> list[Endpoint]:
+        endpoint = self._endpoints.get(name_of(self._spec, member))
+        return [endpoint] if endpoint else []
+
+    def report(self, observation: Observation, health: Health) -> Report | None:
+        """Complete an observation. Returns None unless it has the current member list."""
+        self._voters = [
+            Endpoint.parse(member.reached_at)
+            for member in observation.members
+            if member.status and not member.is_learner
+        ]
+        if not (health.has_quorum and health.leader) or observation.list_failure:
+            return None
+        try:
+            has_history = health.has_finding("database-full") and self._has_history()
+            return Report(health, observation.cluster_id, has_history, self._has_auth())
+        except CallFailed as error:
+            if error.code not in FAILOVER_CODES:
+                raise
+            return None
 
     def _has_history(self) -> bool:
         latest = self._read(lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=b"\0"))
@@ -245,7 +201,8 @@ class Members:
                 rpc_pb2.DefragmentRequest(),
                 LONG_CALL_SECONDS,
             )
-        for alarm in self._alarms():
+        get_alarms = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
+        for alarm in self._read(lambda stubs: stubs.maintenance.Alarm, get_alarms).alarms:
             if alarm.alarm == rpc_pb2.NOSPACE:
                 disarm = rpc_pb2.AlarmRequest(
                     action=rpc_pb2.AlarmRequest.DEACTIVATE,
@@ -254,14 +211,10 @@ class Members:
                 )
                 self._write(lambda stubs: stubs.maintenance.Alarm, disarm)
 
-    def _alarms(self) -> Any:
-        request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
-        return self._read(lambda stubs: stubs.maintenance.Alarm, request).alarms
-
     def _wait_until_freed(self, quota_bytes: int) -> None:
         """A compaction frees pages with its next writes to the disk, not when it answers."""
         for _ in range(FREED_LOOKS_MAX):
-            used = [status.db_size_in_use for status in self._statuses().values()]
+            used = [one.status.db_in_use_bytes for one in self.observe().members if one.status]
             if used and max(used) < FREEABLE_SHARE * quota_bytes:
                 return
             threading.Event().wait(FREED_LOOK_SECONDS)
@@ -280,11 +233,19 @@ class Members:
         self._client.write_to(self._voters[0], pick, request, seconds)
 
 
-def _bracketed(address: str) -> str:
-    return f"[{address}]" if ":" in address else address
+def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection[str]) -> Health:
+    """Diagnose with the evidence of Kubernetes: `ready` has the names of the ready pods."""
+    members = tuple(
+        replace(member, cause=Cause.NOT_READY)
+        if member.cause is Cause.NO_RESPONSE
+        and not member.status
+        and name_of(spec, member) not in ready
+        else member
+        for member in observation.members
+    )
+    return diagnose(replace(observation, members=members))
 
 
-def version_of(members: Iterable[ListedMember]) -> str:
-    """The lowest version that runs, which decides on upgrades; empty if no member answers."""
-    versions = [member.status.version for member in members if member.status]
-    return min(versions, key=lambda text: [int(part) for part in text.split(".")[:2]], default="")
+def name_of(spec: ClusterSpec, member: Member) -> str:
+    """The name of its pod. A member that hasn't started has no name in the member list."""
+    return spec.member_of(member.peer_urls[0] if member.peer_urls else "")

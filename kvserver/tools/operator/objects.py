@@ -214,6 +214,12 @@ def _pod_state(pod: Pod) -> PodState:
     )
 
 
+def is_ready(pod: Pod) -> bool:
+    """Whether it passes its readiness probe and isn't terminating."""
+    state = _pod_state(pod)
+    return state.is_ready and not state.is_terminating
+
+
 def is_unschedulable(pod: Pod) -> bool:
     """Whether no node can run it, for example because its volume is on one that is gone."""
     conditions = (pod.status.conditions if pod.status is not None else None) or []

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvserver.tools.operator.state import ClusterState, Instance, Member, quorum
+from kvserver.client.diagnosis import quorum
+from kvserver.tools.operator.state import ClusterState, Instance, Member
 from kvserver.tools.operator.steps import (
     AddLearner,
     AnnounceDowngrade,
@@ -80,8 +81,8 @@ def _recover(state: ClusterState) -> Step | None:
         return None
     chosen = state.instance(name)
     has_begun = chosen is not None and chosen.pod is not None and chosen.pod.forces_new_cluster
-    if state.members is not None and not has_begun:
-        return None  # there is a quorum
+    if not (state.is_quorum_lost or has_begun):
+        return None
     if chosen is None or not chosen.has_data or chosen.is_retired:
         left = ", ".join(place.name for place in state.instances if place.has_data)
         text = (
@@ -126,12 +127,7 @@ def _need_quorum(state: ClusterState) -> Step | None:
     for instance in state.instances:
         if _is_stuck(state, instance) and state.is_durable:
             return StopPod(instance.name, "its settings have changed")
-    away = [
-        instance.name
-        for instance in state.instances
-        if not instance.is_retired and not (instance.pod and instance.pod.is_ready)
-    ]
-    return Wait(f"No quorum. These members have to return: {', '.join(away) or 'unknown'}", True)
+    return Wait(state.problem, True)
 
 
 def _secure(state: ClusterState) -> Step | None:

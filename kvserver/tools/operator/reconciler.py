@@ -10,8 +10,9 @@ from typing import Any
 from lightkube import ApiError, Client
 from lightkube.resources.core_v1 import Pod
 
-from kvserver.client import CallFailed
-from kvserver.errors import Code
+from kvserver.client import Endpoint
+from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.observation import Observation
 from kvserver.kubernetes.quantity import whole
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
@@ -19,20 +20,27 @@ from kvserver.tools.operator import manifests, steps
 from kvserver.tools.operator.backups import is_fresh
 from kvserver.tools.operator.certificates import Pair, issue, new_authority, renewal_due
 from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE, RETIRED, VOTER, Start
-from kvserver.tools.operator.members import Members, Report, version_of
+from kvserver.tools.operator.members import Members, Report, diagnose_pods, name_of
 from kvserver.tools.operator.objects import (
     EtcdBackup,
     EtcdCluster,
     Objects,
     address_of,
     instances,
+    is_ready,
     is_unschedulable,
     is_voter,
 )
 from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.spec import ClusterSpec, downgrade_target, refused_release
 from kvserver.tools.operator.state import ClusterState, Member
-from kvserver.tools.operator.status import new_status, unhealthy_since
+from kvserver.tools.operator.status import (
+    is_quorum_lost,
+    known_members,
+    new_status,
+    problem_text,
+    unhealthy_since,
+)
 from kvserver.tools.operator.steps import Step, Wait
 
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
@@ -52,8 +60,11 @@ class Settings:
 
 
 @dataclass(frozen=True, slots=True)
-class Observation:
+class Snapshot:
+    """The cluster and its Kubernetes objects at the start of a step."""
+
     state: ClusterState
+    health: Health
     report: Report | None
     pods: Mapping[str, Pod]
     volumes: Mapping[str, Any]
@@ -141,36 +152,19 @@ class Reconciler:
 
     # Observing
 
-    def _observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> Observation:
+    def _observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> Snapshot:
         pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
-        report = self._ask_members(spec, pods)
+        health, report = self._diagnose(spec, pods, last)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
         now = self._clock.wall()
         members: tuple[Member, ...] | None = None
-        version = ""
         if report is not None:
             since = unhealthy_since(last)
-            members = tuple(
-                Member(
-                    id=member.id,
-                    name=member.name,
-                    is_learner=member.is_learner,
-                    is_healthy=(is_healthy := bool(member.status and member.status.leader))
-                    and not member.is_corrupt,
-                    has_caught_up=report.has_caught_up(member),
-                    is_corrupt=member.is_corrupt,
-                    unhealthy_since=None
-                    if is_healthy and not member.is_corrupt
-                    else since.get(member.name, now),
-                )
-                for member in report.members
-            )
-            version = version_of(report.members)
+            members = tuple(_member(spec, health, row, since, now) for row in health.rows)
+        version = report.version if report else ""
         has_password = bool(self._root_password(spec))
         downgrade = downgrade_target(version, spec.release) if version else ""
-        announced = (
-            {m.status.downgrades_to for m in report.members if m.status} if report else set()
-        )
+        announced = {status.downgrade_target for status in report.statuses} if report else set()
         recovered_from = last.get("recoveredFrom") or ""
         state = ClusterState(
             now=now,
@@ -181,7 +175,9 @@ class Reconciler:
             or any(JOINED in (volume.metadata.labels or {}) for volume in volumes.values()),
             instances=instances(spec, pods, volumes, stranded),
             members=members,
-            leader=report.leader if report else 0,
+            leader=health.leader.id if report and health.leader else 0,
+            problem="" if report else problem_text(health),
+            is_quorum_lost=is_quorum_lost(health, last, now),
             is_paused=spec.is_paused,
             is_durable=spec.is_durable,
             replace_after_seconds=spec.replace_after_seconds,
@@ -196,29 +192,30 @@ class Reconciler:
             else f"Secret {spec.root_secret} has no password for user root",
             wants_auth=has_password and report is not None and not report.has_auth,
         )
-        return Observation(state, report, pods, volumes)
+        return Snapshot(state, health, report, pods, volumes)
 
-    def _ask_members(self, spec: ClusterSpec, pods: Mapping[str, Pod]) -> Report | None:
-        """None if no quorum answers."""
-        addresses = {name: address for name, pod in pods.items() if (address := address_of(pod))}
-        if not addresses:
-            return None
+    def _diagnose(
+        self, spec: ClusterSpec, pods: Mapping[str, Pod], last: Mapping[str, Any]
+    ) -> tuple[Health, Report | None]:
+        known = known_members(spec, last, pods)
+        endpoints = {
+            name: Endpoint(address, manifests.CLIENT_PORT, spec.has_tls)
+            for name, pod in pods.items()
+            if (address := address_of(pod))
+        }
         tls = self._objects.secret(f"{spec.name}-client-tls") if spec.has_tls else {}
-        if spec.has_tls and not tls:
-            return None  # cert-manager hasn't issued it yet
+        ready = {name for name, pod in pods.items() if is_ready(pod)}
+        if not endpoints or (spec.has_tls and not tls):  # cert-manager may not have issued it yet
+            return diagnose_pods(spec, Observation(known), ready), None
         password = self._root_password(spec)
-        key = (addresses, tls, password)
+        key = (endpoints, tls, password)
         if self._members is None or key != self._members_key:
             self.close()
-            self._members = Members(spec, addresses, tls, password)
+            self._members = Members(spec, endpoints, tls, password, known)
             self._members_key = key
-        try:
-            return self._members.report()
-        except CallFailed as error:
-            if error.code in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT):
-                raise
-            self._log.debug("no quorum answers", cluster=spec.name, error=error.message)
-            return None
+        observation = self._members.observe()
+        health = diagnose_pods(spec, observation, ready)
+        return health, self._members.report(observation, health)
 
     def _root_password(self, spec: ClusterSpec) -> str:
         if not spec.root_secret:
@@ -234,7 +231,7 @@ class Reconciler:
 
     # Acting
 
-    def _do(self, spec: ClusterSpec, seen: Observation, step: Step) -> None:
+    def _do(self, spec: ClusterSpec, seen: Snapshot, step: Step) -> None:
         objects = self._objects
         match step:
             case steps.CreateVolume(name):
@@ -254,10 +251,10 @@ class Reconciler:
             case _:
                 self._change_members(spec, seen, step)
 
-    def _change_members(self, spec: ClusterSpec, seen: Observation, step: Step) -> None:
-        members, report = self._members, seen.report
-        assert members is not None and report is not None
-        leader = next((one.name for one in report.members if one.id == report.leader), "")
+    def _change_members(self, spec: ClusterSpec, seen: Snapshot, step: Step) -> None:
+        members = self._members
+        assert members is not None and seen.health.leader is not None
+        leader = name_of(spec, seen.health.leader)
         match step:
             case steps.AddLearner(name):
                 members.add_learner(spec.peer_url(name))
@@ -277,12 +274,12 @@ class Reconciler:
             case _:
                 raise AssertionError(step)
 
-    def _start_pod(self, spec: ClusterSpec, seen: Observation, step: steps.StartPod) -> None:
+    def _start_pod(self, spec: ClusterSpec, seen: Snapshot, step: steps.StartPod) -> None:
         name = step.name
         if spec.has_tls:
             hosts = manifests.member_hosts(spec, name)
             self._certify(spec, manifests.certificate_name(name), name, hosts)
-        known = [member.name for member in seen.report.members] if seen.report else []
+        known = [member.name for member in seen.state.members or ()]
         if step.founds_cluster or step.forces_new_cluster:
             known = []
         cluster = {other: spec.peer_url(other) for other in {name, *known}}
@@ -297,12 +294,17 @@ class Reconciler:
         if last_image != spec.image:
             self._objects.note_image(spec, name)
 
-    def _follow_changes(self, spec: ClusterSpec, seen: Observation) -> None:
+    def _follow_changes(self, spec: ClusterSpec, seen: Snapshot) -> None:
         """Applies changes that need no restart: the pods that get clients, certificates, larger
         volumes."""
         voters = {member.name for member in seen.state.voters if member.is_healthy}
+        if seen.report is None:
+            # Clients may work although the operator's requests fail, so restarted voters get them.
+            voters = {name for name, pod in seen.pods.items() if is_voter(pod)}
+            members = (row.member for row in seen.health.rows)
+            voters |= {member.name for member in members if member.id and not member.is_learner}
         for name, pod in seen.pods.items():
-            if seen.report is not None and is_voter(pod) != (name in voters):
+            if is_voter(pod) != (name in voters):
                 self._label_voter(name, name in voters)
             if spec.has_tls:
                 hosts = manifests.member_hosts(spec, name)
@@ -328,7 +330,7 @@ class Reconciler:
         spec: ClusterSpec,
         cluster: Mapping[str, Any],
         last: Mapping[str, Any],
-        seen: Observation,
+        seen: Snapshot,
         step: Step,
     ) -> None:
         state = seen.state
@@ -341,7 +343,9 @@ class Reconciler:
         }
         generation = cluster["metadata"].get("generation", 0)
         fresh = self._has_fresh_backup(spec)
-        status = new_status(spec, generation, last, state, seen.report, nodes, step, fresh)
+        status = new_status(
+            spec, generation, last, state, seen.health, seen.report, nodes, step, fresh
+        )
         if status != last:
             self._objects.set_status(EtcdCluster, spec.name, status)
         if str(step) != self._last_step and type(step) is not Step:
@@ -357,6 +361,25 @@ class Reconciler:
             return None
         scheduled = self._objects.list(EtcdBackup, {manifests.CLUSTER: spec.name})
         return is_fresh(spec.backup.schedule, scheduled, self._clock.wall())
+
+
+def _member(
+    spec: ClusterSpec, health: Health, row: MemberHealth, since: Mapping[str, float], now: float
+) -> Member:
+    name, status = name_of(spec, row.member), row.member.status
+    is_corrupt = any(
+        (one.kind, one.member_id) == ("CORRUPT", row.member.id) for one in health.alarms
+    )
+    is_healthy = bool(status and status.leader_id) and not is_corrupt
+    return Member(
+        id=row.member.id,
+        name=name,
+        is_learner=row.member.is_learner,
+        is_healthy=is_healthy,
+        has_caught_up=row.has_caught_up,
+        is_corrupt=is_corrupt,
+        unhealthy_since=None if is_healthy else since.get(name, now),
+    )
 
 
 def new_suffix() -> str:

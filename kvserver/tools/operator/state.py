@@ -58,7 +58,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """One observation. `members` is None if no quorum has answered."""
+    """One observation. `members` is None unless a quorum has confirmed the member list."""
 
     now: float
     replicas: int
@@ -71,6 +71,10 @@ class ClusterState:
     instances: tuple[Instance, ...] = ()
     members: tuple[Member, ...] | None = None
     leader: int = 0
+    problem: str = ""
+    """Why `members` is None, and what the user can do."""
+    is_quorum_lost: bool = False
+    """Whether there has been evidence of that for some time; a failure to connect is none."""
     is_paused: bool = False
     is_durable: bool = True
     """False if a pod takes its data along when it ends."""
@@ -105,7 +109,3 @@ class ClusterState:
     @property
     def learners(self) -> tuple[Member, ...]:
         return tuple(member for member in self.members or () if member.is_learner)
-
-
-def quorum(voters: int) -> int:
-    return voters // 2 + 1

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any
 
+from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.observation import Member
 from kvserver.platform.clock import utc
 from kvserver.tools.operator.manifests import CLUSTER, Manifest
-from kvserver.tools.operator.members import ListedMember, Report, version_of
+from kvserver.tools.operator.members import Report
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState
 from kvserver.tools.operator.steps import Step, Wait
 
 QUORUM_LOST_SECONDS = 30.0
-"""Members that start need some time; after it the quorum counts as lost."""
+"""The quorum counts as lost when the evidence has lasted this long, because pods restart."""
+STOPPED = "Stopped"
+RECOVERY_ADVICE = "To continue with a member's data, set spec.recovery.fromMember to its name."
 
 
 def timestamp(wall_seconds: float) -> str:
@@ -34,11 +38,46 @@ def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
     }
 
 
+def known_members(
+    spec: ClusterSpec, status: Mapping[str, Any], pod_names: Iterable[str]
+) -> tuple[Member, ...]:
+    """The members in the last status; the pods if it has none."""
+    entries = status.get("members") or [{"name": name} for name in sorted(pod_names)]
+    return tuple(
+        Member(
+            id=int(entry.get("id", "0"), 16),
+            name=entry["name"],
+            is_learner=entry.get("learner", False),
+            endpoints=(),
+            peer_urls=(spec.peer_url(entry["name"]),),
+        )
+        for entry in entries
+    )
+
+
+def problem_text(health: Health) -> str:
+    """Why the operator can't read the member list."""
+    if health.is_quorum_lost:  # the advice follows in the condition QuorumLost, if this lasts
+        return f"{health.quorum_finding.title}. {health.quorum_finding.summary}"
+    texts = [f"{finding.summary} {finding.advice}".strip() for finding in health.problems]
+    return " ".join(texts) or "Waiting for the members to respond"
+
+
+def is_quorum_lost(health: Health, status: Mapping[str, Any], now: float) -> bool:
+    """Whether the diagnosis has found a lost quorum for QUORUM_LOST_SECONDS without a break."""
+    return health.is_quorum_lost and any(
+        (condition["type"], condition["reason"]) == ("Available", "QuorumLost")
+        and now - seconds(condition["lastTransitionTime"]) >= QUORUM_LOST_SECONDS
+        for condition in status.get("conditions", [])
+    )
+
+
 def new_status(
     spec: ClusterSpec,
     generation: int,
     last: Mapping[str, Any],
     state: ClusterState,
+    health: Health,
     report: Report | None,
     nodes: Mapping[str, str],
     step: Step,
@@ -48,23 +87,22 @@ def new_status(
     `has_fresh_backup` is None without a schedule."""
     members = last.get("members", [])
     if report is not None:
-        members = [_member(member, state, report, nodes) for member in report.members]
-    healthy = sum(member["healthy"] for member in members) if report is not None else 0
+        members = [_member(row, state, nodes) for row in health.rows]
+        healthy = sum(member["healthy"] for member in members)
+    else:
+        healthy = sum(row.is_running for row in health.rows) if health.has_quorum else 0
     problem = str(step) if isinstance(step, Wait) and step.is_problem else ""
     conditions = _Conditions(last, state.now)
-    has_quorum = report is not None
-    reached = "A quorum answers" if has_quorum else "No quorum answers"
-    conditions.set("Available", has_quorum, "Quorum" if has_quorum else "NoQuorum", reached)
+    quorum = health.quorum_finding
+    reason = quorum.id.title().replace("-", "") if state.replicas else STOPPED
+    is_available = health.has_quorum or (False if health.is_quorum_lost else None)
+    conditions.set("Available", is_available, reason, quorum.summary)
     is_settled = type(step) is Step
     conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
     conditions.set("Degraded", bool(problem), "Problem" if problem else "AsExpected", problem)
-    is_lost = (
-        state.is_formed
-        and not has_quorum
-        and state.replicas > 0
-        and state.now - conditions.since("Available") >= QUORUM_LOST_SECONDS
-    )
-    conditions.set("QuorumLost", is_lost, "NoQuorum" if is_lost else "Quorum", _lost(is_lost, step))
+    is_lost = state.is_formed and state.replicas > 0 and state.is_quorum_lost
+    advice = f"{quorum.summary} {quorum.advice} {RECOVERY_ADVICE}" if is_lost else ""
+    conditions.set("QuorumLost", is_lost, reason, advice)
     if state.replicas and state.replicas % 2 == 0:
         text = f"{state.replicas} members tolerate no more failures than {state.replicas - 1}"
         conditions.set("EvenReplicas", True, "EvenReplicas", text)
@@ -77,10 +115,8 @@ def new_status(
         "observedGeneration": generation,
         "formed": state.is_formed,
         "clusterID": f"{report.cluster_id:x}" if report else last.get("clusterID", ""),
-        "version": version_of(report.members) if report else last.get("version", ""),
-        "leader": next((m.name for m in report.members if m.id == report.leader), "")
-        if report
-        else "",
+        "version": report.version if report else last.get("version", ""),
+        "leader": health.leader.name if health.leader else "",
         "replicas": len(members),
         "readyReplicas": healthy,
         "ready": f"{healthy}/{spec.replicas}",
@@ -94,34 +130,26 @@ def new_status(
     }
 
 
-def _member(
-    member: ListedMember, state: ClusterState, report: Report, nodes: Mapping[str, str]
-) -> Manifest:
+def _member(row: MemberHealth, state: ClusterState, nodes: Mapping[str, str]) -> Manifest:
+    member = row.member
     found = next(one for one in state.members or () if one.id == member.id)
     shown: Manifest = {
-        "name": member.name,
+        "name": found.name,
         "id": f"{member.id:x}",
-        "node": nodes.get(member.name, ""),
+        "node": nodes.get(found.name, ""),
         "learner": member.is_learner,
         "healthy": found.is_healthy,
     }
     if member.status is not None:
         shown["version"] = member.status.version
-        shown["dbSize"] = member.status.db_size
-        shown["dbSizeInUse"] = member.status.db_size_in_use
+        shown["dbSize"] = member.status.db_size_bytes
+        shown["dbSizeInUse"] = member.status.db_in_use_bytes
     if not found.is_healthy:
         since = state.now if found.unhealthy_since is None else found.unhealthy_since
         shown["unhealthySince"] = timestamp(since)
-        shown["reason"] = "its data is corrupt" if found.is_corrupt else "it doesn't answer"
-    elif not report.has_caught_up(member):
-        shown["reason"] = "it is catching up"
+    if not (found.is_healthy and found.has_caught_up):
+        shown["reason"] = f"{row.state} ({member.failure})" if member.failure else str(row.state)
     return shown
-
-
-def _lost(is_lost: bool, step: Step) -> str:
-    if not is_lost:
-        return ""
-    return f"{step}. If they are gone for good, set spec.recovery.fromMember to a member with data"
 
 
 def _size(size_bytes: int) -> str:
@@ -141,11 +169,12 @@ class _Conditions:
         self._now = now
         self.all: list[Manifest] = []
 
-    def set(self, kind: str, is_true: bool, reason: str, message: str) -> None:
-        value = "True" if is_true else "False"
+    def set(self, kind: str, is_true: bool | None, reason: str, message: str) -> None:
+        value = "Unknown" if is_true is None else str(is_true)
         before = self._before.get(kind, {})
         changed = timestamp(self._now)
-        if before.get("status") == value:
+        is_starting = before.get("reason") == STOPPED != reason  # the time until then was no outage
+        if before.get("status") == value and not is_starting:
             changed = before["lastTransitionTime"]
         self.all.append(
             {
@@ -156,7 +185,3 @@ class _Conditions:
                 "lastTransitionTime": changed,
             }
         )
-
-    def since(self, kind: str) -> float:
-        (found,) = [one for one in self.all if one["type"] == kind]
-        return seconds(found["lastTransitionTime"])

@@ -47,9 +47,11 @@ def row(page: Page, name: str):
 def assert_down(page: Page, name: str) -> None:
     """A row like any other, with what it said last and how old that is."""
     expect(page.locator("#health-sentence")).to_contain_text("2 of 3 healthy")
-    expect(page.locator("#health-sentence")).to_contain_text(f"{name} does not answer")
-    expect(page.locator("#health-sentence")).to_contain_text("One more failure and writes stop.")
-    expect(row(page, name)).to_contain_text("unreachable")
+    expect(page.locator("#health-sentence")).to_contain_text(f"{name} is down")
+    expect(page.locator("#health-sentence")).to_contain_text(
+        "Writes may stop if another member fails."
+    )
+    expect(row(page, name)).to_contain_text("down")
     expect(row(page, name).locator("[data-label=Seen]")).to_have_text(re.compile(r"\d+\s.* ago"))
     expect(row(page, name).locator("[data-label=Revision]")).to_have_text(re.compile(r"\d"))
 
@@ -78,7 +80,7 @@ def test_stopped_member_is_shown_on_every_page(at: Visit, three) -> None:
         for path in ("members", "maintenance"):
             at.open(f"/c/local/{path}")
             standing = page.locator("table.members tr", has_text="m1").first
-            expect(standing).to_contain_text("unreachable")
+            expect(standing).to_contain_text("down")
             expect(standing).to_contain_text(re.compile(r"\d+\s.* ago"))
         at.open("/c/local")
     finally:
@@ -96,7 +98,7 @@ def test_assistant_replaces_a_failed_member(at: Visit, three, base: Path) -> Non
     expect(page.locator("#health-sentence")).to_contain_text(re.compile(r"Leader m[01]\b"))
     at.open("/c/local/members")
     page.get_by_role("link", name="Replace a member").click()
-    page.get_by_label("Member to replace").select_option(label="m2 · unreachable")
+    page.get_by_label("Member to replace").select_option(label="m2 · down")
     page.get_by_label("Name of the new member").fill("m3")
     page.get_by_label(re.compile("^Its peer addresses")).fill(peer)
     page.get_by_role("button", name="Show the steps").click()

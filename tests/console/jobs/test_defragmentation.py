@@ -12,7 +12,6 @@ from django.urls import reverse
 from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown
-from console.domain.cluster.health import Health, Member, MemberStatus, assess
 from console.domain.maintenance import plan
 from console.domain.maintenance.plan import MemberHash, Sizes, proposed_revision, verdict
 from console.domain.roles import Role
@@ -21,8 +20,11 @@ from console.jobs import worker as jobs
 from console.jobs.maintenance import defragmentation
 from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
 from console.pages.maintenance.job_context import job_context
+from kvserver.client.diagnosis import Health
+from kvserver.client.observation import Member, MemberStatus
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import numbers, toast
+from tests.support.observations import health_of
 
 MIB = 1024 * 1024
 
@@ -48,7 +50,7 @@ class Three:
         if self.meanwhile:
             self.meanwhile()
             self.meanwhile = None
-        return assess([self._member(i) for i in (1, 2, 3)])
+        return health_of([self._member(i) for i in (1, 2, 3)])
 
     def _member(self, i: int) -> Member:
         is_learner = i == 3
@@ -155,7 +157,7 @@ def test_leader_that_cannot_transfer_is_skipped(cluster, olga, three) -> None:
 def test_sole_member_needs_no_leadership_transfer(cluster, olga, three) -> None:
     three.down = {2, 3}
     one = three.read_health().rows[0].member
-    alone = assess([one])
+    alone = health_of([one])
     assert plan.successor(alone, one) is None
     assert plan.successor(three.read_health(), one) is None
 

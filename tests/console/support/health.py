@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from console.domain.cluster.health import Health, Member, MemberStatus, assess
+from kvserver.client.diagnosis import Health
+from kvserver.client.observation import Member, MemberStatus
+from tests.support.observations import health_of
 
 
 def sampler_forgets() -> None:
@@ -48,4 +50,4 @@ def member(
 
 
 def health(*members: Member) -> Health:
-    return assess(list(members))
+    return health_of(members)

@@ -221,7 +221,7 @@ def test_doctor_checks_a_running_member(kvctl: Run) -> None:
     result = kvctl("doctor")
     problems = [line for line in result.out.splitlines() if line.startswith("✗")]
     assert all("p99" in line for line in problems)
-    assert "✓ Quorum: 1 of 1 voting members answer, 0 may fail" in result.out
+    assert "✓ The cluster has a quorum." in result.out
     assert result.code == bool(problems)
 
 

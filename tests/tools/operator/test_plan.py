@@ -153,6 +153,14 @@ def test_lost_quorum_changes_nothing_without_instructions() -> None:
     assert kept in {entry.name for entry in world.members}
 
 
+def test_recovery_of_an_unreachable_cluster_does_not_start() -> None:
+    world = World(3)
+    run(world)
+    world.recover_from = world.members[0].name
+    world.is_blind = True
+    assert isinstance(plan(world.observe()), Wait)
+
+
 def test_unknown_member_to_recover_from_is_refused() -> None:
     world = World(3)
     run(world)

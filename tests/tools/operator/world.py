@@ -9,8 +9,9 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
+from kvserver.client.diagnosis import quorum
 from kvserver.tools.operator import steps
-from kvserver.tools.operator.state import ClusterState, Instance, Member, Pod, quorum
+from kvserver.tools.operator.state import ClusterState, Instance, Member, Pod
 
 BAD_REVISION = "bad"
 """Pods made from this template never become ready."""
@@ -200,6 +201,8 @@ class World:
             instances=tuple(instances),
             members=members,
             leader=self.leader,
+            problem="No response" if self.has_quorum() else "No quorum",
+            is_quorum_lost=not self.has_quorum(),
             replace_after_seconds=REPLACE_AFTER,
             recover_from=self.recover_from,
             recovered_from=self.recovered_from,

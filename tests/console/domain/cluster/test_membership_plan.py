@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from console.domain.cluster.health import Health, Member, Row
 from console.domain.cluster.membership_plan import (
     Quorum,
     bad_peer_urls,
@@ -16,11 +15,13 @@ from console.domain.cluster.membership_plan import (
     start_flags,
 )
 from console.domain.cluster.replacement import follow
+from kvserver.client.diagnosis import Health, MemberHealth
+from kvserver.client.observation import Member
 from tests.console.support.health import INDEX, health, member
 from tests.console.support.pages import numbers
 
 
-def row(found: Health, number: int) -> Row:
+def row(found: Health, number: int) -> MemberHealth:
     return next(one for one in found.rows if one.member.id == number)
 
 
@@ -35,7 +36,7 @@ def unmet(plan) -> list[str]:
         (Quorum(2, 2), 2, 0, "the next failure stops writes"),
         (Quorum(3, 3), 2, 1, "the next failure is survived, and the one after it stops writes"),
         (Quorum(3, 2), 2, 0, "the next failure stops writes"),
-        (Quorum(3, 1), 2, -1, "there is no quorum: writes have stopped"),
+        (Quorum(3, 1), 2, -1, "too few voters are known to run"),
         (Quorum(5, 5), 3, 2, "the next failure is survived, and 1 more after it"),
     ],
 )

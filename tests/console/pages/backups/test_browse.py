@@ -43,7 +43,7 @@ def olga(cluster):
 
 def taken(cluster, directory: Path, name: str = "x.db") -> Path:
     """A snapshot that was copied to the cluster's directory."""
-    [member], _ = Reader(cluster).members()
+    member = Reader(cluster).health().rows[0].member
     path = directory / name
     path.write_bytes(b"".join(SnapshotStream(Reader(cluster), member)))
     return path

@@ -17,7 +17,6 @@ from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import remember
 from console.cluster_api.snapshots import BackupError, BackupStatus, SnapshotStream, backup_status
 from console.domain.backups.archive import Archive, ArchiveError, Kept, to_remove
-from console.domain.cluster.health import Member, MemberStatus, assess
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import scheduler
@@ -33,11 +32,13 @@ from console.models import (
     SnapshotSchedule,
 )
 from kvserver.client import CallFailed
+from kvserver.client.observation import Member, MemberStatus
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import cell, errors, numbers, states
+from tests.support.observations import health_of
 
 
 @pytest.fixture(autouse=True)
@@ -102,12 +103,12 @@ def member(i: int, *, learner: bool = False, up: bool = True, leader: int = 1) -
 
 
 def test_healthy_follower_is_preferred_for_snapshots() -> None:
-    health = assess([member(1), member(2, up=False), member(3, learner=True), member(4)])
+    health = health_of([member(1), member(2, up=False), member(3, learner=True), member(4)])
     assert snapshot_job.source(health).id == 4
     assert snapshot_job.source(health, "1").id == 1
     assert snapshot_job.source(health, "2") is None
-    assert snapshot_job.source(assess([member(1), member(3, learner=True)])).id == 1
-    assert snapshot_job.source(assess([member(2, up=False)])) is None
+    assert snapshot_job.source(health_of([member(1), member(3, learner=True)])).id == 1
+    assert snapshot_job.source(health_of([member(2, up=False)])) is None
 
 
 class Messages:
@@ -465,7 +466,7 @@ def test_snapshot_of_another_cluster_is_not_found(cluster, olga) -> None:
 @pytest.mark.also_on_etcd
 def test_snapshot_of_a_real_member_is_accepted_by_etcdutl(cluster, store, prefix, tmp_path) -> None:
     revision = store.put(prefix, b"x" * 5000)
-    [found], _ = Reader(cluster).members()
+    found = Reader(cluster).health().rows[0].member
     stream = SnapshotStream(Reader(cluster), found)
     path = tmp_path / "one.db"
     path.write_bytes(b"".join(stream))
@@ -479,7 +480,7 @@ def test_snapshot_of_a_real_member_is_accepted_by_etcdutl(cluster, store, prefix
 
 @pytest.mark.also_on_etcd
 def test_address_that_belongs_to_another_member_now_is_rejected(cluster) -> None:
-    [found], _ = Reader(cluster).members()
+    found = Reader(cluster).health().rows[0].member
     wrong = Member(77, "m", False, (), found.status, reached_at=found.reached_at)
     with pytest.raises(ClusterError, match="answers, not 4d"):
         SnapshotStream(Reader(cluster), wrong)

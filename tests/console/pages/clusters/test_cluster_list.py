@@ -6,9 +6,10 @@ import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api.certificates import certificate_end
 from console.domain.roles import Role
 from console.models import Cluster, Snapshot
+from kvserver.client import Endpoint
+from kvserver.client.observer import certificate_end
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import plain, states
@@ -31,8 +32,8 @@ def dead(cluster: Cluster) -> Cluster:
 def test_worst_cluster_is_first(cluster: Cluster, dead: Cluster) -> None:
     Snapshot.objects.create(cluster=cluster, state=Snapshot.State.VERIFIED, taken_at=now())
     text = plain(browser_of(make_account("root")).get(reverse("clusters")).text)
-    assert text.index("No quorum.") < text.index("Healthy.")
-    assert "View recovery steps" in text
+    assert text.index("No response.") < text.index("Healthy.")
+    assert "View members" in text
     assert "1 of 1 up" in text
     assert "just now" in text
 
@@ -51,11 +52,12 @@ def test_start_page_depends_on_the_number_of_clusters(cluster: Cluster) -> None:
     assert browser.get("/").headers["Location"] == reverse("clusters")
 
 
-def test_recovery_names_the_members_to_bring_back(dead: Cluster) -> None:
-    text = plain(browser_of(make_account("root")).get(reverse("recovery", args=["dead"])).text)
-    assert "Writes fail until" in text
+def test_recovery_of_an_unreachable_cluster_restores_only_on_request(dead: Cluster) -> None:
+    browser, url = browser_of(make_account("root")), reverse("recovery", args=["dead"])
+    text = plain(browser.get(url).text)
     assert "1. Bring members back" in text
-    assert "kvutl snapshot restore" in text
+    assert "snapshot restore" not in text
+    assert "kvutl snapshot restore" in plain(browser.get(f"{url}?restore").text)
 
 
 def test_healthy_cluster_needs_no_recovery(cluster: Cluster) -> None:
@@ -65,5 +67,4 @@ def test_healthy_cluster_needs_no_recovery(cluster: Cluster) -> None:
 
 def test_address_without_tls_has_no_certificate() -> None:
     [port] = free_ports(1)
-    with pytest.raises(OSError, match="refused"):
-        certificate_end(f"https://127.0.0.1:{port}")
+    assert certificate_end(Endpoint("127.0.0.1", port, is_tls=True), 30) is None

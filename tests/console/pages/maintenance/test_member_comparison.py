@@ -12,7 +12,6 @@ from django.urls import reverse
 
 from console.cluster_api.client_pool import clients
 from console.cluster_api.member_comparison import look
-from console.domain.cluster.health import Member, MemberStatus, assess
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading, judged, marked
 from console.domain.maintenance.plan import MemberHash
 from console.domain.maintenance.preflight import data_checks, space_checks
@@ -20,6 +19,7 @@ from console.domain.records import Key
 from console.domain.roles import Role
 from console.models import Cluster
 from kvserver.client import EndpointResult
+from kvserver.client.observation import Member, MemberStatus
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
@@ -27,6 +27,7 @@ from tests.console.support.leader import lead, wait_level
 from tests.console.support.pages import cell, numbers, states, text_of
 from tests.console.support.store import Store
 from tests.support.clusters import running_cluster
+from tests.support.observations import health_of
 from tests.support.servers import ServerProcess, kinds
 
 
@@ -106,7 +107,7 @@ def test_space_is_checked_member_by_member() -> None:
 
     silent = Member(5, "m5", False, (), None, "gone")
     members = [member(1, 10, 100), member(2, 96, 100), member(3, 10, 0), member(4, 10, -1), silent]
-    checks = space_checks(assess(members))
+    checks = space_checks(health_of(members))
     assert [check.level for check in checks] == ["ok", "danger", "warn", "ok", "warn"]
     hashes = [MemberHash("a", 1, 5), MemberHash("b", 2, 5)]
     assert [check.level for check in data_checks(hashes)] == ["danger"]

@@ -10,7 +10,6 @@ from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Compacted, Reader, TooLarge, walk
 from console.cluster_api.walk import Walk
-from console.domain.cluster.health import Member, MemberStatus, assess
 from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.reclaim import record_bytes
 from console.domain.maintenance.sizes import FileSizes, Weight, bar, findings, forecast, total
@@ -22,11 +21,13 @@ from console.jobs.maintenance import size_scan as sizes_job
 from console.jobs.maintenance.size_scan import Dependencies, stages, weights_of
 from console.models import AuditRow, Job, PrefixSize, Sample
 from console.monitoring.past_samples import revisions_before, sizes_in_use
+from kvserver.client.observation import Member, MemberStatus
 from kvserver.proto import kv_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.events import history
 from tests.console.support.health import sampler_forgets
 from tests.console.support.pages import cell, counts, fact, numbers, plain, states
+from tests.support.observations import health_of
 
 MIB = 1024 * 1024
 
@@ -176,7 +177,7 @@ def status(size: int = 100) -> MemberStatus:
 
 
 def dependencies(events: list[Event], pages: Pages, **more) -> Dependencies:
-    healthy = assess([Member(1, "m1", False, (), status(), reached_at="http://m1:1")])
+    healthy = health_of([Member(1, "m1", False, (), status(), reached_at="http://m1:1")])
 
     def replay(start: int, until: int):
         return events, lambda: History((), start, 0, until, until, 0, True)

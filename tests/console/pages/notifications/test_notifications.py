@@ -12,18 +12,22 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.domain.cluster.health import Level
 from console.domain.cluster.verdict import Verdict
 from console.encryption import encrypt
 from console.models import AuditRow, Cluster, NotificationTarget
 from console.monitoring import notifier as module
 from console.monitoring.notifier import CHECKS_MIN, Notifier
+from kvserver.client.diagnosis import Severity
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors
 
-FULL = Verdict(Level.DANGER, "Database full", "New values are rejected.", "Free up…", "free_space")
-DOWN = Verdict(Level.WARN, "m3 is down", "m3 does not respond.", "Replace…", "replace_member", "2a")
-HEALTHY = Verdict(Level.OK, "Healthy", "One member can fail without affecting writes.")
+FULL = Verdict(
+    Severity.DANGER, "Database full", "New values are rejected.", "Free up…", "free_space"
+)
+DOWN = Verdict(
+    Severity.WARN, "m3 is down", "m3 does not respond.", "Replace…", "replace_member", "2a"
+)
+HEALTHY = Verdict(Severity.OK, "Healthy", "One member can fail without affecting writes.")
 
 
 class Seen:

@@ -16,23 +16,24 @@ from django.urls import reverse
 
 from console.cluster_api import member_comparison as lens
 from console.cluster_api import reader as reading
-from console.cluster_api import status_poller as looking
 from console.cluster_api.client_pool import clients
-from console.cluster_api.conversion import STATUS_SECONDS
 from console.cluster_api.member_comparison import COMPARISON_SECONDS_MAX
+from console.cluster_api.reader import STATUS_SECONDS
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster
 from console.monitoring import sampler as sampling
 from console.monitoring.sampler import Sampler
 from kvserver.client import Client, ClientConfig
+from kvserver.client.observer import Observer
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import sampler_forgets
 from tests.console.support.leader import lead, wait_level
 from tests.console.support.pages import cell, plain
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
+from tests.support.observations import health_of, responding
 from tests.support.ports import free_ports
-from tests.support.servers import ServerProcess, kinds
+from tests.support.servers import ServerProcess, kinds, wait_until
 
 pytestmark = pytest.mark.also_on_etcd
 
@@ -94,7 +95,7 @@ def test_unreachable_cluster_is_explained(dead_cluster: Cluster) -> None:
     browser = browser_of(make_account("eddie", dead_cluster, Role.EDITOR))
     overview = browser.get(reverse("overview", args=["dead"]))
     assert overview.status_code == 200
-    assert "No member answers." in plain(overview.text)
+    assert "no-response" in overview.text
     assert cell(overview.text, "Member") == dead_cluster.endpoint_list
     keys = browser.get(reverse("keys", args=["dead"]))
     assert keys.status_code == 503
@@ -135,16 +136,13 @@ def test_every_member_is_asked_and_shown(db, three: list[ServerProcess]) -> None
     sampler_forgets()
     text = browser.get(reverse("overview", args=["three"])).text
     assert "2 of 3 healthy" in plain(text)
-    assert "m2 does not answer (connection refused). One more failure and writes stop." in plain(
-        text
-    )
+    assert "member-down" in text
     states = dict(zip(cell(text, "Member"), cell(text, "State"), strict=True))
     [dead] = [state for name, state in states.items() if name.startswith("m2")]
-    assert dead == "unreachable"
+    assert dead == "down"
     three[1].kill()
-    sampler_forgets()
-    text = browser.get(reverse("overview", args=["three"])).text
-    assert "1 of the 2 voters a quorum needs answer." in plain(text)
+    live = reverse("overview_live", args=["three"])
+    wait_until(lambda: "quorum-lost" in browser.get(live).text, 120, "the quorum is lost")
     for server in three[1:]:
         server.spawn()
     wait_level(three)
@@ -171,8 +169,7 @@ DATA_PAGES = (
 @pytest.fixture
 def silence(patience, monkeypatch) -> None:
     """A stopped member is detected as quickly as in production."""
-    for module in (looking, reading):
-        monkeypatch.setattr(module, "STATUS_SECONDS", STATUS_SECONDS)
+    monkeypatch.setattr(reading, "STATUS_SECONDS", STATUS_SECONDS)
     monkeypatch.setattr(lens, "COMPARISON_SECONDS_MAX", COMPARISON_SECONDS_MAX)
 
 
@@ -274,15 +271,15 @@ def test_operations_pages_wait_only_once_for_a_stopped_member(
     """It is a row like the others, with what it said last; one page pays for finding out."""
     monkeypatch.setattr("console.cluster_api.reader.READ_SECONDS", 60.0)
     waits: list[str] = []
-    ask = looking._ask
+    request_statuses = Observer._request_statuses
 
-    def noted(client, asked):
-        if threading.current_thread().name.startswith("silent"):
-            return ask(client, asked)  # beside the page, which waits a moment at most
-        waits.extend(str(one) for one in asked if one == three[2].client_endpoint)
-        return ask(client, asked)
+    def noted(self, endpoints, seconds):
+        results = request_statuses(self, endpoints, seconds)
+        # A request that ran into its deadline has gRPC's message; one that wasn't awaited has none.
+        waits.extend(str(one.endpoint) for one in results if one.failure and one.failure.message)
+        return results
 
-    monkeypatch.setattr(looking, "_ask", noted)
+    monkeypatch.setattr(Observer, "_request_statuses", noted)
     lead(three, three[0])  # who stands still is not who leads
     three_browser(three)
     browser = browser_of(make_account("root"))
@@ -296,8 +293,7 @@ def test_operations_pages_wait_only_once_for_a_stopped_member(
             answer = operations_page(browser, name, "three")
             assert answer.status_code == 200, name
             if name in WITH_ROWS:
-                assert "m2 does not answer" in plain(answer.text), name
-                assert "unreachable" in answer.text, name
+                assert re.search("member-(unreachable|down)", answer.text), name
         assert waits == [str(three[2].client_endpoint)]
     finally:
         os.kill(process.pid, signal.SIGCONT)
@@ -310,7 +306,8 @@ def test_operations_pages_of_an_unreachable_cluster_are_explained(dead_cluster: 
         answer = operations_page(browser, name, "dead")
         text = plain(answer.text)
         says = any(
-            w in text for w in ("does not respond", "does not answer", "No member", "unreachable")
+            w in text
+            for w in ("does not respond", "does not answer", "No member", "not responding")
         )
         says = says or "not met: There is a leader" in text
         says_elsewhere = name in {"over_time", "sizes"}  # the console's own memory
@@ -324,7 +321,7 @@ def test_missing_leader_is_reported_at_once(as_admin, monkeypatch) -> None:
 
     def leaderless(self, cluster, slot):
         found = taken(self, cluster, slot)
-        return replace(found, health=replace(found.health, leader=None))
+        return replace(found, health=health_of([responding(1, leader_id=0)]))
 
     monkeypatch.setattr(sampling.Sampler, "_take", leaderless)
     for name in ("users", "roles", "findings", "own_access", "compact"):
@@ -337,7 +334,7 @@ def test_concurrent_pages_share_one_poll(cluster: Cluster, monkeypatch) -> None:
     from console.monitoring import sampler as module
 
     asked = []
-    monkeypatch.setattr(module.Reader, "members", lambda self: asked.append(1) or ([], None))
+    monkeypatch.setattr(module.Reader, "health", lambda self: asked.append(1) or health_of([]))
     sampler = Sampler()
     for _ in range(20):
         sampler.snapshot(cluster)
@@ -368,8 +365,8 @@ def test_alarms_are_shown_from_status(as_viewer, store) -> None:
 def test_members_that_take_long_leave_the_page_its_shape(as_viewer, cluster, monkeypatch) -> None:
     """Trap 15: the page does not wait for a member that says nothing."""
     answered = threading.Event()
-    asked = sampling.Reader.members
-    monkeypatch.setattr(sampling.Reader, "members", lambda self: answered.wait(60) and asked(self))
+    asked = sampling.Reader.health
+    monkeypatch.setattr(sampling.Reader, "health", lambda self: answered.wait(60) and asked(self))
     monkeypatch.setattr("console.pages.overview.views.WAIT_SECONDS", 0.01)
     sampling.sampler.forget(cluster)
     try:

@@ -12,7 +12,6 @@ from console import encryption as secrets
 from console.cluster_api import Reader, auth
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import recall
-from console.domain.cluster.health import assess
 from console.domain.roles import Role
 from console.jobs.maintenance.defragmentation import steps_of
 from console.jobs.runner import execute
@@ -357,7 +356,7 @@ def test_job_continues_with_the_credentials_of_its_user(own_cluster: Cluster) ->
     """Credentials stand in no row: they go along with the thread."""
     boss = make_account("root")
     own_cluster.own = PersonalCredentials("root", "root's")
-    health = assess(*Reader(own_cluster).members())
+    health = Reader(own_cluster).health()
     members = [row.member for row in health.rows]
     for own, state, step in (
         (PersonalCredentials("root", "root's"), "done", "done"),

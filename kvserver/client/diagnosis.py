@@ -1,0 +1,571 @@
+"""Judges the health of a cluster for `kvctl doctor`, the console and the operator. No I/O.
+
+A failure to connect is no evidence against a member: it is down only if other members or its
+supervisor confirm that. Advice that can lose data is given only on such evidence.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from enum import IntEnum, StrEnum
+
+from kvserver.client.observation import Cause, Member, MemberStatus, Observation
+from kvserver.errors import NoLeader
+from kvserver.platform.clock import utc
+
+ELECTION_SECONDS_MAX = 3.0
+"""A shorter time without a leader is an election, not an outage."""
+APPLIED_LAG_MAX = 1_000
+"""Entries that a member has committed and not applied."""
+RAFT_LAG_MAX = 5_000
+"""Entries that another member has committed and this one hasn't."""
+QUOTA_SHARE_MAX = 0.8
+FREE_SHARE_MAX = 0.5
+FREE_BYTES_MIN = 100_000_000
+"""Less than this isn't worth a defragmentation."""
+SKEW_SECONDS_MAX = 2.0
+"""More than a second, because members report their time in whole seconds."""
+CERTIFICATE_DAYS_MIN = 21
+"""Certificates that last 90 days are usually renewed 30 days before their end."""
+DAY_SECONDS = 86_400
+LATENCY_LIMITS = (
+    ("fsync", 0.01, "Writing the log to disk", "Give it a faster, dedicated disk."),
+    ("commit", 0.025, "Committing to the database", "Give it a faster disk."),
+    (
+        "network",
+        0.1,
+        "A message to another member",
+        "Check the network, or raise --heartbeat-interval and --election-timeout on all members.",
+    ),
+)
+ALARM_TEXT = re.compile(r"memberID:\s*(\d+)\s+alarm:\s*(\w+)")
+FREE_SPACE_COMMAND = "kvctl compaction REVISION && kvctl defrag --cluster"
+
+
+class Severity(IntEnum):
+    OK = 0
+    WARN = 1
+    DANGER = 2
+
+    @property
+    def label(self) -> str:
+        return self.name.lower()
+
+
+class State(StrEnum):
+    """The state of one member. Each value completes "The member is …" or names a problem."""
+
+    HEALTHY = "healthy"
+    BEHIND = "behind"
+    NEAR_QUOTA = "near quota"
+    ERRORS = "reports errors"
+    NO_LEADER = "no leader"
+    NOSPACE = "NOSPACE"
+    CORRUPT = "CORRUPT"
+    NOT_STARTED = "not started"
+    DOWN = "down"
+    UNREACHABLE = "unreachable"
+    """It runs, but can't be reached from here."""
+    REJECTED = "not authenticated"
+    UNKNOWN = "not responding"
+
+
+CRITICAL_STATES = {State.NO_LEADER, State.NOSPACE, State.CORRUPT, State.DOWN}
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The result of one check. Programs rely on `id`; the texts may change."""
+
+    id: str
+    severity: Severity
+    title: str
+    summary: str
+    advice: str = ""
+    command: str = ""
+    member_id: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Alarm:
+    kind: str
+    member_id: int
+    member: str
+
+    @property
+    def hex_id(self) -> str:
+        return f"{self.member_id:x}"
+
+
+@dataclass(frozen=True, slots=True)
+class MemberHealth:
+    """A member and its state."""
+
+    member: Member
+    state: State
+    is_leader: bool
+    raft_lag: int = 0
+    notes: tuple[str, ...] = ()
+
+    @property
+    def severity(self) -> Severity:
+        if self.state is State.HEALTHY:
+            return Severity.OK
+        return Severity.DANGER if self.state in CRITICAL_STATES else Severity.WARN
+
+    @property
+    def is_running(self) -> bool:
+        """Whether there is evidence that it runs."""
+        return self.state not in (State.NOT_STARTED, State.DOWN, State.UNKNOWN)
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self.member.status is not None and not _is_behind(self.member.status, self.raft_lag)
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The result of `diagnose`."""
+
+    findings: tuple[Finding, ...]
+    """The most serious first."""
+    quorum_finding: Finding
+    """Also one of `findings`."""
+    rows: tuple[MemberHealth, ...]
+    alarms: tuple[Alarm, ...]
+    leader: Member | None
+    has_quorum: bool
+    term: int
+    revision: int
+    voters: int
+    survives: int
+    """How many more voters may fail before writes stop; -1 without a confirmed quorum."""
+
+    @property
+    def quorum(self) -> int:
+        return quorum(self.voters)
+
+    @property
+    def severity(self) -> Severity:
+        return self.findings[0].severity
+
+    @property
+    def problems(self) -> list[Finding]:
+        return [finding for finding in self.findings if finding.severity is not Severity.OK]
+
+    @property
+    def healthy_count(self) -> int:
+        return sum(row.state is State.HEALTHY for row in self.rows)
+
+    @property
+    def is_quorum_lost(self) -> bool:
+        return self.has_finding("quorum-lost")
+
+    @property
+    def is_leaderless(self) -> bool:
+        """Whether members respond and none reports a leader, if only during an election."""
+        is_reported = any(_reports_no_leader(row.member) for row in self.rows)
+        return is_reported and not (self.has_quorum or self.leader)
+
+    def has_finding(self, finding_id: str) -> bool:
+        return any(finding.id == finding_id for finding in self.findings)
+
+
+def quorum(voters: int) -> int:
+    return voters // 2 + 1
+
+
+def diagnose(observation: Observation) -> Health:
+    """Derive the state of each member and the findings from an observation."""
+    members = observation.members
+    statuses = [member.status for member in members if member.status]
+    leader = _find_leader(members, statuses)
+    alarms = _find_alarms(members, statuses)
+    rows = tuple(_member_health(member, observation, leader, alarms) for member in members)
+    voters = [row for row in rows if not row.member.is_learner]
+    spare = max(0, sum(row.is_running for row in voters) - quorum(len(voters)))
+    quorum_finding = _check_quorum(observation, voters, spare)
+    findings = [
+        quorum_finding,
+        *_check_alarms(alarms, statuses),
+        *_check_silent_members(observation, rows),
+        *_check_certificates(observation),
+        *_check_space(rows),
+        *_check_raft(observation, rows, leader),
+        *_check_latencies(members),
+        *_check_clocks(members),
+        *_check_versions(members),
+    ]
+    return Health(
+        findings=tuple(sorted(findings, key=lambda finding: -finding.severity)),
+        quorum_finding=quorum_finding,
+        rows=rows,
+        alarms=alarms,
+        leader=leader,
+        has_quorum=observation.has_quorum,
+        term=max((status.raft_term for status in statuses), default=0),
+        revision=max((status.revision for status in statuses), default=0),
+        voters=len(voters),
+        survives=spare if observation.has_quorum else -1,
+    )
+
+
+# Members
+
+
+def _find_leader(members: Sequence[Member], statuses: Sequence[MemberStatus]) -> Member | None:
+    """The member that most members of the newest term report as their leader."""
+    votes = Counter((status.raft_term, status.leader_id) for status in statuses if status.leader_id)
+    _, leader_id = max(votes, key=lambda vote: (vote[0], votes[vote]), default=(0, None))
+    return next((member for member in members if member.id == leader_id), None)
+
+
+def _find_alarms(members: Sequence[Member], statuses: Sequence[MemberStatus]) -> tuple[Alarm, ...]:
+    """Alarms are replicated, so the members that have applied the most have the current ones."""
+    names = {member.id: member.label for member in members}
+    newest = max((status.applied_index for status in statuses), default=0)
+    found = {
+        (match[2], int(match[1]))
+        for status in statuses
+        for text in status.errors
+        if status.applied_index == newest and (match := ALARM_TEXT.search(text))
+    }
+    return tuple(Alarm(kind, id_, names.get(id_, f"{id_:x}")) for kind, id_ in sorted(found))
+
+
+def _member_health(
+    member: Member, observation: Observation, leader: Member | None, alarms: Sequence[Alarm]
+) -> MemberHealth:
+    status, is_leader = member.status, member is leader
+    if status is None:
+        return MemberHealth(member, _silent_state(member, observation, is_leader), is_leader)
+    newest = max(other.status.raft_index for other in observation.members if other.status)
+    raft_lag = newest - status.raft_index
+    own_alarms = {alarm.kind for alarm in alarms if alarm.member_id == member.id}
+    notes = _other_errors(status)
+    if _is_near_quota(status):
+        notes.append(f"database at {_quota_percent(status)} % of its quota")
+    states = {
+        State.CORRUPT: "CORRUPT" in own_alarms,
+        State.NOSPACE: "NOSPACE" in own_alarms,
+        State.NO_LEADER: not status.leader_id,
+        State.BEHIND: _is_behind(status, raft_lag),
+        State.NEAR_QUOTA: _is_near_quota(status),
+        State.ERRORS: bool(notes),
+    }
+    state = next((state for state, applies in states.items() if applies), State.HEALTHY)
+    return MemberHealth(member, state, is_leader, raft_lag, tuple(notes))
+
+
+def _silent_state(member: Member, observation: Observation, is_leader: bool) -> State:
+    """The state of a member without a status."""
+    peers, has_quorum = observation.peers, observation.has_quorum
+    if member.cause is Cause.NO_LEADER:
+        return State.NO_LEADER
+    if member.cause in (Cause.CREDENTIALS, Cause.CERTIFICATE):
+        return State.REJECTED
+    if peers.get(member.id):
+        return State.UNREACHABLE
+    if member.peer_urls and not member.is_started:
+        return State.NOT_STARTED
+    voters = [other for other in observation.members if not other.is_learner]
+    connected = sum(peers.get(other.id, False) for other in voters)
+    # A minority that has no connection to a member may itself be the part that is cut off.
+    if member.cause is Cause.NOT_READY or (member.id and connected >= quorum(len(voters))):
+        return State.DOWN
+    if has_quorum and (is_leader or (member in voters and len(voters) <= 2 and member.id)):
+        return State.UNREACHABLE  # the read wouldn't have been confirmed without it
+    return State.UNKNOWN
+
+
+def _is_behind(status: MemberStatus, raft_lag: int) -> bool:
+    return status.applied_lag > APPLIED_LAG_MAX or raft_lag > RAFT_LAG_MAX
+
+
+def _is_near_quota(status: MemberStatus) -> bool:
+    return 0 < QUOTA_SHARE_MAX * status.db_quota_bytes < status.db_size_bytes
+
+
+def _quota_percent(status: MemberStatus) -> int:
+    return 100 * status.db_size_bytes // status.db_quota_bytes
+
+
+def _other_errors(status: MemberStatus) -> list[str]:
+    return [
+        text for text in status.errors if not ALARM_TEXT.search(text) and text != NoLeader.message
+    ]
+
+
+# Findings
+
+
+def _check_quorum(observation: Observation, voters: Sequence[MemberHealth], spare: int) -> Finding:
+    total, running = len(voters), sum(row.is_running for row in voters)
+    has_list = all(row.member.peer_urls for row in voters)
+    if observation.has_quorum:
+        tolerance = f" {_tolerance(total, running, spare)}" if has_list else ""
+        return Finding("quorum", Severity.OK, "Healthy", f"The cluster has a quorum.{tolerance}")
+    leaderless = [row for row in voters if _reports_no_leader(row.member)]
+    has_no_leader = bool(leaderless) and not any(
+        row.member.status and row.member.status.leader_id for row in voters
+    )
+    is_lasting = observation.unconfirmed_seconds >= ELECTION_SECONDS_MAX
+    is_majority_down = total - sum(row.state is State.DOWN for row in voters) < quorum(total)
+    if not has_list:
+        # Without a member list the metrics give the size. A sole voter always has a leader.
+        total = max(total, len(observation.peers), 2)
+        running = max(running, sum(observation.peers.values()))
+    if (voters and is_majority_down) or (has_no_leader and is_lasting and running < quorum(total)):
+        missing = _names(row for row in voters if not row.is_running) or "the other members"
+        cause = f"There is no leader at {_names(leaderless)} and no" if leaderless else "No"
+        return Finding(
+            "quorum-lost",
+            Severity.DANGER,
+            "No quorum",
+            f"{cause} response from {missing}. Writes fail until a majority of the members runs.",
+            f"Check {missing} on their machines: start them if they are stopped, and repair the "
+            "network if they run. Only if they are lost for good, continue with the data of a "
+            "remaining member or restore a backup.",
+            "kvserver --force-new-cluster, or kvutl snapshot restore",
+        )
+    if has_no_leader and is_lasting:
+        summary = "A majority of the members runs, but they don't elect a leader. Writes fail."
+        advice = "Look in their logs for the reason why they don't reach each other."
+        return Finding("no-leader", Severity.DANGER, "No leader", summary, advice)
+    if has_no_leader:
+        summary = "There is no leader at the moment. Writes wait until one is elected."
+        return Finding("election", Severity.WARN, "Electing a leader", summary)
+    if any(row.is_running for row in voters):
+        summary = "No member confirmed a linearizable read, so the quorum is unknown."
+        if not is_lasting and any(row.member.status for row in voters):
+            return Finding("election", Severity.WARN, "Waiting for the leader", summary)
+        advice = "If the members accept our connections, check their logs, disks and network."
+        severity = Severity.DANGER if is_lasting else Severity.WARN
+        return Finding("quorum-unknown", severity, "Quorum unknown", summary, advice)
+    summary = "No voting member responds. The cluster is down or not reachable from here."
+    advice = "Check the endpoints, http or https, the network, and whether the members run."
+    return Finding("no-response", Severity.DANGER, "No response", summary, advice)
+
+
+def _reports_no_leader(member: Member) -> bool:
+    return not member.status.leader_id if member.status else member.cause is Cause.NO_LEADER
+
+
+def _tolerance(voters: int, running: int, spare: int) -> str:
+    if voters == 1:
+        return "Writes stop if its only member fails."
+    if spare == 0:
+        return f"Writes may stop if {'another' if running < voters else 'a'} member fails."
+    more = " more" if running < voters else ""
+    return f"{spare}{more} member{'s' * (spare > 1)} can fail without affecting writes."
+
+
+def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> Iterator[Finding]:
+    for alarm in alarms:
+        if alarm.kind == "CORRUPT":
+            yield Finding(
+                "data-corrupt",
+                Severity.DANGER,
+                "Data corrupt",
+                f"CORRUPT on {alarm.member}: the members' data differs, and writes are rejected.",
+                "Remove the damaged member, then add it with an empty data directory.",
+                f"kvctl member remove {alarm.hex_id}" if alarm.member_id else "",
+            )
+    if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
+        yield Finding(
+            "database-full",
+            Severity.DANGER,
+            "Database full",
+            f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work.",
+            "Free up space and disarm the alarm.",
+            f"{FREE_SPACE_COMMAND} && kvctl alarm disarm",
+        )
+    if statuses and not alarms:
+        yield Finding("alarms", Severity.OK, "No alarms", "No alarms.")
+
+
+SILENT_FINDINGS: dict[State | Cause, tuple[str, str, str, str]] = {
+    Cause.CREDENTIALS: (
+        "credentials-rejected",
+        "Credentials rejected",
+        "Signing in to {names} failed",
+        "Check the user name and password.",
+    ),
+    Cause.CERTIFICATE: (
+        "certificate-rejected",
+        "Certificate rejected",
+        "The TLS handshake with {names} failed",
+        "Check the CA certificate, the server name and the client certificate.",
+    ),
+    State.DOWN: ("member-down", "{names} {be} down", "{names} {be} down", "Start {them} again."),
+    State.NOT_STARTED: (
+        "member-not-started",
+        "Member not started",
+        "Member {names} was added and has not started",
+        "Start {them}.",
+    ),
+    State.UNREACHABLE: (
+        "member-unreachable",
+        "Can't reach {names}",
+        "{names} {be} running, but not reachable from here",
+        "This is expected behind a tunnel. Otherwise check --advertise-client-urls and firewalls.",
+    ),
+    State.UNKNOWN: (
+        "member-unknown",
+        "No response from {names}",
+        "{names} {be} down or not reachable from here",
+        "Check {them} from another machine.",
+    ),
+}
+"""ID, title, summary and advice for members without a status."""
+
+
+def _check_silent_members(
+    observation: Observation, rows: Sequence[MemberHealth]
+) -> Iterator[Finding]:
+    for key, (id_, *texts) in SILENT_FINDINGS.items():
+        group = [row for row in rows if key in (row.state, row.member.cause)]
+        if not group:
+            continue
+        be, them = ("is", "it") if len(group) == 1 else ("are", "them")
+        names = _names(group)
+        title, summary, advice = (text.format(names=names, be=be, them=them) for text in texts)
+        if reasons := sorted({row.member.failure for row in group if row.member.failure}):
+            summary += f" ({'; '.join(reasons)})"
+        first, command = group[0].member, ""
+        if observation.has_quorum and observation.peers and key in (State.DOWN, State.NOT_STARTED):
+            advice += " Remove or replace a member only if it is lost for good."
+            command = f"kvctl member remove {first.hex_id}"
+        yield Finding(id_, Severity.WARN, title, f"{summary}.", advice, command, first.id)
+    if observation.list_failure and any(row.member.status for row in rows):
+        summary = f"The member list could not be read ({observation.list_failure})."
+        advice = "Use the endpoint of a voting member."
+        yield Finding("member-list-failed", Severity.WARN, "No member list", summary, advice)
+
+
+def _check_certificates(observation: Observation) -> Iterator[Finding]:
+    for endpoint, end in sorted(observation.certificate_ends.items(), key=lambda item: item[1]):
+        days = int((end - observation.wall_seconds) // DAY_SECONDS)
+        verb = "expired" if days < 0 else "expires"
+        summary = f"The certificate of {endpoint} {verb} on {utc(end):%Y-%m-%d}."
+        advice = "Renew it. Members read the files again for new connections."
+        if days < 0:
+            title = "Certificate expired"
+            yield Finding("certificate-expired", Severity.DANGER, title, summary, advice)
+        elif days < CERTIFICATE_DAYS_MIN:
+            when = f"in {days} day{'s' * (days != 1)}" if days else "today"
+            title = f"Certificate expires {when}"
+            yield Finding("certificate-expiring", Severity.WARN, title, summary, advice)
+        else:
+            yield Finding("certificate", Severity.OK, "Certificate valid", summary)
+
+
+def _check_space(rows: Sequence[MemberHealth]) -> list[Finding]:
+    findings = []
+    statuses = [(row.member, row.member.status) for row in rows if row.member.status]
+    for member, status in statuses:
+        free_bytes = status.db_size_bytes - status.db_in_use_bytes
+        free = f"{_megabytes(free_bytes)} of it can be reclaimed"
+        advice = "Defragment it."
+        command = f"kvctl defrag --endpoints={shlex.quote(member.reached_at)}"
+        is_fragmented = free_bytes > FREE_SHARE_MAX * status.db_size_bytes
+        if _is_near_quota(status):
+            id_, title = "near-quota", "Database almost full"
+            summary = f"{member.label} has used {_quota_percent(status)} % of its quota; {free}."
+            if not is_fragmented:
+                advice = "Compact and defragment, or raise --quota-backend-bytes."
+                command = FREE_SPACE_COMMAND
+        elif is_fragmented and free_bytes > FREE_BYTES_MIN:
+            id_, title = "fragmented", "Database fragmented"
+            summary = f"The database of {member.label} is fragmented; {free}."
+        else:
+            continue
+        findings.append(Finding(id_, Severity.WARN, title, summary, advice, command))
+    if statuses and not findings:
+        largest = _megabytes(max(status.db_size_bytes for _, status in statuses))
+        return [Finding("space", Severity.OK, "Space", f"The largest database has {largest}.")]
+    return findings
+
+
+def _check_raft(
+    observation: Observation, rows: Sequence[MemberHealth], leader: Member | None
+) -> Iterator[Finding]:
+    read_log = "Look for the cause in its log."
+    for row in rows:
+        name, status = row.member.label, row.member.status
+        if observation.has_quorum and _reports_no_leader(row.member):
+            summary = f"{name} reports no leader, although the cluster has a quorum."
+            yield Finding("member-cut-off", Severity.WARN, f"{name}: no leader", summary, read_log)
+        if status and not row.has_caught_up:
+            summary = f"{name} is {row.raft_lag + status.applied_lag} entries behind."
+            advice = "Compare its disk and CPU load with those of the other members."
+            title = f"{name} is behind"
+            yield Finding("member-behind", Severity.WARN, title, summary, advice, "kvctl top")
+        if status and (errors := _other_errors(status)):
+            summary = f"{name} reports: {', '.join(errors)}."
+            yield Finding("member-errors", Severity.WARN, f"{name}: errors", summary, read_log)
+    if len({row.member.status.leader_id for row in rows if row.member.status} - {0}) > 1:
+        summary = "The members report different leaders."
+        advice = "This is normal during an election. If it lasts, compare their terms."
+        command = "kvctl endpoint status --cluster -w table"
+        yield Finding("leaders-differ", Severity.WARN, "Leaders differ", summary, advice, command)
+    elif leader and observation.has_quorum:
+        yield Finding("leader", Severity.OK, "Leader", f"The leader is {leader.label}.")
+
+
+def _check_latencies(members: Sequence[Member]) -> list[Finding]:
+    findings = [
+        Finding(
+            f"slow-{name}",
+            Severity.WARN,
+            f"{member.label} is slow",
+            f"{action} takes {member.label} up to {seconds * 1000:.0f} ms (p99).",
+            advice,
+        )
+        for member in members
+        for name, limit, action, advice in LATENCY_LIMITS
+        if (seconds := member.p99_seconds.get(name, 0.0)) > limit
+    ]
+    if not findings and any(member.p99_seconds for member in members):
+        return [Finding("latency", Severity.OK, "Latency", "Disks and network are fast enough.")]
+    return findings
+
+
+def _check_clocks(members: Sequence[Member]) -> Iterator[Finding]:
+    offsets = {
+        member.label: member.clock_offset_seconds
+        for member in members
+        if member.clock_offset_seconds is not None
+    }
+    if offsets and max(offsets.values()) - min(offsets.values()) > SKEW_SECONDS_MAX:
+        listed = ", ".join(f"{name} {seconds:+.0f} s" for name, seconds in offsets.items())
+        summary = f"The members' clocks differ: {listed}."
+        advice = "Run an NTP client on every machine."
+        yield Finding("clocks-differ", Severity.WARN, "Clocks differ", summary, advice)
+    elif offsets:
+        yield Finding("clocks", Severity.OK, "Clocks", "The members' clocks agree.")
+
+
+def _check_versions(members: Sequence[Member]) -> Iterator[Finding]:
+    versions = {member.label: member.status.version for member in members if member.status}
+    if len(set(versions.values())) > 1:
+        listed = ", ".join(f"{name} {version}" for name, version in versions.items())
+        summary = f"The members run different versions: {listed}."
+        advice = "Finish the upgrade. Replacing the last old member raises the cluster's version."
+        yield Finding("versions-differ", Severity.WARN, "Versions differ", summary, advice)
+    elif versions:
+        summary = f"The members that respond run {min(versions.values())}."
+        yield Finding("versions", Severity.OK, "Versions", summary)
+
+
+def _names(rows: Iterable[MemberHealth]) -> str:
+    names = [row.member.label for row in rows]
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
+
+
+def _megabytes(size_bytes: int) -> str:
+    return f"{size_bytes / 1e6:,.1f} MB"

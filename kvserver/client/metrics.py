@@ -1,0 +1,107 @@
+"""Reads the Prometheus metrics of members, Keydeck's or etcd's."""
+
+from __future__ import annotations
+
+import http.client
+import ssl
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from email.utils import parsedate_to_datetime
+from math import inf
+
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
+
+from kvserver.client.config import ClientConfig, Endpoint
+
+LATENCIES = {
+    "fsync": "etcd_disk_wal_fsync_duration_seconds",
+    "commit": "etcd_disk_backend_commit_duration_seconds",
+    "apply": "etcd_server_apply_duration_seconds",
+    "network": "etcd_network_peer_round_trip_time_seconds",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Metrics:
+    """The metrics of one member at one moment."""
+
+    samples: Sequence[Sample]
+    wall_seconds: float | None = None
+    """The member's clock, in whole seconds."""
+
+    @classmethod
+    def parse(cls, text: str, wall_seconds: float | None = None) -> Metrics:
+        families = text_string_to_metric_families(text)
+        return cls([sample for family in families for sample in family.samples], wall_seconds)
+
+    def values(self, name: str) -> Iterator[tuple[dict[str, str], float]]:
+        return ((sample.labels, sample.value) for sample in self.samples if sample.name == name)
+
+    def total(self, name: str) -> float:
+        return sum(value for _, value in self.values(name))
+
+    def p99_seconds(self, since: Metrics | None = None) -> dict[str, float]:
+        """The 99th percentile of each of `LATENCIES` that has observations, optionally only of
+        those after an earlier reading."""
+        found = {name: self.quantile(metric, 0.99, since) for name, metric in LATENCIES.items()}
+        return {name: seconds for name, seconds in found.items() if seconds is not None}
+
+    def quantile(self, name: str, share: float, since: Metrics | None = None) -> float | None:
+        """The quantile of all series of a histogram, interpolated as by Prometheus. None without
+        observations, or if the member was restarted after `since`."""
+        counts: defaultdict[float, float] = defaultdict(float)
+        for sign, metrics in ((1, self), (-1, since or Metrics(()))):
+            for labels, value in metrics.values(f"{name}_bucket"):
+                counts[float(labels["le"])] += sign * value
+        if counts[inf] <= 0 or min(counts.values()) < 0:
+            return None
+        wanted, low, below = share * counts.pop(inf), 0.0, 0.0
+        for bound, count in sorted(counts.items()):
+            if count >= wanted:
+                return low + (bound - low) * (wanted - below) / (count - below)
+            low, below = bound, count
+        return low
+
+
+def read_metrics(
+    config: ClientConfig, endpoint: Endpoint, seconds: float, *prefixes: str
+) -> Metrics:
+    """Fetch the metrics whose names have one of the prefixes; parsing all of them is slow. Raises
+    OSError."""
+    try:
+        with closing(http.client.HTTPConnection(endpoint.host, endpoint.port, seconds)) as session:
+            session.connect()
+            if endpoint.is_tls:
+                name = config.tls_server_name or endpoint.host
+                session.sock = _tls_context(config).wrap_socket(session.sock, server_hostname=name)
+            session.request("GET", "/metrics")
+            response = session.getresponse()
+            lines = [
+                line for line in response.read().decode().split("\n") if line.startswith(prefixes)
+            ]
+        if response.status != http.client.OK:
+            raise OSError(f"HTTP status {response.status}")
+        date = response.headers.get("Date")
+        wall_seconds = parsedate_to_datetime(date).timestamp() if date else None
+        return Metrics.parse("\n".join(lines), wall_seconds)
+    except (ValueError, http.client.HTTPException) as error:
+        raise OSError(f"invalid response: {error!r}") from None
+
+
+def _tls_context(config: ClientConfig) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # gRPC accepts any certificate as a root
+    if config.tls_ca:
+        context.load_verify_locations(cadata=config.tls_ca.decode("ascii", "ignore"))
+    else:
+        context.load_default_certs()
+    if config.tls_certificate and config.tls_key:
+        with tempfile.NamedTemporaryFile() as file:  # readable only by this user
+            file.write(config.tls_certificate + b"\n" + config.tls_key)
+            file.flush()
+            context.load_cert_chain(file.name)
+    return context

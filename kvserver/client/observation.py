@@ -1,0 +1,99 @@
+"""The input of `diagnose`: what a client saw of a cluster at one time, without any judgement."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+
+@dataclass(frozen=True, slots=True)
+class MemberStatus:
+    """One member's response to Status (spec/maintenance.md §3)."""
+
+    version: str
+    db_size_bytes: int
+    db_in_use_bytes: int
+    db_quota_bytes: int
+    """0 if the member is too old to report it, negative without a quota."""
+    leader_id: int
+    raft_term: int
+    raft_index: int
+    applied_index: int
+    revision: int
+    is_learner: bool
+    errors: tuple[str, ...]
+    downgrade_target: str = ""
+
+    @property
+    def applied_lag(self) -> int:
+        return max(0, self.raft_index - self.applied_index)
+
+
+class Cause(Enum):
+    """Why there is no status of a member."""
+
+    NO_RESPONSE = auto()
+    """Refused, timed out or not resolved. A running member behind a tunnel fails in these ways
+    too, so this says nothing about the member."""
+    CREDENTIALS = auto()
+    CERTIFICATE = auto()
+    """The member rejected our certificate, or we rejected the member's."""
+    NO_LEADER = auto()
+    """Status needs a token, and the member reports no leader, so that it can't issue one."""
+    NOT_READY = auto()
+    """It doesn't respond, and its supervisor, such as Kubernetes, also reports it as not ready."""
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """An entry of the member list, or an endpoint if there is no list; its ID may then be 0."""
+
+    id: int
+    name: str
+    is_learner: bool
+    endpoints: tuple[str, ...]
+    """The advertised client URLs."""
+    status: MemberStatus | None = None
+    failure: str | None = None
+    round_trip_seconds: float | None = None
+    reached_at: str = ""
+    """The endpoint that returned `status`."""
+    peer_urls: tuple[str, ...] = ()
+    cause: Cause = Cause.NO_RESPONSE
+    p99_seconds: Mapping[str, float] = field(default_factory=dict)
+    """By the keys of `metrics.LATENCIES`, if they were measured."""
+    clock_offset_seconds: float | None = None
+
+    @property
+    def hex_id(self) -> str:
+        return f"{self.id:x}" if self.id else ""
+
+    @property
+    def label(self) -> str:
+        return self.name or self.hex_id or ", ".join(self.endpoints)
+
+    @property
+    def is_started(self) -> bool:
+        """False for a member that was added and has not yet published its name."""
+        return bool(self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """The members of a cluster, and the evidence about its quorum."""
+
+    members: tuple[Member, ...]
+    has_quorum: bool = False
+    """Whether a linearizable read was confirmed. False doesn't mean that the quorum is lost."""
+    unconfirmed_seconds: float = 0.0
+    """For how long members have been responding without confirming such a read."""
+    peers: Mapping[int, bool] = field(default_factory=dict)
+    """By ID, whether a responding member is connected to that member, according to its metrics.
+    Empty if unknown."""
+    list_failure: str | None = None
+    """Why the member list couldn't be read. `members` is then an earlier list or the endpoints."""
+    cluster_id: int = 0
+    certificate_ends: Mapping[str, float] = field(default_factory=dict)
+    """Unix times in seconds, by endpoint."""
+    wall_seconds: float = 0.0

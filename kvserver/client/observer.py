@@ -1,0 +1,325 @@
+"""Collects an `Observation` of a cluster. It also works without a quorum and through one port.
+
+Status and a serializable MemberList are answered by each member alone, and Status has the alarms.
+The quorum is tested with a linearizable read without a token: members check permissions only after
+the quorum has confirmed the read, so a denial is as good as a result.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+import ssl
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import grpc
+from cryptography import x509
+
+from kvserver.client.client import Client, EndpointResult, Timer, is_token_expired, monotonic
+from kvserver.client.config import Endpoint
+from kvserver.client.errors import FAILOVER_CODES, LEADER_CHANGED, CallFailed, code_of
+from kvserver.client.hedged_read import HedgedRead
+from kvserver.client.metrics import read_metrics
+from kvserver.client.observation import Cause, Member, MemberStatus, Observation
+from kvserver.errors import Code, NoLeader, UserEmpty
+from kvserver.platform.clock import SystemClock
+from kvserver.proto import rpc_pb2
+
+UNRESPONSIVE_SECONDS = 0.3
+"""The wait for an endpoint whose last request timed out. A later response ends this state."""
+HEDGE_SECONDS = 0.1
+REQUIRE_LEADER = (("hasleader", "true"),)
+"""With this metadata a member without a leader fails the call at once."""
+NO_TOKEN = UserEmpty.message
+TLS_REJECTION = re.compile(
+    "CERTIFICATE_VERIFY_FAILED|Hostname Verification|TSI_DATA_CORRUPTED|_ALERT_|client certificate"
+)
+ACTIVE_PEERS, SERVER_ID = "etcd_network_active_peers", "etcd_server_id"
+
+
+class Observer:
+    """Observes one cluster repeatedly; can be shared by threads. It remembers the member list, the
+    endpoints that time out, and since when the quorum is unconfirmed."""
+
+    def __init__(
+        self,
+        client: Client,
+        members: Sequence[Member] = (),
+        locate: Callable[[Member], list[Endpoint]] | None = None,
+    ) -> None:
+        """`members` is used until the member list has been read. `locate` returns a member's
+        endpoints, if they aren't the advertised ones."""
+        self._client = client
+        self._members = members or [
+            Member(0, "", False, (str(endpoint),)) for endpoint in client.config.endpoints
+        ]
+        self._locate = locate or self._advertised_endpoints
+        self._cluster_id = 0
+        self._reached_at: dict[int, Endpoint] = {}
+        self._unresponsive: set[Endpoint] = set()
+        self._unconfirmed_since: float | None = None
+
+    def observe(self, seconds: float) -> Observation:
+        """Ask all members. `seconds` is the timeout of each request."""
+        endpoints = self._endpoints()
+        observation = self._observe(endpoints, seconds)
+        if not set(self._endpoints()) <= set(endpoints):  # the member list has new ones
+            observation = self._observe(self._endpoints(), seconds)
+        members = observation.members
+        if observation.has_quorum or not any(map(_has_responded, members)):
+            self._unconfirmed_since = None
+        elif self._unconfirmed_since is None:
+            self._unconfirmed_since = monotonic()
+        since = self._unconfirmed_since
+        return replace(observation, unconfirmed_seconds=monotonic() - since if since else 0.0)
+
+    def _observe(self, endpoints: Sequence[Endpoint], seconds: float) -> Observation:
+        results = self._request_statuses(endpoints, seconds)
+        # An advertised URL such as http://localhost:2379 may lead to another cluster from here.
+        responding = [
+            result.endpoint
+            for result in results
+            if self._is_member(result)
+            or (result.endpoint in self._client.config.endpoints and _is_from_server(result))
+        ]
+        confirmer, leaderless = self._test_quorum(responding, seconds)
+        has_token = bool(self._client.metadata(signs_in=False))
+        if self._client.config.user and (not has_token or any(map(_needs_token, results))):
+            results = self._sign_in(results, confirmer is not None, seconds)
+        # The member that confirmed the read has the current list.
+        list_failure = self._read_member_list([confirmer] if confirmer else responding, seconds)
+        members = tuple(self._with_status(one, results, leaderless) for one in self._members)
+        needs_peers = confirmer is None or not all(member.status for member in members)
+        return Observation(
+            members,
+            has_quorum=confirmer is not None,
+            peers=self._read_peers(responding, seconds) if needs_peers else {},
+            list_failure=list_failure,
+            cluster_id=self._cluster_id,
+            wall_seconds=SystemClock().wall(),
+        )
+
+    def _endpoints(self) -> list[Endpoint]:
+        located = [endpoint for member in self._members for endpoint in self._locate(member)]
+        return list(dict.fromkeys([*self._client.config.endpoints, *located]))
+
+    def _advertised_endpoints(self, member: Member) -> list[Endpoint]:
+        configured = self._client.config.endpoints
+        found = [endpoint for endpoint in configured if str(endpoint) in member.endpoints]
+        for url in member.endpoints:
+            with suppress(ValueError):
+                endpoint = Endpoint.parse(url)
+                # The credentials of a TLS connection are never sent as plain text.
+                if endpoint.is_tls or not any(other.is_tls for other in configured):
+                    found.append(endpoint)
+        return found
+
+    def _is_member(self, result: EndpointResult) -> bool:
+        return result.response is not None and result.response.header.cluster_id == self._cluster_id
+
+    def _request_statuses(
+        self, endpoints: Iterable[Endpoint], seconds: float
+    ) -> list[EndpointResult]:
+        metadata = self._client.metadata(signs_in=False)
+        short_deadline = monotonic() + UNRESPONSIVE_SECONDS
+        pending = []
+        for endpoint in endpoints:
+            is_unresponsive, timer = endpoint in self._unresponsive, Timer()
+            status = self._client.stubs(endpoint).maintenance.Status
+            call = status.future(rpc_pb2.StatusRequest(), timeout=seconds, metadata=metadata)
+            call.add_done_callback(timer.stop)
+            call.add_done_callback(partial(self._record_outcome, endpoint))
+            pending.append((endpoint, call, timer, is_unresponsive))
+        results = []
+        for endpoint, call, timer, is_unresponsive in pending:
+            response = failure = None
+            try:
+                response = call.result(
+                    max(0, short_deadline - monotonic()) if is_unresponsive else None
+                )
+            except grpc.FutureTimeoutError:
+                failure = CallFailed(Code.DEADLINE_EXCEEDED, "", str(endpoint), was_sent=True)
+            except grpc.RpcError as error:
+                self._record_outcome(endpoint, call)  # the callback may run only later
+                failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
+                if _closes_after_handshake(endpoint, failure, seconds):
+                    failure.message = "the client certificate is missing or was rejected"
+            results.append(EndpointResult(endpoint, response, failure, timer.seconds()))
+        return results
+
+    def _record_outcome(self, endpoint: Endpoint, call: Any) -> None:
+        if code_of(call) is Code.DEADLINE_EXCEEDED:
+            self._unresponsive.add(endpoint)
+        elif code_of(call) is not Code.UNAVAILABLE:
+            self._unresponsive.discard(endpoint)
+
+    def _test_quorum(
+        self, endpoints: Sequence[Endpoint], seconds: float
+    ) -> tuple[Endpoint | None, set[Endpoint]]:
+        """Returns an endpoint that confirmed a linearizable read, and those without a leader."""
+
+        def start_read(endpoint: Endpoint) -> Any:
+            request = rpc_pb2.RangeRequest(key=b"health", count_only=True)
+            read = self._client.stubs(endpoint).kv.Range
+            return read.future(request, timeout=seconds, metadata=REQUIRE_LEADER)
+
+        leaderless: set[Endpoint] = set()
+        reads = HedgedRead(endpoints, start_read, hedge_seconds=HEDGE_SECONDS)
+        for endpoint, call in reads:
+            if code_of(call) in (Code.OK, Code.PERMISSION_DENIED) or call.details() == NO_TOKEN:
+                return endpoint, leaderless
+            if call.details() == NoLeader.message:
+                leaderless.add(endpoint)
+            elif call.details() == LEADER_CHANGED:
+                reads.retry(endpoint, HEDGE_SECONDS)
+        return None, leaderless
+
+    def _sign_in(
+        self, results: Sequence[EndpointResult], has_quorum: bool, seconds: float
+    ) -> list[EndpointResult]:
+        """Repeat the requests with a new token, or give them the reason why there is none."""
+        failure = CallFailed(Code.UNAVAILABLE, "signing in needs a quorum", "", was_sent=False)
+        if has_quorum:
+            try:
+                self._client.forget_token()
+                if not self._client.metadata():
+                    return list(results)  # authentication is not enabled
+                return self._request_statuses([result.endpoint for result in results], seconds)
+            except CallFailed as error:
+                failure = error
+        # Status also accepts a client certificate, but with a wrong password nothing else works.
+        is_affected = _is_from_server if cause_of(failure) is Cause.CREDENTIALS else _needs_token
+        failed = partial(replace, response=None, failure=failure)
+        return [failed(result) if is_affected(result) else result for result in results]
+
+    def _read_member_list(self, endpoints: Sequence[Endpoint], seconds: float) -> str | None:
+        """Update the members from the first endpoint that returns them; else return the reason."""
+        reason = "no member responds"
+        metadata = self._client.metadata(signs_in=False)
+        for endpoint in endpoints:
+            try:
+                member_list = self._client.stubs(endpoint).cluster.MemberList
+                listed = member_list(rpc_pb2.MemberListRequest(), seconds, metadata)
+            except grpc.RpcError as error:
+                reason = failure_reason(CallFailed.from_rpc(error, str(endpoint), is_write=False))
+                continue
+            self._cluster_id = listed.header.cluster_id
+            self._members = [
+                Member(m.ID, m.name, m.isLearner, tuple(m.clientURLs), peer_urls=tuple(m.peerURLs))
+                for m in sorted(listed.members, key=lambda member: (member.name, member.ID))
+            ]
+            return None
+        return reason
+
+    def _with_status(
+        self, member: Member, results: Sequence[EndpointResult], leaderless: set[Endpoint]
+    ) -> Member:
+        # Only an earlier response shows which member is behind a tunnel.
+        endpoints = [*self._locate(member), self._reached_at.get(member.id)]
+        for result in sorted(results, key=lambda result: result.round_trip_seconds):
+            if (response := result.response) is None:
+                continue
+            is_ours = self._is_member(result) or not self._cluster_id
+            is_same = is_ours and response.header.member_id == member.id
+            if is_same or (not member.id and result.endpoint in endpoints):
+                self._reached_at[response.header.member_id] = result.endpoint
+                return replace(
+                    member,
+                    id=response.header.member_id,
+                    is_learner=member.is_learner if member.id else response.isLearner,
+                    status=status_of(response),
+                    round_trip_seconds=result.round_trip_seconds,
+                    reached_at=str(result.endpoint),
+                )
+        if leaderless.intersection(endpoints):
+            return replace(member, failure="no leader", cause=Cause.NO_LEADER)
+        failures = [one.failure for one in results if one.failure and one.endpoint in endpoints]
+        if failures:
+            return replace(member, failure=failure_reason(failures[0]), cause=cause_of(failures[0]))
+        return replace(member, failure="no usable client URL")
+
+    def _read_peers(self, endpoints: Sequence[Endpoint], seconds: float) -> dict[int, bool]:
+        peers: dict[int, bool] = {}
+        for endpoint in endpoints:
+            with suppress(OSError):
+                names = (ACTIVE_PEERS, SERVER_ID)
+                for sample in read_metrics(self._client.config, endpoint, seconds, *names).samples:
+                    peer_id = int(sample.labels.get("Remote") or sample.labels["server_id"], 16)
+                    peers[peer_id] = peers.get(peer_id, False) or sample.value > 0
+        return peers
+
+
+def status_of(response: rpc_pb2.StatusResponse) -> MemberStatus:
+    downgrade = response.downgradeInfo
+    return MemberStatus(
+        version=response.version,
+        db_size_bytes=response.dbSize,
+        db_in_use_bytes=response.dbSizeInUse,
+        db_quota_bytes=response.dbSizeQuota,
+        leader_id=response.leader,
+        raft_term=response.raftTerm,
+        raft_index=response.raftIndex,
+        applied_index=response.raftAppliedIndex,
+        revision=response.header.revision,
+        is_learner=response.isLearner,
+        errors=tuple(response.errors),
+        downgrade_target=downgrade.targetVersion if downgrade.enabled else "",
+    )
+
+
+def cause_of(failure: CallFailed) -> Cause:
+    """Classify a failure of Status or Authenticate."""
+    if failure.code in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT):
+        return Cause.CREDENTIALS
+    return Cause.CERTIFICATE if TLS_REJECTION.search(failure.message) else Cause.NO_RESPONSE
+
+
+def failure_reason(failure: CallFailed) -> str:
+    """A short reason for a failed call, without the text that gRPC puts around it."""
+    if failure.code is Code.DEADLINE_EXCEEDED:
+        return "timed out"
+    if "TSI_DATA_CORRUPTED" in failure.message:
+        return "the client certificate is missing or was rejected"
+    parts = [part for part in failure.message.split(": ") if part.lower() not in ("ok", "")]
+    reason = parts[-1].partition(" (")[0].rstrip(".") if parts else failure.code.name
+    return reason[:1].lower() + reason[1:120]
+
+
+def certificate_end(endpoint: Endpoint, seconds: float) -> float | None:
+    """The Unix time at which the endpoint's certificate expires; None without a TLS handshake. The
+    certificate isn't verified, so that an expired one can be read."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    try:
+        with (
+            socket.create_connection((endpoint.host, endpoint.port), seconds) as connection,
+            context.wrap_socket(connection, server_hostname=endpoint.host) as tls,
+        ):
+            certificate = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True) or b"")
+    except (OSError, ValueError):
+        return None
+    return certificate.not_valid_after_utc.timestamp()
+
+
+def _closes_after_handshake(endpoint: Endpoint, failure: CallFailed, seconds: float) -> bool:
+    """Whether a TLS server rejected the client certificate without sending an alert, as Keydeck
+    does. A tunnel without a server behind it also closes connections, but before the handshake."""
+    is_closed = re.search("^failed to connect.*(Socket closed|reset|Broken pipe)", failure.message)
+    return endpoint.is_tls and bool(is_closed) and certificate_end(endpoint, seconds) is not None
+
+
+def _is_from_server(result: EndpointResult) -> bool:
+    return result.failure is None or result.failure.code not in FAILOVER_CODES
+
+
+def _needs_token(result: EndpointResult) -> bool:
+    failure = result.failure
+    return failure is not None and (failure.message == NO_TOKEN or is_token_expired(failure))
+
+
+def _has_responded(member: Member) -> bool:
+    return member.status is not None or member.cause is Cause.NO_LEADER

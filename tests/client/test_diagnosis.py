@@ -1,0 +1,226 @@
+"""Findings for given observations, without servers."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from kvserver.client.diagnosis import DAY_SECONDS, Health, Severity, State, diagnose
+from kvserver.client.observation import Cause, Member, Observation
+from tests.support.observations import health_of, responding, silent
+
+M1, M2, M3 = (responding(number) for number in (1, 2, 3))
+LEADERLESS = responding(1, leader_id=0, errors=("etcdserver: no leader",))
+ALL = {1: True, 2: True, 3: True}
+ALONE = {1: True, 2: False, 3: False}
+ENDPOINT = Member(0, "", False, ("http://tunnel:2379",), cause=Cause.NO_LEADER)
+
+
+def confirmed(*members: Member, **fields: Any) -> Observation:
+    return Observation(members, has_quorum=True, **fields)
+
+
+def unconfirmed(*members: Member, seconds: float = 60.0, **fields: Any) -> Observation:
+    return Observation(members, unconfirmed_seconds=seconds, **fields)
+
+
+def problems(health: Health) -> list[str]:
+    return [finding.id for finding in health.problems]
+
+
+def is_destructive(health: Health) -> bool:
+    text = " ".join(f"{one.advice} {one.command}" for one in health.findings).lower()
+    return any(word in text for word in ("force-new-cluster", "remove", "replace ", "restore"))
+
+
+AVAILABILITY = {
+    "healthy": (confirmed(M1, M2, M3), [], False),
+    "tunnel": (confirmed(M1, silent(2), silent(3), peers=ALL), ["member-unreachable"], False),
+    "tunnel without metrics": (confirmed(M1, silent(2), silent(3)), ["member-unknown"], False),
+    "tunnel to a follower without metrics": (
+        confirmed(silent(1), M2, silent(3)),
+        ["member-unreachable", "member-unknown"],
+        False,
+    ),
+    "both voters are needed": (confirmed(M1, silent(2)), ["member-unreachable"], False),
+    "one down": (confirmed(M1, M2, silent(3), peers=ALL | {3: False}), ["member-down"], True),
+    "never connected": (
+        confirmed(M1, M2, silent(3), peers={1: True, 2: True}),
+        ["member-down"],
+        True,
+    ),
+    "running without name or client URL": (
+        confirmed(M1, silent(2, name=""), silent(3, name=""), peers=ALL),
+        ["member-unreachable"],
+        False,
+    ),
+    "not started": (
+        confirmed(M1, M2, silent(3, name=""), peers=ALL | {3: False}),
+        ["member-not-started"],
+        True,
+    ),
+    "not started without metrics": (
+        confirmed(M1, M2, silent(3, name="")),
+        ["member-not-started"],
+        False,
+    ),
+    "password changed": (
+        confirmed(*(silent(number, Cause.CREDENTIALS) for number in ALL)),
+        ["credentials-rejected"],
+        False,
+    ),
+    "certificate rejected": (
+        unconfirmed(*(silent(number, Cause.CERTIFICATE) for number in ALL), seconds=0),
+        ["quorum-unknown", "certificate-rejected"],
+        False,
+    ),
+    "nothing responds": (
+        unconfirmed(silent(1), silent(2), silent(3)),
+        ["no-response", "member-unknown"],
+        False,
+    ),
+    "election behind a tunnel": (
+        unconfirmed(LEADERLESS, silent(2), silent(3), seconds=1),
+        ["election", "member-unknown"],
+        False,
+    ),
+    "quorum lost": (
+        unconfirmed(LEADERLESS, silent(2), silent(3), peers=ALONE),
+        ["quorum-lost", "member-unknown"],
+        True,
+    ),
+    "quorum lost with only a learner left": (
+        unconfirmed(LEADERLESS, silent(2), responding(3, leader_id=0, is_learner=True)),
+        ["quorum-lost", "member-unknown"],
+        True,
+    ),
+    "quorum lost without a token": (unconfirmed(ENDPOINT, peers=ALONE), ["quorum-lost"], True),
+    "majority connected without a token": (unconfirmed(ENDPOINT, peers=ALL), ["no-leader"], False),
+    "majority connected": (
+        unconfirmed(LEADERLESS, silent(2), silent(3), peers=ALL),
+        ["no-leader", "member-unreachable"],
+        False,
+    ),
+    "reads time out with a leader": (unconfirmed(M1, M2, M3), ["quorum-unknown"], False),
+    "one cut off": (confirmed(LEADERLESS, M2, M3), ["member-cut-off"], False),
+    "majority not ready": (
+        unconfirmed(silent(1), silent(2, Cause.NOT_READY), silent(3, Cause.NOT_READY), seconds=0),
+        ["quorum-lost", "member-down", "member-unknown"],
+        True,
+    ),
+    "minority not ready": (
+        unconfirmed(silent(1), silent(2), silent(3, Cause.NOT_READY)),
+        ["no-response", "member-down", "member-unknown"],
+        False,
+    ),
+    "no member list": (confirmed(M1, list_failure="denied"), ["member-list-failed"], False),
+}
+
+
+@pytest.mark.parametrize("case", AVAILABILITY)
+def test_observation_gives_its_findings_and_only_justified_advice(case: str) -> None:
+    observation, expected, may_be_destructive = AVAILABILITY[case]
+    health = diagnose(observation)
+    assert (problems(health), is_destructive(health)) == (expected, may_be_destructive)
+
+
+def test_failures_to_connect_or_sign_in_never_give_destructive_advice() -> None:
+    causes = (None, Cause.NO_RESPONSE, Cause.CREDENTIALS, Cause.CERTIFICATE)
+    for *chosen, has_quorum in itertools.product(causes, causes, causes, (False, True)):
+        members = [
+            silent(n, cause) if cause else responding(n) for n, cause in enumerate(chosen, 1)
+        ]
+        health = diagnose(Observation(tuple(members), has_quorum, unconfirmed_seconds=3600))
+        assert not is_destructive(health), (chosen, has_quorum)
+
+
+@pytest.mark.parametrize(
+    ("second", "finding", "state", "command"),
+    [
+        (
+            responding(2, db_in_use_bytes=100, db_quota_bytes=1100),
+            "near-quota",
+            State.NEAR_QUOTA,
+            "kvctl defrag --endpoints=http://m2:2379",
+        ),
+        (responding(2, db_quota_bytes=1100), "near-quota", State.NEAR_QUOTA, "kvctl compaction"),
+        (responding(2, db_size_bytes=10**9), "fragmented", State.HEALTHY, "kvctl defrag"),
+        (responding(2, raft_index=2000), "member-behind", State.BEHIND, "kvctl top"),
+        (responding(2, leader_id=2), "leaders-differ", State.HEALTHY, "kvctl endpoint status"),
+        (responding(2, version="3.6.0"), "versions-differ", State.HEALTHY, ""),
+        (responding(2, errors=("odd",)), "member-errors", State.ERRORS, ""),
+        (replace(M2, p99_seconds={"fsync": 0.064}), "slow-fsync", State.HEALTHY, ""),
+        (replace(M2, clock_offset_seconds=9.0), "clocks-differ", State.HEALTHY, ""),
+        (
+            responding(2, errors=("memberID:2 alarm:NOSPACE ",)),
+            "database-full",
+            State.NOSPACE,
+            "kvctl alarm disarm",
+        ),
+        (
+            responding(2, errors=("memberID:2 alarm:CORRUPT",)),
+            "data-corrupt",
+            State.CORRUPT,
+            "kvctl member remove 2",
+        ),
+    ],
+)
+def test_problem_of_one_member_has_a_finding_with_advice(
+    second: Member, finding: str, state: State, command: str
+) -> None:
+    health = health_of([replace(M1, clock_offset_seconds=0.0), second])
+    assert (problems(health), health.rows[1].state) == ([finding], state)
+    assert health.problems[0].advice
+    assert command in health.problems[0].command
+
+
+def test_member_far_behind_the_others_has_not_caught_up() -> None:
+    health = health_of([responding(1, raft_index=9000, applied_index=9000), M2])
+    assert [row.has_caught_up for row in health.rows] == [True, False]
+
+
+def test_alarm_is_counted_once_and_not_taken_from_an_outdated_member() -> None:
+    errors = ("memberID:2 alarm:NOSPACE ",)
+    full = [responding(1, errors=errors), responding(2, errors=errors)]
+    assert [(alarm.kind, alarm.member) for alarm in health_of(full).alarms] == [("NOSPACE", "m2")]
+    assert health_of([*full, responding(3, applied_index=101)]).alarms == ()
+
+
+def test_leader_and_revision_are_the_newest_reported() -> None:
+    health = health_of([M1, responding(2, leader_id=2, raft_term=5, revision=51), M3])
+    assert [row.is_leader for row in health.rows] == [False, True, False]
+    assert (health.term, health.revision) == (5, 51)
+
+
+@pytest.mark.parametrize(
+    ("members", "voters", "survives"),
+    [
+        ([M1, M2, M3], 3, 1),
+        ([M1, M2, silent(3)], 3, 0),
+        ([LEADERLESS, silent(2), silent(3)], 3, -1),
+        ([M1, responding(2, is_learner=True), silent(3, is_learner=True)], 1, 0),
+    ],
+)
+def test_tolerated_failures_count_only_voters(
+    members: list[Member], voters: int, survives: int
+) -> None:
+    health = health_of(members)
+    assert (health.voters, health.survives) == (voters, survives)
+
+
+@pytest.mark.parametrize(
+    ("days", "expected", "severity"),
+    [
+        (300, [], Severity.OK),
+        (6, ["certificate-expiring"], Severity.WARN),
+        (-0.1, ["certificate-expired"], Severity.DANGER),
+    ],
+)
+def test_certificate_is_a_problem_shortly_before_its_end(
+    days: float, expected: list[str], severity: Severity
+) -> None:
+    health = diagnose(confirmed(M1, certificate_ends={"https://m1:2379": days * DAY_SECONDS}))
+    assert (problems(health), health.severity) == (expected, severity)

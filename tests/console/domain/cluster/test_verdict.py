@@ -1,0 +1,41 @@
+"""The page that the console offers for the most serious finding."""
+
+from __future__ import annotations
+
+import pytest
+
+from console.domain.cluster.verdict import verdict_for
+from kvserver.client.diagnosis import Severity, diagnose
+from kvserver.client.observation import Member, Observation
+from tests.support.observations import health_of, responding, silent
+
+FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))
+
+
+@pytest.mark.parametrize(
+    ("members", "severity", "page"),
+    [
+        ([responding(1)], Severity.OK, ""),
+        ([responding(1), responding(2), silent(3)], Severity.WARN, "replace_member"),
+        ([responding(1, leader_id=0), silent(2), silent(3)], Severity.DANGER, "recovery"),
+        ([silent(1), silent(2), silent(3)], Severity.DANGER, "members"),
+        ([FULL, responding(2), silent(3)], Severity.DANGER, "free_space"),
+        ([responding(n, leader_id=0) for n in (1, 2, 3)], Severity.DANGER, "members"),
+        ([responding(1, db_quota_bytes=1100)], Severity.WARN, "free_space"),
+    ],
+)
+def test_most_serious_finding_links_to_its_page(
+    members: list[Member], severity: Severity, page: str
+) -> None:
+    verdict = verdict_for(health_of(members), {})
+    assert (verdict.severity, verdict.page, bool(verdict.repair)) == (severity, page, bool(page))
+
+
+def test_member_that_only_the_console_cannot_reach_is_not_offered_for_replacement() -> None:
+    health = diagnose(Observation((responding(1), responding(2), silent(3)), has_quorum=True))
+    assert verdict_for(health, {}).page == "members"
+
+
+def test_member_that_is_down_shows_the_age_of_its_last_response() -> None:
+    health = health_of([responding(1), responding(2), silent(3)])
+    assert "10 min ago" in verdict_for(health, {3: 600.0}).text

@@ -1,0 +1,256 @@
+"""`kvctl doctor`, the console and the operator agree on the state of real clusters.
+
+Each test takes one cluster through several states. Each tool must reach the expected findings, and
+on the way it must not report a lost quorum unless that is expected.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+from django.urls import reverse
+
+from console.cluster_api import clients
+from console.encryption import encrypt
+from console.models import Cluster
+from kvserver.client import Client, ClientConfig
+from kvserver.proto import rpc_pb2
+from kvserver.tools.kvctl.main import run_kvctl
+from kvserver.tools.operator.members import Members, diagnose_pods
+from kvserver.tools.operator.status import known_members
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.health import sampler_forgets
+from tests.support.certificates import Authority
+from tests.support.clusters import Cluster as Servers
+from tests.support.clusters import cluster_of, running_cluster
+from tests.support.ports import free_port
+from tests.support.servers import ServerProcess, kinds, program, wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("kind", kinds())]
+
+SECONDS_MAX = 120.0
+TIMEOUT_SECONDS = 2.0
+NO_LIST = {"quorum-lost", "credentials-rejected"}
+TLS_FLAGS = {"ca.crt": "--cacert", "tls.crt": "--cert", "tls.key": "--key"}
+
+
+@dataclass
+class Spec:
+    """The part of an EtcdCluster that the operator needs to observe these processes."""
+
+    servers: Sequence[ServerProcess]
+    has_tls: bool
+    client_host = "127.0.0.1"
+
+    def peer_url(self, name: str) -> str:
+        return next(server.peer_url for server in self.servers if server.name == name)
+
+    def member_of(self, peer_url: str) -> str:
+        return next((server.name for server in self.servers if server.peer_url == peer_url), "")
+
+
+class Tools:
+    """The three tools with the same endpoints and credentials."""
+
+    def __init__(
+        self,
+        directory: Path,
+        servers: Sequence[ServerProcess],
+        reachable: Sequence[ServerProcess],
+        password: str = "",
+        tls: dict[str, bytes] | None = None,
+    ) -> None:
+        tls = tls or {}
+        urls = [server.client_url for server in reachable]
+        self._flags = [f"--endpoints={','.join(urls)}", f"--command-timeout={TIMEOUT_SECONDS}s"]
+        self._flags += [f"--user=root:{password}"] if password else []
+        self._slug = f"c{Cluster.objects.count()}"
+        for name, content in tls.items():
+            path = directory / f"{self._slug}-{name}"
+            path.write_bytes(content)
+            self._flags.append(f"{TLS_FLAGS[name]}={path}")
+        Cluster.objects.create(
+            slug=self._slug,
+            name=self._slug,
+            endpoints="\n".join(urls),
+            etcd_user="root" if password else "",
+            etcd_password_encrypted=encrypt(password),
+            tls_ca=tls.get("ca.crt", b"").decode(),
+            tls_certificate=tls.get("tls.crt", b"").decode(),
+            tls_key_encrypted=encrypt(tls.get("tls.key", b"").decode()),
+        )
+        account = make_account(self._slug)
+        account.is_admin = True
+        account.save()
+        self._browser = browser_of(account)
+        self._spec: Any = Spec(servers, has_tls=bool(tls))
+        self._pods = [server.name for server in servers]
+        endpoints = {server.name: server.client_endpoint for server in reachable}
+        known = known_members(self._spec, {}, self._pods)
+        self._members = Members(self._spec, endpoints, tls, password, known)
+
+    def close(self) -> None:
+        self._members.close()
+
+    def page(self, name: str) -> Any:
+        return self._browser.get(reverse(name, args=[self._slug]))
+
+    def doctor(self) -> set[str]:
+        with CliRunner().isolation() as (out, _, _):
+            code = run_kvctl(["doctor", "-w", "json", *self._flags])
+            sys.stdout.flush()
+        problems = {one["id"] for one in json.loads(out.getvalue()) if not one["ok"]}
+        assert code == bool(problems)
+        return {problem for problem in problems if not problem.startswith("slow-")}
+
+    def console(self) -> set[str]:
+        sampler_forgets()
+        [ids] = re.findall(r'data-findings="([^"]*)"', self.page("overview_live").text)
+        return set(ids.split())
+
+    def operator(self) -> set[str]:
+        """With all pods ready, so that Kubernetes adds no evidence."""
+        health = diagnose_pods(self._spec, self._members.observe(), self._pods)
+        return {finding.id for finding in health.problems}
+
+    def expect(self, *expected: str) -> None:
+        is_lost = "quorum-lost" in expected
+        for tool in (self.console, self.operator, self.doctor):
+            seen: list[set[str]] = []
+
+            def agrees(tool: Callable[[], set[str]] = tool, seen: list[set[str]] = seen) -> bool:
+                # Without a member list, only some tools know that there are further members.
+                seen.append(tool() - ({"member-unknown"} if NO_LIST & set(expected) else set()))
+                return seen[-1] == set(expected)
+
+            try:
+                wait_until(agrees, SECONDS_MAX, f"{tool.__name__} finds {expected}")
+            finally:
+                print(tool.__name__, seen[-10:])
+            assert is_lost or not any("quorum-lost" in found for found in seen), tool.__name__
+        recovery = self.page("recovery").text
+        assert ("--force-new-cluster" in recovery) == ("snapshot restore" in recovery) == is_lost
+
+
+@pytest.fixture
+def connect(db: None, tmp_path: Path, monkeypatch: Any) -> Iterator[Callable[..., Tools]]:
+    monkeypatch.setattr("console.cluster_api.reader.STATUS_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr("kvserver.tools.operator.members.CALL_SECONDS", TIMEOUT_SECONDS)
+    opened: list[Tools] = []
+
+    def open_tools(*arguments: Any, **options: Any) -> Tools:
+        opened.append(Tools(tmp_path, *arguments, **options))
+        return opened[-1]
+
+    yield open_tools
+    for tools in opened:
+        tools.close()
+    clients.close()
+
+
+def processes(cluster: Servers) -> list[ServerProcess]:
+    return [member.process for member in cluster.members]
+
+
+def test_failing_members_are_diagnosed(
+    kind: str, tmp_path: Path, connect: Callable[..., Tools]
+) -> None:
+    with cluster_of(tmp_path, *[program(kind)] * 3) as cluster:
+        first, second, third = servers = processes(cluster)
+        tools = connect(servers, servers)
+        tools.expect()
+
+        added = cluster[0].add(f"http://127.0.0.1:{free_port()}", is_learner=True)
+        tools.expect("member-not-started")
+        cluster[0].remove(added.member.ID)
+
+        os.kill(third.pid, signal.SIGSTOP)
+        tools.expect("member-down")
+        third.kill()
+        tools.expect("member-down")
+
+        second.kill()
+        tools.expect("quorum-lost")
+
+        first.kill()
+        tools.expect("no-response", "member-unknown")
+
+
+def test_cluster_with_authentication_is_diagnosed_through_one_port(
+    kind: str, tmp_path: Path, connect: Callable[..., Tools]
+) -> None:
+    flags = [f"--advertise-client-urls=http://127.0.0.1:{free_port()}", "--bcrypt-cost=4"]
+    with cluster_of(tmp_path, *[program(kind)] * 3, flags=flags) as cluster:
+        first, second, third = servers = processes(cluster)
+        through_tunnel = partial(connect, servers, [first])
+        tools = through_tunnel(password="old")
+        tools.expect("member-unreachable")
+        assert tools.page("keys").status_code == 200
+
+        enable_auth(first, "old")
+        tools.expect("member-unreachable")
+
+        change = rpc_pb2.AuthUserChangePasswordRequest(name="root", password="new")
+        with closing(
+            Client(ClientConfig((first.client_endpoint,), user="root", password="old"))
+        ) as root:
+            root.write(lambda stubs: stubs.auth.UserChangePassword, change, SECONDS_MAX)
+        for password in ("old", ""):
+            through_tunnel(password=password).expect("credentials-rejected")
+        wait_until(lambda: "credentials-rejected" in tools.console(), SECONDS_MAX, "the old token")
+
+        tools = through_tunnel(password="new")
+        third.kill()
+        tools.expect("member-down", "member-unreachable")
+
+        second.kill()
+        tools.expect("quorum-lost")
+        through_tunnel(password="new").expect("quorum-lost")  # without a token or a member list
+
+
+def test_rejected_certificates_are_diagnosed(
+    kind: str, tmp_path: Path, connect: Callable[..., Tools]
+) -> None:
+    authority, other = Authority(), Authority("another authority")
+    client, stranger = authority.issue_client("ada"), other.issue_client("eve")
+    certificate, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
+    ca, _ = authority.identity.write(tmp_path, "ca")
+    flags = [f"--cert-file={certificate}", f"--key-file={key}", f"--trusted-ca-file={ca}"]
+    good = {"ca.crt": authority.certificate, "tls.crt": client.certificate, "tls.key": client.key}
+    tls = dict(zip(("tls_ca", "tls_certificate", "tls_key"), good.values(), strict=True))
+    with running_cluster(kind, tmp_path, flags=[*flags, "--client-cert-auth"], tls=tls) as servers:
+        for changes in (
+            {"ca.crt": other.certificate},
+            {"tls.crt": stranger.certificate, "tls.key": stranger.key},
+        ):
+            connect(servers, servers, tls=good | changes).expect(
+                "quorum-unknown", "certificate-rejected"
+            )
+
+        # Status accepts the certificate's user, but other requests would fail to sign in.
+        enable_auth(servers[0], "right")
+        connect(servers, servers, "wrong", good).expect("credentials-rejected")
+
+
+def enable_auth(server: ServerProcess, password: str) -> None:
+    requests = {
+        "UserAdd": rpc_pb2.AuthUserAddRequest(name="root", password=password),
+        "RoleAdd": rpc_pb2.AuthRoleAddRequest(name="root"),
+        "UserGrantRole": rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root"),
+        "AuthEnable": rpc_pb2.AuthEnableRequest(),
+    }
+    with closing(server.client()) as client:
+        for method, request in requests.items():
+            getattr(client.stubs(server.client_endpoint).auth, method)(request, SECONDS_MAX)

@@ -1,0 +1,39 @@
+"""Observations of clusters for tests that need no server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from kvserver.client.diagnosis import Health, diagnose, quorum
+from kvserver.client.observation import Cause, Member, MemberStatus, Observation
+
+STATUS = MemberStatus("3.7.1", 1000, 900, 0, 1, 4, 100, 100, 50, False, ())
+
+
+def silent(number: int, cause: Cause = Cause.NO_RESPONSE, **changes: Any) -> Member:
+    """A member without a status."""
+    urls = (f"http://m{number}:2380",)
+    member = Member(number, f"m{number}", False, (), failure="refused", peer_urls=urls, cause=cause)
+    return replace(member, **changes)
+
+
+def responding(number: int, **status: Any) -> Member:
+    """A member that reports m1 as its leader, unless `status` says otherwise."""
+    return silent(
+        number,
+        is_learner=status.get("is_learner", False),
+        status=replace(STATUS, **status),
+        failure=None,
+        reached_at=f"http://m{number}:2379",
+    )
+
+
+def health_of(members: Iterable[Member]) -> Health:
+    """The diagnosis of a cluster in which the members without a status are really down."""
+    members = tuple(members)
+    voters = [member for member in members if not member.is_learner]
+    following = sum(bool(member.status and member.status.leader_id) for member in voters)
+    peers = {member.id: member.status is not None for member in members}
+    return diagnose(Observation(members, following >= quorum(len(voters)), 60.0, peers))
