@@ -11,15 +11,16 @@ Owner: the loop.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from kvserver import errors
 from kvserver.apply.alarms import NOSPACE, Alarms
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
-from kvserver.apply.quota import LEASE_COST_BYTES, put_cost, txn_cost
+from kvserver.apply.quota import put_cost, txn_cost
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.lease import Lessor
+from kvserver.limits import LEASE_COST_BYTES
 from kvserver.membership.legacy_requests import apply_legacy
 from kvserver.membership.membership import Membership
 from kvserver.proto import internal_pb2, legacy_pb2, membership_pb2, rpc_pb2
@@ -28,11 +29,11 @@ from kvserver.storage.mvcc.store import Result, Store
 from kvserver.storage.mvcc.txn import run_txn
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
-TIGHT_BYTES: Final = 512 * 1024 * 1024
+NEAR_QUOTA_BYTES: Final = 512 * 1024 * 1024
 """If less space than this is left, the cost of every request is computed. No more than this can be
 applied between two calls of `refresh_quota`, which are a few milliseconds apart."""
 
-REFUSED_WHEN_CORRUPT: Final = frozenset(
+REJECTED_WHEN_CORRUPT: Final = frozenset(
     {
         Kind.PUT,
         Kind.DELETE_RANGE,
@@ -43,20 +44,6 @@ REFUSED_WHEN_CORRUPT: Final = frozenset(
     }
 )
 """Rejected while there is a CORRUPT alarm (spec/kv.md L8)."""
-
-
-class Space(Protocol):
-    """The backend's size, as the quota sees it."""
-
-    @property
-    def size_bytes(self) -> int: ...
-
-    @property
-    def pending_bytes(self) -> int: ...
-
-    def put(self, table: str, key: bytes, value: bytes) -> None: ...
-
-    def delete(self, table: str, key: bytes) -> None: ...
 
 
 class Applier:
@@ -70,7 +57,6 @@ class Applier:
         alarms: Alarms,
         membership: Membership,
         auth: AuthApplier,
-        space: Space,
         quota_bytes: int,
         on_compaction: Callable[[CompactionJob], None],
     ) -> None:
@@ -84,7 +70,7 @@ class Applier:
         self.is_over_quota = False
         """Set when a write was applied although the backend is full; the member then activates the
         NOSPACE alarm."""
-        self._space = space
+        self._backend = store.backend
         self.is_near_quota = True
         self._on_compaction = on_compaction
         self._handlers: dict[Kind, Callable[[Any, float], Result]] = {
@@ -124,7 +110,7 @@ class Applier:
     def check_allowed(self, kind: Kind, request: Any, identity: Identity) -> None:
         """Raise the error for a missing permission. Those for alarms come first (spec/kv.md §4
         step 9)."""
-        if self.alarms.has_corrupt and kind in REFUSED_WHEN_CORRUPT:
+        if self.alarms.has_corrupt and kind in REJECTED_WHEN_CORRUPT:
             raise errors.Corrupt
         if not self._auth_store.is_enabled:
             return
@@ -132,7 +118,7 @@ class Applier:
             kind is Kind.PUT or (kind is Kind.TXN and txn_cost(request) > 0)
         ):
             raise errors.NoSpace
-        self.auth.judge(kind, request, identity)
+        self.auth.authorize(kind, request, identity)
 
     # -- quota
 
@@ -140,18 +126,14 @@ class Applier:
         """Update how much space is left; called after each slice of applying. While there is
         plenty, the cost of small requests isn't computed."""
         quota = self.quota_bytes
-        used = self._space.size_bytes + self._space.pending_bytes
-        self.is_near_quota = 0 <= quota <= used + TIGHT_BYTES
+        used = self._backend.size_bytes + self._backend.pending_bytes
+        self.is_near_quota = 0 <= quota <= used + NEAR_QUOTA_BYTES
 
     def has_room_for(self, cost: int) -> bool:
         """Whether a request of this cost fits the quota; cost 0 always does (spec/kv.md L4)."""
         if cost == 0 or self.quota_bytes < 0:
             return True
-        return self._space.size_bytes + self._space.pending_bytes + cost < self.quota_bytes
-
-    def _refuse_when_alarmed(self) -> None:
-        if self.alarms.has_nospace:
-            raise errors.NoSpace
+        return self._backend.size_bytes + self._backend.pending_bytes + cost < self.quota_bytes
 
     def _apply_within_quota(self, cost: int, apply: Callable[[], Result]) -> Result:
         """Apply a write of this cost. A write that exceeds the quota is applied all the same,
@@ -181,8 +163,8 @@ class Applier:
         if not self.is_near_quota and not self.alarms.has_nospace:
             return run_txn(self.store, request)
         cost = txn_cost(request)
-        if cost > 0:
-            self._refuse_when_alarmed()
+        if cost > 0 and self.alarms.has_nospace:
+            raise errors.NoSpace
         return self._apply_within_quota(cost, lambda: run_txn(self.store, request))
 
     def _compact(self, request: rpc_pb2.CompactionRequest, now: float) -> Result:
@@ -192,7 +174,8 @@ class Applier:
     # -- leases
 
     def _lease_grant(self, request: rpc_pb2.LeaseGrantRequest, now: float) -> Result:
-        self._refuse_when_alarmed()
+        if self.alarms.has_nospace:
+            raise errors.NoSpace
 
         def grant() -> Result:
             ttl = self.lessor.grant(request.ID, request.TTL, now)
@@ -204,7 +187,7 @@ class Applier:
 
     def _lease_revoke(self, request: rpc_pb2.LeaseRevokeRequest, now: float) -> Result:
         keys = self.lessor.revoke(request.ID)
-        self._space.delete("lease", _lease_key(request.ID))
+        self._backend.delete("lease", _lease_key(request.ID))
         return self.store.lease_revoke_keys(keys), b""
 
     def _lease_checkpoint(self, request: internal_pb2.LeaseCheckpointRequest, now: float) -> Result:
@@ -214,7 +197,7 @@ class Applier:
         return self.store.revision, b""
 
     def _save_lease(self, lease_id: int) -> None:
-        self._space.put("lease", _lease_key(lease_id), self.lessor.record(lease_id))
+        self._backend.put("lease", _lease_key(lease_id), self.lessor.record(lease_id))
 
     # -- the cluster
 

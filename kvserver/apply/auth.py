@@ -66,12 +66,7 @@ class AuthApplier:
             Kind.AUTH_ROLE_REVOKE_PERMISSION: self._role_revoke_permission,
         }
 
-    @property
-    def kinds(self) -> list[Kind]:
-        """The operations that `apply` takes."""
-        return [*self._handlers, Kind.AUTHENTICATE]
-
-    def judge(self, kind: Kind, request: Any, identity: Identity) -> None:
+    def authorize(self, kind: Kind, request: Any, identity: Identity) -> None:
         """Raises `RequestError` if the identity doesn't have the permission. Called while
         authentication is enabled."""
         if kind in KEY_KINDS:
@@ -93,7 +88,7 @@ class AuthApplier:
     def answer(self, kind: Kind, request: Any, identity: Identity) -> bytes:
         """Check and run an operation that only reads, without a log entry."""
         if self.store.is_enabled:
-            self.judge(kind, request, identity)
+            self.authorize(kind, request, identity)
         return self._handlers[kind](request)
 
     # -- on and off, logging in

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from kvserver.limits import LEASE_COST_BYTES, PUT_COST_BYTES
+from kvserver.limits import PUT_COST_BYTES
 from kvserver.proto import rpc_pb2
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
-
-__all__ = ["LEASE_COST_BYTES", "put_cost", "txn_cost"]
 
 
 def put_cost(request: rpc_pb2.PutRequest | PlainPut) -> int:

@@ -9,8 +9,8 @@ function lists what a request requires (`required_permissions`), and one place c
 from kvserver.auth.checker import Checker
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.method_access import METHOD_ACCESS, MethodAccess
-from kvserver.auth.options import make_tokens
 from kvserver.auth.store import AuthStore
+from kvserver.auth.token_options import make_tokens
 from kvserver.auth.tokens import NoTokens, TokenAhead, Tokens
 
 __all__ = [

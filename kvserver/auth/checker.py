@@ -8,9 +8,9 @@ from typing import Any
 
 from kvserver import errors
 from kvserver.auth.identity import Identity
-from kvserver.auth.required_permissions import READ, LeaseKeys, demands
+from kvserver.auth.required_permissions import READ, LeaseKeys, required_permissions
 from kvserver.auth.store import AuthStore
-from kvserver.auth.user_permissions import Rights
+from kvserver.auth.user_permissions import UserPermissions
 from kvserver.proto import rpc_pb2
 
 
@@ -31,21 +31,25 @@ class Checker:
         if not store.is_enabled:
             return
         kind = type(request)
-        rights: Rights | None
-        if kind is rpc_pb2.RangeRequest:  # hot: what it demands is one thing
-            rights = store.rights(identity)
-            if not rights.is_root and not rights.allow(READ, request.key, request.range_end):
+        permissions: UserPermissions | None
+        if kind is rpc_pb2.RangeRequest:  # hot: it requires one permission
+            permissions = store.user_permissions(identity)
+            if not permissions.is_root and not permissions.allows(
+                READ, request.key, request.range_end
+            ):
                 raise errors.PermissionDenied
             return
         if kind is rpc_pb2.LeaseRevokeRequest and store.is_admin(identity.username):
             return
-        rights = None
-        for is_write, key, range_end in demands(request, partial(self._keys_to_check, identity)):
-            if rights is None:
-                rights = store.rights(identity)
-                if rights.is_root:
+        permissions = None
+        for is_write, key, range_end in required_permissions(
+            request, partial(self._keys_to_check, identity)
+        ):
+            if permissions is None:
+                permissions = store.user_permissions(identity)
+                if permissions.is_root:
                     return
-            if not rights.allow(is_write, key, range_end):
+            if not permissions.allows(is_write, key, range_end):
                 raise errors.PermissionDenied
 
     def _keys_to_check(self, identity: Identity, lease_id: int) -> Sequence[bytes]:
@@ -53,23 +57,26 @@ class Checker:
         keys = self._lease_keys(lease_id)
         if len(keys) <= 2:
             return keys
-        rights = self.store.rights(identity)
-        return [granted.first_missing(keys) or keys[0] for granted in (rights.read, rights.write)]
+        permissions = self.store.user_permissions(identity)
+        return [
+            granted.first_missing(keys) or keys[0]
+            for granted in (permissions.read, permissions.write)
+        ]
 
     def permit_keys(self, identity: Identity, is_write: bool, keys: Sequence[bytes]) -> None:
         """Raise unless the identity is a user that may read or write all these ascending keys."""
         if not self.store.is_enabled:
             return
-        rights = self.store.rights(identity)
-        if rights.is_root:
+        permissions = self.store.user_permissions(identity)
+        if permissions.is_root:
             return
-        if (rights.write if is_write else rights.read).first_missing(keys) is not None:
+        if (permissions.write if is_write else permissions.read).first_missing(keys) is not None:
             raise errors.PermissionDenied
 
     def permit_user(self, identity: Identity) -> None:
         """Raise unless the identity is a user."""
         if self.store.is_enabled:
-            self.store.rights(identity)
+            self.store.user_permissions(identity)
 
     def permit_admin(self, identity: Identity) -> None:
         """Raise unless the identity has role root."""

@@ -15,12 +15,12 @@ _AUTH, _LOCK, _ELECTION = "/etcdserverpb.Auth/", "/v3lockpb.Lock/", "/v3election
 class MethodAccess(Enum):
     """The requirement for the caller while authentication is enabled."""
 
-    OPEN = "no credentials are looked at"
-    USER = "any user, asked before the handler"
-    ADMIN = "a user with role root, asked before the handler"
-    REQUEST = "the handler asks, by what the request names"
-    APPLY = "judged when the entry is applied, by the identity in its header"
-    INNER = "judged by the calls it makes in the caller's name"
+    OPEN = "credentials are ignored"
+    USER = "any user, checked before the handler"
+    ADMIN = "a user with role root, checked before the handler"
+    REQUEST = "checked by the handler, depending on the request"
+    APPLY = "checked when the entry is applied, by the identity in its header"
+    INNER = "checked by the calls that it makes for the caller"
 
 
 METHOD_ACCESS: dict[str, MethodAccess] = {

@@ -13,13 +13,13 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 READ, WRITE = False, True
-Demand = tuple[bool, bytes, bytes]
+RequiredPermission = tuple[bool, bytes, bytes]
 """(is a write, key, range_end)."""
 LeaseKeys = Callable[[int], Sequence[bytes]]
 """The keys attached to a lease, ascending; none of an unknown one."""
 
 
-def demands(request: Any, lease_keys: LeaseKeys) -> Iterator[Demand]:
+def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[RequiredPermission]:
     """All permissions on single ranges that a request requires."""
     if isinstance(request, PlainTxn):
         request = request.message()
@@ -48,7 +48,7 @@ def demands(request: Any, lease_keys: LeaseKeys) -> Iterator[Demand]:
                 if name == "request_txn":
                     txns.append(op.request_txn)
                 elif name is not None:
-                    yield from demands(getattr(op, name), lease_keys)
+                    yield from required_permissions(getattr(op, name), lease_keys)
     elif kind is rpc_pb2.LeaseRevokeRequest or kind is rpc_pb2.LeaseKeepAliveRequest:
         for key in lease_keys(request.ID):
             yield WRITE, key, b""
@@ -57,4 +57,4 @@ def demands(request: Any, lease_keys: LeaseKeys) -> Iterator[Demand]:
             for key in lease_keys(request.ID):
                 yield READ, key, b""
     else:
-        raise TypeError(f"nobody has said what a {kind.__name__} demands")
+        raise TypeError(f"the permissions that a {kind.__name__} requires are not defined")

@@ -17,7 +17,7 @@ from kvserver.auth.identity import NOBODY, ROOT, Identity
 from kvserver.auth.intervals import OPEN_END, is_valid_grant
 from kvserver.auth.permission_order import with_permission
 from kvserver.auth.tokens import Tokens
-from kvserver.auth.user_permissions import READWRITE, Rights
+from kvserver.auth.user_permissions import READWRITE, UserPermissions
 from kvserver.limits import AUTH_NAME_BYTES_MAX
 from kvserver.proto import auth_pb2
 from kvserver.version import OWN_MINOR
@@ -68,7 +68,7 @@ class AuthStore:
         self._tables = tables
         self._users: dict[str, auth_pb2.User] = {}
         self._roles: dict[str, auth_pb2.Role] = {}
-        self._rights: dict[str, Rights] = {}
+        self._permissions: dict[str, UserPermissions] = {}
 
     def restore(self) -> None:
         """Replace the content with that of the tables.
@@ -83,7 +83,7 @@ class AuthStore:
         self._users = {_text(user.name): user for user in users}
         roles = (auth_pb2.Role.FromString(value) for _, value in self._tables.items(ROLES))
         self._roles = {_text(role.name): role for role in roles}
-        self._rights.clear()
+        self._permissions.clear()
         if REVISION in flags:
             self.revision = int.from_bytes(flags[REVISION], "big")
         else:
@@ -91,7 +91,7 @@ class AuthStore:
         if self.revision != before:
             self.tokens.clear()
 
-    # -- questions
+    # -- queries
 
     @property
     def internal_root(self) -> Identity:
@@ -118,20 +118,21 @@ class AuthStore:
         if identity.revision < self.revision:
             raise errors.AuthOldRevision
 
-    def rights(self, identity: Identity) -> Rights:
-        """The rights of a user whose credentials are not outdated."""
+    def user_permissions(self, identity: Identity) -> UserPermissions:
+        """The permissions of a user whose credentials are not outdated."""
         self.check_revision(identity)
-        found = self._rights.get(identity.username)
+        found = self._permissions.get(identity.username)
         if found is None:
-            found = self._rights[identity.username] = self._rights_of(identity.username)
+            found = self._derive_permissions(identity.username)
+            self._permissions[identity.username] = found
         return found
 
-    def _rights_of(self, name: str) -> Rights:
+    def _derive_permissions(self, name: str) -> UserPermissions:
         if name not in self._users:
             raise errors.PermissionDenied
         granted = [self._roles[role] for role in self.roles_of(name) if role in self._roles]
         permissions = (p for role in granted for p in role.keyPermission)
-        return Rights(self.is_admin(name), permissions, self.rules_version)
+        return UserPermissions(self.is_admin(name), permissions, self.rules_version)
 
     # -- on and off
 
@@ -153,7 +154,7 @@ class AuthStore:
         self.is_enabled = False
         self.tokens.clear()
         self._tables.put(FLAGS, ENABLED, b"\x00")
-        self._bump()
+        self._increment_revision()
 
     def authenticate(self, name: str, prefix: str, index: int) -> str:
         """The token of a user whose password the proposing member has checked. It ends with the
@@ -178,7 +179,7 @@ class AuthStore:
         user.options.no_password = no_password  # set even when false, as etcd stores it
         _set_password(user, password_hash)
         self._save_user(name, user)
-        self._bump()
+        self._increment_revision()
 
     def delete_user(self, name: str) -> None:
         if self.is_enabled and name == ROOT:
@@ -187,14 +188,14 @@ class AuthStore:
         del self._users[name]
         self._tables.delete(USERS, _bytes(name))
         self.tokens.drop_user(name)
-        self._bump()
+        self._increment_revision()
 
     def change_password(self, name: str, password_hash: bytes | None) -> None:
         user = self._existing_user(name)
         _set_password(user, password_hash)
         self._save_user(name, user)
         self.tokens.drop_user(name)
-        self._bump()
+        self._increment_revision()
 
     def grant_role(self, name: str, role: str) -> None:
         user = self._existing_user(name)
@@ -204,7 +205,7 @@ class AuthStore:
             return  # no change, no revision
         user.roles[:] = sorted([*user.roles, _bytes(role)])
         self._save_user(name, user)
-        self._bump()
+        self._increment_revision()
 
     def revoke_role(self, name: str, role: str) -> None:
         if self.is_enabled and name == ROOT and role == ROOT:
@@ -214,7 +215,7 @@ class AuthStore:
             raise errors.RoleNotGranted
         user.roles.remove(_bytes(role))
         self._save_user(name, user)
-        self._bump()
+        self._increment_revision()
 
     def roles_of(self, name: str) -> list[str]:
         return list(map(_text, self._existing_user(name).roles))
@@ -231,7 +232,7 @@ class AuthStore:
             raise errors.RoleAlreadyExist
         check_name(name)
         self._save_role(name, auth_pb2.Role(name=_bytes(name)))
-        self._bump()
+        self._increment_revision()
 
     def delete_role(self, name: str) -> None:
         """Delete a role, and revoke it from every user that has it."""
@@ -244,7 +245,7 @@ class AuthStore:
             if _bytes(name) in user.roles:
                 user.roles.remove(_bytes(name))
                 self._save_user(holder, user)
-        self._bump()
+        self._increment_revision()
 
     def grant_permission(self, name: str, permission: auth_pb2.Permission | None) -> None:
         """Grant a permission on a range. As in etcd, it replaces only the first permission with its
@@ -258,16 +259,16 @@ class AuthStore:
         else:
             granted = with_permission(granted, permission)
         self._save_role(name, auth_pb2.Role(name=role.name, keyPermission=granted))
-        self._bump()
+        self._increment_revision()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
         """Revoke the permission on exactly this range, whatever its type."""
         role = self._existing_role(name)
-        kept = [p for p in role.keyPermission if _place(p) != (key, range_end)]
+        kept = [p for p in role.keyPermission if _range_of(p) != (key, range_end)]
         if len(kept) == len(role.keyPermission):
             raise errors.PermissionNotGranted
         self._save_role(name, auth_pb2.Role(name=role.name, keyPermission=kept))
-        self._bump()
+        self._increment_revision()
 
     def permissions_of(self, name: str) -> list[auth_pb2.Permission]:
         """The role root is reported to have all permissions, whatever was granted to it."""
@@ -279,7 +280,7 @@ class AuthStore:
     def role_names(self) -> list[str]:
         return sorted(self._roles, key=_bytes)
 
-    # -- the rest
+    # -- storage
 
     def _existing_user(self, name: str) -> auth_pb2.User:
         user = self._users.get(name)
@@ -301,8 +302,8 @@ class AuthStore:
         self._roles[name] = role
         self._tables.put(ROLES, _bytes(name), role.SerializeToString(deterministic=True))
 
-    def _bump(self) -> None:
-        self._rights.clear()
+    def _increment_revision(self) -> None:
+        self._permissions.clear()
         self._set_revision(self.revision + 1)
 
     def _set_revision(self, revision: int) -> None:
@@ -314,7 +315,7 @@ def checked_permission(permission: auth_pb2.Permission | None) -> auth_pb2.Permi
     """A permission that may be granted, without unknown fields."""
     if permission is None:
         raise errors.PermissionNotGiven
-    key, range_end = _place(permission)
+    key, range_end = _range_of(permission)
     if not is_valid_grant(key, range_end):
         raise errors.InvalidAuthMgmt
     return auth_pb2.Permission(permType=permission.permType, key=key, range_end=range_end)
@@ -334,7 +335,7 @@ def check_name(name: str) -> None:
         raise NameTooLong
 
 
-def _place(permission: auth_pb2.Permission) -> tuple[bytes, bytes]:
+def _range_of(permission: auth_pb2.Permission) -> tuple[bytes, bytes]:
     return permission.key, permission.range_end
 
 

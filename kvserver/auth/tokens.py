@@ -90,7 +90,7 @@ class SimpleTokens:
     def resolve(self, token: str, revision: int, applied_index: int) -> Identity:
         found = self._tokens.pop(token, None)
         if found is None:
-            raise self._refusal(token, applied_index)
+            raise self._rejection(token, applied_index)
         identity, deadline = found
         now = self._monotonic()
         if deadline <= now:
@@ -100,7 +100,7 @@ class SimpleTokens:
         self._tokens[token] = identity, now + self._ttl_seconds
         return identity
 
-    def _refusal(self, token: str, applied_index: int) -> errors.InvalidAuthToken:
+    def _rejection(self, token: str, applied_index: int) -> errors.InvalidAuthToken:
         parts = token.split(".")
         digits = parts[-1]
         is_index = digits.isascii() and digits.isdigit() and len(digits) <= UINT64_DIGITS_MAX

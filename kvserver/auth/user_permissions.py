@@ -11,7 +11,7 @@ from kvserver.proto import auth_pb2
 READ, WRITE, READWRITE = 0, 1, 2
 
 
-class Rights:
+class UserPermissions:
     """Derived from the auth store at one revision. WRITE never implies READ."""
 
     __slots__ = ("_grants", "_rules_version", "_trees", "is_root", "read", "write")
@@ -33,7 +33,7 @@ class Rights:
         self._rules_version = rules_version
         self._trees: dict[tuple[bool, bool], GrantTree] = {}
 
-    def allow(self, is_write: bool, key: bytes, range_end: bytes) -> bool:
+    def allows(self, is_write: bool, key: bytes, range_end: bytes) -> bool:
         if range_end and range_end <= key and range_end != OPEN_END:
             return self._tree(is_write).allows(key, range_end)
         return (self.write if is_write else self.read).covers(key, range_end)

@@ -13,7 +13,7 @@ from typing import Final
 from kvserver.kubernetes.codecs import Codec, read_text, shown, write_text
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
-from kvserver.kubernetes.read_fields import read_typed, read_varints
+from kvserver.kubernetes.read_fields import read_packed, read_typed
 from kvserver.wire.fields import BYTES, VARINT, Value, write_field
 
 ABSENT: Final = object()
@@ -113,7 +113,7 @@ class List(Field):
 def _unpacked(values: Sequence[Value]) -> list[Value]:
     numbers: list[Value] = []
     for value in values:
-        numbers += read_varints(value) if isinstance(value, bytes) else [value]
+        numbers += read_packed(value) if isinstance(value, bytes) else [value]
     return numbers
 
 

@@ -12,7 +12,7 @@ from typing import Final
 from kvserver.kubernetes.codecs import read_text, write_text
 from kvserver.kubernetes.errors import ObjectError, limited_nesting
 from kvserver.kubernetes.json_text import Json, compact, parse
-from kvserver.kubernetes.read_fields import read_fields, read_varint
+from kvserver.kubernetes.read_fields import read_extent, read_fields
 from kvserver.kubernetes.table import table
 from kvserver.kubernetes.unknown import read_unknown
 from kvserver.wire.fields import BYTES, write_field
@@ -31,16 +31,15 @@ def embedded(data: bytes) -> bytes:
         return data
     end += len(MAGIC)
     for _ in range(ENVELOPE_FIELDS):
-        size, end = read_varint(data, end + 1)
-        end += size
+        _, end = read_extent(data, end)
     return data[start:end]
 
 
 def type_of(value: bytes) -> tuple[str, str]:
     """The version and the kind, without reading the whole object. Raises ObjectError."""
     if value.startswith(MAGIC):
-        size, start = read_varint(value, len(MAGIC) + 1)
-        return _read_type(value[start : start + size])
+        start, end = read_extent(value, len(MAGIC))
+        return _read_type(value[start:end])
     content = decode(value)
     return str(content.get("apiVersion", "")), str(content.get("kind", ""))
 

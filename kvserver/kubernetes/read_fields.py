@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from google.protobuf.message import DecodeError
 
 from kvserver.kubernetes.errors import ObjectError
-from kvserver.wire.decoding import read_checked_varint
-from kvserver.wire.fields import Value, WireField, parse_fields
+from kvserver.wire.fields import Value, WireField, field_extent, parse_fields, parse_packed
+
+INVALID_NUMBER = "a number is cut off or has more than 64 bits"
 
 
 def read_fields(data: bytes) -> list[WireField]:
@@ -27,18 +28,15 @@ def read_typed(data: bytes, wire_types: Mapping[int, int]) -> list[tuple[int, Va
     return [(number, value) for number, _, value in fields]
 
 
-def read_varints(data: bytes) -> list[int]:
-    """The numbers of a packed field."""
-    found, at = [], 0
-    while at < len(data):
-        number, at = read_varint(data, at)
-        found.append(number)
-    return found
-
-
-def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number at the position `at`, and the position after it."""
+def read_packed(data: bytes) -> list[int]:
     try:
-        return read_checked_varint(data, at, len(data), True)
+        return parse_packed(data)
     except DecodeError:
-        raise ObjectError("a number is cut off or has more than 64 bits") from None
+        raise ObjectError(INVALID_NUMBER) from None
+
+
+def read_extent(data: bytes, at: int) -> tuple[int, int]:
+    try:
+        return field_extent(data, at)
+    except DecodeError:
+        raise ObjectError(INVALID_NUMBER) from None

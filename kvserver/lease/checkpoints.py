@@ -29,7 +29,7 @@ class Checkpoints:
 
     def schedule(self, lease_id: int, lease: Lease, now: float) -> None:
         """Set the next time of a lease that is long enough to have one."""
-        if lease.life_seconds() <= INTERVAL_SECONDS:
+        if lease.seconds_after_promotion() <= INTERVAL_SECONDS:
             self._times.pop(lease_id, None)
             return
         self._times[lease_id] = now + INTERVAL_SECONDS
@@ -40,7 +40,7 @@ class Checkpoints:
         self._times = {
             lease_id: when
             for lease_id, lease in self._leases.items()
-            if lease.life_seconds() > INTERVAL_SECONDS
+            if lease.seconds_after_promotion() > INTERVAL_SECONDS
         }
         self._heap = [(when, lease_id) for lease_id in self._times]
         heapify(self._heap)

@@ -15,7 +15,7 @@ from typing import Final
 
 from kvserver.lease.lease import Lease
 
-DEAD_ENTRIES_MIN: Final = 1024
+OUTDATED_ENTRIES_MIN: Final = 1024
 """The heap is rebuilt when it holds this many entries and is twice as long as there are leases."""
 
 
@@ -38,7 +38,7 @@ class Deadlines:
         """Look at the lease at `when`, and not at the time it was queued for before."""
         lease.queued_at = when
         heappush(self._heap, (when, lease_id))
-        if len(self._heap) > DEAD_ENTRIES_MIN and len(self._heap) > 2 * len(self._leases):
+        if len(self._heap) > OUTDATED_ENTRIES_MIN and len(self._heap) > 2 * len(self._leases):
             self.rebuild()
 
     def rebuild(self) -> None:

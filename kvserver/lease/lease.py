@@ -50,7 +50,7 @@ class Lease:
             return []
         return [self._keys] if isinstance(self._keys, bytes) else self._keys
 
-    def life_seconds(self) -> int:
+    def seconds_after_promotion(self) -> int:
         """Its remaining time under a new primary: from the checkpoint if there is one, else the
         whole TTL (P1)."""
         return self.remaining_seconds or self.ttl_seconds

@@ -78,7 +78,8 @@ class Lessor:
         self.granted_total += 1
         self.ttls.observe(ttl_seconds)
         if self.is_primary:
-            self._set_deadline(lease_id, lease, now + lease.ttl_seconds)
+            lease.deadline = now + lease.ttl_seconds
+            self._deadlines.queue(lease_id, lease, lease.deadline)
             if self._checkpoints is not None:
                 self._checkpoints.schedule(lease_id, lease, now)
         return lease.ttl_seconds
@@ -89,7 +90,7 @@ class Lessor:
         if lease is None:
             raise LeaseNotFound
         self.revoked_total += 1
-        self._wake(lease_id)
+        self._notify_ended(lease_id)
         # A slice is a list, copied in a third of the time of iterating.
         return cast(list[bytes], lease.keys()[:])
 
@@ -150,7 +151,7 @@ class Lessor:
         """Give a lease its full TTL again and return that; 0 when there is no such lease (K2, K3).
 
         None when it cannot be renewed now: it is past its deadline, so that the caller waits by
-        `when_ended` (K4), or it `has_checkpoint` that must be cleared through the log first (K10).
+        `when_ended` (K4), or it has a checkpoint that must be cleared through the log first (K10).
         Hot path: no heap operation unless the deadline comes nearer, as it may after a promotion.
         """
         if not self.is_primary:
@@ -170,10 +171,6 @@ class Lessor:
     def is_expired(self, lease_id: int, now: float) -> bool:
         lease = self._leases.get(lease_id)
         return lease is not None and lease.deadline <= now
-
-    def has_checkpoint(self, lease_id: int) -> bool:
-        lease = self._leases.get(lease_id)
-        return lease is not None and lease.remaining_seconds != 0
 
     def when_ended(self, lease_id: int, callback: Callable[[], None]) -> None:
         """Call once when the lease is revoked or this lessor stops being primary; maybe now."""
@@ -220,7 +217,9 @@ class Lessor:
         """Become primary: the time of every lease starts again, plus `extend_seconds` (P1, P2)."""
         self.is_primary = True
         begin = now + extend_seconds
-        times = sorted((begin + lease.life_seconds(), i) for i, lease in self._leases.items())
+        times = sorted(
+            (begin + lease.seconds_after_promotion(), i) for i, lease in self._leases.items()
+        )
         if len(times) >= SPREAD_LEASES_MIN:
             times = spread(times, SPREAD_PER_SECOND)
         for when, lease_id in times:
@@ -244,12 +243,8 @@ class Lessor:
         for lease in self._leases.values():
             lease.deadline = lease.queued_at = inf
         for lease_id in list(self._waiting):
-            self._wake(lease_id)
+            self._notify_ended(lease_id)
 
-    def _set_deadline(self, lease_id: int, lease: Lease, when: float) -> None:
-        lease.deadline = when
-        self._deadlines.queue(lease_id, lease, when)
-
-    def _wake(self, lease_id: int) -> None:
+    def _notify_ended(self, lease_id: int) -> None:
         for callback in self._waiting.pop(lease_id, ()):
             callback()

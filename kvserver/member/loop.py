@@ -109,7 +109,6 @@ class MemberLoop:
             alarms=state.alarms,
             membership=state.membership,
             auth=AuthApplier(state.auth, Checker(state.auth, state.lease_keys)),
-            space=storage.backend,
             quota_bytes=config.quota_bytes,
             on_compaction=self.compactions.add,
         )

@@ -17,18 +17,12 @@ from google.protobuf.message import DecodeError, Message
 from kvserver import errors
 from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
 from kvserver.proto import rpc_pb2
-from kvserver.wire.varint import varint
+from kvserver.wire.fields import BYTES, GROUP, GROUP_END, VARINT, WIDTHS
+from kvserver.wire.varint import INVALID_DATA, length_delimited, read_checked_varint, varint
 
 M = TypeVar("M", bound=Message)
 
-VARINT: Final = 0
-FIXED_64: Final = 1
-LENGTH_DELIMITED: Final = 2
-GROUP_START: Final = 3
-GROUP_END: Final = 4
-FIXED_32: Final = 5
 FIELD_NUMBER_MAX: Final = 2**29 - 1
-UINT64_MAX: Final = 2**64 - 1
 GROUP_DEPTH_MAX: Final = 10_000
 
 _OVERFLOW: Final = re.compile(rb"[\x80-\xff]{9}[\x02-\xff]")
@@ -68,8 +62,7 @@ def _require_shallow(txn: bytes) -> None:
     if txn.count(_NESTED_TXN_TAG) + txn.count(b"\xa2") < _DISCARDED_LEVELS // 2 - 1:
         return  # A2 begins the same tag in more than one byte
     for _ in range((_PARSED_LEVELS - _DISCARDED_LEVELS) // 2):
-        txn = _NESTED_TXN_TAG + varint(len(txn)) + txn
-        txn = _SUCCESS_TAG + varint(len(txn)) + txn
+        txn = length_delimited(_SUCCESS_TAG, length_delimited(_NESTED_TXN_TAG, txn))
     rpc_pb2.TxnRequest.FromString(txn)
 
 
@@ -100,20 +93,20 @@ def _merge(message: Any, data: bytes, *, is_request: bool) -> dict[str, str]:
         number, wire_type = tag >> 3, tag & 7
         if wire_type == VARINT:
             value, position = read_checked_varint(data, start, end, is_request)
-        elif wire_type == LENGTH_DELIMITED:
+        elif wire_type == BYTES:
             value, start = read_checked_varint(data, start, end, is_request)
             position = start + value
-        elif wire_type in (FIXED_64, FIXED_32):
-            position = start + (8 if wire_type == FIXED_64 else 4)
-        elif wire_type == GROUP_START:
+        elif wire_type in WIDTHS:
+            position = start + WIDTHS[wire_type]
+        elif wire_type == GROUP:
             groups.append(number)
             position = start
         elif wire_type == GROUP_END and groups and (groups.pop() == number or not is_request):
             position = start
         else:
-            raise _invalid()
+            raise DecodeError(INVALID_DATA)
         if position > end:
-            raise _invalid()
+            raise DecodeError(INVALID_DATA)
         if is_request:
             count += 1
             _check_limits(number, len(parents), len(groups), count)
@@ -141,26 +134,11 @@ def _merge(message: Any, data: bytes, *, is_request: bool) -> dict[str, str]:
 
 def _check_limits(field_number: int, messages: int, groups: int, count: int) -> None:
     if not 0 < field_number <= FIELD_NUMBER_MAX or groups > GROUP_DEPTH_MAX:
-        raise _invalid()
+        raise DecodeError(INVALID_DATA)
     if messages > 2 * TXN_DEPTH_MAX:  # a transaction and an operation for each level
         raise errors.TooManyOps
     if count > UNUSUAL_REQUEST_FIELDS_MAX:
         raise errors.RequestTooLarge
-
-
-def read_checked_varint(data: bytes, position: int, end: int, is_request: bool) -> tuple[int, int]:
-    """The number and the position after it. Releases before 3.7 ignore bits beyond the 64th."""
-    number = shift = 0
-    while position < end and shift < 64:
-        byte = data[position]
-        position += 1
-        number |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            if is_request and number > UINT64_MAX:
-                break
-            return number & UINT64_MAX, position
-        shift += 7
-    raise _invalid()
 
 
 @cache
@@ -174,11 +152,7 @@ def _fields_by_tag(descriptor: Any) -> dict[int, Any]:
     fields = {}
     for field in descriptor.fields:
         if field.type in delimited or field.is_repeated:
-            fields[field.number << 3 | LENGTH_DELIMITED] = field
+            fields[field.number << 3 | BYTES] = field
         if field.type not in delimited:
             fields[field.number << 3 | VARINT] = field
     return fields
-
-
-def _invalid() -> DecodeError:
-    return DecodeError("cannot parse invalid wire-format data")

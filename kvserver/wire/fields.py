@@ -9,12 +9,13 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from kvserver.wire.varint import varint
+from kvserver.wire.varint import read_checked_varint, varint
 
 VARINT: Final = 0
 FIXED64: Final = 1
 BYTES: Final = 2
 GROUP: Final = 3
+GROUP_END: Final = 4
 FIXED32: Final = 5
 WIDTHS: Final = {FIXED64: 8, FIXED32: 4}
 
@@ -35,6 +36,22 @@ def parse_fields(data: bytes, fields_max: int = sys.maxsize) -> list[WireField]:
             raise DecodeError("groups are not supported")
         parsed.append((field.field_number, field.wire_type, field.data))
     return parsed
+
+
+def parse_packed(data: bytes) -> list[int]:
+    """The numbers of a packed field. Raises `DecodeError`."""
+    numbers, at = [], 0
+    while at < len(data):
+        number, at = read_checked_varint(data, at, len(data), True)
+        numbers.append(number)
+    return numbers
+
+
+def field_extent(data: bytes, at: int) -> tuple[int, int]:
+    """The start and the end of the content of the length-delimited field whose one-byte tag is at
+    `at`. Raises `DecodeError`."""
+    size, start = read_checked_varint(data, at + 1, len(data), True)
+    return start, start + size
 
 
 def write_field(number: int, wire_type: int, value: Value) -> bytes:

@@ -9,12 +9,13 @@ from typing import Final
 
 from kvserver.errors import PermissionDenied
 from kvserver.proto import internal_pb2
-from kvserver.wire.decoding import LENGTH_DELIMITED, decode_trusted
+from kvserver.wire.decoding import decode_trusted
+from kvserver.wire.fields import BYTES
 from kvserver.wire.plain_requests import extent
 from kvserver.wire.varint import VARINT_BYTES_MAX, low_bits, varint
 
 _HEADER_FIELD: Final = 100
-_HEADER_TAG: Final = varint(_HEADER_FIELD << 3 | LENGTH_DELIMITED)
+_HEADER_TAG: Final = varint(_HEADER_FIELD << 3 | BYTES)
 _ID_TAG: Final = 0x08
 """Of the field `ID` in the header and in a legacy request, which begins with it."""
 
@@ -46,7 +47,7 @@ class RequestHeaderEncoder:
 
 def encode_internal_request(field: int, operation: bytes, header: bytes) -> bytes:
     """Join an encoded operation and its header in the order of their fields."""
-    tag, length = varint(field << 3 | LENGTH_DELIMITED), varint(len(operation))
+    tag, length = varint(field << 3 | BYTES), varint(len(operation))
     if field < _HEADER_FIELD:
         return b"%b%b%b%b" % (tag, length, operation, header)
     return b"%b%b%b%b" % (header, tag, length, operation)
@@ -56,7 +57,7 @@ def plain_operation(data: bytes) -> tuple[int, bytes]:
     """The field number and the bytes of the operation, if a header with only an ID follows it.
     The number is 0 for every other encoding."""
     size = len(data)
-    if size < 3 or data[0] & 0x87 != LENGTH_DELIMITED:
+    if size < 3 or data[0] & 0x87 != BYTES:
         return 0, b""
     start, end = extent(data, 1)
     id_start = end + 4  # after the header's tag (two bytes), its length, and the tag of the ID

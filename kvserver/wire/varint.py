@@ -9,6 +9,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
+INVALID_DATA: Final = "cannot parse invalid wire-format data"
+_UINT64_MAX: Final = 2**64 - 1
 VARINT_BYTES_MAX: Final = 10
 _LAST: Final = [bytes((n,)) for n in range(0x80)]
 _MORE: Final = [bytes((n | 0x80,)) for n in range(0x80)]
@@ -45,7 +49,7 @@ def low_bits(number: int) -> bytes:
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number at the position `at`, and the position after it."""
+    """The number at the position `at` of valid data, and the position after it."""
     byte = data[at]
     if byte < 0x80:
         return byte, at + 1
@@ -67,3 +71,19 @@ def length_delimited(tag: bytes, body: bytes) -> bytes:
 def number_field(tag: bytes, number: int) -> bytes:
     """A field with a number. Zero is the default, and is left out."""
     return tag + varint(number) if number else b""
+
+
+def read_checked_varint(data: bytes, position: int, end: int, is_strict: bool) -> tuple[int, int]:
+    """The same for foreign data; raises `DecodeError`. Unless `is_strict`, bits beyond the 64th are
+    ignored, as by etcd before 3.7."""
+    number = shift = 0
+    while position < end and shift < 64:
+        byte = data[position]
+        position += 1
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            if is_strict and number > _UINT64_MAX:
+                break
+            return number & _UINT64_MAX, position
+        shift += 7
+    raise DecodeError(INVALID_DATA)

@@ -12,8 +12,9 @@ from kvserver.apply.alarms import Alarms
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
-from kvserver.apply.quota import LEASE_COST_BYTES, put_cost
+from kvserver.apply.quota import put_cost
 from kvserver.lease import Lessor
+from kvserver.limits import LEASE_COST_BYTES
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.store import Store
 from tests.auth.rig import DictTables, Rig
@@ -45,7 +46,6 @@ def applier() -> Applier:
         alarms=Alarms(DictTables()),
         membership=membership,
         auth=AuthApplier(rig.store, rig.checker),
-        space=backend,
         quota_bytes=0,
         on_compaction=lambda job: None,
     )

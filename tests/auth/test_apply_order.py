@@ -34,16 +34,12 @@ class Member:
         self.store.restore()
         self.alarms = Alarms(DictTables())
         membership: Any = SimpleNamespace()
-        space: Any = SimpleNamespace(
-            size_bytes=0, pending_bytes=0, put=lambda *row: None, delete=lambda *row: None
-        )
         self.applier = Applier(
             store=self.store,
             lessor=lessor,
             alarms=self.alarms,
             membership=membership,
             auth=AuthApplier(self.rig.store, self.rig.checker),
-            space=space,
             quota_bytes=QUOTA_BYTES,
             on_compaction=lambda job: None,
         )

@@ -87,8 +87,7 @@ def test_store_follows_auth_entries() -> None:
     for kind, request, response in STEPS:
         body = applier.apply(kind, request, 77)
         assert body == (b"" if response is None else response.SerializeToString()), kind
-    assert {kind for kind, _, _ in STEPS} == set(applier.kinds)
-    assert {kind for kind in Kind if 1000 <= kind < 1300} == set(applier.kinds)
+    assert {kind for kind in Kind if 1000 <= kind < 1300} == {kind for kind, _, _ in STEPS}
 
 
 def test_read_only_operations_are_checked_when_they_are_answered() -> None:

@@ -53,7 +53,7 @@ class FakeMember:
         self.applied_index += 1
         try:
             if self.applier.store.is_enabled:
-                self.applier.judge(kind, request, identity)
+                self.applier.authorize(kind, request, identity)
             waiter.reply(self.applier.apply(kind, request, self.applied_index))
         except errors.RequestError as error:
             waiter.fail(error.code, error.message)

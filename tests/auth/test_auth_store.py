@@ -232,8 +232,8 @@ def test_everything_survives_a_restart(store: AuthStore) -> None:
     again = make_store(store._tables)  # type: ignore[arg-type]
     assert (again.is_enabled, again.revision) == (True, store.revision)
     assert again.user_names() == store.user_names() and again.role_names() == store.role_names()
-    rights = again.rights(Identity("u", again.revision))
-    assert rights.allow(True, b"a1", b"") and not rights.allow(True, b"c1", b"")
+    permissions = again.user_permissions(Identity("u", again.revision))
+    assert permissions.allows(True, b"a1", b"") and not permissions.allows(True, b"c1", b"")
 
 
 def test_names_with_invalid_utf8_are_kept() -> None:

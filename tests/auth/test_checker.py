@@ -13,7 +13,7 @@ from kvserver import errors
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.auth import NOBODY, Identity
-from kvserver.auth.required_permissions import Demand, demands
+from kvserver.auth.required_permissions import RequiredPermission, required_permissions
 from kvserver.auth.store import NoPasswordUser
 from kvserver.proto import rpc_pb2
 from tests.auth.rig import Rig, permission
@@ -107,7 +107,7 @@ def test_recreated_user_has_no_old_permissions() -> None:
         rig.checker.permit(before, Put(key=b"a1"))
 
 
-def test_rights_follow_every_change() -> None:
+def test_permissions_follow_every_change() -> None:
     """Case 16: a revoked permission is gone at once."""
     rig = Rig()
     assert allows(rig, Put(key=b"a1"))
@@ -224,7 +224,7 @@ def test_permission_for_one_key_does_not_allow_an_open_ended_watch() -> None:
 
 
 def test_unknown_requests_are_rejected() -> None:
-    with pytest.raises(TypeError, match="demands"):
+    with pytest.raises(TypeError, match="not defined"):
         Rig().checker.permit(Rig().who("u"), rpc_pb2.MemberAddRequest())
 
 
@@ -251,7 +251,7 @@ def _txns(children: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 txns = st.recursive(leaves, _txns, max_leaves=8)
 
 
-def leaf_demands(request: Any) -> Iterator[Demand]:
+def required_by_leaves(request: Any) -> Iterator[RequiredPermission]:
     """The oracle: spec/auth.md §3's table, by an explicit stack instead of recursion."""
     stack = [request]
     while stack:
@@ -280,10 +280,10 @@ def test_transaction_is_allowed_if_all_its_operations_are(
     rig.leases = LEASES
     for kind, key, end in grants:
         rig.store.grant_permission("r", permission(kind, key, end))
-    asked = set(leaf_demands(request))
-    assert set(demands(request, LEASES.__getitem__)) == asked
-    rights = rig.store.rights(rig.who("u"))
-    assert allows(rig, request) is all(rights.allow(*demand) for demand in asked)
+    asked = set(required_by_leaves(request))
+    assert set(required_permissions(request, LEASES.__getitem__)) == asked
+    permissions = rig.store.user_permissions(rig.who("u"))
+    assert allows(rig, request) is all(permissions.allows(*demand) for demand in asked)
     assert allows(rig, request, "root")
 
 
@@ -321,10 +321,10 @@ def test_every_operation_of_the_log_is_checked_or_listed_as_checked_before() -> 
     }
     for kind in set(Kind) - before_proposing - internal:
         with pytest.raises(errors.PermissionDenied):
-            applier.judge(kind, requests.get(kind), rig.who("u"))
+            applier.authorize(kind, requests.get(kind), rig.who("u"))
         with pytest.raises(errors.UserEmpty):
-            applier.judge(kind, requests.get(kind), NOBODY)
-        applier.judge(kind, requests.get(kind), rig.who("root"))
+            applier.authorize(kind, requests.get(kind), NOBODY)
+        applier.authorize(kind, requests.get(kind), rig.who("root"))
 
 
 def test_case_13_asking_about_users_and_roles() -> None:

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.auth.intervals import Intervals, is_valid_grant
-from kvserver.auth.user_permissions import Rights
+from kvserver.auth.user_permissions import UserPermissions
 from tests.auth.rig import permission
 from tests.support.auth_model import AuthModel
 
@@ -68,8 +68,10 @@ def test_inverted_ranges_need_their_first_key(
 
 
 def allows(grants: list[Place], asked: Place, version: tuple[int, int] = (3, 7)) -> bool:
-    rights = Rights(False, [permission(0, *grant) for grant in grants], lambda: version)
-    return rights.allow(False, *asked)
+    permissions = UserPermissions(
+        False, [permission(0, *grant) for grant in grants], lambda: version
+    )
+    return permissions.allows(False, *asked)
 
 
 @pytest.mark.parametrize(

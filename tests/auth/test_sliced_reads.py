@@ -1,4 +1,4 @@
-"""A read in slices is dropped when rights change before it ends (spec/auth.md §2)."""
+"""A read in slices is dropped when permissions change before it ends (spec/auth.md §2)."""
 
 from __future__ import annotations
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.lease import Lessor
+from kvserver.proto import lease_pb2
 
 
 @pytest.fixture
@@ -50,10 +51,10 @@ def test_number_of_checkpoints_per_entry_is_limited(lessor: Lessor) -> None:  # 
 def test_renewal_waits_for_the_checkpoint_to_be_cleared(lessor: Lessor) -> None:  # K10
     lessor.grant(1, 1000, 0.0)
     lessor.checkpoint(1, 700, 300.0)
-    assert lessor.has_checkpoint(1)
+    assert lease_pb2.Lease.FromString(lessor.record(1)).RemainingTTL == 700
     assert lessor.renew(1, 301.0) is None
     lessor.checkpoint(1, 0, 301.0)
-    assert not lessor.has_checkpoint(1)
+    assert lease_pb2.Lease.FromString(lessor.record(1)).RemainingTTL == 0
     assert lessor.renew(1, 302.0) == 1000
     lessor.demote()
     lessor.promote(400.0, 0.0)

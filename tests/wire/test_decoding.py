@@ -12,7 +12,7 @@ from kvserver.apply.command import Kind, decode_command, encode_command
 from kvserver.apply.quota import txn_cost
 from kvserver.apply.redacted import redacted
 from kvserver.auth import Identity
-from kvserver.auth.required_permissions import WRITE, demands
+from kvserver.auth.required_permissions import WRITE, required_permissions
 from kvserver.limits import TXN_DEPTH_MAX, UNUSUAL_REQUEST_FIELDS_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.tools.kvutl.message_text import message_text
@@ -112,7 +112,7 @@ def test_entry_with_unknown_fields_is_decoded(unknown: bytes, header: bytes) -> 
 def test_all_readers_of_entries_handle_any_depth(depth: int) -> None:
     kind, txn, _ = decode_command(delimited(Kind.TXN, nested_put(depth)) + HEADER, 1)
     assert (kind, txn.SerializeToString()) == (Kind.TXN, nested_put(depth))
-    assert list(demands(txn, lambda _: ())) == [(WRITE, b"k", b"")]
+    assert list(required_permissions(txn, lambda _: ())) == [(WRITE, b"k", b"")]
     assert txn_cost(txn) == 258
     assert redacted(txn).startswith("success:<request_txn:<")
     assert message_text(txn).count("success:<") == depth

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from google.protobuf.descriptor_pb2 import SourceCodeInfo
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.proto import internal_pb2, kv_pb2, raft_pb2, rpc_pb2
-from kvserver.wire import internal_request, raftpb, responses, watch_response
+from kvserver.wire import fields, internal_request, raftpb, responses, watch_response
 
 numbers = st.integers(0, 300) | st.integers(16_000, 17_000) | st.integers(0, 2**63 - 1)
 positive = numbers.filter(bool)
@@ -22,9 +23,9 @@ def encoded(message: Any) -> bytes:
     return data
 
 
-def without_zeros(kind: Any, **fields: Any) -> Any:
+def without_zeros(kind: Any, **given_fields: Any) -> Any:
     """A proto2 message, which would otherwise contain its zeros."""
-    return kind(**{name: value for name, value in fields.items() if value})
+    return kind(**{name: value for name, value in given_fields.items() if value})
 
 
 @given(st.lists(kvs, max_size=4), st.booleans(), numbers)
@@ -120,8 +121,8 @@ def test_hard_state_equals_protobufs_with_zeros(term: int, vote: int, commit: in
 
 
 @given(st.integers(0, 23), st.tuples(*[numbers] * 6), entries)
-def test_raft_message_equals_protobufs(kind: int, fields: Any, items: list[Any]) -> None:
-    to, from_, term, log_term, index, commit = fields
+def test_raft_message_equals_protobufs(kind: int, values: Any, items: list[Any]) -> None:
+    to, from_, term, log_term, index, commit = values
     expected = without_zeros(
         raft_pb2.Message,
         **{"type": kind, "to": to, "from": from_, "term": term},
@@ -136,3 +137,12 @@ def test_raft_message_equals_protobufs(kind: int, fields: Any, items: list[Any])
     head, bodies = raftpb.message_head(kind, to, from_, term), raftpb.encode_entries(items)
     assert raftpb.encode_message(head, log_term, index, bodies, commit) == encoded(expected)
     assert [raftpb.entry_type_of(body) for body in bodies] == [item[2] for item in items]
+
+
+@given(st.lists(st.integers(0, 2**31 - 1), min_size=1))
+def test_packed_field_of_protobuf_is_read(path: list[int]) -> None:
+    data = encoded(SourceCodeInfo.Location(path=path))
+    start, end = fields.field_extent(data, 0)
+    assert end == len(data)
+    assert fields.parse_packed(data[start:end]) == path
+    assert fields.write_field(1, fields.BYTES, data[start:end]) == data

@@ -20,7 +20,7 @@ def keeps_old_permissions(monkeypatch: pytest.MonkeyPatch) -> None:
     def bump(self: AuthStore) -> None:
         self._set_revision(self.revision + 1)
 
-    monkeypatch.setattr(AuthStore, "_bump", bump)
+    monkeypatch.setattr(AuthStore, "_increment_revision", bump)
 
 
 def ignores_users_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,7 +39,7 @@ def ignores_users_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def applies_writes_without_checking_permissions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every proposed write is applied, whatever its user's permissions."""
-    monkeypatch.setattr(AuthApplier, "judge", lambda *arguments: None)
+    monkeypatch.setattr(AuthApplier, "authorize", lambda *arguments: None)
 
 
 def keeps_tokens_of_an_old_password(monkeypatch: pytest.MonkeyPatch) -> None:
