@@ -9,7 +9,7 @@ from console.cluster_api import conversion
 from console.cluster_api.errors import domain_error
 from console.domain.records import Event, History
 from kvserver.client import CallFailed, Client, Replay
-from kvserver.client.key_ranges import KeyRange, after
+from kvserver.client.key_ranges import KeyRange
 
 HISTORY_SECONDS = 8.0
 EVENTS_MAX = 1000
@@ -34,7 +34,7 @@ class Scan:
         self._replay = Replay(
             client,
             keys.start,
-            wire_end(keys),
+            keys.range_end,
             start=start,
             until=until,
             seconds=HISTORY_SECONDS if seconds is None else seconds,
@@ -97,9 +97,3 @@ def compact_revision(client: Client, keys: KeyRange, newest: int) -> int:
     except CallFailed as error:
         raise domain_error(error) from None
     return replay.compact_revision
-
-
-def wire_end(keys: KeyRange) -> bytes:
-    """The end of the range in requests. For one key it is empty, because servers handle watches of
-    single keys faster."""
-    return b"" if keys.end == after(keys.start) and keys.has_end else keys.end

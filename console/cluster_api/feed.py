@@ -14,7 +14,6 @@ from typing import Any
 
 from console.cluster_api import conversion
 from console.cluster_api.errors import domain_error
-from console.cluster_api.events import wire_end
 from console.domain.records import Event
 from kvserver.client import CallFailed, Client, Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.client.key_ranges import KeyRange
@@ -212,7 +211,7 @@ def feed_of(
     """A feed of ranges that share no key, each from its own revision on."""
     feed = Feed(**wanted)
     for keys, start in starts:
-        request = rpc_pb2.WatchCreateRequest(key=keys.start, range_end=wire_end(keys), prev_kv=True)
+        request = rpc_pb2.WatchCreateRequest(key=keys.start, range_end=keys.range_end, prev_kv=True)
         if not puts:
             request.filters.append(rpc_pb2.WatchCreateRequest.NOPUT)
         if not deletes:

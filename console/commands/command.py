@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvserver.client.key_ranges import KeyRange, after
-from kvserver.client.txn import COMPARE_FIELDS, Delete, Get, Guard, Operation, Put, Txn
+from kvserver.client.key_ranges import KeyRange
+from kvserver.client.txn import COMPARE_FIELDS, Delete, Guard, Operation, Put, Txn
 
 VALUE_BYTES_MAX = 4096
 """Longer values are replaced by their size."""
@@ -116,25 +116,20 @@ def range_call(
     revision: int = 0,
     is_serializable: bool = False,
 ) -> Call:
-    body: Body = {"key": key}
-    if end:
-        body["range_end"] = end
-    if limit:
-        body["limit"] = str(limit)
-    if revision:
-        body["revision"] = str(revision)
-    if is_serializable:
-        body["serializable"] = True
-    return Call("/v3/kv/range", body)
+    options = _set_fields(
+        range_end=end, limit=limit, revision=revision, serializable=is_serializable
+    )
+    return Call("/v3/kv/range", {"key": key} | options)
 
 
 def watch_call(keys: KeyRange, revision: int) -> Call:
-    body: Body = {"key": keys.start, "prev_kv": True}
-    if not (keys.has_end and keys.end == after(keys.start)):
-        body["range_end"] = keys.end
-    if revision:
-        body["start_revision"] = str(revision)
-    return Call("/v3/watch", {"create_request": body}, is_stream=True)
+    options = _set_fields(prev_kv=True, range_end=keys.range_end, start_revision=revision)
+    return Call("/v3/watch", {"create_request": {"key": keys.start} | options}, is_stream=True)
+
+
+def _set_fields(**fields: bytes | int) -> Body:
+    """The fields that don't have their default value."""
+    return {name: str(it) if type(it) is int else it for name, it in fields.items() if it}
 
 
 def txn_call(txn: Txn) -> Call:
@@ -153,21 +148,17 @@ def _compare(guard: Guard) -> Body:
     given = guard.given if isinstance(guard.given, bytes) else str(guard.given)
     body: Body = {"key": guard.key, "target": guard.target.upper(), "result": SIGNS[guard.sign]}
     body[field] = given
-    return body | ({"range_end": guard.end} if guard.end else {})
+    return body | _set_fields(range_end=guard.end)
 
 
 def _operation(one: Operation) -> Body:
     if isinstance(one, Put):
         body: Body = {"key": one.key, "value": shown_value(one.value)}
-        body |= {"lease": str(one.lease)} if one.lease else {}
-        return {"request_put": body | ({"ignore_lease": True} if one.keeps_lease else {})}
-    body = {"key": one.key}
-    body |= {"range_end": one.end} if one.end else {}
+        return {"request_put": body | _set_fields(lease=one.lease, ignore_lease=one.keeps_lease)}
+    body = {"key": one.key} | _set_fields(range_end=one.end)
     if isinstance(one, Delete):
         return {"request_delete_range": body}
-    assert isinstance(one, Get)
-    body |= {"limit": str(one.limit)} if one.limit else {}
-    return {"request_range": body | ({"keys_only": True} if one.keys_only else {})}
+    return {"request_range": body | _set_fields(limit=one.limit, keys_only=one.keys_only)}
 
 
 def shown_value(value: bytes) -> bytes | str:

@@ -21,7 +21,7 @@ from console.commands.command import (
     watch_call,
 )
 from console.domain.byte_text import is_plain, show
-from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, prefix_range
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
 from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn, unchanged
 
 BARE = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
@@ -153,7 +153,7 @@ class Etcdctl:
         flags = [*rev, "--prev-kv"]
         if not keys.has_end:
             flags.append("--from-key")
-        bounds = _bounds(keys)
+        bounds = [keys.start, keys.end] if keys.has_end and keys.range_end else [keys.start]
         if any(b"\0" in bound for bound in bounds):
             words = " ".join(["watch", *flags, *map(go_string, bounds)])
             return self._words([f"watch -i <<'END'\n{words}\nEND"], call)
@@ -197,11 +197,6 @@ OMITTED_COMPARES = (
 
 def _is_supported(guard: Guard) -> bool:
     return not guard.end and guard.target != "lease"
-
-
-def _bounds(keys: KeyRange) -> list[bytes]:
-    is_single = keys.has_end and keys.end == after(keys.start)
-    return [keys.start] if is_single or not keys.has_end else [keys.start, keys.end]
 
 
 def _read_flags(revision: int, consistency: str) -> list[str]:

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
 
@@ -18,7 +19,7 @@ import grpc
 
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES, LEADER_CHANGED, CallFailed
-from kvserver.client.hedged_read import HedgedRead, probe_succeeded
+from kvserver.client.hedged_read import HedgedRead, StartCall, probe_succeeded
 from kvserver.client.stubs import Stubs
 from kvserver.errors import Code
 from kvserver.platform.clock import SystemClock
@@ -26,6 +27,8 @@ from kvserver.proto import rpc_pb2
 
 MethodSelector = Callable[[Stubs], Any]
 """Names a method: `lambda stubs: stubs.kv.Range`."""
+
+Metadata = tuple[tuple[str, str], ...]
 
 monotonic = SystemClock().monotonic
 
@@ -78,24 +81,21 @@ class Client:
         Only for calls that change nothing. Raises the last `CallFailed` when none answered or
         the answer is a refusal that every member would give.
         """
-        try:
-            return self._read(select_method, request, seconds)
-        except CallFailed as error:
-            # Refused before anything ran: with a fresh token it may be asked again.
-            if not self.config.user or not is_token_expired(error):
-                raise
-            self._token = None
-            return self._read(select_method, request, seconds)
+        return self._with_token(partial(self._read, select_method, request, seconds))
 
-    def _read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
+    def _read(
+        self, select_method: MethodSelector, request: Any, seconds: float, metadata: Metadata
+    ) -> Any:
         deadline = monotonic() + seconds
-        metadata = self.metadata()
-        failure: CallFailed | None = None
 
         def start_call(endpoint: Endpoint) -> Any:
             left = max(deadline - monotonic(), 0.1)
             return self._start_call(endpoint, select_method, request, left, metadata)
 
+        return self._first_response(start_call)
+
+    def _first_response(self, start_call: StartCall) -> Any:
+        failure: CallFailed | None = None
         read = self._hedged_read(start_call)
         for endpoint, call in read:
             try:
@@ -114,24 +114,43 @@ class Client:
         assert failure is not None
         raise failure
 
+    def _with_token(self, call: Callable[[Metadata], Any]) -> Any:
+        """Repeat the call once with a new token if the member has rejected the old one. That is
+        safe for writes too, because the member has executed nothing."""
+        try:
+            return call(self.metadata())
+        except CallFailed as error:
+            if not self.config.user or not is_token_expired(error):
+                raise
+        self._token = None
+        return call(self.metadata())
+
     def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send once, to the first endpoint that answers. Never repeated after sending."""
         for endpoint in self.reachable_endpoints():
-            return self._call(endpoint, select_method, request, seconds)
-        tried = ", ".join(str(endpoint) for endpoint in self.config.endpoints)
-        raise CallFailed(
-            Code.UNAVAILABLE,
-            "no endpoint answers",
-            tried,
-            was_sent=False,
-            is_write=True,
-        )
+            return self.write_to(endpoint, select_method, request, seconds)
+        raise self.unavailable(is_write=True)
 
     def write_to(
         self, endpoint: Endpoint, select_method: MethodSelector, request: Any, seconds: float
     ) -> Any:
-        """Send once, to this member: for requests that only concern one member."""
-        return self._call(endpoint, select_method, request, seconds)
+        """Send once, to this member."""
+        method = select_method(self.stubs(endpoint))
+
+        def call(metadata: Metadata) -> Any:
+            try:
+                return method(request, timeout=seconds, metadata=metadata)
+            except grpc.RpcError as error:
+                raise CallFailed.from_rpc(error, str(endpoint), is_write=True) from None
+
+        return self._with_token(call)
+
+    def unavailable(
+        self, text: str = "no endpoint answers", *, is_write: bool = False
+    ) -> CallFailed:
+        """The error for a request that wasn't sent to any endpoint."""
+        tried = ", ".join(map(str, self.config.endpoints))
+        return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False, is_write=is_write)
 
     def write_once(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """One request on a stream that answers each of its requests once, such as a keepalive."""
@@ -187,7 +206,7 @@ class Client:
         select_method: MethodSelector,
         requests: Any,
         seconds: float | None,
-        metadata: tuple[tuple[str, str], ...] = (),
+        metadata: Metadata = (),
     ) -> Any:
         """A call that answers in a stream, to one request or to an iterator of them; iterating it
         raises what gRPC raises (watch_stream.py and download.py convert it)."""
@@ -212,9 +231,7 @@ class Client:
         """Whether this member answers at all."""
         return probe_succeeded(self._probe(endpoint))
 
-    def _hedged_read(
-        self, start_call: Callable[[Endpoint], Any], *, probes_idle: bool = True
-    ) -> HedgedRead:
+    def _hedged_read(self, start_call: StartCall, *, probes_idle: bool = True) -> HedgedRead:
         """The last good endpoint first, recently failed ones last. If all have failed, all are
         asked without waiting."""
         endpoints = self._ordered_endpoints()
@@ -254,39 +271,19 @@ class Client:
         status = self.stubs(endpoint).maintenance.Status
         return status.future(rpc_pb2.StatusRequest(), timeout=timeout)
 
-    def _call(
-        self, endpoint: Endpoint, select_method: MethodSelector, request: Any, seconds: float
-    ) -> Any:
-        """Send a write to this endpoint. It is only repeated if the member rejects the token."""
-        metadata = self.metadata()
-        method = select_method(self.stubs(endpoint))
-        try:
-            return method(request, timeout=seconds, metadata=metadata)
-        except grpc.RpcError as error:
-            failure = CallFailed.from_rpc(error, str(endpoint), is_write=True)
-        # Refused before anything ran, so asking again with a fresh one repeats nothing.
-        if not self.config.user or not is_token_expired(failure):
-            raise failure
-        self._token = None
-        metadata = self.metadata()
-        try:
-            return method(request, timeout=seconds, metadata=metadata)
-        except grpc.RpcError as error:
-            raise CallFailed.from_rpc(error, str(endpoint), is_write=True) from None
-
     def _start_call(
         self,
         endpoint: Endpoint,
         select_method: MethodSelector,
         request: Any,
         seconds: float,
-        metadata: tuple[tuple[str, str], ...],
+        metadata: Metadata,
     ) -> Any:
         return select_method(self.stubs(endpoint)).future(
             request, timeout=seconds, metadata=metadata
         )
 
-    def metadata(self, *, signs_in: bool = True) -> tuple[tuple[str, str], ...]:
+    def metadata(self, *, signs_in: bool = True) -> Metadata:
         """The metadata of every call: the token. With `signs_in` a missing one is requested, which
         needs a quorum."""
         if self.config.token:
@@ -309,19 +306,12 @@ class Client:
             sign_in = self.stubs(endpoint).auth.Authenticate
             return sign_in.future(request, timeout=SIGN_IN_SECONDS_MAX, metadata=())
 
-        failure: CallFailed | None = None
-        for endpoint, call in self._hedged_read(start_call):
-            try:
-                return str(call.result().token)
-            except grpc.RpcError as error:
-                failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
-                if "authentication is not enabled" in failure.message:
-                    return None
-                if failure.code not in FAILOVER_CODES:
-                    break
-                self._mark_failed(endpoint)
-        assert failure is not None
-        raise failure
+        try:
+            return str(self._first_response(start_call).token)
+        except CallFailed as error:
+            if "authentication is not enabled" in error.message:
+                return None
+            raise
 
     def _collect(self, endpoint: Endpoint, call: Any, timer: Timer) -> EndpointResult:
         try:
@@ -359,8 +349,6 @@ def is_token_expired(failure: CallFailed) -> bool:
 
 class Timer:
     """Measures the time from its creation to the first `stop`."""
-
-    __slots__ = ("_start", "_stop")
 
     def __init__(self) -> None:
         self._start = monotonic()

@@ -31,6 +31,11 @@ class KeyRange:
         """Whether it holds exactly the keys that begin with `start`."""
         return not self.is_everything and prefix_end(self.start) == self.end
 
+    @property
+    def range_end(self) -> bytes:
+        """The end in a request. It is empty for a single key, which servers watch faster."""
+        return b"" if self.end == after(self.start) and self.has_end else self.end
+
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (not self.has_end or key < self.end)
 

@@ -90,9 +90,7 @@ class Replay:
                     raise
             finally:
                 stream.close()
-        raise failure or CallFailed(
-            Code.UNAVAILABLE, "no endpoint answers", self._endpoints(), was_sent=False
-        )
+        raise failure or self._client.unavailable()
 
     def _read(self, stream: WatchStream) -> Iterator[list[Any]]:
         watchers = _Watchers(stream, self._until)
@@ -143,9 +141,6 @@ class Replay:
     def _complete(self) -> None:
         self.last_revision = max(self.last_revision, self._until)
         self.is_complete = True
-
-    def _endpoints(self) -> str:
-        return ", ".join(str(endpoint) for endpoint in self._client.config.endpoints)
 
 
 class _Watchers:

@@ -102,7 +102,7 @@ class ResumableWatch:
                 for item in self._read_stream():
                     pause, has_fresh_token = PAUSE_SECONDS, False
                     yield item
-                failure = self._failure("the member ended the watch")
+                failure = self._client.unavailable("the member ended the watch")
             except CallFailed as error:
                 failure = error
                 if error.code is Code.UNAUTHENTICATED and not has_fresh_token:
@@ -120,7 +120,7 @@ class ResumableWatch:
         """One stream, to its end."""
         endpoint = next(self._client.reachable_endpoints(), None)
         if endpoint is None:
-            raise self._failure("no endpoint answers")
+            raise self._client.unavailable()
         # A member without a leader receives no new events: an error is better, so that another
         # member is tried (§7).
         stream = self._stream = WatchStream(
@@ -173,7 +173,3 @@ class ResumableWatch:
         request.start_revision = self.next_revision
         request.progress_notify = True
         stream.create(request)
-
-    def _failure(self, text: str) -> CallFailed:
-        tried = ", ".join(str(endpoint) for endpoint in self._client.config.endpoints)
-        return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False)

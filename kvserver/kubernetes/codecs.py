@@ -17,7 +17,7 @@ from kvserver.kubernetes import timestamps
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json, compact, parse
 from kvserver.kubernetes.quantity import canonical
-from kvserver.kubernetes.read_fields import read_fields
+from kvserver.kubernetes.read_fields import last_values, read_fields
 from kvserver.wire.fields import BYTES, FIXED64, VARINT, Value, signed, write_field
 
 
@@ -55,7 +55,7 @@ def read_text(value: bytes) -> str:
 
 def write_text(value: Json) -> bytes:
     if not isinstance(value, str):
-        raise ObjectError(f"expected a string, not {shown(value)}")
+        raise ObjectError(f"expected a string, not {abbreviated(value)}")
     return value.encode(errors="surrogateescape")
 
 
@@ -64,7 +64,7 @@ def _integer(bits: int) -> Callable[[Json], int]:
 
     def write(value: Json) -> int:
         if type(value) is not int:
-            raise ObjectError(f"expected a number without fraction, not {shown(value)}")
+            raise ObjectError(f"expected a number without fraction, not {abbreviated(value)}")
         if not -limit <= value < limit:
             raise ObjectError(f"{value} has more than {bits} bits")
         return value
@@ -74,7 +74,7 @@ def _integer(bits: int) -> Callable[[Json], int]:
 
 def _write_bool(value: Json) -> int:
     if not isinstance(value, bool):
-        raise ObjectError(f"expected true or false, not {shown(value)}")
+        raise ObjectError(f"expected true or false, not {abbreviated(value)}")
     return int(value)
 
 
@@ -86,7 +86,7 @@ def _read_double(value: int) -> float:
 
 def _write_double(value: Json) -> int:
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise ObjectError(f"expected a number, not {shown(value)}")
+        raise ObjectError(f"expected a number, not {abbreviated(value)}")
     return int.from_bytes(struct.pack("<d", value), "little")
 
 
@@ -98,10 +98,10 @@ def _write_base64(value: Json) -> bytes:
     try:
         return base64.b64decode(write_text(value), validate=True)
     except binascii.Error:
-        raise ObjectError(f"{shown(value)} is not base64") from None
+        raise ObjectError(f"{abbreviated(value)} is not base64") from None
 
 
-def shown(value: Json) -> str:
+def abbreviated(value: Json) -> str:
     """A value in an error message."""
     text = compact(value)
     return text if len(text) <= 60 else text[:57] + "..."
@@ -110,18 +110,9 @@ def shown(value: Json) -> str:
 # Messages with a JSON form of their own
 
 
-def _only_field(data: bytes, number: int = 1) -> Value | None:
-    """The last value of a field, as protobuf has it."""
-    found = None
-    for own, _, value in read_fields(data):
-        if own == number:
-            found = value
-    return found
-
-
 def _read_raw(data: bytes) -> Json:
     """`RawExtension`, `FieldsV1` and `JSON`: JSON text inside a message."""
-    text = _only_field(data)
+    text = last_values(data).get(1)
     return parse(read_text(text)) if isinstance(text, bytes) and text else None
 
 
@@ -132,7 +123,7 @@ def _write_raw(value: Json) -> bytes:
 
 
 def _read_quantity(data: bytes) -> str:
-    text = _only_field(data)
+    text = last_values(data).get(1)
     return read_text(text) if isinstance(text, bytes) else "0"
 
 
@@ -140,14 +131,14 @@ def _write_quantity(value: Json) -> bytes:
     if value is None:
         value = "0"
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise ObjectError(f"expected a quantity, not {shown(value)}")
+        raise ObjectError(f"expected a quantity, not {abbreviated(value)}")
     text = value.strip() if isinstance(value, str) else compact(value)
     return write_field(1, BYTES, canonical(text).encode())
 
 
 def _read_int_or_string(data: bytes) -> int | str:
     """The message has a type (0 or 1), a number and a text."""
-    fields = {number: value for number, _, value in read_fields(data)}
+    fields = last_values(data)
     kind, number, text = fields.get(1, 0), fields.get(2, 0), fields.get(3, b"")
     if kind == 0 and isinstance(number, int):
         return signed(number)
@@ -173,7 +164,7 @@ def _read_strings(data: bytes) -> list[str]:
 
 def _write_strings(value: Json) -> bytes:
     if not isinstance(value, list | None):
-        raise ObjectError(f"expected a list, not {shown(value)}")
+        raise ObjectError(f"expected a list, not {abbreviated(value)}")
     return b"".join(write_field(1, BYTES, write_text(item)) for item in value or [])
 
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from kvserver.kubernetes.codecs import Codec, read_text, shown, write_text
+from kvserver.kubernetes.codecs import Codec, abbreviated, read_text, write_text
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
 from kvserver.kubernetes.read_fields import read_packed, read_typed
@@ -100,7 +100,7 @@ class List(Field):
 
     def write(self, value: Json) -> bytes:
         if not isinstance(value, list | None):
-            raise ObjectError(f"expected a list, not {shown(value)}")
+            raise ObjectError(f"expected a list, not {abbreviated(value)}")
         written: list[bytes] = []
         try:
             for element in value or []:
@@ -137,7 +137,7 @@ class Map(Field):
 
     def write(self, value: Json) -> bytes:
         if not isinstance(value, dict | None):
-            raise ObjectError(f"expected an object, not {shown(value)}")
+            raise ObjectError(f"expected an object, not {abbreviated(value)}")
         written = b""
         key = ""
         try:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from typing import Final
 
-from kvserver.kubernetes.codecs import shown
+from kvserver.kubernetes.codecs import abbreviated
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.fields import ABSENT, Field
 from kvserver.kubernetes.json_text import Json
@@ -75,7 +75,7 @@ class Message:
 
     def write(self, content: Json) -> bytes:
         if not isinstance(content, dict | None):
-            raise ObjectError(f"expected an object, not {shown(content)}")
+            raise ObjectError(f"expected an object, not {abbreviated(content)}")
         embedded: dict[int, dict[str, Json]] = {}
         parts: dict[int, bytes] = {}
         for name, value in (content or {}).items():

@@ -12,7 +12,7 @@ from typing import Final
 from kvserver.kubernetes.codecs import read_text, write_text
 from kvserver.kubernetes.errors import ObjectError, limited_nesting
 from kvserver.kubernetes.json_text import Json, compact, parse
-from kvserver.kubernetes.read_fields import read_extent, read_fields
+from kvserver.kubernetes.read_fields import last_values, read_extent, read_fields
 from kvserver.kubernetes.table import table
 from kvserver.kubernetes.unknown import read_unknown
 from kvserver.wire.fields import BYTES, write_field
@@ -77,7 +77,7 @@ def encode(content: Mapping[str, Json]) -> bytes:
 
 
 def _read_protobuf(data: bytes) -> dict[str, Json]:
-    envelope = {number: part for number, _, part in read_fields(data)}
+    envelope = last_values(data)
     type_meta, body = envelope.get(1), envelope.get(2, b"")
     if not isinstance(type_meta, bytes) or not isinstance(body, bytes):
         raise ObjectError("the value does not say of which kind it is")

@@ -36,15 +36,15 @@ def canonical(text: str) -> str:
     if not amount:
         return "0"
     if binary and abs(amount) >= 1024 and amount == amount.to_integral_value():
-        return _written(int(amount), 1024, list(BINARY))
+        return _with_suffix(int(amount), 1024, list(BINARY))
     billionths = int(amount.scaleb(9, EXACT))
     if exponent is None:
-        return _written(billionths, 1000, list(DECIMAL))
+        return _with_suffix(billionths, 1000, list(DECIMAL))
     mantissa, power = _factored(billionths, 1000, 2**31)
     return f"{mantissa}e{3 * power - 9}" if power != 3 else str(mantissa)
 
 
-def whole(text: str) -> int:
+def to_integer(text: str) -> int:
     """The number that a quantity such as a volume's size stands for, rounded down."""
     return int(_parsed(text)[0])
 
@@ -68,7 +68,7 @@ def _parsed(text: str) -> tuple[Decimal, str | None, str | None]:
     return amount, binary, exponent
 
 
-def _written(number: int, base: int, suffixes: list[str]) -> str:
+def _with_suffix(number: int, base: int, suffixes: list[str]) -> str:
     mantissa, power = _factored(number, base, len(suffixes) - 1)
     return f"{mantissa}{suffixes[power]}"
 

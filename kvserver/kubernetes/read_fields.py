@@ -19,6 +19,11 @@ def read_fields(data: bytes) -> list[WireField]:
         raise ObjectError("the protobuf message is cut off or malformed") from None
 
 
+def last_values(data: bytes) -> dict[int, Value]:
+    """By field number. Of a field that is repeated, protobuf uses the last value."""
+    return {number: value for number, _, value in read_fields(data)}
+
+
 def read_typed(data: bytes, wire_types: Mapping[int, int]) -> list[tuple[int, Value]]:
     """Numbers and values of the fields of a small message, which must have these wire types."""
     fields = read_fields(data)

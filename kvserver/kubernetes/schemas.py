@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvserver.kubernetes.codecs import read_text, shown, write_text
+from kvserver.kubernetes.codecs import abbreviated, read_text, write_text
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
 from kvserver.kubernetes.messages import Message
@@ -55,7 +55,7 @@ class SchemaOrList:
 
     def write(self, value: Json) -> bytes:
         if not isinstance(value, list | dict | None):
-            raise ObjectError(f"expected a schema or a list, not {shown(value)}")
+            raise ObjectError(f"expected a schema or a list, not {abbreviated(value)}")
         if isinstance(value, list):
             write = write_text if self.has_names else self.schema.write
             return b"".join(write_field(2, BYTES, write(element)) for element in value)

@@ -74,7 +74,7 @@ def _certificate(
         encipher_only=False,
         decipher_only=False,
     )
-    names = [_general_name(host) for host in dict.fromkeys(hosts)]
+    names = [general_name(host) for host in dict.fromkeys(hosts)]
     return (
         x509.CertificateBuilder()
         .subject_name(name)
@@ -91,7 +91,7 @@ def _certificate(
     )
 
 
-def _general_name(host: str) -> x509.GeneralName:
+def general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

@@ -12,7 +12,7 @@ from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.generate import RELEASE
 from kvserver.kubernetes.json_text import Json, compact
 from kvserver.kubernetes.objects import MAGIC, decode, embedded, encode, type_of
-from kvserver.kubernetes.quantity import canonical, whole
+from kvserver.kubernetes.quantity import canonical, to_integer
 from kvserver.kubernetes.table import table
 from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
 from tests.support.tools import run_go
@@ -138,7 +138,7 @@ def test_quantities_are_stored_in_canonical_form(text: str, stored: str) -> None
 @pytest.mark.parametrize(
     "text", ["9" * 5000, "1e9999", "1e5000", "." + "1" * 5000 + "e4999"], ids=len
 )
-@pytest.mark.parametrize("read", [canonical, whole])
+@pytest.mark.parametrize("read", [canonical, to_integer])
 def test_huge_quantities_are_refused(read: Callable[[str], object], text: str) -> None:
     with pytest.raises(ObjectError, match="digits"):
         read(text)

@@ -23,7 +23,7 @@ def _id(number: int, is_hex: bool) -> str:
     return f"{number:x}" if is_hex else str(number)
 
 
-def _lease(number: int, is_hex: bool) -> str:
+def lease_text(number: int, is_hex: bool = True) -> str:
     return f"{number & (2**64 - 1):016x}" if is_hex else str(number)
 
 
@@ -33,7 +33,7 @@ def key_fields(kv: kv_pb2.KeyValue, is_hex: bool, prefix: str = "") -> Iterator[
     yield f'"{prefix}ModRevision" : {kv.mod_revision}'
     yield f'"{prefix}Version" : {kv.version}'
     yield f'"{prefix}Value" : {quoted(kv.value)}'
-    yield f'"{prefix}Lease" : {_lease(kv.lease, is_hex)}'
+    yield f'"{prefix}Lease" : {lease_text(kv.lease, is_hex)}'
 
 
 def range_fields(response: rpc_pb2.RangeResponse, is_hex: bool) -> Iterator[str]:
@@ -84,14 +84,14 @@ def lease_fields(
     header: rpc_pb2.ResponseHeader, lease: int, ttl: int, is_hex: bool
 ) -> Iterator[str]:
     yield from header_fields(header, is_hex)
-    yield f'"ID" : {_lease(lease, is_hex)}'
+    yield f'"ID" : {lease_text(lease, is_hex)}'
     yield f'"TTL" : {ttl}'
 
 
 def lease_list_fields(response: rpc_pb2.LeaseLeasesResponse, is_hex: bool) -> Iterator[str]:
     yield from header_fields(response.header, is_hex)
     for lease in response.leases:
-        yield f'"ID" : {_lease(lease.ID, is_hex)}'
+        yield f'"ID" : {lease_text(lease.ID, is_hex)}'
 
 
 def member_fields(response: rpc_pb2.MemberListResponse, is_hex: bool) -> Iterator[str]:

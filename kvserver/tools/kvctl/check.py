@@ -148,7 +148,12 @@ def _expect_no_keys(connection: Connection, prefix: bytes, shown: str) -> None:
 
 
 def _clean_up(
-    settings: CtlSettings, connection: Connection, prefix: bytes, *, compacts: bool, defrags: bool
+    settings: CtlSettings,
+    connection: Connection,
+    prefix: bytes,
+    *,
+    auto_compact: bool,
+    auto_defrag: bool,
 ) -> None:
     request = rpc_pb2.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
     try:
@@ -156,13 +161,13 @@ def _clean_up(
     except CommandFailed as failure:
         print(f"FAIL: Cleanup failed during key deletion: ERROR({failure})")
         return
-    if compacts:
+    if auto_compact:
         revision = deleted.header.revision
         print(f"Compacting with revision {revision}")
         compaction = rpc_pb2.CompactionRequest(revision=revision, physical=True)
         connection.write(lambda stubs: stubs.kv.Compact, compaction, CLEAN_UP_SECONDS_MAX)
         print(f"Compacted with revision {revision}")
-    if defrags:
+    if auto_defrag:
         for endpoint in connection.endpoints:
             print(f'Defragmenting "{endpoint}"')
             one = Connection(settings, [endpoint])
@@ -181,7 +186,15 @@ def _print_errors(results: Results) -> None:
             print(f"FAIL: ERROR({error}) -> {count}")
 
 
-LOAD_HELP = "how much to write: s, m, l or xl (default s)"
+def check_options(prefix: str) -> list[click.Parameter]:
+    return [
+        click.Option(["--load"], default="s", help="how much to write: s, m, l or xl (default s)"),
+        click.Option(
+            ["--prefix"], default=prefix, help="of the keys, which are deleted at the end"
+        ),
+        Switch(["--auto-compact"], help="compact the history at the end"),
+        Switch(["--auto-defrag"], help="defragment the members at the end"),
+    ]
 
 
 @check.command(
@@ -189,20 +202,10 @@ LOAD_HELP = "how much to write: s, m, l or xl (default s)"
     arguments=" ",
     help="Write for a minute and check throughput and delays. The loads are 150, 1000, 8000 and "
     "15000 puts per second.",
+    params=check_options("/etcdctl-check-perf/"),
 )
-@click.option("--load", default="s", help=LOAD_HELP)
-@click.option(
-    "--prefix", default="/etcdctl-check-perf/", help="of the keys, which are deleted at the end"
-)
-@Switch.option("--auto-compact", help="compact the history at the end")
-@Switch.option("--auto-defrag", help="defragment the members at the end")
 def perf(
-    settings: CtlSettings,
-    arguments: tuple[str, ...],
-    load: str,
-    prefix: str,
-    auto_compact: bool,
-    auto_defrag: bool,
+    settings: CtlSettings, arguments: tuple[str, ...], load: str, prefix: str, **clean_up: bool
 ) -> None:
     workload, key_prefix = _load(load), os.fsencode(prefix)
     connection = Connection(settings)
@@ -213,7 +216,7 @@ def perf(
             connection, paced(puts, workload.puts_per_second, PERF_SECONDS), workload.clients
         )
     finally:
-        _clean_up(settings, connection, key_prefix, compacts=auto_compact, defrags=auto_defrag)
+        _clean_up(settings, connection, key_prefix, **clean_up)
     _print_errors(results)
     throughput = math.floor(results.per_second) + 1
     slowest = max(results.seconds, default=0.0)
@@ -248,22 +251,10 @@ def perf(
     arguments=" ",
     help="Write keys of 1 kB and print how much memory the server needs for them. The loads are "
     "10 000, 100 000, 1 000 000 and 3 000 000 keys.",
+    params=check_options("/etcdctl-check-datascale/"),
 )
-@click.option("--load", default="s", help=LOAD_HELP)
-@click.option(
-    "--prefix",
-    default="/etcdctl-check-datascale/",
-    help="of the keys, which are deleted at the end",
-)
-@Switch.option("--auto-compact", help="compact the history at the end")
-@Switch.option("--auto-defrag", help="defragment the members at the end")
 def datascale(
-    settings: CtlSettings,
-    arguments: tuple[str, ...],
-    load: str,
-    prefix: str,
-    auto_compact: bool,
-    auto_defrag: bool,
+    settings: CtlSettings, arguments: tuple[str, ...], load: str, prefix: str, **clean_up: bool
 ) -> None:
     workload, key_prefix = _load(load), os.fsencode(prefix)
     connection = Connection(settings)
@@ -285,7 +276,7 @@ def datascale(
 
         results = write_keys(connection, counted(), workload.clients)
     after = _memory_bytes(connection, settings, "after")
-    _clean_up(settings, connection, key_prefix, compacts=auto_compact, defrags=auto_defrag)
+    _clean_up(settings, connection, key_prefix, **clean_up)
     _print_errors(results)
     if results.errors:
         click.get_current_context().exit(EXIT_FAILED)

@@ -15,17 +15,13 @@ from kvserver.tools.cli.arguments import (
     Switch,
     bad_arguments,
 )
-from kvserver.tools.cli.fields import header_fields, lease_fields, lease_list_fields
+from kvserver.tools.cli.fields import header_fields, lease_fields, lease_list_fields, lease_text
 from kvserver.tools.cli.output import json_fields
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, parse_id
 
 NOT_FOUND = "etcdserver: requested lease not found"
 ENDLESS_SECONDS = 86400.0
-
-
-def lease_text(lease: int) -> str:
-    return f"{lease & (2**64 - 1):016x}"
 
 
 def _lease_argument(arguments: tuple[str, ...], error: str) -> int:
@@ -135,10 +131,14 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
     number = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
     connection = Connection(settings)
+    request = rpc_pb2.LeaseKeepAliveRequest(ID=number)
     deadline = monotonic() + ENDLESS_SECONDS
     while True:
         # A member that doesn't answer is asked again for as long as the lease may still exist.
-        response = renew(connection, number, None if once else deadline - monotonic())
+        seconds = None if once else deadline - monotonic()
+        response = connection.write_once(
+            lambda stubs: stubs.lease.LeaseKeepAlive, request, seconds, EXIT_BAD_CONNECTION
+        )
         if response.TTL <= 0:
             break
         connection.output.show(
@@ -155,14 +155,3 @@ def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) ->
         raise CommandFailed(NOT_FOUND, EXIT_BAD_CONNECTION)
     if connection.output.format == "simple":
         print(f"lease {lease_text(number)} expired or revoked.")
-
-
-def renew(
-    connection: Connection, lease: int, seconds: float | None = None
-) -> rpc_pb2.LeaseKeepAliveResponse:
-    """Renew a lease once. The TTL of the response is 0 if the lease doesn't exist any more."""
-    request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
-    response: rpc_pb2.LeaseKeepAliveResponse = connection.write_once(
-        lambda stubs: stubs.lease.LeaseKeepAlive, request, seconds, EXIT_BAD_CONNECTION
-    )
-    return response

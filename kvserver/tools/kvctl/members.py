@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import click
@@ -67,21 +67,12 @@ def list_members(settings: CtlSettings, arguments: tuple[str, ...], consistency:
 
 
 def member_table(members: Iterable[rpc_pb2.Member]) -> Rows:
-    titles = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
-    return [
-        titles,
-        *(
-            (
-                f"{each.ID:x}",
-                "started" if each.name else "unstarted",
-                each.name,
-                ",".join(each.peerURLs),
-                ",".join(each.clientURLs),
-                str(each.isLearner).lower(),
-            )
-            for each in members
-        ),
-    ]
+    rows = [("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")]
+    for each in members:
+        state = "started" if each.name else "unstarted"
+        urls = ",".join(each.peerURLs), ",".join(each.clientURLs)
+        rows.append((f"{each.ID:x}", state, each.name, *urls, str(each.isLearner).lower()))
+    return rows
 
 
 def hex_members(response: Any) -> dict[str, object]:
@@ -149,15 +140,12 @@ def _member_added_lines(
 
 
 def _change_member(
-    settings: CtlSettings, select_method: MethodSelector, request: Any, number: int, done: str
+    settings: CtlSettings, select_method: MethodSelector, request: Any, done: str
 ) -> None:
     connection = Connection(settings)
     response = connection.write(select_method, request)
-    connection.output.show(
-        [f"Member {number:16x} {done} cluster {response.header.cluster_id:16x}"],
-        response,
-        data=hex_members(response) if settings.hex else None,
-    )
+    line = f"Member {request.ID:16x} {done} cluster {response.header.cluster_id:16x}"
+    connection.output.show([line], response, data=hex_members(response) if settings.hex else None)
 
 
 def _member_argument(arguments: Sequence[str]) -> int:
@@ -168,9 +156,8 @@ def _member_argument(arguments: Sequence[str]) -> int:
 
 @member.command("remove", arguments="<memberID>", help="Remove a member from the cluster.")
 def remove_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    number = _member_argument(arguments)
-    request = rpc_pb2.MemberRemoveRequest(ID=number)
-    _change_member(settings, lambda s: s.cluster.MemberRemove, request, number, "removed from")
+    request = rpc_pb2.MemberRemoveRequest(ID=_member_argument(arguments))
+    _change_member(settings, lambda s: s.cluster.MemberRemove, request, "removed from")
 
 
 @member.command("update", arguments="<memberID>", help="Change the peer URLs of a member.")
@@ -180,14 +167,13 @@ def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: 
     if not peer_urls:
         bad_arguments("member peer urls not provided")
     request = rpc_pb2.MemberUpdateRequest(ID=number, peerURLs=_urls(peer_urls))
-    _change_member(settings, lambda s: s.cluster.MemberUpdate, request, number, "updated in")
+    _change_member(settings, lambda s: s.cluster.MemberUpdate, request, "updated in")
 
 
 @member.command("promote", arguments="<memberID>", help="Let a learner vote.")
 def promote_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    number = _member_argument(arguments)
-    request = rpc_pb2.MemberPromoteRequest(ID=number)
-    _change_member(settings, lambda s: s.cluster.MemberPromote, request, number, "promoted in")
+    request = rpc_pb2.MemberPromoteRequest(ID=_member_argument(arguments))
+    _change_member(settings, lambda s: s.cluster.MemberPromote, request, "promoted in")
 
 
 # -- endpoint
@@ -292,7 +278,7 @@ def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         settings, lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest()
     )
     responses, failure = _report_failures(results_by_endpoint, "status")
-    table = status_table(responses)
+    table = status_table(responses, STATUS_COLUMNS)
     connection.output.show(
         map(", ".join, table[1:]),
         data=[{"Endpoint": text, "Status": response} for text, response in responses] or None,
@@ -302,7 +288,7 @@ def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             for line in status_fields(text, response, settings.hex)
         ),
         table=table,
-        terminal_table=short_status_table(responses),
+        terminal_table=status_table(responses, TERMINAL_STATUS_COLUMNS),
     )
     if failure:
         click.get_current_context().exit(EXIT_FAILED)
@@ -314,70 +300,34 @@ def role_of(status: rpc_pb2.StatusResponse) -> str:
     return "learner" if status.isLearner else "follower"
 
 
-def short_status_table(responses: Iterable[tuple[str, rpc_pb2.StatusResponse]]) -> Rows:
-    """The columns that fit on a terminal."""
-    titles = ("endpoint", "role", "version", "db size", "in use", "quota", "raft index", "errors")
-    return [
-        titles,
-        *(
-            (
-                text,
-                role_of(each),
-                each.version,
-                human_size(each.dbSize),
-                human_size(each.dbSizeInUse),
-                human_size(each.dbSizeQuota) if each.dbSizeQuota else "-",
-                str(each.raftIndex),
-                ", ".join(each.errors),
-            )
-            for text, each in responses
-        ),
-    ]
+STATUS_COLUMNS: dict[str, Callable[[rpc_pb2.StatusResponse], object]] = {
+    "ID": lambda status: f"{status.header.member_id:x}",
+    "version": lambda status: status.version,
+    "storage version": lambda status: status.storageVersion,
+    "db size": lambda status: human_size(status.dbSize),
+    "in use": lambda status: human_size(status.dbSizeInUse),
+    "percentage not in use": lambda s: f"{100 - s.dbSizeInUse * 100 // max(s.dbSize, 1)}%",
+    "quota": lambda status: human_size(status.dbSizeQuota),
+    "is leader": lambda status: str(status.leader == status.header.member_id).lower(),
+    "is learner": lambda status: str(status.isLearner).lower(),
+    "raft term": lambda status: status.raftTerm,
+    "raft index": lambda status: status.raftIndex,
+    "raft applied index": lambda status: status.raftAppliedIndex,
+    "errors": lambda status: ", ".join(status.errors),
+    "downgrade target version": lambda status: status.downgradeInfo.targetVersion,
+    "downgrade enabled": lambda status: str(status.downgradeInfo.enabled).lower(),
+}
+TERMINAL_STATUS_COLUMNS = {
+    "role": role_of,
+    **{title: STATUS_COLUMNS[title] for title in ("version", "db size", "in use")},
+    "quota": lambda status: human_size(status.dbSizeQuota) if status.dbSizeQuota else "-",
+    **{title: STATUS_COLUMNS[title] for title in ("raft index", "errors")},
+}
 
 
-def status_table(responses: Iterable[tuple[str, rpc_pb2.StatusResponse]]) -> Rows:
-    titles = (
-        "endpoint",
-        "ID",
-        "version",
-        "storage version",
-        "db size",
-        "in use",
-        "percentage not in use",
-        "quota",
-        "is leader",
-        "is learner",
-        "raft term",
-        "raft index",
-        "raft applied index",
-        "errors",
-        "downgrade target version",
-        "downgrade enabled",
-    )
-    return [
-        titles,
-        *(
-            (
-                text,
-                f"{each.header.member_id:x}",
-                each.version,
-                each.storageVersion,
-                human_size(each.dbSize),
-                human_size(each.dbSizeInUse),
-                f"{100 - each.dbSizeInUse * 100 // max(each.dbSize, 1)}%",
-                human_size(each.dbSizeQuota),
-                str(each.leader == each.header.member_id).lower(),
-                str(each.isLearner).lower(),
-                str(each.raftTerm),
-                str(each.raftIndex),
-                str(each.raftAppliedIndex),
-                ", ".join(each.errors),
-                each.downgradeInfo.targetVersion,
-                str(each.downgradeInfo.enabled).lower(),
-            )
-            for text, each in responses
-        ),
-    ]
+def status_table(responses: Iterable[tuple[str, Any]], columns: Mapping[str, Any]) -> Rows:
+    rows = [(text, *(str(cell(each)) for cell in columns.values())) for text, each in responses]
+    return [("endpoint", *columns), *rows]
 
 
 @endpoint.command(

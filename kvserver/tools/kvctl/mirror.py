@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterable, Sequence
+from copy import copy
 from itertools import groupby
+from typing import Any
 
 import click
 
@@ -58,12 +60,7 @@ def make_mirror(
     dest_prefix: str,
     no_dest_prefix: bool,
     max_txn_ops: int,
-    dest_user: str,
-    dest_password: str,
-    dest_cacert: str,
-    dest_cert: str,
-    dest_key: str,
-    dest_insecure_transport: bool,
+    **destination: Any,
 ) -> None:
     if len(arguments) != 1:
         bad_arguments("make-mirror takes one destination argument")
@@ -71,21 +68,13 @@ def make_mirror(
         bad_arguments(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one"
         )
-    user, password = credentials(dest_user, dest_password, "Destination Password")
-    target = CtlSettings()
-    vars(target).update(vars(settings))
-    vars(target).update(
-        endpoints=arguments,
-        user=user or "",
-        password=password or "",
-        cacert=dest_cacert,
-        cert=dest_cert,
-        key=dest_key,
-        insecure_transport=dest_insecure_transport,
-        auth_jwt_token="",
-        discovery_srv="",
-        given=set(),
-    )
+    target = copy(settings)
+    for name, value in destination.items():
+        setattr(target, name.removeprefix("dest_"), value)
+    user, password = credentials(target.user, target.password, "Destination Password")
+    target.user, target.password = user or "", password or ""
+    target.endpoints, target.given = arguments, set()
+    target.auth_jwt_token = target.discovery_srv = ""
     mirror = Mirror(
         Connection(settings),
         Connection(target),

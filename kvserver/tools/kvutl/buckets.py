@@ -82,18 +82,16 @@ def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
 )
 def stats(arguments: tuple[str, ...]) -> None:
     with open_database(one_file(arguments, "stats")) as database:
-        rows = [(bucket, database.stats(bucket)) for bucket in database.buckets()]
-        pages = sum(each.branch_pages + each.leaf_pages + each.overflow_pages for _, each in rows)
+        rows = []
+        for bucket in database.buckets():
+            sizes = [
+                len(key) + len(value) for part in database.items(bucket) for key, value in part
+            ]
+            rows.append((bucket, len(sizes), *database.stats(bucket), sum(sizes)))
         print(f"{database.format} database with pages of {database.page_bytes} bytes")
-    print(
-        f"{'bucket':16}{'entries':>10}{'depth':>7}{'branches':>10}{'leaves':>8}{'overflow':>10}{'bytes':>14}"
-    )
-    for bucket, each in rows:
-        print(
-            f"{bucket:16}{each.entries:>10}{each.depth:>7}{each.branch_pages:>10}"
-            f"{each.leaf_pages:>8}{each.overflow_pages:>10}{each.bytes_used:>14}"
-        )
-    print(f"{sum(each.entries for _, each in rows)} entries in {pages} pages")
+    for row in [("bucket", "entries", "depth", "branches", "leaves", "overflow", "bytes"), *rows]:
+        print("{:16}{:>10}{:>7}{:>10}{:>8}{:>10}{:>14}".format(*row))
+    print(f"{sum(row[1] for row in rows)} entries in {sum(sum(row[3:6]) for row in rows)} pages")
 
 
 @click.command(

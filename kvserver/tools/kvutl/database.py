@@ -8,8 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.file_reader import FileReader, open_file
@@ -20,16 +19,13 @@ from kvserver.storage.datadir import BBOLT_MAGIC, BBOLT_MAGIC_OFFSET, DataDir
 from kvserver.tools.cli.arguments import CommandFailed
 
 
-@dataclass(frozen=True, slots=True)
-class TreeStats:
-    """The size of one bucket's tree, in pages and bytes."""
+class TreeStats(NamedTuple):
+    """The shape of one bucket's tree, with LMDB's names."""
 
-    entries: int
     depth: int
     branch_pages: int
     leaf_pages: int
     overflow_pages: int
-    bytes_used: int
 
 
 class Database(Protocol):
@@ -107,14 +103,11 @@ class BboltDatabase:
     def stats(self, bucket: str) -> TreeStats:
         found = self._bucket(bucket)
         pages = list(found.pages())
-        sizes = [len(key) + len(value) for pairs in found.items() for key, value in pairs]
         return TreeStats(
-            len(sizes),
             max((depth for _, _, depth in pages), default=0),
             sum(flags == BRANCH for flags, _, _ in pages),
             sum(flags == LEAF for flags, _, _ in pages),
             sum(span - 1 for _, span, _ in pages),
-            sum(sizes),
         )
 
 
@@ -147,12 +140,4 @@ class LmdbDatabase:
 
     def stats(self, bucket: str) -> TreeStats:
         stat = self.reader.stat(self._known(bucket))
-        sizes = [len(key) + len(value) for pairs in self.items(bucket) for key, value in pairs]
-        return TreeStats(
-            len(sizes),
-            stat["depth"],
-            stat["branch_pages"],
-            stat["leaf_pages"],
-            stat["overflow_pages"],
-            sum(sizes),
-        )
+        return TreeStats(*(stat[name] for name in TreeStats._fields))

@@ -79,7 +79,7 @@ def main(
         if lease.wait(stopped):
             log.info("this operator is active", holder=identity)
             controller.activate()
-            lease.keep(stopped, lost)
+            lease.keep_renewing(stopped, lost)
 
     def lost() -> None:
         log.error("the lease is lost; another operator may be active")

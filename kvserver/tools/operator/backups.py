@@ -72,8 +72,8 @@ def backup_pod(backup: Mapping[str, Any], cluster: Mapping[str, Any], tools_imag
         f"{scheme}://{member}.{cluster_name}.{namespace}.svc:2379"
         for member in _followers_first(cluster.get("status", {}))
     ]
-    place = BackupTarget.parse(backup["spec"]["target"])
-    volumes: list[Manifest] = [backup_volume(place), {"name": "tmp", "emptyDir": {}}]
+    target = BackupTarget.parse(backup["spec"]["target"])
+    volumes: list[Manifest] = [backup_volume(target), {"name": "tmp", "emptyDir": {}}]
     mounts: list[Manifest] = [
         {"name": "backups", "mountPath": BACKUPS},
         {"name": "tmp", "mountPath": "/tmp"},
@@ -84,7 +84,7 @@ def backup_pod(backup: Mapping[str, Any], cluster: Mapping[str, Any], tools_imag
     environment: list[Manifest] = [
         {"name": "CLUSTER", "value": cluster_name},
         {"name": "KEEP", "value": keep},
-        *backup_environment(place),
+        *backup_environment(target),
     ]
     if has_tls:
         volumes.append({"name": "tls", "secret": {"secretName": f"{cluster_name}-client-tls"}})

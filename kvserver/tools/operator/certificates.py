@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -12,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvserver.platform.clock import utc
+from kvserver.tls.self_signed import general_name
 
 AUTHORITY_SECONDS = 10 * 365 * 24 * 3600.0
 CLOCK_SKEW_SECONDS = 300.0
@@ -29,14 +29,14 @@ AUTHORITY_KEY_USAGE = x509.KeyUsage(
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class KeyPair:
     """A certificate and its key, in PEM."""
 
     certificate: bytes
     key: bytes
 
 
-def new_authority(cluster: str, now: float) -> Pair:
+def new_authority(cluster: str, now: float) -> KeyPair:
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(f"{cluster} CA")
     builder = (
@@ -47,7 +47,9 @@ def new_authority(cluster: str, now: float) -> Pair:
     return _pair(builder.sign(key, hashes.SHA256()), key)
 
 
-def issue(authority: Pair, common_name: str, hosts: Iterable[str], now: float, ttl: float) -> Pair:
+def issue(
+    authority: KeyPair, common_name: str, hosts: Iterable[str], now: float, ttl: float
+) -> KeyPair:
     """Create a certificate for servers and clients, valid for `ttl` seconds."""
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     issuer_key = serialization.load_pem_private_key(authority.key, None)
@@ -59,7 +61,7 @@ def issue(authority: Pair, common_name: str, hosts: Iterable[str], now: float, t
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
     )
-    names = [_general_name(host) for host in hosts]
+    names = [general_name(host) for host in hosts]
     if names:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     return _pair(builder.sign(issuer_key, hashes.SHA256()), key)
@@ -100,15 +102,8 @@ def _builder(
     )
 
 
-def _general_name(host: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
-
-
-def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Pair:
-    return Pair(
+def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> KeyPair:
+    return KeyPair(
         certificate.public_bytes(serialization.Encoding.PEM),
         key.private_bytes(
             serialization.Encoding.PEM,

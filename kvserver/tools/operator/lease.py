@@ -50,7 +50,7 @@ class LeaderLease:
                 return False
         return not stopped.is_set()
 
-    def keep(self, stopped: threading.Event, lost: Callable[[], None]) -> None:
+    def keep_renewing(self, stopped: threading.Event, lost: Callable[[], None]) -> None:
         """Renew the lease until `stopped` is set. Calls `lost` once if that fails for too long."""
         renewed = self._clock.monotonic()
         while not stopped.wait(self._renew_seconds):

@@ -13,12 +13,12 @@ from lightkube.resources.core_v1 import Pod
 from kvserver.client import Endpoint
 from kvserver.client.diagnosis import Health, MemberHealth
 from kvserver.client.observation import Observation
-from kvserver.kubernetes.quantity import whole
+from kvserver.kubernetes.quantity import to_integer
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests, steps
 from kvserver.tools.operator.backups import is_fresh
-from kvserver.tools.operator.certificates import Pair, issue, new_authority, renewal_due
+from kvserver.tools.operator.certificates import KeyPair, issue, new_authority, renewal_due
 from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE, RETIRED, VOTER, Start
 from kvserver.tools.operator.members import Members, Report, diagnose_pods, name_of
 from kvserver.tools.operator.objects import (
@@ -140,7 +140,7 @@ class Reconciler:
         }
         self._objects.apply(manifests.secret(spec, name, content, "kubernetes.io/tls"))
 
-    def _authority(self, spec: ClusterSpec, now: float) -> Pair:
+    def _authority(self, spec: ClusterSpec, now: float) -> KeyPair:
         name = f"{spec.name}-ca"
         found = self._objects.secret(name)
         if not found:
@@ -148,7 +148,7 @@ class Reconciler:
             content = {"tls.crt": pair.certificate, "tls.key": pair.key}
             self._objects.create(manifests.secret(spec, name, content, "kubernetes.io/tls"))
             found = self._objects.secret(name)  # another operator's may have been first
-        return Pair(found["tls.crt"], found["tls.key"])
+        return KeyPair(found["tls.crt"], found["tls.key"])
 
     # Observing
 
@@ -387,4 +387,4 @@ def new_suffix() -> str:
 
 
 def _is_smaller(volume: Any, size: str) -> bool:
-    return whole(volume.spec.resources.requests["storage"]) < whole(size)
+    return to_integer(volume.spec.resources.requests["storage"]) < to_integer(size)

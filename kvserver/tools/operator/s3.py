@@ -1,7 +1,7 @@
 """Copies backups to and from S3. As a program, it takes `put FILE` or `get NAME FILE`.
 
-The pods of backups and restores run it. The place is in the variables that `place` reads; the
-credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+The pods of backups and restores run it. `store_from_environment` reads the location; the
+credentials are in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from obstore.store import S3Store
 SCHEDULED = re.compile(r"-\d{8}-\d{4}\.db$")
 
 
-def place(environment: Mapping[str, str]) -> S3Store:
+def store_from_environment(environment: Mapping[str, str]) -> S3Store:
     """S3_ENDPOINT (empty for Amazon's own), S3_BUCKET, S3_PREFIX, S3_REGION."""
     endpoint = environment.get("S3_ENDPOINT", "")
     other: Any = {"endpoint": endpoint} if endpoint else {}
@@ -41,7 +41,7 @@ def main() -> None:
 @click.argument("file", type=click.Path(exists=True, path_type=Path))
 def put(file: Path) -> None:
     """KEEP is the number of scheduled backups of CLUSTER that stay; empty for all."""
-    store = place(os.environ)
+    store = store_from_environment(os.environ)
     obstore.put(store, file.name, file)
     keep, cluster = os.environ.get("KEEP", ""), os.environ.get("CLUSTER", "")
     if keep:
@@ -66,7 +66,7 @@ def expired(names: list[str], cluster: str, keep: int) -> list[str]:
 @click.argument("file", type=click.Path(path_type=Path))
 def get(name: str, file: Path) -> None:
     with file.open("wb") as output:
-        for chunk in obstore.get(place(os.environ), name).stream():
+        for chunk in obstore.get(store_from_environment(os.environ), name).stream():
             output.write(chunk)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvserver.kubernetes.quantity import whole
+from kvserver.kubernetes.quantity import to_integer
 
 QUOTA_BYTES_DEFAULT = 2 * 1024**3
 """The default of both etcd and Keydeck."""
@@ -92,7 +92,7 @@ class ClusterSpec:
             is_durable=storage.get("medium", "Disk") == "Disk",
             deletes_volumes=storage.get("reclaim") == "Delete",
             options={
-                name: str(whole(value)) if name.endswith("-bytes") else value
+                name: str(to_integer(value)) if name.endswith("-bytes") else value
                 for name, value in spec.get("options", {}).items()
             },
             has_tls=tls.get("mode", "Enabled") == "Enabled",

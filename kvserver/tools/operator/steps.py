@@ -6,15 +6,17 @@ of one takes it again (spec/operator.md R2).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
     """Nothing to do."""
 
+    EVENT = "The cluster is as it should be"
+
     def __str__(self) -> str:
-        return "The cluster is as it should be"
+        return self.EVENT.format(**asdict(self))
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,8 +27,7 @@ class Wait(Step):
     is_problem: bool = False
     """Whether it needs the user's attention."""
 
-    def __str__(self) -> str:
-        return self.reason
+    EVENT = "{reason}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,8 +36,7 @@ class CreateVolume(Step):
 
     name: str
 
-    def __str__(self) -> str:
-        return f"Created the volume of new member {self.name}"
+    EVENT = "Created the volume of new member {name}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,16 +60,14 @@ class StopPod(Step):
     name: str
     reason: str
 
-    def __str__(self) -> str:
-        return f"Stopped the pod of {self.name}: {self.reason}"
+    EVENT = "Stopped the pod of {name}: {reason}"
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteVolume(Step):
     name: str
 
-    def __str__(self) -> str:
-        return f"Deleted the volume of {self.name}, which is no longer a member"
+    EVENT = "Deleted the volume of {name}, which is no longer a member"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,8 +76,7 @@ class NoteFormed(Step):
 
     name: str
 
-    def __str__(self) -> str:
-        return "The cluster has been formed"
+    EVENT = "The cluster has been formed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +85,7 @@ class NoteJoined(Step):
 
     name: str
 
-    def __str__(self) -> str:
-        return f"{self.name} is in the member list"
+    EVENT = "{name} is in the member list"
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,16 +94,14 @@ class NoteRecovered(Step):
 
     name: str
 
-    def __str__(self) -> str:
-        return f"The cluster continues with the data of {self.name}; the other volumes are kept"
+    EVENT = "The cluster continues with the data of {name}; the other volumes are kept"
 
 
 @dataclass(frozen=True, slots=True)
 class AddLearner(Step):
     name: str
 
-    def __str__(self) -> str:
-        return f"Added {self.name} to the member list as a learner"
+    EVENT = "Added {name} to the member list as a learner"
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,8 +109,7 @@ class Promote(Step):
     name: str
     member_id: int
 
-    def __str__(self) -> str:
-        return f"Promoted {self.name} to a voting member"
+    EVENT = "Promoted {name} to a voting member"
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +118,7 @@ class RemoveMember(Step):
     member_id: int
     reason: str
 
-    def __str__(self) -> str:
-        return f"Removed {self.name} from the member list: {self.reason}"
+    EVENT = "Removed {name} from the member list: {reason}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,27 +126,23 @@ class MoveLeader(Step):
     member_id: int
     name: str
 
-    def __str__(self) -> str:
-        return f"Moved the leadership to {self.name}"
+    EVENT = "Moved the leadership to {name}"
 
 
 @dataclass(frozen=True, slots=True)
 class EnableAuth(Step):
-    def __str__(self) -> str:
-        return "Enabled authentication"
+    EVENT = "Enabled authentication"
 
 
 @dataclass(frozen=True, slots=True)
 class AnnounceDowngrade(Step):
     version: str
 
-    def __str__(self) -> str:
-        return f"Announced the downgrade to {self.version}"
+    EVENT = "Announced the downgrade to {version}"
 
 
 @dataclass(frozen=True, slots=True)
 class FreeSpace(Step):
     """Compact, defragment one member after the other, disarm the alarm (R12)."""
 
-    def __str__(self) -> str:
-        return "Freed the space of deleted keys and disarmed the NOSPACE alarm"
+    EVENT = "Freed the space of deleted keys and disarmed the NOSPACE alarm"

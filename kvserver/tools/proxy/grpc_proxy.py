@@ -12,7 +12,6 @@ import json
 import platform
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
 from typing import Any
 
 import grpc.aio
@@ -58,14 +57,6 @@ TEXT = {"Content-Type": "text/plain; charset=utf-8"}
 FetchMetrics = Callable[[str], bytes]
 
 
-@dataclass(frozen=True, slots=True)
-class Advertised:
-    """What the member list says of the proxies."""
-
-    url: str
-    registration: Registration | None = None
-
-
 class GrpcProxy:
     """The methods and pages of the proxy. Owner: the event loop."""
 
@@ -73,13 +64,15 @@ class GrpcProxy:
         self,
         upstream: Upstream,
         namespace: bytes,
-        advertised: Advertised,
+        advertised_url: str,
+        registration: Registration | None,
         request_bytes_max: int,
         fetch_metrics: FetchMetrics,
     ) -> None:
         self._upstream = upstream
         self._namespace = Namespace(namespace)
-        self._advertised = advertised
+        self._advertised_url = advertised_url
+        self._registration = registration
         self._request_bytes_max = request_bytes_max
         self._fetch_metrics = fetch_metrics
         self._cache = ReadCache()
@@ -157,11 +150,10 @@ class GrpcProxy:
 
     async def _member_list(self, call: UnaryCall, body: bytes) -> bytes:
         """The proxies in place of the members, so that clients that follow the list stay here."""
-        if not self._advertised.url:
+        if not self._advertised_url:
             return await self._forward(call, body, is_read=True)
-        registration = self._advertised.registration
-        members = await registration.members() if registration else []
-        own = rpc_pb2.Member(name=platform.node(), clientURLs=[self._advertised.url])
+        members = await self._registration.members() if self._registration else []
+        own = rpc_pb2.Member(name=platform.node(), clientURLs=[self._advertised_url])
         return rpc_pb2.MemberListResponse(members=members or [own]).SerializeToString()
 
     async def _stream(self, stream: StreamingCall) -> None:
@@ -199,7 +191,7 @@ class GrpcProxy:
             try:
                 async for reply in call:
                     response = election_pb2.LeaderResponse.FromString(reply)
-                    self._namespace.strip_leader(response)
+                    self._namespace.strip_keys([response.kv])
                     if response.kv != latest:
                         latest = response.kv
                         stream.send(response.SerializeToString())
@@ -275,29 +267,21 @@ class GrpcProxy:
     def _make_registry(self) -> Registry:
         """With the names that etcd's proxy has."""
         registry = Registry()
-        for name, kind, text, read in (
-            ("cache_hits_total", "gauge", "cache hits", lambda: self._cache.hits),
-            ("cache_misses_total", "gauge", "cache misses", lambda: self._cache.misses),
-            ("cache_keys_total", "gauge", "keys/ranges cached", lambda: len(self._cache)),
+        cache, watches = self._cache, self._watches
+        metrics: tuple[tuple[str, Any, str, Callable[[], int]], ...] = (
+            ("cache_hits", "gauge", "cache hits", lambda: cache.hits),
+            ("cache_misses", "gauge", "cache misses", lambda: cache.misses),
+            ("cache_keys", "gauge", "keys/ranges cached", lambda: len(cache)),
+            ("events_coalescing", "counter", "events coalescing", lambda: watches.combined_events),
             (
-                "events_coalescing_total",
-                "counter",
-                "events coalescing",
-                lambda: self._watches.combined_events,
-            ),
-            (
-                "watchers_coalescing_total",
+                "watchers_coalescing",
                 "gauge",
                 "current watchers coalescing",
-                lambda: self._watches.combined,
+                lambda: watches.combined,
             ),
-        ):
-            registry.single(
-                f"etcd_grpc_proxy_{name}",
-                kind,  # type: ignore[arg-type]
-                f"Total number of {text}",
-                read,
-            )
+        )
+        for name, kind, text, read in metrics:
+            registry.single(f"etcd_grpc_proxy_{name}_total", kind, f"Total number of {text}", read)
         return registry
 
 

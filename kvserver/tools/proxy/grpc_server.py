@@ -28,7 +28,7 @@ from kvserver.rpc.retries import mark_writes
 from kvserver.tls import ServerTls, TlsSettings, client_context
 from kvserver.tls.self_signed import self_signed_pair
 from kvserver.tools.cli.arguments import CommandFailed
-from kvserver.tools.proxy.grpc_proxy import Advertised, GrpcProxy, fetch_metrics
+from kvserver.tools.proxy.grpc_proxy import GrpcProxy, fetch_metrics
 from kvserver.tools.proxy.registration import Registration
 from kvserver.tools.proxy.upstream import Upstream
 from kvserver.transport import Server as Transport
@@ -91,7 +91,8 @@ async def run_server(options: Options, log: Logger) -> None:
     proxy = GrpcProxy(
         upstream,
         os.fsencode(options["namespace"]),
-        Advertised(options["advertise_client_url"], registration),
+        options["advertise_client_url"],
+        registration,
         options["max_send_bytes"] + GRPC_OVERHEAD_BYTES,
         partial(fetch_metrics, context=context),
     )

@@ -49,9 +49,9 @@ class Namespace:
         request.leader.name = self.prefix + request.leader.name
         request.leader.key = self.prefix + request.leader.key
 
-    def strip_keys(self, kvs: Iterable[kv_pb2.KeyValue]) -> None:
-        for kv in kvs:
-            kv.key = kv.key.removeprefix(self.prefix)
+    def strip_keys(self, messages: Iterable[Any]) -> None:
+        for message in messages:
+            message.key = message.key.removeprefix(self.prefix)
 
     def strip_events(self, events: Iterable[kv_pb2.Event]) -> None:
         for event in events:
@@ -74,16 +74,9 @@ class Namespace:
         del response.keys[:]
         response.keys.extend(key.removeprefix(self.prefix) for key in own)
 
-    def strip_lock(self, response: lock_pb2.LockResponse) -> None:
-        response.key = response.key.removeprefix(self.prefix)
-
     def strip_campaign(self, response: election_pb2.CampaignResponse) -> None:
-        leader = response.leader
-        leader.name = leader.name.removeprefix(self.prefix)
-        leader.key = leader.key.removeprefix(self.prefix)
-
-    def strip_leader(self, response: election_pb2.LeaderResponse) -> None:
-        self.strip_keys([response.kv])
+        response.leader.name = response.leader.name.removeprefix(self.prefix)
+        self.strip_keys([response.leader])
 
 
 REQUESTS: dict[type[Message], Callable[[Namespace, Any], None]] = {
@@ -99,18 +92,14 @@ REQUESTS: dict[type[Message], Callable[[Namespace, Any], None]] = {
     election_pb2.ResignRequest: Namespace.prefix_leader,
 }
 RESPONSES: dict[type[Message], Callable[[Namespace, Any], None]] = {
-    rpc_pb2.RangeResponse: lambda namespace, response: namespace.strip_keys(response.kvs),
-    rpc_pb2.RangeStreamResponse: lambda namespace, response: namespace.strip_keys(
-        response.range_response.kvs
-    ),
+    rpc_pb2.RangeResponse: lambda ns, response: ns.strip_keys(response.kvs),
+    rpc_pb2.RangeStreamResponse: lambda ns, response: ns.strip_keys(response.range_response.kvs),
     rpc_pb2.PutResponse: Namespace.strip_previous,
-    rpc_pb2.DeleteRangeResponse: lambda namespace, response: namespace.strip_keys(
-        response.prev_kvs
-    ),
+    rpc_pb2.DeleteRangeResponse: lambda ns, response: ns.strip_keys(response.prev_kvs),
     rpc_pb2.TxnResponse: Namespace.strip_txn,
     rpc_pb2.LeaseTimeToLiveResponse: Namespace.strip_lease,
-    lock_pb2.LockResponse: Namespace.strip_lock,
+    lock_pb2.LockResponse: lambda ns, response: ns.strip_keys([response]),
     election_pb2.CampaignResponse: Namespace.strip_campaign,
-    election_pb2.LeaderResponse: Namespace.strip_leader,
+    election_pb2.LeaderResponse: lambda ns, response: ns.strip_keys([response.kv]),
 }
 """What to do with the keys of a message, by its type. Other messages have none."""
