@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 from console.cluster_api.client_pool import clients
-from console.cluster_api.errors import domain_error
+from console.cluster_api.errors import cluster_errors, domain_error
 from console.models import Cluster
 from kvserver.client import CallFailed, clients_service
 from kvserver.errors import Code
@@ -48,20 +45,12 @@ def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
 
 def disconnect(cluster: Cluster, address: str) -> None:
     """Raises `ClusterError`."""
-    with _errors():
+    with cluster_errors():
         clients_service.disconnect(clients.of(cluster), CALL_SECONDS, address)
 
 
 def cancel_watch(cluster: Cluster, address: str, stream_id: int, watch_id: int) -> None:
     """Raises `ClusterError`."""
-    with _errors():
+    with cluster_errors():
         client = clients.of(cluster)
         clients_service.cancel_watch(client, CALL_SECONDS, address, stream_id, watch_id)
-
-
-@contextmanager
-def _errors() -> Iterator[None]:
-    try:
-        yield
-    except CallFailed as error:
-        raise domain_error(error) from None

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from kvserver.client import CallFailed
 from kvserver.client.errors import DEFINITE_FAILURES
 from kvserver.errors import Code
@@ -39,6 +42,15 @@ class TooLarge(ClusterError):
 
 class OutcomeUnknown(ClusterError):
     """A write was sent and no response came, so it may or may not have been executed."""
+
+
+@contextmanager
+def cluster_errors() -> Iterator[None]:
+    """Convert `CallFailed` to `ClusterError`."""
+    try:
+        yield
+    except CallFailed as error:
+        raise domain_error(error) from None
 
 
 def domain_error(error: CallFailed) -> ClusterError:

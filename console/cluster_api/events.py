@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Iterator
 
 from console.cluster_api import conversion
-from console.cluster_api.errors import domain_error
+from console.cluster_api.errors import cluster_errors
 from console.domain.records import Event, History
-from kvserver.client import CallFailed, Client, Replay
+from kvserver.client import Client, Replay
 from kvserver.client.key_ranges import KeyRange
 
 HISTORY_SECONDS = 8.0
@@ -43,11 +43,9 @@ class Scan:
         )
 
     def __iter__(self) -> Iterator[Event]:
-        try:
+        with cluster_errors():
             for batch in self._replay.batches():
                 yield from map(conversion.event, batch)
-        except CallFailed as error:
-            raise domain_error(error) from None
 
     def covered(self, events: tuple[Event, ...] = (), left_out: int = 0) -> History:
         replay = self._replay
@@ -91,9 +89,7 @@ def compact_revision(client: Client, keys: KeyRange, newest: int) -> int:
         seconds=HISTORY_SECONDS,
         stops_at_compaction=True,
     )
-    try:
+    with cluster_errors():
         for _ in replay.batches():
             pass
-    except CallFailed as error:
-        raise domain_error(error) from None
     return replay.compact_revision

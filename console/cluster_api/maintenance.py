@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from console.cluster_api.errors import ClusterError, domain_error
+from console.cluster_api.errors import ClusterError, cluster_errors, domain_error
 from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import WRITE_SECONDS, Writer
 from console.domain.maintenance.plan import MemberHash, Sizes
-from kvserver.client import CallFailed, Endpoint
+from kvserver.client import Endpoint
 from kvserver.client.observation import Member, MemberStatus
 from kvserver.client.observer import status_of
 from kvserver.proto import rpc_pb2
@@ -31,15 +31,9 @@ def defragment(writer: Writer, member: Member) -> Sizes:
     """Rewrite one member's database; its sizes afterwards."""
     endpoint = Endpoint.parse(member.reached_at)
     check_is(writer, endpoint, member)
-    try:
-        writer._client.write_to(
-            endpoint,
-            lambda stubs: stubs.maintenance.Defragment,
-            rpc_pb2.DefragmentRequest(),
-            DEFRAGMENT_SECONDS_MAX,
-        )
-    except CallFailed as error:
-        raise domain_error(error) from None
+    request, seconds = rpc_pb2.DefragmentRequest(), DEFRAGMENT_SECONDS_MAX
+    with cluster_errors():
+        writer._client.write_to(endpoint, lambda s: s.maintenance.Defragment, request, seconds)
     return Sizes.of(check_is(writer, endpoint, member))
 
 
@@ -64,10 +58,7 @@ def check_is(reader: Reader, endpoint: Endpoint, member: Member) -> MemberStatus
 def compact(writer: Writer, revision: int, *, is_physical: bool) -> None:
     request = rpc_pb2.CompactionRequest(revision=revision, physical=is_physical)
     seconds = COMPACT_SECONDS_MAX if is_physical else WRITE_SECONDS
-    try:
-        writer._client.write(lambda stubs: stubs.kv.Compact, request, seconds)
-    except CallFailed as error:
-        raise domain_error(error) from None
+    writer._write(lambda stubs: stubs.kv.Compact, request, seconds)
 
 
 def disarm(writer: Writer, kind: str, member_id: int) -> bool:
@@ -77,11 +68,7 @@ def disarm(writer: Writer, kind: str, member_id: int) -> bool:
         memberID=member_id,
         alarm=kind,
     )
-    try:
-        answer = writer._client.write(lambda s: s.maintenance.Alarm, request, WRITE_SECONDS)
-    except CallFailed as error:
-        raise domain_error(error) from None
-    return bool(answer.alarms)
+    return bool(writer._write(lambda stubs: stubs.maintenance.Alarm, request).alarms)
 
 
 def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[MemberHash]:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from console.cluster_api.errors import domain_error
+from console.cluster_api.errors import cluster_errors
 from console.cluster_api.writer import WRITE_SECONDS, Writer
-from kvserver.client import CallFailed, Endpoint
+from kvserver.client import Endpoint
 from kvserver.client.client import MethodSelector
 from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
@@ -23,7 +23,7 @@ MOVE_SECONDS = 15.0
 def add(writer: Writer, peer_urls: Sequence[str], *, is_learner: bool) -> Member:
     """The new member, which has an id and no name before it has started."""
     request = rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=is_learner)
-    added = _write(writer, lambda stubs: stubs.cluster.MemberAdd, request).member
+    added = writer._write(lambda stubs: stubs.cluster.MemberAdd, request).member
     return Member(
         id=added.ID,
         name=added.name,
@@ -39,19 +39,19 @@ def remove(writer: Writer, member: Member, via: Member | None) -> None:
     answers."""
     request = rpc_pb2.MemberRemoveRequest(ID=member.id)
     if via is None:
-        _write(writer, lambda stubs: stubs.cluster.MemberRemove, request)
+        writer._write(lambda stubs: stubs.cluster.MemberRemove, request)
     else:
         _write_to(writer, via, lambda stubs: stubs.cluster.MemberRemove, request, WRITE_SECONDS)
 
 
 def update(writer: Writer, member: Member, peer_urls: Sequence[str]) -> None:
     request = rpc_pb2.MemberUpdateRequest(ID=member.id, peerURLs=peer_urls)
-    _write(writer, lambda stubs: stubs.cluster.MemberUpdate, request)
+    writer._write(lambda stubs: stubs.cluster.MemberUpdate, request)
 
 
 def promote(writer: Writer, member: Member) -> None:
     request = rpc_pb2.MemberPromoteRequest(ID=member.id)
-    _write(writer, lambda stubs: stubs.cluster.MemberPromote, request, PROMOTE_SECONDS)
+    writer._write(lambda stubs: stubs.cluster.MemberPromote, request, PROMOTE_SECONDS)
 
 
 def move_leader(writer: Writer, leader: Member, target: Member) -> None:
@@ -60,19 +60,8 @@ def move_leader(writer: Writer, leader: Member, target: Member) -> None:
     _write_to(writer, leader, lambda stubs: stubs.maintenance.MoveLeader, request, MOVE_SECONDS)
 
 
-def _write(
-    writer: Writer, pick: MethodSelector, request: Any, seconds: float = WRITE_SECONDS
-) -> Any:
-    try:
-        return writer._client.write(pick, request, seconds)
-    except CallFailed as error:
-        raise domain_error(error) from None
-
-
 def _write_to(
-    writer: Writer, member: Member, pick: MethodSelector, request: Any, seconds: float
+    writer: Writer, member: Member, method: MethodSelector, request: Any, seconds: float
 ) -> Any:
-    try:
-        return writer._client.write_to(Endpoint.parse(member.reached_at), pick, request, seconds)
-    except CallFailed as error:
-        raise domain_error(error) from None
+    with cluster_errors():
+        return writer._client.write_to(Endpoint.parse(member.reached_at), method, request, seconds)

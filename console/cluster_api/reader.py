@@ -9,13 +9,13 @@ from typing import Any
 from console.cluster_api import conversion
 from console.cluster_api.certificates import certificates
 from console.cluster_api.client_pool import clients
-from console.cluster_api.errors import Denied, TooLarge, domain_error
+from console.cluster_api.errors import Denied, TooLarge, cluster_errors
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
-from kvserver.client import CallFailed, Client, Endpoint
+from kvserver.client import Client, Endpoint
 from kvserver.client.client import MethodSelector
 from kvserver.client.diagnosis import Health, diagnose
 from kvserver.client.key_ranges import KeyRange
@@ -203,8 +203,6 @@ class Reader:
         request.serializable = self.is_serializable
         return self._read(lambda stubs: stubs.kv.Range, request)
 
-    def _read(self, pick: MethodSelector, request: Any) -> Any:
-        try:
-            return self._client.read(pick, request, READ_SECONDS)
-        except CallFailed as error:
-            raise domain_error(error) from None
+    def _read(self, method: MethodSelector, request: Any) -> Any:
+        with cluster_errors():
+            return self._client.read(method, request, READ_SECONDS)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from console.cluster_api.errors import domain_error
+from console.cluster_api.errors import cluster_errors
 from console.cluster_api.maintenance import check_is
 from console.cluster_api.reader import Reader
-from kvserver.client import CallFailed, Endpoint
+from kvserver.client import Endpoint
 from kvserver.client.backup import BackupError, BackupStatus, backup_status
 from kvserver.client.observation import Member
 from kvserver.client.snapshot_download import SnapshotDownload
@@ -24,13 +24,9 @@ class SnapshotStream(SnapshotDownload):
         endpoint = Endpoint.parse(member.reached_at)
         self.revision = check_is(reader, endpoint, member).revision
         """The member's revision just before; the snapshot has this one or a later one."""
-        try:
+        with cluster_errors():
             super().__init__(reader._client, endpoint, SNAPSHOT_SECONDS_MAX)
-        except CallFailed as error:
-            raise domain_error(error) from None
 
     def __iter__(self) -> Iterator[bytes]:
-        try:
+        with cluster_errors():
             yield from super().__iter__()
-        except CallFailed as error:
-            raise domain_error(error) from None

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from console.cluster_api.errors import domain_error
+from console.cluster_api.errors import cluster_errors
 from console.cluster_api.reader import Reader
 from console.cluster_api.txns import txn_result
 from console.domain.keys.txn import TxnResult
 from console.domain.records import LeaseTime, Written
-from kvserver.client import CallFailed
 from kvserver.client.client import MethodSelector
 from kvserver.client.txn import Delete, Get, Put, Txn, txn_request, unchanged
 from kvserver.proto import rpc_pb2
@@ -49,12 +48,10 @@ class Writer(Reader):
     def keep_lease_alive(self, lease: int) -> LeaseTime:
         """Once. A lease that has ended answers with 0 seconds (K3), here -1 as everywhere."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
-        try:
+        with cluster_errors():
             answer = self._client.write_once(
                 lambda stubs: stubs.lease.LeaseKeepAlive, request, WRITE_SECONDS
             )
-        except CallFailed as error:
-            raise domain_error(error) from None
         return LeaseTime(lease, answer.TTL or -1, answer.TTL)
 
     def revoke_lease(self, lease: int) -> int:
@@ -62,11 +59,9 @@ class Writer(Reader):
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         return int(self._write(lambda stubs: stubs.lease.LeaseRevoke, request).header.revision)
 
-    def _write(self, pick: MethodSelector, request: Any) -> Any:
-        try:
-            return self._client.write(pick, request, WRITE_SECONDS)
-        except CallFailed as error:
-            raise domain_error(error) from None
+    def _write(self, method: MethodSelector, request: Any, seconds: float = WRITE_SECONDS) -> Any:
+        with cluster_errors():
+            return self._client.write(method, request, seconds)
 
     def _guarded(self, key: bytes, mod_revision: int, operation: Put | Delete) -> Written:
         result = self.txn(Txn((unchanged(key, mod_revision),), (operation,), (Get(key),)))

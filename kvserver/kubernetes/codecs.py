@@ -94,7 +94,7 @@ def _read_base64(value: bytes) -> str:
     return base64.b64encode(value).decode()
 
 
-def _write_base64(value: Json) -> bytes:
+def write_base64(value: Json) -> bytes:
     try:
         return base64.b64decode(write_text(value), validate=True)
     except binascii.Error:
@@ -176,7 +176,7 @@ CODECS: Final[dict[str, Codec]] = {
     "int64": Scalar(VARINT, signed, _integer(64)),
     "bool": Scalar(VARINT, bool, _write_bool),
     "double": Scalar(FIXED64, _read_double, _write_double),
-    "bytes": Scalar(BYTES, _read_base64, _write_base64),
+    "bytes": Scalar(BYTES, _read_base64, write_base64),
     "time": Simple(BYTES, timestamps.read_time, timestamps.write_time),
     "microtime": Simple(BYTES, timestamps.read_microtime, timestamps.write_microtime),
     "raw": Simple(BYTES, _read_raw, _write_raw),

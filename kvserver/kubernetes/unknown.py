@@ -13,11 +13,11 @@ source of a volume, is `field<number of the struct>.<number>`.
 from __future__ import annotations
 
 import base64
-import binascii
 import re
 from collections.abc import Iterable
 from typing import Final
 
+from kvserver.kubernetes.codecs import write_base64
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json
 from kvserver.kubernetes.read_fields import read_fields
@@ -81,10 +81,7 @@ def _write(number: int, value: Json) -> bytes:
         case str():
             return write_field(number, BYTES, value.encode())
         case {"base64": str(text), **rest} if not rest:
-            try:
-                return write_field(number, BYTES, base64.b64decode(text, validate=True))
-            except binascii.Error:
-                raise ObjectError("not base64") from None
+            return write_field(number, BYTES, write_base64(text))
         case {"fixed32": int(bits), **rest} if not rest and 0 <= bits < 2**32:
             return write_field(number, FIXED32, bits)
         case {"fixed64": int(bits), **rest} if not rest and 0 <= bits < 2**64:

@@ -302,12 +302,8 @@ def failure_text(failure: CallFailed) -> str:
 
 def endpoint_texts(settings: CtlSettings) -> list[str]:
     """The endpoints from DNS if that is asked for, else those of the command line."""
-    if settings.discovery_srv:
-        return discovered_endpoints(settings)
-    return list(settings.endpoints)
-
-
-def discovered_endpoints(settings: CtlSettings) -> list[str]:
+    if not settings.discovery_srv:
+        return list(settings.endpoints)
     from kvserver.discovery.srv import SystemDns, client_endpoints  # only here: it takes a while
 
     try:
