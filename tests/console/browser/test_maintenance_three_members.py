@@ -152,14 +152,15 @@ def test_key_is_read_from_every_member(at: Visit, store, three) -> None:
     page.get_by_role("link", name="Compare a key across members").click()
     page.get_by_role("searchbox", name="Key").fill("/compared/key")
     page.keyboard.press("Enter")
-    at.reload_until(".sentence[data-state=ok]")
+    at.reload_until(".sentence", "ok")
     expect(page.locator("#readings tbody tr")).to_have_count(9)
     three[2].kill()
     try:
         page.get_by_role("button", name="Read from every member").click()
         expect(page.locator(".sentence[data-state=warn]")).to_contain_text("m2")
         at.open(f"{HERE}/hashes")
-        at.reload_until("main:has([data-state=warn]):has(td .danger-text)")
+        at.reload_until(".sentence", "warn")
+        expect(page.locator("td .danger-text")).to_have_count(1)
     finally:
         three[2].spawn()
         wait_level(three)

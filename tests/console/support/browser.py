@@ -124,17 +124,16 @@ class Visit:
             at += apart_seconds
         hand.detach()
 
-    def reload_until(self, selector: str) -> None:
-        """Reload the page until it has the element, which a slow member may delay."""
+    def reload_until(self, selector: str, state: str) -> None:
+        """Reload the page until the element has the state, which a slow member may delay."""
 
         def is_shown() -> bool:
-            self.page.wait_for_load_state()
-            if self.page.locator(selector).count():
+            if self.page.locator(selector).get_attribute("data-state") == state:
                 return True
             self.page.reload()
             return False
 
-        wait_until(is_shown, WAIT_MS / 1000, selector)
+        wait_until(is_shown, WAIT_MS / 1000, f"{selector} is {state}")
 
     def ignore_errors(self, expected: str) -> None:
         """Answers that a test asks for, and which the browser itself reports as failed loads."""
