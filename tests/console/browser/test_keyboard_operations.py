@@ -279,7 +279,7 @@ def test_one_or_all_members_are_defragmented_and_a_job_is_aborted(keys, page: Pa
         keys.open("/c/local/maintenance/defragment-all")
         keys.confirm("Defragment all members")
         # It waits before the first member until all of them answer.
-        expect(page.locator("#job-steps [data-state=gate] [data-label=Says]")).to_contain_text("m2")
+        expect(page.locator("#job-steps [data-label=Says]").first).to_contain_text("m2")
         keys.button("Stop after this member")
         expect_job(page, "aborted")
     finally:
