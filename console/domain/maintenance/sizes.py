@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from console.domain.maintenance.plan import FRAGMENTED_PERCENT, Sizes
 from console.domain.maintenance.reclaim import record_bytes
 from console.domain.records import Event, Key
+from kvserver.client.diagnosis import QUOTA_SHARE_MAX
 
 FRAGMENTED_BYTES_MIN = 16 * 1024 * 1024
 """Less free space than this is not worth a defragmentation."""
@@ -21,7 +22,6 @@ HISTORY_SHARE = 0.3
 CHURN_MIN = 10
 """Retained versions for each live key beyond which a prefix is written too often to be kept."""
 UNTOUCHED_SHARE = 0.3
-QUOTA_SHARE = 0.8
 FORECAST_SPAN_MIN = timedelta(hours=1)
 FEW = 100
 """Below this many records or keys a prefix explains nothing."""
@@ -143,7 +143,7 @@ def _largest(groups: Sequence[tuple[bytes, Weight]]) -> list[Finding]:
 def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
     found = []
     for file in files:
-        if file.quota_share > QUOTA_SHARE:
+        if file.quota_share > QUOTA_SHARE_MAX:
             description = (
                 f"{file.label} is at {file.quota_percent} % of its quota: at 100 % writes stop."
             )
