@@ -42,16 +42,19 @@ def recorded(
     command: str = "",
     revision_before: int | None = None,
 ) -> Iterator[AuditRow]:
-    """A write to `request.cluster`. The body sets outcome and revision_after on the row."""
+    """A write to `request.cluster`. It is done unless the body raises or sets an outcome."""
     row = begun(request, action, target, command=command, revision_before=revision_before)
     try:
         yield row
+        if row.outcome == Outcome.SENT:
+            row.outcome = Outcome.DONE
     except ClusterError as error:
         row.outcome = _outcome(error)
         row.detail = " · ".join(filter(None, [row.detail, f"{error.code}: {error.message}"]))
         raise
     except Exception as error:
-        row.outcome, row.detail = Outcome.FAILED, type(error).__name__
+        if row.outcome == Outcome.SENT:
+            row.outcome, row.detail = Outcome.FAILED, type(error).__name__
         raise
     finally:
         row.save()

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from console.cluster_api.errors import ClusterError, cluster_errors, domain_error
 from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import WRITE_SECONDS, Writer
+from console.domain.cluster.health import Health
 from console.domain.maintenance.plan import MemberHash, Sizes
 from kvserver.client import Endpoint
 from kvserver.client.observation import Member, MemberStatus
@@ -94,3 +95,10 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
     return [by_member[m.id] for m in reached] + [
         MemberHash(m.label, None, 0, m.failure or "no answer") for m in silent
     ]
+
+
+def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
+    """HashKV of every member at the newest revision all of them have, and that revision."""
+    members = [row.member for row in health.rows]
+    revision = min((m.status.revision for m in members if m.status), default=0)
+    return hashes(reader, members, revision), revision

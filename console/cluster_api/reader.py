@@ -154,6 +154,11 @@ class Reader:
         """Like `history`, but event by event, for callers that don't keep all of them."""
         return Scan(self._client, keys, start=start, until=until, seconds=seconds)
 
+    def retained(self, keys: KeyRange) -> tuple[int, int]:
+        """The newest revision and the compact revision."""
+        newest = self.newest_revision(keys)
+        return newest, self.compacted(keys, newest)
+
     def compacted(self, keys: KeyRange, newest: int) -> int:
         return compact_revision(self._client, keys, newest)
 

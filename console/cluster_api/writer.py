@@ -59,9 +59,9 @@ class Writer(Reader):
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         return int(self._write(lambda stubs: stubs.lease.LeaseRevoke, request).header.revision)
 
-    def _write(self, method: MethodSelector, request: Any, seconds: float = WRITE_SECONDS) -> Any:
+    def _write(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
         with cluster_errors():
-            return self._client.write(method, request, seconds)
+            return self._client.write(method, request, seconds or WRITE_SECONDS)
 
     def _guarded(self, key: bytes, mod_revision: int, operation: Put | Delete) -> Written:
         result = self.txn(Txn((unchanged(key, mod_revision),), (operation,), (Get(key),)))

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvserver.client.key_ranges import KeyRange, after
+from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
+EVERYTHING = prefix_range(b"")
 PAGE_KEYS = 100
 
 

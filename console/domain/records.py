@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from console.domain.paging import Page
+from kvserver.client.key_ranges import KeyRange, after
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,3 +133,13 @@ class History:
     until: int
     left_out: int
     is_complete: bool
+
+
+def read_parts(read: Callable[[KeyRange], Part], keys: KeyRange) -> Iterator[tuple[Key, ...]]:
+    """All keys of a range, one part at a time. `read` returns the first keys of a range."""
+    while True:
+        part = read(keys)
+        yield part.keys
+        if not part.has_more or not part.keys:
+            return
+        keys = KeyRange(after(part.keys[-1].key), keys.end)

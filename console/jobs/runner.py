@@ -4,28 +4,32 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 
 from django.db import connections
 
+from console.jobs.backups.open_backup import OpenJob
+from console.jobs.backups.snapshot_job import SnapshotJob
+from console.jobs.maintenance.defragmentation import Defragmentation
+from console.jobs.maintenance.free_space import FreeSpace
+from console.jobs.maintenance.size_scan import SizesJob
+from console.jobs.transfer.write_job import CompareJob, ImportJob, RewindJob
 from console.jobs.worker import Worker
 from console.models import Job, PersonalCredentials
 
-WORKERS = {
-    Job.Kind.DEFRAGMENT: "console.jobs.maintenance.defragmentation.Defragmentation",
-    Job.Kind.ROLLING: "console.jobs.maintenance.defragmentation.Defragmentation",
-    Job.Kind.SPACE: "console.jobs.maintenance.free_space.FreeSpace",
-    Job.Kind.SIZES: "console.jobs.maintenance.size_scan.SizesJob",
-    Job.Kind.SNAPSHOT: "console.jobs.backups.snapshot_job.SnapshotJob",
-    Job.Kind.OPEN: "console.jobs.backups.open_backup.OpenJob",
-    Job.Kind.COMPARE: "console.jobs.transfer.write_job.CompareJob",
-    Job.Kind.IMPORT: "console.jobs.transfer.write_job.ImportJob",
-    Job.Kind.REWIND: "console.jobs.transfer.write_job.RewindJob",
+WORKERS: dict[str, Callable[[Job, Any], Worker]] = {
+    Job.Kind.DEFRAGMENT: Defragmentation,
+    Job.Kind.ROLLING: Defragmentation,
+    Job.Kind.SPACE: FreeSpace,
+    Job.Kind.SIZES: SizesJob,
+    Job.Kind.SNAPSHOT: SnapshotJob,
+    Job.Kind.OPEN: OpenJob,
+    Job.Kind.COMPARE: CompareJob,
+    Job.Kind.IMPORT: ImportJob,
+    Job.Kind.REWIND: RewindJob,
 }
-"""Named, not imported: the modules that begin jobs are those that work them off."""
 
-SEEN_SECONDS = 1.0
+WAIT_SECONDS = 1.0
 
 
 def launch(job: Job) -> threading.Thread:
@@ -39,7 +43,7 @@ def launch_and_wait(job: Job) -> None:
     """The same, and wait briefly, so that the next page shows the result of a quick job."""
     thread = launch(job)
     if thread is not None:  # a launch of its own kind, in tests
-        thread.join(SEEN_SECONDS)
+        thread.join(WAIT_SECONDS)
 
 
 def _thread(job: Job) -> None:
@@ -54,6 +58,4 @@ def execute(pk: int, dependencies: Any = None, own: PersonalCredentials | None =
     """Run the job now, in this thread."""
     job = Job.objects.select_related("cluster", "account").get(pk=pk)
     job.cluster.own = own
-    module, _, name = WORKERS[Job.Kind(job.kind)].rpartition(".")
-    worker: Callable[..., Worker] = getattr(import_module(module), name)
-    worker(job, dependencies).run()
+    WORKERS[job.kind](job, dependencies).run()

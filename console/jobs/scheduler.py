@@ -13,9 +13,11 @@ from datetime import datetime, timedelta
 from django.utils.timezone import now
 
 from console.domain.backups import backup_index, uploads
-from console.jobs import worker
-from console.jobs.backups.snapshot_job import archive, start
-from console.models import Job, SnapshotSchedule
+from console.jobs import runner, worker
+from console.jobs.backups import snapshot_job
+from console.jobs.backups.snapshot_job import archive
+from console.jobs.worker import create_for
+from console.models import Account, Cluster, Job, SnapshotSchedule
 from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 5.0
@@ -57,8 +59,20 @@ def start_due_snapshots(at: datetime | None = None) -> list[Job]:
         if not won:
             continue
         try:
-            begun.append(start(schedule.cluster, None, is_scheduled=True))
+            begun.append(start_snapshot(schedule.cluster, None, is_scheduled=True))
         except worker.Busy:
             again = at + timedelta(seconds=BUSY_SECONDS)
             SnapshotSchedule.objects.filter(pk=schedule.pk).update(next_at=again)
     return begun
+
+
+def start_snapshot(
+    cluster: Cluster, account: Account | None, *, address: str = "", is_scheduled: bool = False
+) -> Job:
+    """Raises Busy while another one is being saved."""
+    job = create_for(cluster, account, Job.Kind.SNAPSHOT, snapshot_job.stages(), address=address)
+    if is_scheduled:
+        job.account_name = snapshot_job.SCHEDULE
+        job.save(update_fields=["account_name"])
+    runner.launch(job)
+    return job

@@ -1,4 +1,4 @@
-"""Jobs: rows in the database, each processed by a thread (job_runner.py).
+"""Jobs: rows in the database, each processed by a thread.
 
 The row is the state. The thread writes it before and after each step; between steps it checks
 whether the job was aborted and whether the account still has permission. If the console stops, the
@@ -64,39 +64,28 @@ class Actor:
         return cls(job.account, job.cluster, {"REMOTE_ADDR": job.address})
 
 
+class Stopped(Exception):
+    """Ends a job early. `detail` is shown on its page."""
+
+    def __init__(self, detail: str, state: str = Job.State.STOPPED) -> None:
+        super().__init__(detail)
+        self.detail, self.state = detail, state
+
+
 class Busy(Exception):
     """Another job runs in this lane of the cluster."""
 
 
-def create(
-    request: Any,
-    kind: str,
-    steps: list[Step],
-    threshold_percent: int = 0,
-    result: dict[str, Any] | None = None,
-) -> Job:
-    """The row of a job that is about to run. Raises Busy when another one does."""
-    return create_for(
-        request.cluster,
-        request.user,
-        kind,
-        steps,
-        threshold_percent=threshold_percent,
-        address=client_address(request),
-        result=result,
-    )
+def create(request: Any, kind: str, steps: list[Step], **fields: Any) -> Job:
+    """`create_for` the cluster, the account and the address of a request."""
+    address = client_address(request)
+    return create_for(request.cluster, request.user, kind, steps, address=address, **fields)
 
 
 def create_for(
-    cluster: Cluster,
-    account: Account | None,
-    kind: str,
-    steps: list[Step],
-    *,
-    threshold_percent: int = 0,
-    address: str = "",
-    result: dict[str, Any] | None = None,
+    cluster: Cluster, account: Account | None, kind: str, steps: list[Step], **fields: Any
 ) -> Job:
+    """The row of a job that is about to run, with more `fields` of `Job`. Raises `Busy`."""
     mark_interrupted(older_than_seconds=SILENT_SECONDS_MAX)
     try:
         with transaction.atomic():
@@ -106,11 +95,9 @@ def create_for(
                 cluster=cluster,
                 account=account,
                 account_name=account.username if account else "",
-                address=address,
                 steps=steps,
-                threshold_percent=threshold_percent,
-                result=result or {},
                 heartbeat_at=now(),
+                **fields,
             )
     except IntegrityError:
         raise Busy from None
@@ -166,9 +153,10 @@ def close(job: Job, state: str, detail: str) -> None:
 
 
 class Worker:
-    """The common part of all kinds of jobs. Owned by its thread; `work` returns the result."""
+    """The common part of all kinds of jobs. Owned by its thread."""
 
     needs: ClassVar[Role] = Role.OPERATOR
+    aborted_text: ClassVar[str] = "Stopped as asked."
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -176,7 +164,9 @@ class Worker:
 
     def run(self) -> None:
         try:
-            state, detail = self.work()
+            state, detail = str(Job.State.DONE), self.work()
+        except Stopped as stopped:
+            state, detail = stopped.state, stopped.detail
         except Exception as error:
             log.exception("job %d", self.job.pk)
             state, detail = Job.State.STOPPED, f"An error of the console: {type(error).__name__}."
@@ -185,35 +175,31 @@ class Worker:
                 step["state"] = "aborted" if state == Job.State.ABORTED else "failed"
         close(self.job, state, detail)
 
-    def work(self) -> tuple[str, str]:
+    def work(self) -> str:
+        """Do the job and return a note for its page. Raises `Stopped`."""
         raise NotImplementedError
 
-    def reason_to_stop(self) -> tuple[str, str] | None:
-        """Asked again before every step: a lost role or a read-only connection ends the job."""
+    def check_allowed(self) -> None:
+        """Raise `Stopped` after an abort, a lost role, or a change to a read-only connection."""
         fresh = Job.objects.select_related("cluster", "account").get(pk=self.job.pk)
         if fresh.abort_asked:
-            return Job.State.ABORTED, self.aborted_words()
+            raise Stopped(self.aborted_text, Job.State.ABORTED)
         role = fresh.account.role_on(fresh.cluster) if fresh.account else None
         if role is None or role < self.needs:
-            return Job.State.STOPPED, f"{fresh.account_name} is no longer {self.needs.label} here."
+            raise Stopped(f"{fresh.account_name} is no longer {self.needs.label} here.")
         if fresh.cluster.is_read_only and self.job.kind not in READS_ONLY:
-            return Job.State.STOPPED, "The connection has become read-only."
-        return None
-
-    def aborted_words(self) -> str:
-        return "Stopped as asked."
+            raise Stopped("The connection has become read-only.")
 
     def begin(self, step: Step, total: int = 0) -> None:
         step["state"], step["total"] = "running", total
         self.save()
 
-    def count(self, step: Step, done: int) -> tuple[str, str] | None:
-        """Store the progress from time to time. A returned text ends the job."""
+    def count(self, step: Step, done: int) -> None:
+        """Store the progress from time to time. Raises `Stopped`."""
         step["done"] = done
-        if time.monotonic() - self._saved_at < PROGRESS_SECONDS:
-            return None
-        self.save()
-        return self.reason_to_stop()
+        if time.monotonic() - self._saved_at >= PROGRESS_SECONDS:
+            self.save()
+            self.check_allowed()
 
     def finish(self, step: Step, detail: str = "") -> None:
         step["state"], step["detail"] = "done", detail

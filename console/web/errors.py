@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
+from django.utils.deprecation import MiddlewareMixin
 
 from console.cluster_api import (
     ClusterError,
@@ -17,6 +20,7 @@ from console.cluster_api import (
     Unreachable,
 )
 from console.encryption import SecretLost
+from console.web.key_urls import BadAddress
 
 STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     Unreachable: (
@@ -57,6 +61,22 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
 }
 
 
+class FailedAttempt(Exception):
+    """A `ClusterError` with the arguments of its error page."""
+
+    def __init__(self, error: ClusterError, tried: str, context: dict[str, Any]) -> None:
+        self.error, self.tried, self.context = error, tried, context
+
+
+@contextmanager
+def attempt(tried: str, **context: Any) -> Iterator[None]:
+    """End the view with the page of `cluster_error` if the body raises a `ClusterError`."""
+    try:
+        yield
+    except ClusterError as error:
+        raise FailedAttempt(error, tried, context) from error
+
+
 def cluster_error(
     request: HttpRequest, error: ClusterError, tried: str, **context: Any
 ) -> HttpResponse:
@@ -72,7 +92,7 @@ def cluster_error(
             "explanation": explanation,
             "error": error,
             "tried": tried,
-            # A write is not offered again by the same click: the retry is a look.
+            # A write is not offered again by the same click: only a GET is retried.
             "retry": request.get_full_path() if request.method in {"GET", "HEAD"} else None,
             "is_compacted": isinstance(error, Compacted),
             "is_denied": isinstance(error, Denied),
@@ -108,16 +128,14 @@ def form_again(
     return render(request, template, context, status=status)
 
 
-class ErrorPagesMiddleware:
-    """Shows an error page for errors of this package that a view has raised."""
-
-    def __init__(self, get_response: Any) -> None:
-        self.get_response = get_response
-
-    def __call__(self, request: HttpRequest) -> HttpResponse:
-        return self.get_response(request)
+class ErrorPagesMiddleware(MiddlewareMixin):
+    """Shows an error page for the errors that views don't handle."""
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        if isinstance(error, BadAddress):
+            return plain(request, "This address is not valid", sentence(error), 400)
+        if isinstance(error, FailedAttempt):
+            return cluster_error(request, error.error, error.tried, **error.context)
         if isinstance(error, ClusterError):
             return cluster_error(request, error, _tried(request))
         if isinstance(error, SecretLost):
@@ -173,3 +191,7 @@ def plain(
 
 def _message(exception: Exception | None) -> str:
     return str(exception) if exception else ""
+
+
+def sentence(error: Exception) -> str:
+    return f"{str(error)[:1].upper()}{str(error)[1:]}."

@@ -9,10 +9,13 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from typing import TypeVar
 
 from asgiref.sync import sync_to_async
 from django.http import StreamingHttpResponse
+from django.http.response import HttpResponseBase
 
+Response = TypeVar("Response", bound=HttpResponseBase)
 BLOCK_BYTES = 256 * 1024
 
 WENT_AWAY = "the browser went away"
@@ -27,8 +30,7 @@ class FileDownload(StreamingHttpResponse):
         self._ending = _Once(at_end)
         super().__init__(_blocks(chunks, self._ending), content_type="application/octet-stream")
         self["Content-Length"] = str(size_bytes)
-        self["Content-Disposition"] = f'attachment; filename="{name}"'
-        self["Content-Security-Policy"] = "default-src 'none'; sandbox"
+        as_download(self, name)
 
     def close(self) -> None:
         """Django's, at the end of the response however it came."""
@@ -67,3 +69,17 @@ def _next_block(chunks: Iterator[bytes]) -> bytes:
     while len(block) < BLOCK_BYTES and (chunk := next(chunks, None)) is not None:
         block += chunk
     return bytes(block)
+
+
+def file_name(key: bytes) -> str:
+    """A safe file name made of the last part of the key."""
+    last = key.rstrip(b"/").rsplit(b"/", 1)[-1]
+    text = "".join(chr(b) if (chr(b).isalnum() and b < 128) or b in b"._-" else "_" for b in last)
+    return text.strip("._")[:80] or "value"
+
+
+def as_download(response: Response, name: str) -> Response:
+    """Make the browser save the response, and never display or run it."""
+    response["Content-Disposition"] = f'attachment; filename="{name}"'
+    response["Content-Security-Policy"] = "default-src 'none'; sandbox"
+    return response

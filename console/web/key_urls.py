@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from urllib.parse import quote, urlencode
 
 from django.http import HttpRequest
@@ -46,7 +47,7 @@ def page_of(request: HttpRequest, view_options: ViewOptions) -> tuple[bytes, Pag
 
 
 def key_url(cluster: Cluster, key: bytes, view: str = "key", **more: object) -> str:
-    return query_url(reverse(view, args=[cluster.slug]), key=show(key), **more)
+    return page_url(cluster, view, key=show(key), **more)
 
 
 def list_url(
@@ -64,7 +65,12 @@ def list_url(
         pin = page.revision
     if pin and not (view_options and view_options.revision):
         params["pin"] = pin
-    return query_url(reverse("keys", args=[cluster.slug]), **params, **more)
+    return page_url(cluster, "keys", **params, **more)
+
+
+def page_url(cluster: Cluster, route: str, /, **params: object) -> str:
+    """The URL of a page of a cluster."""
+    return query_url(reverse(route, args=[cluster.slug]), **params)
 
 
 def query_url(path: str, **params: object) -> str:
@@ -87,3 +93,13 @@ def path_parts(key: bytes, separator: bytes = SEPARATOR) -> list[tuple[bytes, by
         start = end
     parts.append((key[start:], None))
     return parts
+
+
+HEX_ID = re.compile(r"-?[0-9a-f]{1,16}", re.IGNORECASE | re.ASCII)
+
+
+def lease_id(text: str) -> int:
+    """An id as etcdctl writes it, hexadecimal; some have a sign."""
+    if not HEX_ID.fullmatch(text) or not -INT64_MAX - 1 <= int(text, 16) <= INT64_MAX:
+        raise BadAddress("a lease id is a hexadecimal number, as etcdctl lease list shows it")
+    return int(text, 16)

@@ -1,4 +1,4 @@
-"""Data for the frame of every page: menu, cluster switcher, theme."""
+"""Data for the layout of every page: sidebar, breadcrumbs, cluster switcher, theme."""
 
 from __future__ import annotations
 
@@ -45,7 +45,18 @@ CLUSTER_PAGES = (
         ),
     ),
 )
-"""Groups of the sidebar: route, words, the letter behind `g`."""
+"""Groups of the sidebar. An entry is a route, its label, and the letter after the shortcut `g`."""
+CONSOLE_PAGES = (
+    ("clusters", "Clusters", "c"),
+    ("notifications", "Notifications", "n"),
+    ("audit", "Audit log", "a"),
+    ("accounts", "Accounts", "u"),
+)
+SECTIONS = {
+    route: (group, label)
+    for group, entries in (*CLUSTER_PAGES, ("Console", CONSOLE_PAGES))
+    for route, label, _ in entries
+}
 
 ABOUT_ALL_CLUSTERS = {"clusters", "new_cluster"}
 """Pages without a current cluster."""
@@ -101,6 +112,18 @@ def context(request: HttpRequest) -> dict[str, Any]:
     }
 
 
+def page_context(section: str, title: str = "", *crumbs: str) -> dict[str, Any]:
+    """The title, sidebar entry and breadcrumbs of a page.
+
+    Without a title it is the section's own page. `crumbs` replace the title in the breadcrumbs.
+    """
+    group, label = SECTIONS[section]
+    trail: list[tuple[str, str | None]] = [(group, None)] if group in {"Cluster", "Console"} else []
+    trail.append((label, section if title else None))
+    trail += [(crumb, None) for crumb in crumbs or [title] if crumb]
+    return {"title": title or label, "section": section, "crumbs": trail}
+
+
 def editing(cluster: Cluster | None, role: Role | None) -> dict[str, Any]:
     """Whether keys may be changed, or the reason why not. Pages about a range that the connection's
     user may not write have their own message (cluster_api/own_access.py)."""
@@ -138,11 +161,10 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
             )
             for label, some in CLUSTER_PAGES
         ]
-    console = [Entry("clusters", "Clusters", reverse("clusters"), "c")]
-    if account.is_admin:
-        console += [
-            Entry("notifications", "Notifications", reverse("notifications"), "n"),
-            Entry("audit", "Audit log", reverse("audit"), "a"),
-            Entry("accounts", "Accounts", reverse("accounts"), "u"),
-        ]
+    allowed = CONSOLE_PAGES if account.is_admin else CONSOLE_PAGES[:1]
+    console = [Entry(route, label, reverse(route), key) for route, label, key in allowed]
     return [*groups, Group("Console", tuple(console))]
+
+
+def is_dialog(request: HttpRequest) -> bool:
+    return request.headers.get("HX-Target") == "dialog"

@@ -10,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.middleware.gzip import GZipMiddleware
+from django.utils.deprecation import MiddlewareMixin
 from whitenoise.middleware import WhiteNoiseMiddleware
 
 # Nothing is allowed that is not named. No inline script or style exists, so none is needed.
@@ -82,21 +83,13 @@ class StaticFilesMiddleware(WhiteNoiseMiddleware):
         del response["Content-Type"]
         for name, value in found.headers:
             response[name] = value
-        if request.GET.get(
-            "v"
-        ):  # the address changes with the file (console/web/static_storage.py)
+        if request.GET.get("v"):  # the URL changes with the file
             response["Cache-Control"] = "max-age=31536000, public, immutable"
         return response
 
 
-class AccessMiddleware:
+class AccessMiddleware(MiddlewareMixin):
     """Denies access by default: a view without a rule is a mistake."""
-
-    def __init__(self, get_response: GetResponse) -> None:
-        self.get_response = get_response
-
-    def __call__(self, request: HttpRequest) -> HttpResponseBase:
-        return self.get_response(request)
 
     def process_view(
         self, request: HttpRequest, view: Callable[..., Any], args: Any, kwargs: Any

@@ -5,16 +5,10 @@ They belong to the account and are offered by the search field. Names only, neve
 
 from __future__ import annotations
 
-from django.http import HttpResponse
-from django.shortcuts import redirect
 from django.utils import timezone
 
 from console.domain.byte_text import show
-from console.domain.roles import Role
 from console.models import Account, Cluster, VisitedKey
-from console.web.access import ConsoleRequest, allow
-from console.web.errors import plain
-from console.web.key_urls import BadAddress, key_of, key_url, list_url
 
 RECENT_MAX = 20
 """Recent keys kept per account and cluster."""
@@ -50,30 +44,3 @@ def is_favourite(account: Account, cluster: Cluster, key: bytes, *, is_prefix: b
     return VisitedKey.objects.filter(
         account=account, cluster=cluster, key=show(key), is_prefix=is_prefix, is_favourite=True
     ).exists()
-
-
-@allow(Role.VIEWER, "POST")
-def favourite(request: ConsoleRequest) -> HttpResponse:
-    """Mark the key or prefix of the address as a favourite, or take the mark away."""
-    try:
-        name = key_of(request)
-    except BadAddress as error:
-        return plain(request, "This address names no key", str(error), 400)
-    is_prefix = request.GET.get("is") == "prefix"
-    marked = VisitedKey.objects.filter(
-        account=request.user, cluster=request.cluster, is_favourite=True
-    )
-    if not marked.filter(key=show(name), is_prefix=is_prefix).delete()[0]:
-        if marked.count() >= FAVOURITES_MAX:
-            message = f"There are {FAVOURITES_MAX} already. Remove one from them first."
-            return plain(request, "Too many favourites", message, 409)
-        VisitedKey.objects.update_or_create(
-            defaults={"at": timezone.now(), "is_favourite": True},
-            account=request.user,
-            cluster=request.cluster,
-            key=show(name),
-            is_prefix=is_prefix,
-        )
-    return redirect(
-        list_url(request.cluster, name) if is_prefix else key_url(request.cluster, name)
-    )

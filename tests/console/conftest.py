@@ -32,7 +32,7 @@ TIMEOUTS = (
     "cluster_api.reader.READ_SECONDS",
     "cluster_api.reader.STATUS_SECONDS",
     "cluster_api.writer.WRITE_SECONDS",
-    "pages.keys.views_tree.LEVEL_SECONDS_MAX",
+    "pages.keys.tree_pane.LEVEL_SECONDS_MAX",
     "pages.maintenance.views_compact.PREVIEW_SECONDS",
     "monitoring.sampler.LEADER_SECONDS",
     "pages.overview.views.WAIT_SECONDS",

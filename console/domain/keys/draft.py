@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from console.domain.byte_text import parse
 from console.domain.durations import parse_seconds
 from console.domain.values.decoders import submitted_bytes
+from kvserver.client.txn import Put
 
 INT64_MAX = 2**63 - 1
 
@@ -67,6 +68,10 @@ class Draft:
     @property
     def held_lease_hex(self) -> str:
         return f"{self.held_lease:x}"
+
+    @property
+    def put(self) -> Put:
+        return Put(self.key, self.value, self.lease, self.keeps_lease)
 
     def errors(self) -> dict[str, str]:
         """Errors by field."""

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Protocol
 
 from console.domain.byte_text import parse, range_words, show
-from console.domain.records import Key, LeaseTime, Part
+from console.domain.records import Key, LeaseTime, Part, read_parts
 from kvserver.client.batches import Change
-from kvserver.client.key_ranges import KeyRange, after
+from kvserver.client.key_ranges import KeyRange
 
 KEYS_A_CALL = 1000
 VALUES_AT_ONCE = 32
@@ -45,13 +45,7 @@ class Difference:
 
 def walk(ask: Ask, keys: KeyRange, revision: int) -> Iterator[Key]:
     """Every key of a range at a revision, in order."""
-    start = keys.start
-    while True:
-        part = ask(KeyRange(start, keys.end), KEYS_A_CALL, revision)
-        yield from part.keys
-        if not part.has_more or not part.keys:
-            return
-        start = after(part.keys[-1].key)
+    return chain.from_iterable(read_parts(lambda rest: ask(rest, KEYS_A_CALL, revision), keys))
 
 
 def differences(old: Iterator[Key], now: Iterator[Key]) -> Iterator[Difference | None]:

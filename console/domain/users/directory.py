@@ -234,3 +234,10 @@ def principals_with_access(
     users = [touch(user.name, directory.roles_of(user), span) for user in directory.users]
     roles = [touch(role.name, [role], span) for role in directory.roles]
     return tuple(one for one in users if one.is_any), tuple(one for one in roles if one.is_any)
+
+
+def reach(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:
+    """The ranges that these roles may read and those that they may write, each as few ranges as
+    possible."""
+    every = [one for role in roles for one in role.permissions]
+    return [(right, union(p.span for p in every if right in p.rights)) for right in RIGHTS]

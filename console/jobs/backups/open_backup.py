@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from console.cluster_api import backups
@@ -11,8 +12,8 @@ from console.cluster_api.backups import BackupError, Kept
 from console.domain.backups import uploads
 from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.backups.backup_index import Entry, build, index_path
-from console.jobs.backups.snapshot_job import Stopped, archive
-from console.jobs.worker import Step, Worker, stage
+from console.jobs.backups.snapshot_job import archive
+from console.jobs.worker import Step, Stopped, Worker, stage
 from console.models import Cluster, Job
 
 
@@ -42,31 +43,25 @@ class OpenJob(Worker):
         super().__init__(job)
         self.dependencies = dependencies or Dependencies()
 
-    def work(self) -> tuple[str, str]:
+    def work(self) -> str:
         [step] = self.job.steps
-        refusal = self.reason_to_stop()
-        if refusal:
-            return refusal
+        self.check_allowed()
         self.begin(step)
-
-        def on_progress(records: int) -> None:
-            refusal = self.count(step, records)
-            if refusal:
-                raise Stopped(*refusal)
-
         try:
             path = file_of(self.job.cluster, step["member"])
-            build(index_path(path), _entries(self.dependencies.read(str(path))), on_progress)
-        except Stopped as stopped:
-            return stopped.state, stopped.words
+            build(
+                index_path(path),
+                _entries(self.dependencies.read(str(path))),
+                partial(self.count, step),
+            )
         except (ArchiveError, BackupError, OSError) as error:
             words = f"It cannot be opened: {error}."
             if isinstance(error, BackupError) and uploads.is_upload(step["member"]):
                 archive().remove(f"{self.job.cluster.snapshot_directory}/{step['member']}")
                 words += " What was sent is removed again."
-            return Job.State.STOPPED, words
+            raise Stopped(words) from None
         self.finish(step, f"{step['done']} records read")
-        return Job.State.DONE, ""
+        return ""
 
 
 def _entries(

@@ -15,9 +15,8 @@ from console.cluster_api import ClusterError, Reader
 from console.cluster_api.snapshots import BackupError, BackupStatus, SnapshotStream, backup_status
 from console.domain.backups import backup_index
 from console.domain.backups.archive import Archive, ArchiveError, Kept, to_remove
-from console.jobs import runner
-from console.jobs.worker import Actor, Step, Worker, create_for, stage
-from console.models import Account, Cluster, Job, Snapshot, SnapshotSchedule
+from console.jobs.worker import Actor, Step, Stopped, Worker, stage
+from console.models import Cluster, Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
 from kvserver.client.diagnosis import Health
 from kvserver.client.observation import Member
@@ -75,18 +74,6 @@ def stages() -> list[Step]:
     ]
 
 
-def start(
-    cluster: Cluster, account: Account | None, *, address: str = "", is_scheduled: bool = False
-) -> Job:
-    """Raises Busy while another one is being saved."""
-    job = create_for(cluster, account, Job.Kind.SNAPSHOT, stages(), address=address)
-    if is_scheduled:
-        job.account_name = SCHEDULE
-        job.save(update_fields=["account_name"])
-    runner.launch(job)
-    return job
-
-
 class SnapshotJob(Worker):
     def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
         super().__init__(job)
@@ -99,38 +86,37 @@ class SnapshotJob(Worker):
         if self.is_scheduled and self.job.state == Job.State.STOPPED:
             retry_sooner(self.job.cluster)
 
-    def reason_to_stop(self) -> tuple[str, str] | None:
+    def check_allowed(self) -> None:
         """A schedule is the console's own: it does not end with the account that set it."""
         if not self.is_scheduled:
-            return super().reason_to_stop()
-        asked = Job.objects.filter(pk=self.job.pk, abort_asked=True).exists()
-        return (Job.State.ABORTED, self.aborted_words()) if asked else None
+            super().check_allowed()
+        elif Job.objects.filter(pk=self.job.pk, abort_asked=True).exists():
+            raise Stopped(self.aborted_text, Job.State.ABORTED)
 
-    def work(self) -> tuple[str, str]:
+    def work(self) -> str:
         discard_unfinished(self.job.cluster)
-        refusal = self.reason_to_stop()
-        if refusal:
-            return refusal
+        self.check_allowed()
         save, verify, retain = self.job.steps
         self.begin(save)
         member = self.dependencies.choose()
         if member is None:
-            return Job.State.STOPPED, "No member answers."
+            raise Stopped("No member answers.")
         snapshot = self._row(member)
         try:
-            stopped = self._save(snapshot, member, save, verify)
+            self._save(snapshot, member, save, verify)
         except (ClusterError, ArchiveError, BackupError) as error:
             self._failed(snapshot, _words(error))
-            return Job.State.STOPPED, f"Nothing was kept: {_words(error)}."
+            raise Stopped(f"Nothing was kept: {_words(error)}.") from None
+        except Stopped as stopped:
+            self._failed(snapshot, stopped.detail)
+            raise
         except BaseException:
             self._failed(snapshot, "an error of the console")
             raise
-        if stopped:
-            return stopped
         self.begin(retain)
         removed = retain_only(self.job.cluster, Actor.of(self.job))
         self.finish(retain, f"{removed} removed" if removed else "none")
-        return Job.State.DONE, ""
+        return ""
 
     def _row(self, member: Member) -> Snapshot:
         cluster = self.job.cluster
@@ -143,9 +129,7 @@ class SnapshotJob(Worker):
             member=member.label,
         )
 
-    def _save(
-        self, snapshot: Snapshot, member: Member, save: Step, verify: Step
-    ) -> tuple[str, str] | None:
+    def _save(self, snapshot: Snapshot, member: Member, save: Step, verify: Step) -> None:
         command = etcdctl_for(self.job.cluster).at(member.reached_at)
         with recorded(
             Actor.of(self.job),
@@ -161,10 +145,8 @@ class SnapshotJob(Worker):
                 self.begin(save, stream.total_bytes)
                 part = self.archive.write(snapshot.file, self._counted(stream, save))
             except Stopped as stopped:
-                self.archive.discard(snapshot.file)
-                row.outcome, row.detail = Outcome.FAILED, stopped.words
-                self._failed(snapshot, stopped.words)
-                return stopped.state, stopped.words
+                row.outcome, row.detail = Outcome.FAILED, stopped.detail
+                raise
             finally:
                 stream.cancel()
             self.finish(save, save["detail"])
@@ -177,31 +159,20 @@ class SnapshotJob(Worker):
             snapshot.revision, snapshot.total_keys = status.revision, status.total_keys
             snapshot.save()
             self.finish(verify, f"digest right, {status.total_keys} keys readable")
-            row.outcome, row.revision_after = Outcome.DONE, status.revision
+            row.revision_after = status.revision
             row.detail = f"{stream.total_bytes} bytes, sha256 {stream.sha256}"
-        return None
 
     def _counted(self, stream: Stream, step: Step) -> Iterator[bytes]:
         done = 0
         for chunk in stream:
             done += len(chunk)
-            refusal = self.count(step, done)
-            if refusal:
-                raise Stopped(*refusal)
+            self.count(step, done)
             yield chunk
 
     def _failed(self, snapshot: Snapshot, words: str) -> None:
         self.archive.discard(snapshot.file)
         snapshot.state, snapshot.detail = Snapshot.State.FAILED, words
         snapshot.save()
-
-
-class Stopped(Exception):
-    """The job was aborted while it was working."""
-
-    def __init__(self, state: str, words: str) -> None:
-        super().__init__(words)
-        self.state, self.words = state, words
 
 
 def _words(error: Exception) -> str:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from console.audit_log import Outcome, etcdctl_for, recorded
+from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import (
     ClusterError,
     Denied,
@@ -17,7 +17,7 @@ from console.cluster_api import (
     membership,
 )
 from console.domain.maintenance.plan import Sizes, blockers, is_due, next_of, successor
-from console.jobs.worker import Actor, Step, Worker
+from console.jobs.worker import Actor, Step, Stopped, Worker
 from console.models import Cluster, Job
 from kvserver.client.diagnosis import Health, MemberHealth
 from kvserver.client.observation import Member
@@ -64,13 +64,12 @@ def steps_of(members: list[Member]) -> list[Step]:
 
 
 class Defragmentation(Worker):
+    aborted_text = "Aborted: the members left were not touched."
+
     def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
         super().__init__(job)
         self.dependencies = dependencies or dependencies_for(job.cluster)
         self._has_moved = False
-
-    def aborted_words(self) -> str:
-        return "Aborted: the members left were not touched."
 
     @property
     def members(self) -> list[Step]:
@@ -81,39 +80,33 @@ class Defragmentation(Worker):
     def _is_rolling(self) -> bool:
         return self.job.kind != Job.Kind.DEFRAGMENT
 
-    def work(self) -> tuple[str, str]:
+    def work(self) -> str:
         while waiting := [step for step in self.members if step["state"] in {"waiting", "blocked"}]:
-            health, refusal = self._wait_until_healthy()
-            if refusal:
-                return refusal
+            health = self._wait_until_healthy()
             row = next_of(health, {int(step["id"], 16) for step in waiting})
             if row is None:
-                return Job.State.STOPPED, "The members left are no longer in the cluster."
+                raise Stopped("The members left are no longer in the cluster.")
             step = next(s for s in waiting if s["id"] == row.member.hex_id)
             target = self._successor(health, row)
-            if target is not None:
-                stop = self._hand_over(step, row.member, target)
-                if stop:
-                    return Job.State.STOPPED, stop
-                continue  # wait again, until all members know the new leader
-            stop = self._take(step, row)
-            if stop:
-                return Job.State.STOPPED, stop
+            if target is None:
+                self._take(step, row)
+            else:  # the next round waits until all members know the new leader
+                self._hand_over(step, row.member, target)
         if all(step["state"] == "skipped" for step in self.members):
-            return Job.State.DONE, "No member was defragmented."
-        return Job.State.DONE, ""
+            return "No member was defragmented."
+        return ""
 
-    def _wait_until_healthy(self) -> tuple[Health, tuple[str, str] | None]:
+    def _wait_until_healthy(self) -> Health:
         """Wait until the cluster is healthy, the job is aborted, or the time is over."""
         for _ in range(HEALTH_CHECKS_MAX):
             health = self.dependencies.read_health()
-            refusal = self.reason_to_stop()
+            self.check_allowed()
             reasons = blockers(health) if self._is_rolling else ()
-            if refusal or not reasons:
-                return health, refusal
+            if not reasons:
+                return health
             self._note_blocked(reasons)
             self.dependencies.pause(HEALTH_CHECK_SECONDS)
-        return health, (Job.State.STOPPED, f"The cluster did not become whole: {reasons[0]}.")
+        raise Stopped(f"The cluster did not become whole: {reasons[0]}.")
 
     def _note_blocked(self, reasons: tuple[str, ...]) -> None:
         step = next(s for s in self.members if s["state"] in {"waiting", "blocked"})
@@ -129,7 +122,7 @@ class Defragmentation(Worker):
             return None
         return successor(health, row.member)
 
-    def _hand_over(self, step: Step, leader: Member, target: Member) -> str:
+    def _hand_over(self, step: Step, leader: Member, target: Member) -> None:
         """Transfer the leadership, once per job. If the member becomes the leader again, it is
         defragmented as the leader."""
         self._has_moved = True
@@ -141,28 +134,29 @@ class Defragmentation(Worker):
         try:
             with recorded(Actor.of(self.job), "move leader", words, command=line) as row:
                 self.with_heartbeat(self.dependencies.move, leader, target)
-                row.outcome, row.detail = Outcome.DONE, f"job {self.job.pk}"
+                row.detail = f"job {self.job.pk}"
         except ClusterError as error:
             step["state"] = failed_as(error)
             step["detail"] = f"leadership not moved: {error.code}: {error.message}"
             self.save()
-            return f"{leader.label} could not hand the leadership over to {target.label}."
-        return ""
+            raise Stopped(
+                f"{leader.label} could not hand the leadership over to {target.label}."
+            ) from None
 
-    def _take(self, step: Step, row: MemberHealth) -> str:
-        """Defragment one member. A returned text ends the job."""
+    def _take(self, step: Step, row: MemberHealth) -> None:
+        """Defragment one member."""
         member = row.member
         if member.status is None:
             step["state"], step["detail"] = "failed", member.failure or "no answer"
             self.save()
-            return f"{member.label} does not answer."
+            raise Stopped(f"{member.label} does not answer.")
         before = Sizes.of(member.status)
         step["before"], step["detail"] = [before.size_bytes, before.in_use_bytes], ""
         if not is_due(row, self.job.threshold_percent):
             step["state"] = "skipped"
             step["detail"] = f"{before.free_percent} % free: below {self.job.threshold_percent} %"
             self.save()
-            return ""
+            return
         step["state"] = "running"
         self.save()
         try:
@@ -171,17 +165,17 @@ class Defragmentation(Worker):
             step["state"] = failed_as(error)
             step["detail"] = f"{error.code}: {error.message}"
             self.save()
-            return f"{member.label}: {step['state']}. The members left were not touched."
+            raise Stopped(
+                f"{member.label}: {step['state']}. The members left were not touched."
+            ) from None
         step["state"], step["after"] = "done", [after.size_bytes, after.in_use_bytes]
         self.save()
-        return ""
 
     def _defragment(self, member: Member, before: Sizes) -> Sizes:
         job = self.job
         command = defragment_command(job.cluster, member)
         with recorded(Actor.of(job), "defragment member", member.label, command=command) as row:
             after: Sizes = self.with_heartbeat(self.dependencies.defragment, member)
-            row.outcome = Outcome.DONE
             row.detail = f"{before.size_bytes} to {after.size_bytes} bytes, job {job.pk}"
             return after
 

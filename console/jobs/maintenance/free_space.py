@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from console.audit_log import Outcome, etcdctl_for, recorded
+from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError, Writer, maintenance
 from console.domain.byte_size import bytesize
 from console.domain.maintenance.preflight import SPACE_SHARE_MAX
@@ -19,7 +19,7 @@ from console.jobs.maintenance.defragmentation import (
     dependencies_for,
     steps_of,
 )
-from console.jobs.worker import Actor, Step, stage
+from console.jobs.worker import Actor, Step, Stopped, stage
 from console.models import Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
 from kvserver.client.diagnosis import Alarm, Health
@@ -90,55 +90,46 @@ class FreeSpace(Defragmentation):
     def _step(self, name: str) -> Step:
         return next(step for step in self.job.steps if step["id"] == name)
 
-    def work(self) -> tuple[str, str]:
-        refusal = self.reason_to_stop() or self._timed(COMPACT, self._compact)
-        if refusal:
-            return refusal
-        state, detail = super().work()
-        if state != Job.State.DONE:
-            return state, detail
-        return (
-            self._timed(DISARM, self._disarm)
-            or self._timed(TEST, self._test)
-            or (Job.State.DONE, self._result())
-        )
+    def work(self) -> str:
+        self.check_allowed()
+        self._timed(COMPACT, self._compact)
+        super().work()
+        self._timed(DISARM, self._disarm)
+        self._timed(TEST, self._test)
+        return self._result()
 
-    def _timed(self, name: str, act: Callable[[Step], str]) -> tuple[str, str] | None:
-        """Run one stage. A text from `act` ends the job."""
+    def _timed(self, name: str, act: Callable[[], str]) -> None:
+        """Run one stage. `act` returns its result, or raises `Stopped`."""
         step = self._step(name)
         self.begin(step)
         began = time.monotonic()
         try:
-            stop = act(step)
+            self.finish(step, act())
         except ClusterError as error:
-            step["state"], stop = "failed", f"{TITLES[name]}: {error.code}: {error.message}"
-        step["seconds"] = round(time.monotonic() - began, 1)
-        if stop:
-            step["state"], step["detail"] = "failed", stop
-            self.save()
-            return Job.State.STOPPED, stop
-        step["state"] = "done"
-        self.save()
-        return None
+            step["detail"] = f"{TITLES[name]}: {error.code}: {error.message}"
+            raise Stopped(step["detail"]) from None
+        except Stopped as stopped:
+            step["detail"] = stopped.detail
+            raise
+        finally:
+            step["seconds"] = round(time.monotonic() - began, 1)
 
-    def _compact(self, step: Step) -> str:
+    def _compact(self) -> str:
         revision = self.job.result.get("revision", 0)
         if not revision:
-            step["detail"] = "There are no old revisions."
-            return ""
+            return "There are no old revisions."
         command = etcdctl_for(self.job.cluster).line("compaction", str(revision), physical=True)
         actor = Actor.of(self.job)
         with recorded(actor, "compact", f"revision {revision}", command=command) as row:
             self.with_heartbeat(self.dependencies.compact, revision)
-            row.outcome, row.revision_after = Outcome.DONE, revision
+            row.revision_after = revision
             row.detail = f"job {self.job.pk}"
-        step["detail"] = f"Removed the history up to revision {revision}."
-        return ""
+        return f"Removed the history up to revision {revision}."
 
-    def _disarm(self, step: Step) -> str:
+    def _disarm(self) -> str:
         health = self.dependencies.read_health()
         if full := _still_full(health):
-            return (
+            raise Stopped(
                 f"The database is still {full} % full. Delete keys or raise --quota-backend-bytes, "
                 "then start again."
             )
@@ -148,14 +139,12 @@ class FreeSpace(Defragmentation):
             what = f"{alarm.kind} on {alarm.member}"
             with recorded(Actor.of(self.job), "disarm alarm", what, command=command) as row:
                 self.dependencies.disarm(alarm)
-                row.outcome, row.detail = Outcome.DONE, f"job {self.job.pk}"
-        step["detail"] = "Writes are allowed again." if alarms else "No alarm was raised."
-        return ""
+                row.detail = f"job {self.job.pk}"
+        return "Writes are allowed again." if alarms else "No alarm was raised."
 
-    def _test(self, step: Step) -> str:
+    def _test(self) -> str:
         self.dependencies.test_write()
-        step["detail"] = "A lease was granted and revoked."
-        return ""
+        return "A lease was granted and revoked."
 
     def _result(self) -> str:
         freed = sum(

@@ -11,13 +11,12 @@ from console.cluster_api import ClusterError, Reader
 from console.cluster_api.walk import Walk
 from console.domain.maintenance.prefixes import Groups, rolled_up
 from console.domain.maintenance.sizes import Weight
-from console.domain.records import Event, History, Key
-from console.jobs.worker import Step, Worker, stage
+from console.domain.paging import EVERYTHING
+from console.domain.records import Event, History
+from console.jobs.worker import Step, Stopped, Worker, stage
 from console.models import Cluster, Job, PrefixSize
 from kvserver.client.diagnosis import Health
-from kvserver.client.key_ranges import prefix_range
 
-EVERYTHING = prefix_range(b"")
 KEYS_MAX = 5_000_000
 EVENTS_MAX = 5_000_000
 BLOCK_SECONDS = 5.0
@@ -25,8 +24,6 @@ PAUSE_SHARE = 0.25
 """After each page the scan rests for this share of the time the page took: it is in no hurry, and
 the members have others to serve."""
 SCANS_KEPT = 5
-
-Refusal = tuple[str, str] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +42,6 @@ class Dependencies:
 def dependencies_for(cluster: Cluster) -> Dependencies:
     reader = Reader(cluster)
 
-    def window() -> tuple[int, int]:
-        newest = reader.newest_revision(EVERYTHING)
-        return newest, reader.compacted(EVERYTHING, newest)
-
     def replay(start: int, until: int) -> tuple[Iterable[Event], Callable[[], History]]:
         scan = reader.scan(EVERYTHING, start=start, until=until, seconds=BLOCK_SECONDS)
         return scan, scan.covered
@@ -56,7 +49,7 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
     return Dependencies(
         read_health=reader.health,
         walk=lambda: Walk(reader),
-        window=window,
+        window=lambda: reader.retained(EVERYTHING),
         replay=replay,
         leases=lambda: reader.leases(0, 0).total,
     )
@@ -77,31 +70,27 @@ class SizesJob(Worker):
         self.dependencies = dependencies or dependencies_for(job.cluster)
         self.groups: Groups[Weight] = Groups(Weight, Weight.add)
 
-    def work(self) -> tuple[str, str]:
-        state, detail = self._stages()
-        # An incomplete count is shown too, and marked as such.
+    def work(self) -> str:
+        try:
+            self._stages()
+        except Stopped:
+            self._keep()  # an incomplete count is shown too, and marked as such
+            raise
         self._keep()
-        return state, detail
+        return ""
 
-    def _stages(self) -> tuple[str, str]:
+    def _stages(self) -> None:
         does = (self._files, self._live, self._history, self._leases)
         for step, do in zip(self.job.steps, does, strict=True):
-            refusal = self.reason_to_stop()
-            if refusal:
-                return refusal
+            self.check_allowed()
             self.begin(step)
             try:
-                refusal = do(step)
+                do(step)
             except ClusterError as error:
-                step["state"] = "failed"
                 step["detail"] = f"{error.code}: {error.message}"
-                self.save()
-                return Job.State.STOPPED, f"{step['member']} could not be read."
-            if refusal:
-                return refusal
-        return Job.State.DONE, ""
+                raise Stopped(f"{step['member']} could not be read.") from None
 
-    def _files(self, step: Step) -> Refusal:
+    def _files(self, step: Step) -> None:
         health = self.dependencies.read_health()
         self.job.result["members"] = [
             {
@@ -115,33 +104,26 @@ class SizesJob(Worker):
         ]
         answered = len(self.job.result["members"])
         self.finish(step, f"{answered} of {len(health.rows)} members")
-        return None
 
-    def _live(self, step: Step) -> Refusal:
+    def _live(self, step: Step) -> None:
         walk = self.dependencies.walk()
         began = time.monotonic()
         for page in walk:
             for key in page:
-                self._add_live(key)
+                self.groups.of(key.key).live(key)
             step["total"] = walk.total
-            refusal = self.count(step, walk.seen)
-            if refusal:
-                return refusal
+            self.count(step, walk.seen)
             if walk.seen >= KEYS_MAX:
                 self.finish(step, f"the first {walk.seen} of {walk.total} keys: no more are read")
-                return None
+                return
             self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
             began = time.monotonic()
         step["done"] = step["total"] = walk.seen
         self.job.result["revision"] = walk.revision
         again = f", in {walk.restarts + 1} pictures: compacted meanwhile" if walk.restarts else ""
         self.finish(step, f"at revision {walk.revision}{again}")
-        return None
 
-    def _add_live(self, key: Key) -> None:
-        self.groups.of(key.key).live(key)
-
-    def _history(self, step: Step) -> Refusal:
+    def _history(self, step: Step) -> None:
         newest, compacted = self.dependencies.window()
         result = self.job.result
         result["newest"], result["compacted"] = newest, compacted
@@ -155,27 +137,23 @@ class SizesJob(Worker):
             for event in replayed:
                 self.groups.of(event.key).change(event)
                 events += 1
-                refusal = self.count(step, max(0, event.revision - first))
-                if refusal:
-                    result["read_to"] = event.revision - 1
-                    return refusal
+                result["read_to"] = event.revision - 1
+                self.count(step, max(0, event.revision - first))
             read_to = covered().read_to
             if read_to < at and not covered().is_complete:
                 self.finish(step, f"read up to revision {at - 1} of {newest}: no answer came")
-                return None
+                return
             result["read_to"], at = read_to, read_to + 1
             if events >= EVENTS_MAX and at <= newest:
                 self.finish(step, f"read up to revision {read_to} of {newest}: no more are read")
-                return None
+                return
             self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
         step["done"] = step["total"]
         self.finish(step, f"{events} changes since revision {max(1, compacted)}")
-        return None
 
-    def _leases(self, step: Step) -> Refusal:
+    def _leases(self, step: Step) -> None:
         self.job.result["leases"] = self.dependencies.leases()
         self.finish(step, f"{self.job.result['leases']} leases")
-        return None
 
     def _keep(self) -> None:
         self.job.result["depth"] = self.groups.depth

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from console.cluster_api import Key, Reader, backups
+from console.domain.records import read_parts
 from console.jobs.transfer.import_file import ENTRIES_MAX, Source, keep
 from kvserver.client.key_files import KeyFileError, encode_entry
-from kvserver.client.key_ranges import KeyRange, after, prefix_range
+from kvserver.client.key_ranges import prefix_range
 
 PAGE = 200
 
@@ -18,13 +19,8 @@ def keys_under(reader: Reader, prefix: bytes, revision: int) -> Iterator[Key]:
     """Keys with values, all as of one revision; 0 is the newest. Raises `ClusterError`."""
     keys = prefix_range(prefix)
     revision = revision or reader.newest_revision(keys)
-    start = keys.start
-    while True:
-        part = reader.part(KeyRange(start, keys.end), PAGE, revision, has_values=True)
-        yield from part.keys
-        if not part.has_more or not part.keys:
-            return
-        start = after(part.keys[-1].key)
+    for part in read_parts(lambda rest: reader.part(rest, PAGE, revision, has_values=True), keys):
+        yield from part
 
 
 def keys_in_backup(path: str, prefix: bytes) -> Iterator[Key]:

@@ -21,7 +21,7 @@ from console.encryption import decrypt, encrypt
 from console.jobs.transfer import import_file
 from console.jobs.transfer.import_file import Source
 from console.jobs.transfer.write_batch import write_batch
-from console.jobs.worker import Actor, Step, Worker, stage
+from console.jobs.worker import Actor, Step, Stopped, Worker, stage
 from console.models import Job, JobBatch
 from kvserver.client.batches import Change, batched
 from kvserver.client.key_files import KeyFileError
@@ -29,8 +29,6 @@ from kvserver.client.key_ranges import one_key
 
 CONFLICTS_KEPT = 20
 READS_TRIED = 4
-
-Ended = tuple[str, str]
 
 
 class _RetryingReader(Writer):
@@ -53,38 +51,34 @@ class _KeysJob(Worker):
         super().__init__(job)
         self.about: dict[str, Any] = job.result
 
-    def work(self) -> Ended:
-        refusal = self.reason_to_stop()
-        if refusal:
-            return refusal
+    def work(self) -> str:
+        self.check_allowed()
         [step] = self.job.steps
         self.begin(step, step["total"])
         try:
-            return self.process(step) or (Job.State.DONE, "")
+            self.process(step)
         except KeyFileError as error:
-            return Job.State.STOPPED, f"The file: {error}."
+            raise Stopped(f"The file: {error}.") from None
         except FileNotFoundError:
-            return Job.State.STOPPED, "The file is not here any more: send it again."
+            raise Stopped("The file is not here any more: send it again.") from None
         except ClusterError as error:
-            return Job.State.STOPPED, f"Reading failed: {error.code}: {error.message}"
+            raise Stopped(f"Reading failed: {error.code}: {error.message}") from None
+        return ""
 
-    def process(self, step: Step) -> Ended | None:
+    def process(self, step: Step) -> None:
         raise NotImplementedError
 
 
 class CompareJob(_KeysJob):
     """Changes nothing: the plan of an import or of a rewind, kept with the job."""
 
-    def process(self, step: Step) -> Ended | None:
+    def process(self, step: Step) -> None:
         plan = self.job_plan(step)
-        if not isinstance(plan, Plan):
-            return plan
         # It holds values of the cluster.
         self.job.result["plan"] = encrypt(json.dumps(plan.to_json()))
         self.finish(step)
-        return None
 
-    def job_plan(self, step: Step) -> Plan | Ended:
+    def job_plan(self, step: Step) -> Plan:
         reader = _RetryingReader(self.job.cluster)
         if "source" in self.about:
             source = Source.from_json(self.about["source"])
@@ -96,9 +90,7 @@ class CompareJob(_KeysJob):
         plan = Plan(0)
         for done, so_far in found:
             plan = so_far
-            refusal = self.count(step, done)
-            if refusal:
-                return refusal
+            self.count(step, done)
         step["done"] = step["total"] = sum(plan.counts.values())
         return plan
 
@@ -143,19 +135,16 @@ class _WriteJob(_KeysJob):
     def target(self) -> str:
         raise NotImplementedError
 
-    def process(self, step: Step) -> Ended | None:
+    def process(self, step: Step) -> None:
         writer = _RetryingReader(self.job.cluster)
         actor = Actor.of(self.job)
         for number, batch in enumerate(batched(self.changes(writer)), 1):
             result = write_batch(actor, writer, self.action, self.target, number, batch)
             keep_result(self.job, result)
             if result.state in {"failed", "unknown"}:
-                return Job.State.STOPPED, _failure_text(result)
-            refusal = self.count(step, step["done"] + len(batch))
-            if refusal:
-                return refusal
+                raise Stopped(_failure_text(result))
+            self.count(step, step["done"] + len(batch))
         self.finish(step)
-        return None
 
 
 def _failure_text(result: BatchResult) -> str:

@@ -14,16 +14,13 @@ from console.audit_log import note
 from console.domain.roles import Role
 from console.models import Account, Cluster, ClusterGrant
 from console.web.access import Who, allow
-
-CRUMBS = [("Console", None), ("Accounts", "accounts")]
+from console.web.layout import page_context
 
 
 @allow(Who.CONSOLE_ADMIN)
 def accounts(request: HttpRequest) -> HttpResponse:
     context = {
-        "title": "Accounts",
-        "section": "accounts",
-        "crumbs": [("Console", None), ("Accounts", None)],
+        **page_context("accounts"),
         "accounts": Account.objects.prefetch_related("grants__cluster"),
     }
     return render(request, "accounts/list.html", context)
@@ -116,9 +113,7 @@ def _form(request: HttpRequest, account: Account | None, errors: dict[str, str])
     held = {g.cluster_id: g.role for g in account.grants.all()} if account else {}
     title = account.username if account else "New account"
     context = {
-        "title": title,
-        "section": "accounts",
-        "crumbs": [*CRUMBS, (title, None)],
+        **page_context("accounts", title),
         "account": account,
         "errors": errors,
         "grants": [(cluster, held.get(cluster.pk)) for cluster in Cluster.objects.all()],
@@ -131,9 +126,7 @@ def _form(request: HttpRequest, account: Account | None, errors: dict[str, str])
 def _show_password(request: HttpRequest, account: Account, fresh: str) -> HttpResponse:
     """Shown once, in the response to the POST. It isn't stored in readable form."""
     context = {
-        "title": account.username,
-        "section": "accounts",
-        "crumbs": [*CRUMBS, (account.username, None)],
+        **page_context("accounts", account.username),
         "account": account,
         "password": fresh,
     }

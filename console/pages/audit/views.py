@@ -13,6 +13,7 @@ from django.shortcuts import render
 
 from console.models import AuditRow
 from console.web.access import Who, allow
+from console.web.layout import page_context
 
 PAGE_ROWS = 50
 CHOICES_MAX = 200
@@ -151,9 +152,7 @@ def audit(request: HttpRequest) -> HttpResponse:
         request,
         "audit/list.html",
         {
-            "title": "Audit log",
-            "section": "audit",
-            "crumbs": [("Console", None), ("Audit", None)],
+            **page_context("audit"),
             "rows": page[:PAGE_ROWS],
             "older": page[PAGE_ROWS - 1].id if len(page) > PAGE_ROWS else None,
             "filter": wanted,

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
 
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
 
-from console.audit_log import etcdctl_for, note, recorded
-from console.cluster_api import ClusterError, Key, backups
+from console.audit_log import note
+from console.cluster_api import Key, backups
 from console.cluster_api.backups import BackupError
 from console.domain.backups import backup_index, uploads
 from console.domain.backups.archive import ArchiveError
@@ -24,12 +23,21 @@ from console.jobs import runner, worker
 from console.jobs.backups import open_backup
 from console.jobs.backups.open_backup import file_of
 from console.models import Job
-from console.pages.keys.views_write import note_outcome, toast
-from console.pages.maintenance.views import section_context
+from console.pages.keys.writes import put_key, restore_command, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import cluster_error, plain
-from console.web.key_urls import BadAddress, bytes_of, key_of, key_url, number_of, query_url
+from console.web.errors import attempt, plain
+from console.web.key_urls import (
+    BadAddress,
+    bytes_of,
+    key_of,
+    key_url,
+    number_of,
+    page_url,
+    query_url,
+)
+from console.web.layout import page_context
 from kvserver.client.key_ranges import prefix_range
+from kvserver.client.txn import Put
 
 GONE = "This snapshot cannot be opened"
 
@@ -47,7 +55,11 @@ def browse(request: ConsoleRequest) -> HttpResponse:
         seen = number_of(request.GET.get("seen", "")) if after else 0
     except (ArchiveError, BadAddress) as error:
         return plain(request, GONE, f"{error}.", 404)
-    context = section_context(name) | {"file": name, "prefix_text": prefix_text, "prefix": prefix}
+    context = page_context("maintenance", name) | {
+        "file": name,
+        "prefix_text": prefix_text,
+        "prefix": prefix,
+    }
     context["is_upload"] = uploads.is_upload(name)
     index = index_path(path)
     if not index.exists():
@@ -100,14 +112,12 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     if kept is None:
         text = f"The snapshot holds no key {show(key)}, or has not been opened yet."
         return plain(request, "There is no such key in it", text, 404)
-    context = section_context(show(key)) | {"file": name, "key": key, "kept": kept}
-    try:
+    context = page_context("maintenance", show(key)) | {"file": name, "key": key, "kept": kept}
+    tried = f"Looking at the key {show(key)}"
+    with attempt(tried, **page_context("maintenance", "Snapshots")):
         if request.method == "POST":
             return _put(request, kept, base, name, context)
         return _plan(request, kept, context)
-    except ClusterError as error:
-        tried = f"Looking at the key {show(key)}"
-        return cluster_error(request, error, tried, **section_context("Snapshots"))
 
 
 def _kept(path: Path, key: bytes) -> Key | None:
@@ -126,10 +136,8 @@ def _plan(
         "is_same": now is not None and now.value == kept.value,
         "diff": compare_bytes(now.value if now else None, kept.value),
         "conflict": conflict,
-        "back": reverse("browse_snapshot", args=[request.cluster.slug])
-        + "?"
-        + urlencode({"file": context["file"]}),
-        "command": _command(request, kept, now.mod_revision if now else 0, bool(now and now.lease)),
+        "back": page_url(request.cluster, "browse_snapshot", file=context["file"]),
+        "command": restore_command(request, kept, now),
     }
     status = 200 if conflict is None else 409
     return render(request, "backups/backup_key.html", context, status=status)
@@ -142,24 +150,9 @@ def _put(
     more."""
     assert kept.value is not None
     keeps_lease = base > 0 and request.POST.get("lease") == "keep"
-    with recorded(
-        request,
-        "take key out of snapshot",
-        f"{show(kept.key)} from {file}",
-        command=_command(request, kept, base, keeps_lease),
-        revision_before=base or None,
-    ) as row:
-        written = request.writer.put(
-            kept.key, kept.value, base_mod_revision=base, keeps_lease=keeps_lease
-        )
-        note_outcome(row, written)
+    put, target = Put(kept.key, kept.value, 0, keeps_lease), f"{show(kept.key)} from {file}"
+    written = put_key(request, "take key out of snapshot", put, base=base, target=target)
     if not written.is_done:
         return _plan(request, kept, context, conflict=base)
     toast(request, "Restored", kept.key, mod=written.revision, to=base)
     return redirect(key_url(request.cluster, kept.key))
-
-
-def _command(request: ConsoleRequest, kept: Key, base: int, keeps_lease: bool) -> str:
-    assert kept.value is not None
-    tool = etcdctl_for(request.cluster)
-    return tool.put(kept.key, kept.value, base=base, keeps_lease=keeps_lease)

@@ -15,19 +15,19 @@ from django.shortcuts import redirect, render
 from django.utils.timezone import now
 
 from console.audit_log import Outcome, begun, client_address, etcdctl_for, note
-from console.cluster_api import ClusterError
 from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups import uploads
 from console.domain.backups.archive import read_file
 from console.domain.roles import Role
 from console.jobs import worker
 from console.jobs.backups import snapshot_job
+from console.jobs.scheduler import start_snapshot
 from console.models import Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import cluster_error, plain
+from console.web.errors import attempt, plain
 from console.web.file_download import FileDownload
+from console.web.layout import page_context
 
 SHOWN = 50
 LEVELS = {"verified": "ok", "failed": "danger", "writing": "info", "removed": ""}
@@ -50,7 +50,7 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
     there = snapshot_job.archive()
     member = snapshot_job.source(health)
     tool = etcdctl_for(request.cluster)
-    context = section_context("Snapshots") | {
+    context = page_context("maintenance", "Snapshots") | {
         "rows": [
             (row, LEVELS.get(row.state, ""), _is_there(row), row.file.rpartition("/")[2])
             for row in rows
@@ -175,7 +175,7 @@ def save_snapshot(request: ConsoleRequest) -> HttpResponse:
     """To the directory, now, as a job."""
     address = client_address(request)
     try:
-        job = snapshot_job.start(request.cluster, request.user, address=address)
+        job = start_snapshot(request.cluster, request.user, address=address)
     except worker.Busy:
         text = "One snapshot a cluster at a time. Look at it on the maintenance page."
         return plain(request, "A snapshot is being saved already", text, 409)
@@ -189,12 +189,8 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     member = snapshot_job.source(health, request.POST.get("member", ""))
     if member is None:
         return plain(request, "No such member", "It does not answer, or is not there.", 409)
-    try:
+    with attempt("Downloading a snapshot", **page_context("maintenance", "Snapshots")):
         stream = SnapshotStream(request.reader, member)
-    except ClusterError as error:
-        return cluster_error(
-            request, error, "Downloading a snapshot", **section_context("Snapshots")
-        )
     name = f"{request.cluster.slug}-{now():%Y%m%dT%H%M%SZ}-rev{stream.revision}.db"
     command = etcdctl_for(request.cluster).at(member.reached_at).line("snapshot save", name)
     row = begun(request, "download snapshot", f"{name} from {member.label}", command=command)

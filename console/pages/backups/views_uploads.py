@@ -7,7 +7,6 @@ from django.contrib import messages
 from django.core.files import File
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 from django.utils.timezone import now
 
 from console.audit_log import note
@@ -19,10 +18,10 @@ from console.jobs.backups import open_backup
 from console.jobs.backups.open_backup import file_of
 from console.jobs.backups.snapshot_job import archive
 from console.models import Job
-from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
-from console.web.key_urls import query_url
+from console.web.key_urls import page_url
+from console.web.layout import page_context
 
 NO_FILE = "No backup was sent"
 NOT_KEPT = "The backup could not be kept"
@@ -66,7 +65,7 @@ def _keep(request: ConsoleRequest, name: str, sent: File[bytes], size_bytes: int
 
 
 def _browse_url(request: ConsoleRequest, name: str) -> str:
-    return query_url(reverse("browse_snapshot", args=[request.cluster.slug]), file=name)
+    return page_url(request.cluster, "browse_snapshot", file=name)
 
 
 @allow(Role.OPERATOR, "GET", "POST")
@@ -86,7 +85,7 @@ def remove_upload(request: ConsoleRequest) -> HttpResponse:
         note(request, "remove upload", path.name, cluster=request.cluster)
         messages.success(request, f"Removed {path.name}.")
         return redirect("snapshots", request.cluster.slug)
-    context = section_context("Remove backup") | {
+    context = page_context("maintenance", "Remove backup") | {
         "file": path.name,
         "size_bytes": path.stat().st_size,
         "ends_at": uploads.ends_at(path.name),

@@ -18,6 +18,7 @@ from console.domain.roles import Role
 from console.models import AuditRow, Cluster, LeaderChange, Sample
 from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS
 from console.web.access import ConsoleRequest, allow
+from console.web.layout import page_context
 
 SPANS = {
     "1h": ("1 hour", 3600, 30),
@@ -35,9 +36,7 @@ CHANGES_SHOWN = 8
 @allow(Role.VIEWER)
 def over_time(request: ConsoleRequest) -> HttpResponse:
     context = {
-        "title": "Health over time",
-        "section": "overview",
-        "crumbs": [("Cluster", None), ("Overview", "overview"), ("Over time", None)],
+        **page_context("overview", "Health over time", "Over time"),
         **chart_context(request.cluster, request.GET.get("span", DEFAULT_SPAN)),
     }
     return render(request, "charts/page.html", context)

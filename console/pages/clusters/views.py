@@ -15,10 +15,8 @@ from console.models import Account, Cluster
 from console.monitoring.summary import Summary, summaries
 from console.pages.clusters.forms import COLOURS, ClusterForm
 from console.web.access import Who, allow
-from console.web.layout import visible_clusters
+from console.web.layout import page_context, visible_clusters
 from console.web.redirects import next_path
-
-CRUMBS = [("Console", None), ("Clusters", "clusters")]
 
 
 @allow(Who.SIGNED_IN)
@@ -37,8 +35,7 @@ def home(request: HttpRequest) -> HttpResponse:
 def clusters(request: HttpRequest) -> HttpResponse:
     """All clusters that the account has a role on, the worst first."""
     context = {
-        "title": "Clusters",
-        "section": "clusters",
+        **page_context("clusters"),
         "crumbs": [],
         "summaries": _summaries(request),
     }
@@ -98,9 +95,7 @@ def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
         return redirect("clusters")
     directory = settings.SNAPSHOT_DIR / found.snapshot_directory
     context = {
-        "title": f"Remove {found.name}",
-        "section": "clusters",
-        "crumbs": [*CRUMBS, (found.name, None)],
+        **page_context("clusters", f"Remove {found.name}", found.name),
         "connection": found,
         "grants": found.grants.select_related("account"),
         "snapshots": directory if directory.is_dir() else None,
@@ -138,9 +133,7 @@ def _form(
 ) -> HttpResponse:
     title = cluster.name if cluster else "New connection"
     context = {
-        "title": title,
-        "section": "clusters",
-        "crumbs": [*CRUMBS, (title, None)],
+        **page_context("clusters", title),
         "form": form,
         "connection": cluster,
         "colours": COLOURS,

@@ -8,35 +8,30 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import ClusterError, Key
+from console.cluster_api import Key
 from console.domain.byte_text import show
 from console.domain.history.versions import Version, versions, window
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.monitoring.authors import changes_of
-from console.pages.keys.views_key import key_context
+from console.pages.keys.context import key_context
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import cluster_error, plain
-from console.web.key_urls import BadAddress, key_of, key_url, number_of
+from console.web.errors import attempt
+from console.web.key_urls import key_of, key_url, number_of
 from kvserver.client.key_ranges import one_key
 
 
 @allow(Role.VIEWER)
 def key_history(request: ConsoleRequest) -> HttpResponse:
-    try:
-        name = key_of(request)
-        wanted = [number_of(request.GET.get(side, "")) for side in ("a", "b")]
-    except BadAddress as error:
-        return plain(request, "This address names no history", str(error), 400)
+    name = key_of(request)
+    wanted = [number_of(request.GET.get(side, "")) for side in ("a", "b")]
     page = key_context(name) | {"tab": "history"}
-    try:
+    tried = f"Reading the history of the key {show(name)}"
+    with attempt(tried, **page):
         context = _history(request, name)
         if all(wanted):
             context["comparison"] = _comparison(request, name, *wanted)
             context |= _beside(name, request, context["rows"], max(wanted))
-    except ClusterError as error:
-        tried = f"Reading the history of the key {show(name)}"
-        return cluster_error(request, error, tried, **page)
     return render(request, "history/key.html", page | context)
 
 

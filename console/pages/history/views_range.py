@@ -17,14 +17,16 @@ from console.cluster_api.recent_changes import grouped, recent_changes
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
 from console.domain.history.versions import window
+from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
 from console.domain.values.diff import Diff, Row
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import cluster_error, plain
+from console.web.errors import attempt, cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of, number_of, query_url
-from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
+from console.web.layout import page_context
+from kvserver.client.key_ranges import KeyRange, prefix_range
 
 DELETED_KEYS_MAX = 500
 DIFFS_MAX = 50
@@ -36,9 +38,7 @@ DIFF_BYTES_MAX = 64 * 1024
 def history(request: ConsoleRequest) -> HttpResponse:
     shows = "deleted" if request.GET.get("show") == "deleted" else "changes"
     page: dict[str, Any] = {
-        "title": "History",
-        "section": "history",
-        "crumbs": [("History", None)],
+        **page_context("history"),
         "prefix_text": request.GET.get("prefix", ""),
         "shows": shows,
         "tabs": [("changes", "Changes"), ("deleted", "Deleted keys")],
@@ -65,8 +65,7 @@ def history(request: ConsoleRequest) -> HttpResponse:
 
 def _changes(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
     """The changes up to `position`, 0 for the newest, by key."""
-    newest = request.reader.newest_revision(keys)
-    compacted = request.reader.compacted(keys, newest)
+    newest, compacted = request.reader.retained(keys)
     until = min(position or newest, newest)
     found = recent_changes(request.reader, keys, compacted=compacted, until=until)
     groups = grouped(found)
@@ -168,23 +167,17 @@ class Change:
 def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
     """All changes of one revision."""
     page: dict[str, Any] = {
-        "title": f"Revision {revision}",
-        "section": "history",
-        "crumbs": [("History", "history"), (f"Revision {revision}", None)],
+        **page_context("history", f"Revision {revision}"),
         "revision": revision,
     }
     if not 0 < revision < 2**63:
         return plain(request, "This is no revision", "Revisions are numbered from 1.", 400)
-    everything = KeyRange(FROM_NUL, FROM_NUL)
-    try:
-        newest = request.reader.newest_revision(everything)
-        compacted = request.reader.compacted(everything, newest)
+    with attempt(f"Reading revision {revision}", **page):
+        newest, compacted = request.reader.retained(EVERYTHING)
         is_there = compacted < revision <= newest
         found = (
-            request.reader.history(everything, start=revision, until=revision) if is_there else None
+            request.reader.history(EVERYTHING, start=revision, until=revision) if is_there else None
         )
-    except ClusterError as error:
-        return cluster_error(request, error, f"Reading revision {revision}", **page)
     context = {
         **page,
         "window": window(compacted, newest, (revision,)),
@@ -192,7 +185,7 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
         "history": found,
         "is_future": revision > newest,
         "is_compacted": revision <= compacted,
-        "command": etcdctl_for(request.cluster).watch(everything, revision),
+        "command": etcdctl_for(request.cluster).watch(EVERYTHING, revision),
     }
     status = 200 if is_there else 410 if revision <= compacted else 404
     return render(request, "history/revision.html", context, status=status)

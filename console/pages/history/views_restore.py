@@ -7,38 +7,33 @@ from typing import Any
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import etcdctl_for, recorded
-from console.cluster_api import ClusterError, Key, LeaseTime, Written
+from console.cluster_api import Key, LeaseTime
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
-from console.pages.keys.views_key import key_context, lease_of
-from console.pages.keys.views_write import note_outcome, toast
+from console.pages.keys.context import key_context, lease_of
+from console.pages.keys.writes import put_key, restore_command, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import cluster_error, plain
-from console.web.key_urls import BadAddress, key_of, key_url, number_of
+from console.web.errors import attempt
+from console.web.key_urls import key_of, key_url, number_of
+from kvserver.client.txn import Put
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def restore_key(request: WriteRequest) -> HttpResponse:
     """Show the diff, then write the old value and offer an undo."""
-    try:
-        name, revision = key_of(request), number_of(request.GET.get("rev", ""))
-        base = number_of(request.POST.get("base", ""))
-    except BadAddress as error:
-        return plain(request, "This address names no version", str(error), 400)
+    name, revision = key_of(request), number_of(request.GET.get("rev", ""))
+    base = number_of(request.POST.get("base", ""))
     page = key_context(name) | {"tab": "history", "revision": revision}
-    try:
+    tried = f"Putting back the key {show(name)} as of revision {revision}"
+    more = {"newest_url": key_url(request.cluster, name)}
+    with attempt(tried, **page, **more):
         old, newest = request.reader.key(name, revision)
         if old is None or not revision:
             return render(request, "keys/absent.html", {**page, "newest": newest}, status=404)
         if request.method != "POST":
             return _plan(request, old, page)
         return _put_back(request, old, base, page)
-    except ClusterError as error:
-        tried = f"Putting back the key {show(name)} as of revision {revision}"
-        more = {"newest_url": key_url(request.cluster, name)}
-        return cluster_error(request, error, tried, **page, **more)
 
 
 def _plan(
@@ -57,7 +52,7 @@ def _plan(
         "is_same": now is not None and now.value == old.value,
         "old_lease": lease if _may_attach(lease, now) else None,
         "conflict": conflict,
-        "command": _command(request, old, now.mod_revision if now else 0, _default(now)),
+        "command": restore_command(request, old, now),
     }
     return render(request, "history/restore.html", context, status=200 if conflict is None else 409)
 
@@ -67,35 +62,16 @@ def _may_attach(lease: LeaseTime | None, now: Key | None) -> bool:
     return bool(lease and lease.remaining_seconds >= 0 and (not now or now.lease != lease.id))
 
 
-def _default(now: Key | None) -> tuple[int, bool]:
-    return (0, bool(now and now.lease))
-
-
 def _put_back(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -> HttpResponse:
     """`lease` chooses: keep (the current lease of the key), old (that of the version), none."""
     choice = request.POST.get("lease", "none")
     keeps_lease = choice == "keep" and base > 0
     lease = old.lease if choice == "old" else 0
     assert old.value is not None
-    with recorded(
-        request,
-        "put back key",
-        f"{show(old.key)} as of revision {page['revision']}",
-        command=_command(request, old, base, (lease, keeps_lease)),
-        revision_before=base or None,
-    ) as row:
-        written: Written = request.writer.put(
-            old.key, old.value, base_mod_revision=base, lease=lease, keeps_lease=keeps_lease
-        )
-        note_outcome(row, written)
+    put = Put(old.key, old.value, lease, keeps_lease)
+    target = f"{show(old.key)} as of revision {page['revision']}"
+    written = put_key(request, "put back key", put, base=base, target=target)
     if not written.is_done:
         return _plan(request, old, page, conflict=base)
     toast(request, "Restored", old.key, mod=written.revision, to=base)
     return redirect(key_url(request.cluster, old.key))
-
-
-def _command(request: ConsoleRequest, old: Key, base: int, choice: tuple[int, bool]) -> str:
-    lease, keeps_lease = choice
-    assert old.value is not None
-    tool = etcdctl_for(request.cluster)
-    return tool.put(old.key, old.value, base=base, lease=lease, keeps_lease=keeps_lease)

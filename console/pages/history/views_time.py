@@ -11,12 +11,12 @@ from django.shortcuts import redirect
 from django.utils.timezone import now
 
 from console.cluster_api import Denied
+from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
 from console.monitoring.time_lookup import NoRevisionAtTime, revision_at_time
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.key_urls import query_url
-from kvserver.client.key_ranges import prefix_range
 
 REVISION_FIELDS = {"keys": "rev", "key": "rev", "keys/search": "rev", "history": "at"}
 """Pages of a cluster that can be shown as of a revision, and the name of their field for it."""
@@ -60,10 +60,9 @@ def _parse_time(text: str) -> datetime:
 
 def _window(request: ConsoleRequest) -> dict[str, int]:
     """The retained history, as far as this connection may read it."""
-    everything = prefix_range(b"")
     try:
-        newest = request.reader.newest_revision(everything)
-        return {"newest": newest, "compacted": request.reader.compacted(everything, newest)}
+        newest = request.reader.newest_revision(EVERYTHING)
+        return {"newest": newest, "compacted": request.reader.compacted(EVERYTHING, newest)}
     except Denied:
         # The page that follows says when its revision is compacted.
         return {"newest": 0, "compacted": 0}

@@ -14,7 +14,6 @@ from console.pages.keys import (
     views_upload,
     views_write,
 )
-from console.web import visits
 
 pages = [
     path("/keys", views_list.keys, name="keys"),
@@ -24,7 +23,7 @@ pages = [
     path("/keys/check", views_write.check_value, name="check_value"),
     path("/keys/upload", views_upload.upload_value, name="upload_value"),
     path("/key", views_key.key, name="key"),
-    path("/key/favourite", visits.favourite, name="favourite"),
+    path("/key/favourite", views_key.favourite, name="favourite"),
     path("/key/raw", views_key.raw, name="key_raw"),
     path("/key/edit", views_write.edit_key, name="edit_key"),
     path("/key/delete", views_write.delete_key, name="delete_key"),

@@ -8,15 +8,15 @@ from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import Outcome, etcdctl_for, recorded
+from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError, Key
 from console.domain.byte_text import show
 from console.domain.keys.draft import lease_error
 from console.domain.roles import Role
-from console.pages.keys.views_key import key_context, lease_of
-from console.pages.keys.views_write import toast
+from console.pages.keys.context import key_context, lease_of
+from console.pages.keys.writes import note_result, toast
 from console.web.access import WriteRequest, allow
-from console.web.errors import cluster_error, form_again, plain
+from console.web.errors import cluster_error, form_again, plain, sentence
 from console.web.key_urls import BadAddress, bytes_of, key_of, key_url, number_of
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 
@@ -32,10 +32,7 @@ def duplicate_key(request: WriteRequest) -> HttpResponse:
 
 
 def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
-    try:
-        name, base = key_of(request), number_of(request.POST.get("base", ""))
-    except BadAddress as error:
-        return plain(request, "This address names no key", str(error), 400)
+    name, base = key_of(request), number_of(request.POST.get("base", ""))
     verb = "Rename" if is_rename else "Duplicate"
     page: dict[str, Any] = key_context(name) | {
         "is_rename": is_rename,
@@ -85,8 +82,7 @@ def _apply(request: WriteRequest, found: Key, base: int, page: dict[str, Any]) -
         revision_before=base,
     ) as row:
         result = request.writer.txn(txn)
-        row.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
-        row.revision_after = result.revision
+        note_result(row, result.succeeded, result.revision)
     if not result.succeeded:
         source, target = (answer.keys[0] if answer.keys else None for answer in result.answers)
         context = page | {"conflict": True, "source": source, "target": target, "new": new}
@@ -119,7 +115,7 @@ def _new_name(text: str, old: bytes) -> tuple[bytes, dict[str, str]]:
     try:
         new = bytes_of(text)
     except BadAddress as error:
-        return b"", {"new": f"{str(error).capitalize()}."}
+        return b"", {"new": sentence(error)}
     if not new:
         return new, {"new": "A key has at least one byte."}
     return new, {"new": "This is the name it has."} if new == old else {}

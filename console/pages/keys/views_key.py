@@ -5,15 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from django.http import HttpResponse
-from django.shortcuts import render
+from django.shortcuts import redirect, render
+from django.utils import timezone
 
 from console.audit_log import etcdctl_for, note
-from console.cluster_api import ClusterError, Key, LeaseTime
+from console.cluster_api import Key
 from console.cluster_api.own_access import write_limits
 from console.cluster_api.rules import rules_for
 from console.domain.byte_text import show
 from console.domain.keys.tree import base_of
-from console.domain.keys.view_options import PLAIN, ViewOptions
+from console.domain.keys.view_options import ViewOptions
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.domain.values.decoders import (
@@ -23,31 +24,28 @@ from console.domain.values.decoders import (
     fitting,
     why_not_editable,
 )
+from console.models import VisitedKey
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
-from console.pages.keys.views_list import view_options_context
-from console.pages.keys.views_tree import tree_url
+from console.pages.keys.context import key_context, lease_of
+from console.pages.keys.tree_pane import tree_url
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import cluster_error, plain
-from console.web.key_urls import BadAddress, key_of, key_url, path_parts
-from console.web.visits import is_favourite, remember
+from console.web.errors import attempt, plain
+from console.web.file_download import as_download, file_name
+from console.web.key_urls import key_of, key_url, list_url
+from console.web.visits import FAVOURITES_MAX, is_favourite, remember
 
 
 @allow(Role.VIEWER)
 def key(request: ConsoleRequest) -> HttpResponse:
-    try:
-        name, view_options = key_of(request), ViewOptions.from_query(request.GET)
-    except BadAddress as error:
-        return plain(request, "This address names no key", str(error), 400)
+    name, view_options = key_of(request), ViewOptions.from_query(request.GET)
     page = key_context(name, view_options)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    try:
+    more = {**page, "newest_url": key_url(request.cluster, name)}
+    with attempt(f"Reading the key {show(name)}", **more):
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
         found, newest = reader.key(name, view_options.revision)
-    except ClusterError as error:
-        more = {**page, "newest_url": key_url(request.cluster, name)}
-        return cluster_error(request, error, f"Reading the key {show(name)}", **more)
     page |= {
         "revision": view_options.revision,
         "newest": newest,
@@ -67,18 +65,6 @@ def key(request: ConsoleRequest) -> HttpResponse:
     remember(request.user, request.cluster, name)
     page["is_favourite"] = is_favourite(request.user, request.cluster, name, is_prefix=False)
     return render(request, "keys/key.html", {**page, **_value_context(request, found)})
-
-
-def key_context(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any]:
-    """The common content of all pages about this key."""
-    return view_options_context(view_options) | {
-        "title": show(name),
-        "section": "keys",
-        "crumbs": [("Keys", "keys"), (show(name), None)],
-        "key": name,
-        "parts": path_parts(name, view_options.separator),
-        "folder": base_of(name, view_options.separator),
-    }
 
 
 def _value_context(request: ConsoleRequest, found: Key) -> dict[str, Any]:
@@ -103,35 +89,37 @@ def _chosen(decoders: list[Decoder], name: str) -> Decoder:
     return next((decoder for decoder in decoders if decoder.name == name), decoders[0])
 
 
-def lease_of(request: ConsoleRequest, found: Key) -> LeaseTime | None:
-    """The lease's time to live, when it has one and it may be asked for."""
-    if not found.lease:
-        return None
-    try:
-        return request.reader.lease_time(found.lease)
-    except ClusterError:
-        return None
-
-
 @allow(Role.VIEWER)
 def raw(request: ConsoleRequest) -> HttpResponse:
     """The value's bytes as a download: hostile until proven otherwise, so never shown inline."""
-    try:
-        name, view_options = key_of(request), ViewOptions.from_query(request.GET)
-    except BadAddress as error:
-        return plain(request, "This address names no key", str(error), 400)
+    name, view_options = key_of(request), ViewOptions.from_query(request.GET)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     found, _ = reader.key(name, view_options.revision)
     if found is None:
         return plain(request, "There is no such key", show(name), 404)
     response = HttpResponse(found.value, content_type="application/octet-stream")
-    response["Content-Disposition"] = f'attachment; filename="{file_name(name)}"'
-    response["Content-Security-Policy"] = "default-src 'none'; sandbox"
-    return response
+    return as_download(response, file_name(name))
 
 
-def file_name(key: bytes) -> str:
-    """A safe file name made of the last part of the key."""
-    last = key.rstrip(b"/").rsplit(b"/", 1)[-1]
-    text = "".join(chr(b) if (chr(b).isalnum() and b < 128) or b in b"._-" else "_" for b in last)
-    return text.strip("._")[:80] or "value"
+@allow(Role.VIEWER, "POST")
+def favourite(request: ConsoleRequest) -> HttpResponse:
+    """Mark the key or prefix of the address as a favourite, or take the mark away."""
+    name = key_of(request)
+    is_prefix = request.GET.get("is") == "prefix"
+    marked = VisitedKey.objects.filter(
+        account=request.user, cluster=request.cluster, is_favourite=True
+    )
+    if not marked.filter(key=show(name), is_prefix=is_prefix).delete()[0]:
+        if marked.count() >= FAVOURITES_MAX:
+            message = f"There are {FAVOURITES_MAX} already. Remove one from them first."
+            return plain(request, "Too many favourites", message, 409)
+        VisitedKey.objects.update_or_create(
+            defaults={"at": timezone.now(), "is_favourite": True},
+            account=request.user,
+            cluster=request.cluster,
+            key=show(name),
+            is_prefix=is_prefix,
+        )
+    return redirect(
+        list_url(request.cluster, name) if is_prefix else key_url(request.cluster, name)
+    )

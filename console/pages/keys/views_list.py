@@ -10,35 +10,30 @@ from typing import Any
 
 from django.http import HttpResponse
 from django.shortcuts import render
-from django.urls import reverse
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Listing, Reader
 from console.cluster_api.own_access import roots_within, write_limits
 from console.domain.byte_text import show
 from console.domain.keys.view_options import PLAIN, ViewOptions
-from console.domain.paging import PAGE_KEYS, Page
+from console.domain.paging import EVERYTHING, PAGE_KEYS, Page
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
-from console.pages.keys.views_tree import read_tree, tree_of_roots
+from console.pages.keys.context import view_options_context
+from console.pages.keys.tree_pane import read_tree, tree_of_roots
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
-from console.web.key_urls import BadAddress, bytes_of, list_url, page_of, query_url
+from console.web.key_urls import BadAddress, bytes_of, list_url, page_of, page_url
+from console.web.layout import page_context
 from console.web.visits import is_favourite
-from kvserver.client.key_ranges import prefix_range
-
-SEPARATORS = ("/", ":", ".", "none")
-"""Offered; an address may name any other."""
 
 
 @allow(Role.VIEWER)
 def keys(request: ConsoleRequest) -> HttpResponse:
     common: dict[str, Any] = {
-        "title": "Keys",
-        "section": "keys",
-        "crumbs": [("Keys", None)],
+        **page_context("keys"),
         "prefix_text": request.GET.get("prefix", ""),
         "page_keys": PAGE_KEYS,
         "shows": "list" if request.GET.get("show") == "list" else "tree",
@@ -52,7 +47,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
             "bad_prefix": str(error),
             "shows": "list",
             "view_options": PLAIN,
-            "range": prefix_range(b""),
+            "range": EVERYTHING,
         }
         return render(request, "keys/list.html", context, status=_status(request, 400))
     common |= view_options_context(view_options) | {
@@ -61,8 +56,9 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         "is_first": page.is_first,
         "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
         "is_by_change": request.GET.get("order") == "changed" and not page.revision,
-        "search_url": query_url(
-            reverse("key_search", args=[request.cluster.slug]),
+        "search_url": page_url(
+            request.cluster,
+            "key_search",
             **({"prefix": show(prefix)} if prefix else {}),
             **view_options.params(),
         ),
@@ -102,9 +98,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
     if not listing.total:
         common["shows"] = "list"
     if not (view_options.is_flat or request.headers.get("X-Without-Tree")):
-        common["tree"] = read_tree(
-            reader, view_options, prefix, request.cluster, start=start, pin=listing.revision
-        )
+        common["tree"] = read_tree(reader, view_options, prefix, start=start, pin=listing.revision)
     return render(request, "keys/list.html", common)
 
 
@@ -113,14 +107,6 @@ def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
     newest = reader.changed_last(page.range, PAGE_KEYS)
     found = reader.keys_at([key.key for key in newest], listing.revision) if newest else []
     return replace(listing, keys=tuple(key for key in found if key), has_more=False)
-
-
-def view_options_context(view_options: ViewOptions) -> dict[str, Any]:
-    """Data for the bar with the display options."""
-    offered: tuple[str, ...] = SEPARATORS
-    if view_options.separator_text not in offered:
-        offered = (view_options.separator_text, *offered)
-    return {"view_options": view_options, "separators": offered}
 
 
 def _status(request: ConsoleRequest, status: int) -> int:

@@ -10,66 +10,37 @@ from typing import Any
 
 from django.http import HttpResponse
 from django.shortcuts import render
-from django.urls import reverse
 
-from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError
-from console.domain.byte_text import range_words, show
+from console.audit_log import etcdctl_for, recorded
+from console.domain.byte_text import range_words
 from console.domain.keys.txn import none_newer
-from console.domain.keys.view_options import PLAIN
 from console.domain.roles import Role
-from console.pages.keys.views_list import view_options_context
+from console.pages.keys.context import keys_context
+from console.pages.keys.forms import range_of
+from console.pages.keys.writes import note_result
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import cluster_error, plain
-from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
-from kvserver.client.key_ranges import KeyRange, prefix_range
+from console.web.errors import attempt
+from console.web.key_urls import list_url, number_of, page_url
+from kvserver.client.key_ranges import KeyRange
 from kvserver.client.txn import Delete, Txn
 
 SAMPLE = 20
 
 
-def keys_context(title: str) -> dict[str, Any]:
-    return view_options_context(PLAIN) | {
-        "title": title,
-        "section": "keys",
-        "crumbs": [("Keys", "keys"), (title, None)],
-    }
-
-
-def range_of(request: ConsoleRequest) -> tuple[KeyRange, dict[str, str], bytes]:
-    """The range a form means: a prefix, or `start` and `end` as they are; with the fields that
-    say so again and the prefix. Raises BadAddress."""
-    fields = request.POST if request.method == "POST" else request.GET
-    if "start" in fields:
-        start, end = bytes_of(fields["start"]), bytes_of(fields.get("end", ""))
-        if not start or not end:
-            raise BadAddress("a range has a first key and an end")
-        return KeyRange(start, end), {"start": show(start), "end": show(end)}, b""
-    if "prefix" not in fields:
-        raise BadAddress("this address names no range")
-    prefix = bytes_of(fields["prefix"])
-    return prefix_range(prefix), {"prefix": show(prefix)}, prefix
-
-
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def delete_range(request: WriteRequest) -> HttpResponse:
     page = keys_context("Delete range")
-    try:
-        keys, fields, prefix = range_of(request)
-        base = number_of(request.POST.get("base", ""))
-    except BadAddress as error:
-        return plain(request, "This address names no range", str(error), 400)
+    keys, fields, prefix = range_of(request)
+    base = number_of(request.POST.get("base", ""))
     page |= {"range": keys, "fields": fields, "prefix": prefix}
-    try:
+    with attempt(f"Deleting the range {range_text(keys)}", **page):
         if request.method == "POST" and base and request.POST.get("step") == "start":
             if is_confirmed(request):
                 is_guarded = "anyway" not in request.POST
                 return _delete(request, keys, base, fields, page, is_guarded=is_guarded)
             return _delete_plan(request, keys, page, confirm_error=WRONG_NAME)
         return _delete_plan(request, keys, page)
-    except ClusterError as error:
-        return cluster_error(request, error, f"Deleting the range {range_text(keys)}", **page)
 
 
 def range_text(keys: KeyRange) -> str:
@@ -113,8 +84,7 @@ def _delete(
         request, "delete range", range_text(keys), command=command, revision_before=base
     ) as row:
         result = request.writer.txn(txn)
-        row.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
-        row.revision_after = result.revision
+        note_result(row, result.succeeded, result.revision)
         if result.succeeded:
             row.detail = f"{result.answers[0].count} keys deleted"
     if not result.succeeded:
@@ -123,12 +93,8 @@ def _delete(
         **page,
         "deleted": result.answers[0].count,
         "revision": result.revision,
-        "undo_url": query_url(_rewind_path(request), **fields, to=result.revision - 1),
+        "undo_url": page_url(request.cluster, "rewind", **fields, to=result.revision - 1),
         "back_url": list_url(request.cluster, b""),
         "command": command,
     }
     return render(request, "keys/delete_range_done.html", context)
-
-
-def _rewind_path(request: ConsoleRequest) -> str:
-    return reverse("rewind", args=[request.cluster.slug])

@@ -10,17 +10,18 @@ from django.shortcuts import render
 from django.urls import reverse
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import ClusterError, Part
+from console.cluster_api import Part
 from console.domain.byte_text import show
 from console.domain.keys.search import Needle, Step, scan
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import PLAIN, ViewOptions
 from console.domain.roles import Role
-from console.pages.keys.views_list import view_options_context
-from console.pages.keys.views_tree import tree_url
+from console.pages.keys.context import view_options_context
+from console.pages.keys.tree_pane import tree_url
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import cluster_error
+from console.web.errors import attempt
 from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
+from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
 STEP_SECONDS_MAX = 3.0
@@ -30,9 +31,7 @@ STEP_SECONDS_MAX = 3.0
 def search(request: ConsoleRequest) -> HttpResponse:
     query = request.GET
     page: dict[str, Any] = {
-        "title": "Search keys",
-        "section": "keys",
-        "crumbs": [("Keys", "keys"), ("Search", None)],
+        **page_context("keys", "Search keys", "Search"),
         "prefix_text": query.get("prefix", ""),
         "needle_text": query.get("q", ""),
         "in_values": query.get("in") == "values",
@@ -58,15 +57,13 @@ def search(request: ConsoleRequest) -> HttpResponse:
     if not text:
         return render(request, "keys/search.html", page)
     needle = Needle(text, page["ignores_case"], page["in_values"])
-    try:
+    tried = f"Searching the keys {show(prefix)} after {before} of them"
+    more = {
+        "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
+        **{name: page[name] for name in ("section", "crumbs")},
+    }
+    with attempt(tried, **more):
         step = _step(request, view_options, keys, needle, last_key, view_options.revision or pin)
-    except ClusterError as error:
-        tried = f"Searching the keys {show(prefix)} after {before} of them"
-        more = {
-            "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
-            **{name: page[name] for name in ("section", "crumbs")},
-        }
-        return cluster_error(request, error, tried, **more)
     context = page | _context(request, view_options, step, before, found)
     return render(request, "keys/search.html", context)
 

@@ -6,31 +6,20 @@ from typing import Any
 
 from django.http import HttpResponse
 from django.shortcuts import render
-from django.urls import reverse
 
-from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError
+from console.audit_log import etcdctl_for, recorded
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.transfer.batches import result_of
-from console.pages.keys.views_range import keys_context
+from console.pages.keys.context import keys_context
+from console.pages.keys.forms import selected_keys
+from console.pages.keys.writes import note_result
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import cluster_error, plain
-from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
-from kvserver.client.batches import OPS_MAX, Change, txn_of
+from console.web.errors import attempt, plain, sentence
+from console.web.key_urls import BadAddress, list_url, number_of, page_url
+from kvserver.client.batches import Change, txn_of
 from kvserver.client.key_ranges import after
-
-
-def selected_keys(request: ConsoleRequest) -> list[bytes]:
-    """The keys that a form or an address names, in order. Raises BadAddress."""
-    fields = request.POST if request.method == "POST" else request.GET
-    keys = sorted({bytes_of(text) for text in fields.getlist("key")} - {b""})
-    if not keys:
-        raise BadAddress("no key is selected")
-    if len(keys) > OPS_MAX:
-        raise BadAddress(f"more than {OPS_MAX} keys are selected")
-    return keys
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
@@ -41,17 +30,15 @@ def delete_selected(request: WriteRequest) -> HttpResponse:
         keys = selected_keys(request)
         bases = [number_of(text) for text in request.POST.getlist("base")]
     except BadAddress as error:
-        return plain(request, "Nothing to delete", f"{error}.".capitalize(), 400)
+        return plain(request, "Nothing to delete", sentence(error), 400)
     page["cancel_url"] = list_url(request.cluster, folder_of(keys))
-    try:
+    with attempt(f"Deleting {len(keys)} keys", **page):
         if request.POST.get("step") != "start" or len(bases) != len(keys):
             return _plan(request, keys, page)
         if not is_confirmed(request):
             return _plan(request, keys, page, confirm_error=WRONG_NAME)
         changes = [Change(key, base, None) for key, base in zip(keys, bases, strict=True)]
         return _delete(request, changes, page)
-    except ClusterError as error:
-        return cluster_error(request, error, f"Deleting {len(keys)} keys", **page)
 
 
 def folder_of(keys: list[bytes]) -> bytes:
@@ -87,8 +74,7 @@ def _delete(request: WriteRequest, changes: list[Change], page: dict[str, Any]) 
     text = ", ".join(show(key) for key in keys)
     with recorded(request, "delete keys", text, command=command) as row:
         result = request.writer.txn(txn)
-        row.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
-        row.revision_after = result.revision
+        note_result(row, result.succeeded, result.revision)
     if not result.succeeded:
         conflicts = result_of(1, changes, result).conflicts
         return _plan(request, keys, page, conflicts=conflicts)
@@ -97,7 +83,7 @@ def _delete(request: WriteRequest, changes: list[Change], page: dict[str, Any]) 
         **page,
         "deleted": len(keys),
         "revision": result.revision,
-        "undo_url": query_url(reverse("rewind", args=[request.cluster.slug]), **undo),
+        "undo_url": page_url(request.cluster, "rewind", **undo),
         "back_url": page["cancel_url"],
         "command": command,
     }

@@ -2,46 +2,14 @@
 
 from __future__ import annotations
 
-import time
-from dataclasses import dataclass
-from typing import Any
-
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 
-from console.cluster_api import ClusterError, Denied
-from console.domain.byte_text import show
-from console.domain.keys.tree import DEPTH_MAX, Branch, Node, base_of, folders_of, read_branch
 from console.domain.keys.view_options import ViewOptions
 from console.domain.roles import Role
-from console.domain.users.roots import Root
+from console.pages.keys.tree_pane import read_tree
 from console.web.access import ConsoleRequest, allow
-from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
-from kvserver.client.key_ranges import prefix_range
-
-LEVEL_SECONDS_MAX = 2.0
-"""Maximum time for one level. etcd counts a range by walking through it, so each folder next to a
-million keys takes a third of a second. The rest can be loaded with a click."""
-
-
-@dataclass(frozen=True, slots=True)
-class Ancestor:
-    path: bytes
-    name: bytes
-    count: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class Tree:
-    """`above`: the folders around the level, outermost first; those left out beyond a depth are
-    counted. `failure`: why there is no level to show."""
-
-    above: tuple[Ancestor, ...]
-    left_out: int
-    branch: Branch | None
-    rest_url: str = ""
-    failure: ClusterError | None = None
+from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
 
 
 @allow(Role.VIEWER)
@@ -59,80 +27,8 @@ def tree(request: ConsoleRequest) -> HttpResponse:
     if not request.headers.get("HX-Request"):
         return redirect(list_url(request.cluster, prefix, view_options=view_options))
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    found = read_tree(reader, view_options, prefix, request.cluster, start=start, pin=pin)
+    found = read_tree(reader, view_options, prefix, start=start, pin=pin)
     context = {"view_options": view_options, "tree": found, "chosen": chosen, "prefix": prefix}
     if level:
         return render(request, "keys/_branch.html", {**context, "level": level})
     return render(request, "keys/_tree.html", context)
-
-
-def tree_url(cluster: Any, view_options: ViewOptions, folder: bytes, key: bytes = b"") -> str:
-    """For pages that load the tree after their main content."""
-    path = reverse("key_tree", args=[cluster.slug])
-    chosen = {"key": show(key)} if key else {}
-    return query_url(path, prefix=show(folder), **chosen, **view_options.params())
-
-
-def read_tree(
-    reader: Any,
-    view_options: ViewOptions,
-    prefix: bytes,
-    cluster: Any,
-    *,
-    start: bytes | None = None,
-    pin: int = 0,
-) -> Tree:
-    """The level below `prefix` and the folders above it: at most tree.CALLS_MAX + DEPTH_MAX calls,
-    whatever the number of keys."""
-    deadline = time.monotonic() + LEVEL_SECONDS_MAX
-    around = folders_of(prefix, view_options.separator)
-    shown = around[-DEPTH_MAX:]
-    try:
-        branch = read_branch(
-            reader.part,
-            prefix,
-            view_options.separator,
-            start=start,
-            revision=view_options.revision or pin,
-            is_spent=lambda: time.monotonic() > deadline,
-        )
-        above = tuple(
-            Ancestor(
-                path,
-                path[len(base_of(path[:-1], view_options.separator)) :],
-                _count(reader, path, branch, deadline, is_level=path == prefix and not start),
-            )
-            for path in shown
-        )
-    except ClusterError as error:
-        return Tree((), 0, None, failure=error)
-    rest_url = ""
-    if branch.rest is not None:
-        rest_url = list_url(
-            cluster, prefix, pin=branch.revision, view_options=view_options, start=show(branch.rest)
-        )
-    return Tree(above, len(around) - len(shown), branch, rest_url)
-
-
-def tree_of_roots(roots: list[tuple[Root, int | None]]) -> Tree:
-    """If the user may only read some ranges, they replace the first level."""
-    nodes = []
-    for root, count in roots:
-        path = root.key if root.prefix is None else root.prefix
-        if path:
-            nodes.append(Node(path, path, root.prefix is not None, count=count))
-    total = sum(count or 0 for _, count in roots)
-    return Tree((), 0, Branch(b"", tuple(nodes), total, 0, None, 0))
-
-
-def _count(
-    reader: Any, path: bytes, branch: Branch, deadline: float, *, is_level: bool
-) -> int | None:
-    if is_level:
-        return branch.total
-    if time.monotonic() > deadline:
-        return None
-    try:
-        return int(reader.count(prefix_range(path), branch.revision))
-    except Denied:  # somebody may read this level and not all of the folder around it
-        return None

@@ -7,14 +7,13 @@ from typing import Any
 from django.http import HttpResponse
 from django.shortcuts import render
 
-from console.audit_log import Outcome, etcdctl_for, recorded
+from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError
 from console.domain.byte_text import show
 from console.domain.keys.txn import SIGNS, TARGETS, TxnResult, danger
 from console.domain.keys.txn_form import OPS, SPANS, TxnForm
-from console.domain.keys.view_options import PLAIN
 from console.domain.roles import Role
-from console.pages.keys.views_list import view_options_context
+from console.pages.keys.context import keys_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import form_again
@@ -33,10 +32,8 @@ LEVELS = (
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def build_txn(request: WriteRequest) -> HttpResponse:
     form = TxnForm.from_lists(request.POST.getlist)
-    page: dict[str, Any] = view_options_context(PLAIN) | {
-        "title": "Transaction",
-        "section": "keys",
-        "crumbs": [("Keys", "keys"), ("Transaction", None)],
+    page: dict[str, Any] = {
+        **keys_context("Transaction"),
         "targets": TARGETS,
         "signs": SIGNS,
         "spans": SPANS,
@@ -90,7 +87,6 @@ def _send(request: WriteRequest, form: TxnForm, txn: Txn, page: dict[str, Any]) 
     try:
         with recorded(request, "txn", target, command=command) as row:
             result: TxnResult = request.writer.txn(txn)
-            row.outcome = Outcome.DONE
             row.detail = "then" if result.succeeded else "else"
             row.revision_after = result.revision
     except ClusterError as error:

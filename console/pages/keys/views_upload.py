@@ -7,15 +7,16 @@ from typing import Any
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError
 from console.domain.byte_text import parse, show
 from console.domain.roles import Role
-from console.pages.keys.views_key import key_context
-from console.pages.keys.views_write import note_outcome, toast
+from console.pages.keys.context import key_context
+from console.pages.keys.writes import put_command, put_key, toast
 from console.web.access import WriteRequest, allow
-from console.web.errors import cluster_error, form_again
+from console.web.errors import cluster_error, form_again, sentence
 from console.web.key_urls import key_url, number_of
+from console.web.layout import page_context
+from kvserver.client.txn import Put
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
@@ -23,14 +24,10 @@ def upload_value(request: WriteRequest) -> HttpResponse:
     """Stores the value of a new key, or of a key that still has the revision `base`."""
     given = request.POST if request.method == "POST" else request.GET
     page: dict[str, Any] = {
-        "title": "Upload a value",
-        "section": "keys",
-        "crumbs": [("Keys", "keys"), ("Upload a value", None)],
+        **page_context("keys", "Upload a value"),
         "key_text": given.get("key", ""),
         "base": given.get("base", ""),
-        "command": etcdctl_for(request.cluster).put(
-            b"KEY", b"VALUE", base=0, lease=0, keeps_lease=False
-        ),
+        "command": put_command(request, Put(b"KEY", b"VALUE"), 0),
     }
     if request.method != "POST":
         if page["key_text"] and not page["base"]:
@@ -48,7 +45,7 @@ def upload_value(request: WriteRequest) -> HttpResponse:
         if not key:
             errors["key"] = "A key has at least one byte."
     except ValueError as error:
-        errors["key"] = f"{str(error).capitalize()}."
+        errors["key"] = sentence(error)
     if errors or file is None:
         return render(request, "keys/upload.html", page | {"errors": errors}, status=422)
     return _put(request, key, base, file.read(), page)
@@ -57,16 +54,8 @@ def upload_value(request: WriteRequest) -> HttpResponse:
 def _put(
     request: WriteRequest, key: bytes, base: int, value: bytes, page: dict[str, Any]
 ) -> HttpResponse:
-    tool = etcdctl_for(request.cluster)
-    command = tool.put(key, value, base=base, lease=0, keeps_lease=bool(base))
     try:
-        with recorded(
-            request, "upload value", show(key), command=command, revision_before=base or None
-        ) as row:
-            written = request.writer.put(
-                key, value, base_mod_revision=base, lease=0, keeps_lease=bool(base)
-            )
-            note_outcome(row, written)
+        written = put_key(request, "upload value", Put(key, value, 0, bool(base)), base=base)
     except ClusterError as error:
         if error.code == "INVALID_ARGUMENT":  # larger than the cluster takes
             return cluster_error(request, error, f"Writing {show(key)}", **key_context(key))

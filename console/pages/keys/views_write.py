@@ -13,7 +13,7 @@ from django.contrib import messages
 from django.http import HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import Outcome, etcdctl_for, recorded
+from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError, Compacted, Key, Written
 from console.domain.byte_text import show
 from console.domain.durations import parse_seconds
@@ -25,23 +25,21 @@ from console.domain.values.decoders import editable_text, visible, why_not_edita
 from console.domain.values.diff import Diff, compare
 from console.domain.values.merge import merge
 from console.domain.values.value_check import check, format_of, problem_of
-from console.pages.keys.views_key import key_context, lease_of
+from console.pages.keys.context import key_context, lease_of
+from console.pages.keys.writes import put_command, put_key, remove_key, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import cluster_error, form_again, plain
-from console.web.key_urls import BadAddress, key_of, key_url, list_url, number_of
+from console.web.errors import attempt, cluster_error, form_again, plain
+from console.web.key_urls import key_of, key_url, list_url, number_of
+from console.web.layout import is_dialog, page_context
+from kvserver.client.txn import Put
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def new_key(request: WriteRequest) -> HttpResponse:
-    page: dict[str, Any] = {
-        "title": "New key",
-        "section": "keys",
-        "crumbs": [("Keys", "keys"), ("New key", None)],
-    }
+    page: dict[str, Any] = page_context("keys", "New key")
     if request.method != "POST":
         draft = Draft(key_text=request.GET.get("key", ""))
-        tool = etcdctl_for(request.cluster)
-        command = tool.put(b"KEY", b"VALUE", base=0, lease=0, keeps_lease=False)
+        command = put_command(request, Put(b"KEY", b"VALUE"), 0)
         context = {**page, "draft": draft, "errors": {}, "command": command}
         return render(request, "keys/form.html", context)
     draft = Draft.from_post(request.POST)
@@ -64,10 +62,7 @@ def check_value(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def edit_key(request: WriteRequest) -> HttpResponse:
-    try:
-        name = key_of(request)
-    except BadAddress as error:
-        return plain(request, "This address names no key", str(error), 400)
+    name = key_of(request)
     page = key_context(name) | {"is_edit": True}
     if request.method == "POST":
         draft = Draft.from_post(request.POST, key_text=show(name))
@@ -78,10 +73,8 @@ def edit_key(request: WriteRequest) -> HttpResponse:
             return render(request, "keys/form.html", context, status=422 if errors else 200)
         step = _put if request.POST.get("step") == "put" else _review
         return step(request, draft, page)
-    try:
+    with attempt(f"Reading the key {show(name)}", **page):
         found, _ = request.reader.key(name)
-    except ClusterError as error:
-        return cluster_error(request, error, f"Reading the key {show(name)}", **page)
     if found is None:
         return render(request, "keys/absent.html", page, status=404)
     text = editable_text(found.value or b"")
@@ -105,10 +98,8 @@ def edit_key(request: WriteRequest) -> HttpResponse:
 
 def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     """Shows the changes; writes nothing."""
-    try:
+    with attempt(f"Reading the key {draft.key_text}", **page):
         current, newest = request.reader.key(draft.key)
-    except ClusterError as error:
-        return cluster_error(request, error, f"Reading the key {draft.key_text}", **page)
     if current is None or current.mod_revision != draft.base:
         return _conflict(request, draft, current, newest, page)
     context = {
@@ -117,7 +108,7 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
         "found": current,
         "diff": compare(_text(current), visible(draft.value_text)),
         "problem": problem_of(draft.key, current.value, draft.value_text),
-        "command": _command(request, draft),
+        "command": put_command(request, draft.put, draft.base),
     }
     return render(request, "keys/review.html", context)
 
@@ -130,21 +121,7 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
         except ClusterError as error:
             return _failed(request, draft, error, page)
     try:
-        with recorded(
-            request,
-            action,
-            draft.key_text,
-            command=_command(request, draft),
-            revision_before=draft.base or None,
-        ) as row:
-            written = request.writer.put(
-                draft.key,
-                draft.value,
-                base_mod_revision=draft.base,
-                lease=draft.lease,
-                keeps_lease=draft.keeps_lease,
-            )
-            note_outcome(row, written)
+        written = put_key(request, action, draft.put, base=draft.base, target=draft.key_text)
     except ClusterError as error:
         if error.code == "NOT_FOUND":  # spec/kv.md P2: nothing was written
             errors = {"lease": "There is no lease with this id on the cluster."}
@@ -163,7 +140,7 @@ def _with_lease(request: WriteRequest, draft: Draft) -> Draft:
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     with recorded(request, "grant lease", "", command=command) as row:
         granted = request.writer.grant_lease(seconds)
-        row.target, row.outcome = granted.id_hex, Outcome.DONE
+        row.target = granted.id_hex
     return replace(draft, lease_text=granted.id_hex, lasts_text="")
 
 
@@ -173,27 +150,6 @@ def _failed(
     """The form with its input. It can be sent again even if the outcome of the first put is
     unknown, because the transaction compares the original revision."""
     return form_again(request, "keys/form.html", error, {**page, "draft": draft, "errors": {}})
-
-
-def _command(request: ConsoleRequest, draft: Draft) -> str:
-    return etcdctl_for(request.cluster).put(
-        draft.key,
-        draft.value,
-        base=draft.base,
-        lease=draft.lease,
-        keeps_lease=draft.keeps_lease,
-    )
-
-
-def note_outcome(row: Any, written: Written) -> None:
-    row.outcome = Outcome.DONE if written.is_done else Outcome.CONFLICT
-    row.revision_after = written.revision
-
-
-def toast(request: ConsoleRequest, what: str, key: bytes, *, mod: int, to: int) -> None:
-    """`mod`: what the key must still be at for an undo; `to`: the revision that goes back to."""
-    undo = key_url(request.cluster, key, "undo_put", mod=0 if what == "Deleted" else mod, to=to)
-    messages.success(request, f"{what} {show(key)} at revision {mod}.", extra_tags=f"undo:{undo}")
 
 
 def _conflict(
@@ -208,7 +164,7 @@ def _conflict(
     now = theirs.mod_revision if theirs else 0
     context = {
         **page,
-        "command": _command(request, replace(draft, base=now)),
+        "command": put_command(request, replace(draft, base=now).put, now),
         "draft": draft,
         "base": base,
         "theirs": theirs,
@@ -253,42 +209,29 @@ def _diff(base: str | None, theirs: str) -> Diff | None:
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def delete_key(request: WriteRequest) -> HttpResponse:
     """Ask for confirmation, then delete the key if it still has the revision that was shown."""
-    try:
-        name, base = key_of(request), number_of(request.POST.get("base", ""))
-    except BadAddress as error:
-        return plain(request, "This address names no key", str(error), 400)
+    name, base = key_of(request), number_of(request.POST.get("base", ""))
     page = key_context(name)
     if request.method == "POST":
         return _delete(request, name, base, page)
-    try:
+    with attempt(f"Reading the key {show(name)}", **page):
         found, _ = request.reader.key(name)
-    except ClusterError as error:
-        return cluster_error(request, error, f"Reading the key {show(name)}", **page)
     if found is None:
         return render(request, "keys/absent.html", page, status=404)
-    is_dialog = request.headers.get("HX-Target") == "dialog"
     context = {
         **page,
         "found": found,
-        "is_dialog": is_dialog,
+        "is_dialog": is_dialog(request),
         "command": etcdctl_for(request.cluster).delete(name, base=found.mod_revision),
     }
-    template = "keys/_delete.html" if is_dialog else "keys/delete.html"
+    template = "keys/_delete.html" if is_dialog(request) else "keys/delete.html"
     return render(request, template, context)
 
 
 def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any]) -> HttpResponse:
     if not base:
         return plain(request, "This form is incomplete", "It does not say which revision.", 400)
-    command = etcdctl_for(request.cluster).delete(name, base=base)
-    try:
-        with recorded(
-            request, "delete key", show(name), command=command, revision_before=base
-        ) as row:
-            written = request.writer.delete(name, base_mod_revision=base)
-            note_outcome(row, written)
-    except ClusterError as error:
-        return cluster_error(request, error, f"Deleting the key {show(name)}", **page)
+    with attempt(f"Deleting the key {show(name)}", **page):
+        written = remove_key(request, "delete key", name, base=base)
     if not written.is_done:
         context = {**page, "found": written.found, "base": base, "newest": written.revision}
         return render(request, "keys/delete_conflict.html", context, status=409)
@@ -303,11 +246,8 @@ def undo_put(request: WriteRequest) -> HttpResponse:
     `mod` is the required mod_revision (0: deleted), `to` the revision to restore (0: the key didn't
     exist, so it is deleted).
     """
-    try:
-        name = key_of(request)
-        mod, to = number_of(request.GET.get("mod", "")), number_of(request.GET.get("to", ""))
-    except BadAddress as error:
-        return plain(request, "This address names no key", str(error), 400)
+    name = key_of(request)
+    mod, to = number_of(request.GET.get("mod", "")), number_of(request.GET.get("to", ""))
     page = key_context(name)
     try:
         written = _undo(request, name, mod, to)
@@ -326,18 +266,8 @@ def undo_put(request: WriteRequest) -> HttpResponse:
 
 
 def _undo(request: WriteRequest, name: bytes, mod: int, to: int) -> Written:
-    tool = etcdctl_for(request.cluster)
     if not to:
-        with recorded(
-            request,
-            "undo put",
-            show(name),
-            command=tool.delete(name, base=mod),
-            revision_before=mod,
-        ) as row:
-            written: Written = request.writer.delete(name, base_mod_revision=mod)
-            note_outcome(row, written)
-            return written
+        return remove_key(request, "undo put", name, base=mod)
     old, _ = request.reader.key(name, to)
     now, newest = request.reader.key(name)
     if old is None or (now.mod_revision if now else 0) != mod:
@@ -345,10 +275,4 @@ def _undo(request: WriteRequest, name: bytes, mod: int, to: int) -> Written:
     assert old.value is not None, "read with its value"
     keeps_lease = now is not None and now.lease == old.lease
     lease = 0 if keeps_lease else old.lease
-    command = tool.put(name, old.value, base=mod, lease=lease, keeps_lease=keeps_lease)
-    with recorded(request, "undo", show(name), command=command, revision_before=mod or None) as row:
-        written = request.writer.put(
-            name, old.value, base_mod_revision=mod, lease=lease, keeps_lease=keeps_lease
-        )
-        note_outcome(row, written)
-        return written
+    return put_key(request, "undo", Put(name, old.value, lease, keeps_lease), base=mod)

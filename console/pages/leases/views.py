@@ -7,7 +7,6 @@ take with it, and a lease that holds other keys by then is shown again instead o
 from __future__ import annotations
 
 import hashlib
-import re
 from typing import Any
 
 from django.contrib import messages
@@ -19,34 +18,22 @@ from console.cluster_api import ClusterError, Denied, LeaseTime
 from console.domain.durations import parse_seconds
 from console.domain.roles import Role
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import cluster_error, form_again, plain
-from console.web.key_urls import INT64_MAX, BadAddress, number_of, query_url
+from console.web.errors import attempt, cluster_error, form_again, sentence
+from console.web.key_urls import BadAddress, lease_id, number_of, query_url
+from console.web.layout import is_dialog, page_context
 
 PAGE_LEASES = 100
 KEYS_SHOWN = 200
 TTL_SECONDS_MAX = 9_000_000_000  # spec/lease.md G3
-HEX_ID = re.compile(r"-?[0-9a-f]{1,16}", re.IGNORECASE | re.ASCII)
-
-
-def lease_id(text: str) -> int:
-    """An id as etcdctl writes it, hexadecimal; some have a sign."""
-    if not HEX_ID.fullmatch(text) or not -INT64_MAX - 1 <= int(text, 16) <= INT64_MAX:
-        raise BadAddress("a lease id is a hexadecimal number, as etcdctl lease list shows it")
-    return int(text, 16)
 
 
 @allow(Role.VIEWER)
 def leases(request: ConsoleRequest) -> HttpResponse:
     page: dict[str, Any] = {
-        "title": "Leases",
-        "section": "leases",
-        "crumbs": [("Leases", None)],
+        **page_context("leases"),
         "command": etcdctl_for(request.cluster).line("lease list"),
     }
-    try:
-        skip = number_of(request.GET.get("skip", ""))
-    except BadAddress as error:
-        return plain(request, "This address names no page", str(error), 400)
+    skip = number_of(request.GET.get("skip", ""))
     try:
         listed = request.reader.leases(skip, PAGE_LEASES)
     except Denied as error:
@@ -67,15 +54,10 @@ def leases(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
-    try:
-        number = lease_id(lease)
-    except BadAddress as error:
-        return plain(request, "This address names no lease", f"In it {error}.", 400)
+    number = lease_id(lease)
     page = _page_context(number)
-    try:
+    with attempt(f"Reading the lease {number:x}", **page):
         context, found = _keys_of(request, number)
-    except ClusterError as error:
-        return cluster_error(request, error, f"Reading the lease {number:x}", **page)
     command = etcdctl_for(request.cluster).line("lease timetolive", number, keys=True)
     status = 404 if found.is_gone else 200
     return render(
@@ -85,9 +67,7 @@ def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
 
 def _page_context(number: int) -> dict[str, Any]:
     return {
-        "title": f"Lease {number:x}",
-        "section": "leases",
-        "crumbs": [("Leases", "leases"), (f"{number:x}", None)],
+        **page_context("leases", f"Lease {number:x}", f"{number:x}"),
         "lease_hex": f"{number:x}",
     }
 
@@ -112,9 +92,7 @@ def _digest(lease: LeaseTime) -> str:
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def grant_lease(request: WriteRequest) -> HttpResponse:
     page: dict[str, Any] = {
-        "title": "Grant lease",
-        "section": "leases",
-        "crumbs": [("Leases", "leases"), ("Grant lease", None)],
+        **page_context("leases", "Grant lease"),
         "errors": {},
         "ttl": request.POST.get("ttl", "60").strip(),
         "id_text": request.POST.get("id", "").strip(),
@@ -133,7 +111,6 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
         ) as row:
             granted = request.writer.grant_lease(seconds, number)
             row.target = granted.id_hex
-            row.outcome = Outcome.DONE
     except ClusterError as error:
         if error.code == "FAILED_PRECONDITION":
             errors = {"id": "There is a lease with this id already."}
@@ -155,24 +132,21 @@ def _granted(ttl: str, id_text: str) -> tuple[int, int, dict[str, str]]:
         try:
             number = lease_id(id_text)
         except BadAddress as error:
-            errors["id"] = f"{str(error).capitalize()}."
+            errors["id"] = sentence(error)
     return seconds, number, errors
 
 
 @allow(Role.EDITOR, "POST", writes=True)
 def keep_alive(request: WriteRequest, lease: str) -> HttpResponse:
-    try:
-        number = lease_id(lease)
-    except BadAddress as error:
-        return plain(request, "This address names no lease", f"In it {error}.", 400)
+    number = lease_id(lease)
     command = etcdctl_for(request.cluster).line("lease keep-alive", number, once=True)
-    try:
-        with recorded(request, "keep lease alive", f"{number:x}", command=command) as row:
-            renewed = request.writer.keep_lease_alive(number)
-            row.outcome = Outcome.FAILED if renewed.is_gone else Outcome.DONE
-            row.detail = "the lease has ended" if renewed.is_gone else ""
-    except ClusterError as error:
-        return cluster_error(request, error, f"Keeping alive {number:x}", **_page_context(number))
+    with (
+        attempt(f"Keeping alive {number:x}", **_page_context(number)),
+        recorded(request, "keep lease alive", f"{number:x}", command=command) as row,
+    ):
+        renewed = request.writer.keep_lease_alive(number)
+        row.outcome = Outcome.FAILED if renewed.is_gone else Outcome.DONE
+        row.detail = "the lease has ended" if renewed.is_gone else ""
     if renewed.is_gone:
         messages.error(request, f"Lease {number:x} has ended: it cannot be kept alive.")
     else:
@@ -184,27 +158,21 @@ def keep_alive(request: WriteRequest, lease: str) -> HttpResponse:
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
-    try:
-        number = lease_id(lease)
-    except BadAddress as error:
-        return plain(request, "This address names no lease", f"In it {error}.", 400)
+    number = lease_id(lease)
     page = _page_context(number)
-    try:
+    with attempt(f"Revoking the lease {number:x}", **page):
         context, found = _keys_of(request, number)
         if found.is_gone:
             return render(request, "leases/lease.html", page | context, status=404)
         is_other = request.POST.get("keys") != context["digest"]
         if request.method == "POST" and not is_other:
             return _revoke(request, found)
-    except ClusterError as error:
-        return cluster_error(request, error, f"Revoking the lease {number:x}", **page)
-    is_dialog = request.headers.get("HX-Target") == "dialog"
     context |= {
-        "is_dialog": is_dialog,
+        "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
         "command": etcdctl_for(request.cluster).line("lease revoke", number),
     }
-    template = "leases/_revoke.html" if is_dialog else "leases/revoke.html"
+    template = "leases/_revoke.html" if is_dialog(request) else "leases/revoke.html"
     status = 409 if request.method == "POST" else 200
     return render(request, template, page | context, status=status)
 
@@ -214,7 +182,6 @@ def _revoke(request: WriteRequest, found: LeaseTime) -> HttpResponse:
     with recorded(request, "revoke lease", found.id_hex, command=command) as row:
         row.detail = f"with {len(found.keys)} keys"
         row.revision_after = request.writer.revoke_lease(found.id)
-        row.outcome = Outcome.DONE
     count = len(found.keys)
     went = f" {count} key{'s' if count != 1 else ''} went with it" if count else ""
     at = f" at revision {row.revision_after}" if count else ""

@@ -15,14 +15,13 @@ from console.monitoring.authors import changes_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error, plain
 from console.web.key_urls import BadAddress, bytes_of
+from console.web.layout import page_context
 
 
 @allow(Role.VIEWER)
 def locks(request: ConsoleRequest) -> HttpResponse:
     page: dict[str, Any] = {
-        "title": "Locks and elections",
-        "section": "leases",
-        "crumbs": [("Leases", "leases"), ("Locks and elections", None)],
+        **page_context("leases", "Locks and elections"),
         "command": etcdctl_for(request.cluster).line("lease list"),
         "prefix": request.GET.get("prefix", ""),
     }

@@ -9,9 +9,7 @@ from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for, note
-from console.cluster_api import Reader
-from console.cluster_api.maintenance import hashes
-from console.domain.maintenance.plan import MemberHash, Sizes
+from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.preflight import MEANINGS, REMEDIES
 from console.domain.roles import Role
 from console.jobs.worker import READS_ONLY
@@ -19,22 +17,16 @@ from console.models import Job
 from console.pages.maintenance.job_context import job_context
 from console.pages.overview.context import MemberRow, health_now
 from console.web.access import ConsoleRequest, allow
+from console.web.layout import page_context
 from kvserver.client.diagnosis import Alarm, Health
 
 JOBS_SHOWN = 8
 
 
-def section_context(title: str) -> dict[str, Any]:
-    crumbs = [("Cluster", None), ("Maintenance", "maintenance")]
-    if title != "Maintenance":
-        crumbs.append((title, None))
-    return {"title": title, "section": "maintenance", "crumbs": crumbs}
-
-
 @allow(Role.OPERATOR)
 def maintenance(request: ConsoleRequest) -> HttpResponse:
     command = etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table")
-    context = section_context("Maintenance") | live_context(request) | {"command": command}
+    context = page_context("maintenance") | live_context(request) | {"command": command}
     return render(request, "maintenance/page.html", context)
 
 
@@ -84,7 +76,7 @@ def job(request: ConsoleRequest, job: int) -> HttpResponse:
     found = job_of(request, job)
     if found.lane == Job.Lane.KEYS:
         return redirect("key_job", request.cluster.slug, found.pk)
-    context = section_context(found.get_kind_display()) | job_context(found)
+    context = page_context("maintenance", found.get_kind_display()) | job_context(found)
     return render(request, "maintenance/job.html", context)
 
 
@@ -115,10 +107,3 @@ def job_of(request: ConsoleRequest, pk: int) -> Job:
     if found is None:
         raise Http404("There is no such job on this cluster.")
     return found
-
-
-def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
-    """HashKV of every member at the newest revision all of them have, and that revision."""
-    members = [row.member for row in health.rows]
-    revision = min((m.status.revision for m in members if m.status), default=0)
-    return hashes(reader, members, revision), revision

@@ -6,8 +6,9 @@ from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError, maintenance
+from console.audit_log import etcdctl_for, recorded
+from console.cluster_api import maintenance
+from console.cluster_api.maintenance import hashes_now
 from console.domain.maintenance.preflight import (
     MEANINGS,
     REMEDIES,
@@ -17,10 +18,10 @@ from console.domain.maintenance.preflight import (
 )
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import hashes_now, section_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import cluster_error, plain
+from console.web.errors import attempt, plain
+from console.web.layout import page_context
 from kvserver.client.diagnosis import Alarm, Health
 
 
@@ -44,7 +45,7 @@ def disarm(request: WriteRequest) -> HttpResponse:
         if asked.get("step") == "start" and not errors:
             return _disarm(request, alarm, checks)
         errors.setdefault("step", "Nothing was disarmed.")
-    context = section_context("Disarm") | {
+    context = page_context("maintenance", "Disarm") | {
         "alarm": alarm,
         "meaning": MEANINGS[alarm.kind],
         "remedy": REMEDIES[alarm.kind],
@@ -68,14 +69,13 @@ def _checks(request: ConsoleRequest, alarm: Alarm, health: Health) -> list[Check
 def _disarm(request: WriteRequest, alarm: Alarm, checks: list[Check]) -> HttpResponse:
     what = f"{alarm.kind} on {alarm.member}"
     command = etcdctl_for(request.cluster).line("alarm disarm")
-    try:
-        with recorded(request, "disarm alarm", what, command=command) as row:
-            was_raised = maintenance.disarm(request.writer, alarm.kind, alarm.member_id)
-            row.outcome = Outcome.DONE
-            text = [f"{check.name}: {check.description}" for check in checks if check.level != "ok"]
-            row.detail = "; ".join(text if was_raised else ["it was not raised any more"])
-    except ClusterError as error:
-        return cluster_error(request, error, f"Disarming {what}", **section_context("Disarm"))
+    with (
+        attempt(f"Disarming {what}", **page_context("maintenance", "Disarm")),
+        recorded(request, "disarm alarm", what, command=command) as row,
+    ):
+        was_raised = maintenance.disarm(request.writer, alarm.kind, alarm.member_id)
+        text = [f"{check.name}: {check.description}" for check in checks if check.level != "ok"]
+        row.detail = "; ".join(text if was_raised else ["it was not raised any more"])
     messages.success(request, f"Disarmed {what}." if was_raised else f"{what} was gone before.")
     sampler.forget(request.cluster)
     return redirect("maintenance", request.cluster.slug)

@@ -8,25 +8,23 @@ from typing import Any
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 
-from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError, History, maintenance
+from console.audit_log import etcdctl_for, recorded
+from console.cluster_api import History, maintenance
 from console.domain.history.versions import window
 from console.domain.maintenance.plan import proposed_revision
 from console.domain.maintenance.prefixes import largest
 from console.domain.maintenance.reclaim import Freed, Reclaim, suggestions
+from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
 from console.monitoring.past_samples import revisions_before
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import cluster_error
-from console.web.key_urls import query_url
-from kvserver.client.key_ranges import prefix_range
+from console.web.errors import attempt
+from console.web.key_urls import page_url
+from console.web.layout import page_context
 
-EVERYTHING = prefix_range(b"")
 PREVIEW_SECONDS = 3.0
 LONG_PREVIEW_SECONDS = 30.0
 GROUPS_SHOWN = 12
@@ -63,14 +61,9 @@ class Preview:
 def compact(request: WriteRequest) -> HttpResponse:
     """`revision` (proposed when it is missing), `physical`, `preview=long` for a longer preview."""
     asked = request.POST if request.method == "POST" else request.GET
-    try:
+    with attempt("Reading the retained revisions", **page_context("maintenance", "Compact")):
         sampler.check_leader(request.cluster)
-        newest = request.reader.newest_revision(EVERYTHING)
-        compacted = request.reader.compacted(EVERYTHING, newest)
-    except ClusterError as error:
-        return cluster_error(
-            request, error, "Reading the retained revisions", **section_context("Compact")
-        )
+        newest, compacted = request.reader.retained(EVERYTHING)
     text = asked.get("revision", "")
     errors: dict[str, str] = {}
     revision = _revision(text, newest, compacted, errors)
@@ -111,12 +104,10 @@ def _plan(
 ) -> HttpResponse:
     preview = None
     if revision:
-        try:
+        tried = f"Reading the history up to revision {revision}"
+        with attempt(tried, **page_context("maintenance", "Compact")):
             preview = _preview(request, compacted, revision)
-        except ClusterError as error:
-            tried = f"Reading the history up to revision {revision}"
-            return cluster_error(request, error, tried, **section_context("Compact"))
-    context = section_context("Compact") | {
+    context = page_context("maintenance", "Compact") | {
         "newest": newest,
         "compacted": compacted,
         "window": window(compacted, newest, (revision,) if revision else ()),
@@ -149,8 +140,7 @@ def _preview(request: ConsoleRequest, compacted: int, revision: int) -> Preview:
 
 def _here(request: ConsoleRequest, revision: int, is_physical: bool, **more: str) -> str:
     flags = {"physical": "on"} if is_physical else {}
-    path = reverse("compact", args=[request.cluster.slug])
-    return query_url(path, revision=revision, **flags, **more)
+    return page_url(request.cluster, "compact", revision=revision, **flags, **more)
 
 
 def _command(request: ConsoleRequest, revision: int, is_physical: bool) -> str:
@@ -162,16 +152,14 @@ def _compact(
 ) -> HttpResponse:
     command = _command(request, revision, is_physical)
     target = f"revision {revision}"
-    try:
-        with recorded(
+    with (
+        attempt(f"Compacting at {revision}", **page_context("maintenance", "Compact")),
+        recorded(
             request, "compact", target, command=command, revision_before=compacted or None
-        ) as row:
-            maintenance.compact(request.writer, revision, is_physical=is_physical)
-            row.outcome, row.revision_after = Outcome.DONE, revision
-    except ClusterError as error:
-        return cluster_error(
-            request, error, f"Compacting at {revision}", **section_context("Compact")
-        )
+        ) as row,
+    ):
+        maintenance.compact(request.writer, revision, is_physical=is_physical)
+        row.revision_after = revision
     messages.success(
         request,
         f"Compacted at revision {revision}. Files shrink when members are defragmented.",

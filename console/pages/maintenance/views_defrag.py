@@ -20,10 +20,10 @@ from console.jobs import runner, worker
 from console.jobs.maintenance.defragmentation import defragment_command, steps_of
 from console.models import Job
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import plain
+from console.web.layout import page_context
 from kvserver.client.diagnosis import Health, MemberHealth
 
 
@@ -49,7 +49,7 @@ def _plan_one(
     request: ConsoleRequest, health: Health, row: MemberHealth, error: str
 ) -> HttpResponse:
     assert row.member.status
-    context = section_context(f"Defragment {row.member.label}") | {
+    context = page_context("maintenance", f"Defragment {row.member.label}") | {
         "row": row,
         "member": row.member,
         "sizes": Sizes.of(row.member.status),
@@ -97,7 +97,7 @@ def _plan_rolling(
         due = is_due(row, threshold)
         steps.append({"row": row, "member": row.member, "sizes": sizes, "is_due": due})
     commands = [defragment_command(request.cluster, s["member"]) for s in steps if s["is_due"]]
-    context = section_context("Defragment all members") | {
+    context = page_context("maintenance", "Defragment all members") | {
         "steps": steps,
         "due": sum(1 for step in steps if step["is_due"]),
         "free_bytes": sum(step["sizes"].free_bytes for step in steps if step["is_due"]),
@@ -116,7 +116,8 @@ def _start(
     request: ConsoleRequest, kind: str, rows: list[MemberHealth], threshold: int
 ) -> HttpResponse:
     try:
-        job = worker.create(request, kind, steps_of([row.member for row in rows]), threshold)
+        steps = steps_of([row.member for row in rows])
+        job = worker.create(request, kind, steps, threshold_percent=threshold)
     except worker.Busy:
         text = "One job a cluster at a time. Look at it on the maintenance page."
         return plain(request, "Another job runs on this cluster", text, 409)

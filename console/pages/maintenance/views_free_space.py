@@ -8,22 +8,20 @@ from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import ClusterError
 from console.domain.maintenance.plan import blockers, in_order
+from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
 from console.jobs import runner, worker
 from console.jobs.maintenance.free_space import space_steps
 from console.models import Job
 from console.monitoring.past_samples import revisions_before
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.errors import cluster_error, plain
-from kvserver.client.key_ranges import prefix_range
+from console.web.errors import attempt, plain
+from console.web.layout import page_context
 from kvserver.client.observation import Member
 
-EVERYTHING = prefix_range(b"")
 TITLE = "Free up space"
 
 
@@ -39,14 +37,9 @@ class Choice:
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def free_space(request: WriteRequest) -> HttpResponse:
     """`keep`: the name of a Choice."""
-    try:
+    with attempt("Reading the retained revisions", **page_context("maintenance", TITLE)):
         sampler.check_leader(request.cluster)
-        newest = request.reader.newest_revision(EVERYTHING)
-        compacted = request.reader.compacted(EVERYTHING, newest)
-    except ClusterError as error:
-        return cluster_error(
-            request, error, "Reading the retained revisions", **section_context(TITLE)
-        )
+        newest, compacted = request.reader.retained(EVERYTHING)
     choices = _choices(request, newest, compacted)
     chosen = next((c for c in choices if c.name == request.POST.get("keep")), choices[0])
     health = sampler.snapshot(request.cluster).health
@@ -56,7 +49,7 @@ def free_space(request: WriteRequest) -> HttpResponse:
             members = [row.member for row in in_order(health.rows)]
             return _start(request, members, chosen.revision)
         error_text = WRONG_NAME
-    context = section_context(TITLE) | {
+    context = page_context("maintenance", TITLE) | {
         "health": health,
         "rows": in_order(health.rows),
         "choices": choices,

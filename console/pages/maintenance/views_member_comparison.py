@@ -8,14 +8,15 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
+from console.cluster_api.maintenance import hashes_now
 from console.cluster_api.member_comparison import read_on_members
 from console.domain.maintenance.member_comparison import judged, marked
 from console.domain.maintenance.plan import verdict
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
-from console.pages.maintenance.views import hashes_now, section_context
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import BadAddress, bytes_of
+from console.web.layout import page_context
 
 
 @allow(Role.OPERATOR)
@@ -23,7 +24,7 @@ def hashes(request: ConsoleRequest) -> HttpResponse:
     """HashKV over all members at the newest revision every one of them has."""
     found, revision = hashes_now(request.reader, sampler.snapshot(request.cluster).health)
     level, sentence = verdict(found)
-    context = section_context("Hash comparison") | {
+    context = page_context("maintenance", "Hash comparison") | {
         "hashes": found,
         "revision": revision,
         "level": level,
@@ -37,7 +38,9 @@ def hashes(request: ConsoleRequest) -> HttpResponse:
 def compare_key(request: ConsoleRequest) -> HttpResponse:
     """`key`: byte text; without it the page asks for one."""
     text = request.GET.get("key", "")
-    context: dict[str, Any] = section_context("Compare a key across members") | {"key_text": text}
+    context: dict[str, Any] = page_context("maintenance", "Compare a key across members") | {
+        "key_text": text
+    }
     try:
         key = bytes_of(text)
     except BadAddress as error:

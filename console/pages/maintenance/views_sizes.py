@@ -25,10 +25,10 @@ from console.jobs import runner, worker
 from console.jobs.maintenance.size_scan import stages, weights_of
 from console.models import Job
 from console.monitoring.past_samples import sizes_in_use
-from console.pages.maintenance.views import section_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
-from console.web.key_urls import list_url, query_url
+from console.web.key_urls import list_url, page_url
+from console.web.layout import page_context
 
 DEPTH = 2
 GROUPS_SHOWN = 40
@@ -50,7 +50,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
     scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES)
     running = scans.filter(state=Job.State.RUNNING).first()
     shown = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
-    context = section_context("Why is my database big") | {
+    context = page_context("maintenance", "Why is my database big") | {
         "running": running if running and not worker.is_silent(running) else None,
         "scan": shown,
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True),
@@ -130,8 +130,7 @@ def _depth(request: ConsoleRequest, deepest: int) -> int:
 
 
 def _here(request: ConsoleRequest, depth: int, sort: str) -> str:
-    path = reverse("sizes", args=[request.cluster.slug])
-    return query_url(path, depth=depth, sort=sort)
+    return page_url(request.cluster, "sizes", depth=depth, sort=sort)
 
 
 def _parts(weight: Weight) -> list[tuple[str, int]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
 
 from django.http import HttpResponse
 from django.urls import reverse
@@ -19,13 +18,6 @@ from kvserver.client.observation import Member
 NAME_CHARACTERS_MAX = 200
 URLS_CHARACTERS_MAX = 4000
 REASON_CHARACTERS_MAX = 500
-
-
-def section_context(title: str) -> dict[str, Any]:
-    crumbs = [("Cluster", None), ("Members", "members")]
-    if title != "Members":
-        crumbs.append((title, None))
-    return {"title": title, "section": "members", "crumbs": crumbs}
 
 
 def health_of(request: ConsoleRequest) -> Health:

@@ -6,7 +6,6 @@ from typing import Any
 
 from django.http import HttpResponse
 from django.shortcuts import render
-from django.urls import reverse
 
 from console.audit_log import etcdctl_for
 from console.domain.cluster.membership_plan import quorum_of, start_flags
@@ -15,7 +14,8 @@ from console.domain.roles import Role
 from console.pages.members import forms
 from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
-from console.web.key_urls import query_url
+from console.web.key_urls import page_url
+from console.web.layout import page_context
 from kvserver.client.diagnosis import Health, MemberHealth
 from kvserver.client.observation import Member
 
@@ -24,7 +24,7 @@ PROGRAMS = (("Keydeck", "python -m kvserver"), ("etcd", "etcd"))
 
 @allow(Role.VIEWER)
 def members(request: ConsoleRequest) -> HttpResponse:
-    context = forms.section_context("Members") | live_context(request)
+    context = page_context("members") | live_context(request)
     context["command"] = etcdctl_for(request.cluster).line("member list", w="table")
     context["may_list_clients"] = request.role >= Role.OPERATOR
     return render(request, "members/page.html", context)
@@ -55,7 +55,7 @@ def live_context(request: ConsoleRequest) -> dict[str, Any]:
 def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
     """The flags to start an added member, ready to copy."""
     name = forms.value(request, "name") or row.member.name
-    context = forms.section_context(f"Start {name or row.member.hex_id}") | {
+    context = page_context("members", f"Start {name or row.member.hex_id}") | {
         "row": row,
         "member": row.member,
         "name": name,
@@ -103,10 +103,10 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
     found = follow(health, old_id, name, urls)
     if found.old:
         label = found.old.member.label
-    slug = request.cluster.slug
+    cluster = request.cluster
     asked = {"member": old, "label": label, "name": name, "peer_urls": "\n".join(urls)}
-    own = query_url(reverse("replace_member", args=[slug]), **asked)
-    return forms.section_context("Replace a member") | {
+    own = page_url(cluster, "replace_member", **asked)
+    return page_context("members", "Replace a member") | {
         "health": health,
         "rows": health.rows,
         "old": old,
@@ -115,17 +115,13 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
         "peer_urls": "\n".join(urls),
         "is_named": bool(old_id and name and urls),
         "found": found,
-        "live_url": query_url(reverse("replace_live", args=[slug]), **asked),
+        "live_url": page_url(cluster, "replace_live", **asked),
         "links": {
-            "remove": query_url(reverse("remove_member", args=[slug]), member=old, next=own),
-            "add": query_url(
-                reverse("add_member", args=[slug]),
-                name=name,
-                peer_urls="\n".join(urls),
-                next=own,
-            ),
-            "promote": query_url(
-                reverse("promote_member", args=[slug]),
+            "remove": page_url(cluster, "remove_member", member=old, next=own),
+            "add": page_url(cluster, "add_member", name=name, peer_urls="\n".join(urls), next=own),
+            "promote": page_url(
+                cluster,
+                "promote_member",
                 member=found.new.member.hex_id if found.new else "",
                 next=own,
             ),

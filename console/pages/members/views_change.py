@@ -14,7 +14,7 @@ from django.http import HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
 
-from console.audit_log import Outcome, etcdctl_for, recorded
+from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError, OutcomeUnknown, membership
 from console.domain.cluster.membership_plan import (
     Plan,
@@ -31,6 +31,7 @@ from console.pages.members import forms
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import query_url
+from console.web.layout import page_context
 from kvserver.client.diagnosis import Health, MemberHealth
 
 NOT_MET = "Nothing was changed: a check is not met."
@@ -222,7 +223,7 @@ class Page:
         self._command = command
         self._wants_reason = wants_reason
         self._reason = forms.value(request, "reason", forms.REASON_CHARACTERS_MAX)
-        self._context = forms.section_context(title) | {
+        self._context = page_context("members", title) | {
             "change": change,
             "health": health,
             "row": row,
@@ -258,7 +259,6 @@ class Page:
                 if self._reason:
                     audit.detail = f"reason: {self._reason}"
                 response = act()
-                audit.outcome = Outcome.DONE
                 return response
         except OutcomeUnknown as error:
             self._errors["checks"] = NOT_KNOWN.format(error.code)

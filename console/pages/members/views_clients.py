@@ -10,7 +10,7 @@ from django.http import HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
 
-from console.audit_log import Outcome, etcdctl_for, recorded
+from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError
 from console.cluster_api.connected_clients import (
     BusyKey,
@@ -22,8 +22,9 @@ from console.cluster_api.connected_clients import (
 from console.domain.byte_text import range_words
 from console.domain.roles import Role
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.errors import cluster_error, plain
+from console.web.errors import attempt, cluster_error, plain
 from console.web.key_urls import query_url
+from console.web.layout import page_context
 from kvserver.client.key_ranges import after
 
 COUNT_SECONDS = 3
@@ -31,9 +32,7 @@ COUNT_SECONDS = 3
 
 def _page_context(title: str, command: str) -> dict[str, Any]:
     return {
-        "title": title,
-        "section": "members",
-        "crumbs": [("Members", "members"), (title, None)],
+        **page_context("members", title),
         "command": command,
     }
 
@@ -77,10 +76,8 @@ def busiest_keys(request: ConsoleRequest) -> HttpResponse:
     page = _page_context("Busiest keys", command) | {"seconds": COUNT_SECONDS}
     if "count" not in request.GET:
         return render(request, "members/busiest_keys.html", page)
-    try:
+    with attempt("Counting requests by key", **page):
         found = busy_keys(request.cluster, COUNT_SECONDS)
-    except ClusterError as error:
-        return cluster_error(request, error, "Counting requests by key", **page)
     rows = None if found is None else [_key_row(one) for one in found]
     return render(request, "members/busiest_keys.html", page | {"is_counted": True, "rows": rows})
 
@@ -110,15 +107,14 @@ def end_client(request: WriteRequest) -> HttpResponse:
         context = {"address": address, "watch": watch, "cancel_url": query_url(page)}
         return render(request, "members/end_client.html", common | context)
     action = "cancel watch" if watch else "disconnect client"
-    try:
-        with recorded(request, action, " ".join(words[1:]), command=command) as row:
-            if watch:
-                cancel_watch(request.cluster, address, int(stream_id), int(watch_id))
-            else:
-                disconnect(request.cluster, address)
-            row.outcome = Outcome.DONE
-    except ClusterError as error:
-        return cluster_error(request, error, common["title"], **common)
+    with (
+        attempt(common["title"], **common),
+        recorded(request, action, " ".join(words[1:]), command=command),
+    ):
+        if watch:
+            cancel_watch(request.cluster, address, int(stream_id), int(watch_id))
+        else:
+            disconnect(request.cluster, address)
     done = "Cancelled the watch." if watch else f"Disconnected {address}."
     messages.success(request, done)
     return redirect(query_url(page, address=address) if watch else page)

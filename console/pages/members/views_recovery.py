@@ -7,9 +7,9 @@ from django.shortcuts import render
 
 from console.domain.roles import Role
 from console.models import Snapshot
-from console.pages.members import forms
 from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
+from console.web.layout import page_context
 from kvserver.client.diagnosis import Health, MemberHealth
 
 PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
@@ -25,7 +25,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         .order_by("-taken_at")
         .first()
     )
-    context = forms.section_context("Recovery") | {
+    context = page_context("members", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
         "silent": silent,

@@ -11,6 +11,7 @@ from console.encryption import SecretLost, decrypt, encrypt
 from console.models import NotificationTarget
 from console.monitoring.notifier import send
 from console.web.access import Who, allow
+from console.web.layout import page_context
 
 NAME_CHARS_MAX = 80
 
@@ -23,9 +24,7 @@ def notifications(request: HttpRequest) -> HttpResponse:
         if not errors:
             return redirect("notifications")
     context = {
-        "title": "Notifications",
-        "section": "notifications",
-        "crumbs": [("Console", None), ("Notifications", None)],
+        **page_context("notifications"),
         "targets": NotificationTarget.objects.all(),
         "levels": NotificationTarget.LevelMin.choices,
         "name": request.POST.get("name", ""),

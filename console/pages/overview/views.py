@@ -10,6 +10,7 @@ from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.pages.overview.context import live_context
 from console.web.access import ConsoleRequest, allow
+from console.web.layout import page_context
 
 CARDS = ("Revision", "Leader", "Largest database", "Survives", "Alarms")
 WAIT_SECONDS = 0.8
@@ -30,9 +31,7 @@ def overview(request: ConsoleRequest) -> HttpResponse:
         "overview/page.html",
         context
         | {
-            "title": "Overview",
-            "section": "overview",
-            "crumbs": [("Cluster", None), ("Overview", None)],
+            **page_context("overview"),
             "command": command,
         },
     )

@@ -6,17 +6,17 @@ import time
 
 from django.http import HttpResponse
 from django.shortcuts import render
-from django.urls import reverse
 
 from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.personal_credentials import recall
 from console.domain.byte_text import show
 from console.domain.keys.search import Needle, scan
+from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
 from console.models import Account, Cluster
 from console.pages.palette.targets import Group, Target, groups, visited_targets
 from console.web.access import ConsoleRequest, Who, allow
-from console.web.key_urls import BadAddress, bytes_of, key_url, list_url, query_url
+from console.web.key_urls import BadAddress, bytes_of, key_url, list_url, page_url
 from console.web.layout import remembered, visible_clusters
 from kvserver.client.key_ranges import prefix_range
 
@@ -50,7 +50,7 @@ def palette(request: ConsoleRequest) -> HttpResponse:
         found = _found(account, cluster, query) if cluster and asks_keys else {}
         return render(request, "palette/page.html", context | found)
     if cluster and asks_keys:
-        context["keys_url"] = query_url(reverse("palette_keys", args=[cluster.slug]), q=query)
+        context["keys_url"] = page_url(cluster, "palette_keys", q=query)
     return render(request, "palette/_results.html", context)
 
 
@@ -92,7 +92,7 @@ def _found(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
             for found in _containing(cluster, prefix, KEYS_SHOWN - part.count)
             if found.url not in {target.url for target in targets}
         ]
-    search = query_url(reverse("key_search", args=[cluster.slug]), q=query, case="1")
+    search = page_url(cluster, "key_search", q=query, case="1")
     return {"keys": Group("Keys", tuple(targets)), "query": query, "search_url": search}
 
 
@@ -102,7 +102,7 @@ def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Target]:
     reader = Reader(cluster)
     step = scan(
         lambda keys, count, revision: reader.part(keys, count, revision),
-        prefix_range(b""),
+        EVERYTHING,
         Needle(text, ignores_case=True),
         is_spent=lambda: time.monotonic() > deadline,
     )

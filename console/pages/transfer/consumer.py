@@ -7,7 +7,7 @@ from typing import ClassVar
 from console.domain.roles import Role
 from console.models import Job
 from console.pages.maintenance.consumer import JobConsumer
-from console.pages.transfer.views_job import fragment
+from console.pages.transfer.job_context import fragment
 
 
 class KeyJobConsumer(JobConsumer):

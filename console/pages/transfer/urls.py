@@ -3,7 +3,6 @@
 from django.urls import path
 
 from console.pages.transfer import (
-    views_copy_from,
     views_export,
     views_import,
     views_job,
@@ -14,7 +13,7 @@ pages = [
     path("/keys/export", views_export.export, name="export_keys"),
     path("/keys/export-selected", views_export.export_selected, name="export_selected"),
     path("/keys/import", views_import.import_keys, name="import_keys"),
-    path("/keys/copy", views_copy_from.copy_keys, name="copy_keys"),
+    path("/keys/copy", views_import.copy_keys, name="copy_keys"),
     path("/keys/rewind", views_rewind.rewind, name="rewind"),
     path("/keys/jobs/<int:job>", views_job.key_job, name="key_job"),
     path("/keys/jobs/<int:job>/live", views_job.key_job_live, name="key_job_live"),

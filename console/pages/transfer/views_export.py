@@ -3,51 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpResponse, StreamingHttpResponse
 
-from console.cluster_api import ClusterError, Key
+from console.cluster_api import ClusterError, Reader
 from console.domain.keys.view_options import ViewOptions
+from console.domain.records import read_parts
 from console.domain.roles import Role
-from console.pages.keys.views_key import file_name
-from console.pages.keys.views_selected import selected_keys
+from console.pages.keys.forms import selected_keys
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import cluster_error, plain
+from console.web.errors import attempt, plain, sentence
+from console.web.file_download import as_download, file_name
 from console.web.key_urls import BadAddress, bytes_of, number_of
 from kvserver.client.key_files import FORMATS, encode_entry, encode_error
-from kvserver.client.key_ranges import KeyRange, after, prefix_range
+from kvserver.client.key_ranges import KeyRange, prefix_range
 
 PAGE = 200
-Download = TypeVar("Download", HttpResponse, StreamingHttpResponse)
 TYPES = {"ndjson": "application/x-ndjson", "yaml": "application/yaml"}
 
 
 @allow(Role.VIEWER)
 def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
-    try:
-        view_options = ViewOptions.from_query(request.GET)
-        prefix = bytes_of(request.GET.get("prefix", ""))
-    except BadAddress as error:
-        return plain(request, "This address names no range", str(error), 400)
+    view_options = ViewOptions.from_query(request.GET)
+    prefix = bytes_of(request.GET.get("prefix", ""))
     kind = request.GET.get("format", "ndjson")
     if kind not in FORMATS:
         return plain(request, "There is no such format", "It is ndjson or yaml.", 400)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     keys = prefix_range(prefix)
-    try:
+    with attempt("Exporting keys", section="keys"):
         # If reading fails at the start, an error page is shown instead of an empty file.
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
-    except ClusterError as error:
-        return cluster_error(request, error, "Exporting keys", section="keys")
     pages = exported(reader, keys, revision, kind)
     body = _off_the_loop(pages) if isinstance(request, ASGIRequest) else pages
     response = StreamingHttpResponse(body, content_type=TYPES[kind])
     name = f"{request.cluster.slug}-{file_name(prefix) if prefix else 'all'}-r{revision}.{kind}"
-    return _as_download(response, name)
+    return as_download(response, name)
 
 
 @allow(Role.VIEWER, "POST")
@@ -57,36 +51,22 @@ def export_selected(request: ConsoleRequest) -> HttpResponse:
         keys = selected_keys(request)
         revision = number_of(request.POST.get("rev", ""))
     except BadAddress as error:
-        return plain(request, "Nothing to export", f"{error}.".capitalize(), 400)
-    try:
+        return plain(request, "Nothing to export", sentence(error), 400)
+    with attempt("Exporting keys", section="keys"):
         found = request.reader.keys_at(keys, revision)
-    except ClusterError as error:
-        return cluster_error(request, error, "Exporting keys", section="keys")
     body = b"".join(encode_entry(key, "ndjson") for key in found if key)
     response = HttpResponse(body, content_type=TYPES["ndjson"])
-    return _as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")
+    return as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")
 
 
-def _as_download(response: Download, name: str) -> Download:
-    response["Content-Disposition"] = f'attachment; filename="{name}"'
-    response["Content-Security-Policy"] = "default-src 'none'; sandbox"
-    return response
-
-
-def exported(reader: Any, keys: KeyRange, revision: int, kind: str) -> Iterator[bytes]:
+def exported(reader: Reader, keys: KeyRange, revision: int, kind: str) -> Iterator[bytes]:
     """The file, one page of keys at a time. If the export fails, the last line says so."""
-    start = keys.start
-    while True:
-        try:
-            part = reader.part(KeyRange(start, keys.end), PAGE, revision, has_values=True)
-        except ClusterError as error:
-            yield encode_error(f"{error.code}: {error.message}", kind)
-            return
-        found: tuple[Key, ...] = part.keys
-        yield b"".join(encode_entry(key, kind) for key in found)
-        if not part.has_more or not found:
-            return
-        start = after(found[-1].key)
+    parts = read_parts(lambda rest: reader.part(rest, PAGE, revision, has_values=True), keys)
+    try:
+        for part in parts:
+            yield b"".join(encode_entry(key, kind) for key in part)
+    except ClusterError as error:
+        yield encode_error(f"{error.code}: {error.message}", kind)
 
 
 async def _off_the_loop(pages: Iterator[bytes]) -> AsyncIterator[bytes]:

@@ -1,34 +1,41 @@
-"""Imports keys from a file. First it shows the changes, then it writes them in guarded batches.
+"""Imports keys from a file, or copies them from another prefix, cluster, revision or backup.
 
+The changes are shown first, then written in guarded batches. Copied keys become a file too.
 A small file is compared at once, a large one by a job whose page leads to the plan. A job writes
 the changes in both cases (write_job.py). The user's session refers to the file.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
 
-from console.cluster_api import ClusterError
+from console.cluster_api import ClusterError, Reader
+from console.cluster_api.personal_credentials import recall
+from console.domain.backups.archive import ArchiveError
 from console.domain.byte_text import show
-from console.domain.keys.view_options import PLAIN
+from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.plan import Plan
 from console.domain.values.diff import Diff, compare_bytes
+from console.jobs.backups import snapshot_job
+from console.jobs.transfer.copy_source import keys_in_backup, keys_under, source_of
 from console.jobs.transfer.import_file import Source, first_entry, keep, lines
 from console.jobs.transfer.write_batch import command_of
 from console.jobs.transfer.write_job import import_plan, kept_plan, stages
 from console.jobs.worker import Busy
-from console.models import Job
-from console.pages.keys.views_list import view_options_context
-from console.pages.transfer.views_job import begin, busy, planned
+from console.models import Cluster, Job, Snapshot
+from console.pages.keys.context import keys_context
+from console.pages.transfer.jobs import begin, busy, planned
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error
-from console.web.key_urls import BadAddress, list_url, number_of
+from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
+from kvserver.client.backup import BackupError
 from kvserver.client.batches import OPS_MAX
 from kvserver.client.key_files import KeyFileError
 from kvserver.client.key_ranges import one_key
@@ -36,6 +43,7 @@ from kvserver.client.key_ranges import one_key
 FILE_BYTES_MAX = 256 * 1024 * 1024
 AT_ONCE_BYTES_MAX = 512 * 1024
 """A larger file is compared by a job: the page that would wait for it could take seconds."""
+BACKUPS_SHOWN = 50
 DIFFS_SAMPLED = 5
 SESSION = "import"
 
@@ -43,10 +51,8 @@ SESSION = "import"
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def import_keys(request: WriteRequest) -> HttpResponse:
     """`plan`: the job that compared the file."""
-    page: dict[str, Any] = view_options_context(PLAIN) | {
-        "title": "Import keys",
-        "section": "keys",
-        "crumbs": [("Keys", "keys"), ("Import", None)],
+    page: dict[str, Any] = {
+        **keys_context("Import keys", "Import"),
         "cancel_url": list_url(request.cluster, b""),
         "existing": request.POST.get("existing", "change"),
         "leases": request.POST.get("leases", "none"),
@@ -76,10 +82,10 @@ def _upload(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     name = sent.name or ""
     kind = "yaml" if name.lower().endswith((".yaml", ".yml")) else "ndjson"
     source = keep(sent.chunks(), kind, show(name[:200].encode()))
-    return compare_source(request, page, _as_chosen(request, source))
+    return _compare_source(request, page, _as_chosen(request, source))
 
 
-def compare_source(request: ConsoleRequest, page: dict[str, Any], source: Source) -> HttpResponse:
+def _compare_source(request: ConsoleRequest, page: dict[str, Any], source: Source) -> HttpResponse:
     """The plan of a file, or the page of the job that makes it. The session refers to the file."""
     _forget(request)  # the one sent before is not wanted any more
     waiting = {"cluster": request.cluster.pk, "source": source.to_json(), "job": 0}
@@ -182,3 +188,73 @@ def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     # The file is the job's from here on.
     del request.session[SESSION]
     return redirect("key_job", request.cluster.slug, job.pk)
+
+
+@allow(Role.EDITOR, "GET", "POST")
+def copy_keys(request: ConsoleRequest) -> HttpResponse:
+    given = request.POST if request.method == "POST" else request.GET
+    fields = {name: given.get(name, "") for name in ("source", "prefix", "revision", "target")}
+    page: dict[str, Any] = {
+        **keys_context("Compare and copy"),
+        "cancel_url": list_url(request.cluster, b""),
+        "fields": fields,
+        "deletes": "deletes" in given,
+        "source_clusters": _clusters(request),
+        "backups": _backups(request),
+    }
+    if request.method != "POST":
+        return render(request, "transfer/copy_from.html", page)
+    try:
+        source = _source(request, fields)
+        if "deletes" in given:
+            source = replace(source, deletes_under=fields["target"])
+        return _compare_source(request, page | {"existing": "change", "leases": "none"}, source)
+    except (KeyFileError, BadAddress, BackupError, ArchiveError, OSError) as error:
+        return render(
+            request, "transfer/copy_from.html", page | {"problem": str(error)}, status=422
+        )
+    except Busy:
+        return busy(request)
+    except ClusterError as error:
+        return cluster_error(request, error, "Reading the keys to copy", **page)
+
+
+def _clusters(request: ConsoleRequest) -> list[Cluster]:
+    """The clusters whose keys this account may read, this one first."""
+    found = [one for one in Cluster.objects.all() if request.user.role_on(one) is not None]
+    return sorted(found, key=lambda one: one.pk != request.cluster.pk)
+
+
+def _backups(request: ConsoleRequest) -> list[Snapshot]:
+    """A backup holds every value, so only operators may open one."""
+    if request.role < Role.OPERATOR:
+        return []
+    verified = Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
+    return [one for one in verified[:BACKUPS_SHOWN] if snapshot_job.archive().has(one.file)]
+
+
+def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
+    """`source`: "cluster:SLUG" or "backup:ID"."""
+    prefix, target = bytes_of(fields["prefix"]), bytes_of(fields["target"])
+    kind, _, name = fields["source"].partition(":")
+    keys: Iterator[Key]
+    if kind == "backup":
+        found = next((one for one in _backups(request) if str(one.pk) == name), None)
+        if found is None:
+            raise KeyFileError("this backup is not here any more")
+        keys = keys_in_backup(str(snapshot_job.archive().path(found.file)), prefix)
+        text = f"backup {found.file.rpartition('/')[2]}"
+    else:
+        cluster = next((one for one in _clusters(request) if one.slug == name), None)
+        if cluster is None:
+            raise KeyFileError("choose where the keys come from")
+        revision = number_of(fields["revision"]) if fields["revision"] else 0
+        if cluster.pk == request.cluster.pk and prefix == target and not revision:
+            raise KeyFileError("source and target are the same keys")
+        if cluster.asks_sign_in:
+            cluster.own = recall(request.session, cluster)
+            if cluster.own is None:
+                raise KeyFileError(f"sign in to {cluster.name} first")
+        keys = keys_under(Reader(cluster), prefix, revision)
+        text = f"{cluster.name}{f' at revision {revision}' if revision else ''}"
+    return source_of(keys, prefix, target, f"{text}: {show(prefix) or 'all keys'}")

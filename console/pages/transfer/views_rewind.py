@@ -21,8 +21,9 @@ from console.jobs.transfer.write_batch import command_of
 from console.jobs.transfer.write_job import kept_plan, rewind_plan, stages
 from console.jobs.worker import Busy
 from console.models import Job
-from console.pages.keys.views_range import keys_context, range_of
-from console.pages.transfer.views_job import begin, busy, planned
+from console.pages.keys.context import keys_context
+from console.pages.keys.forms import range_of
+from console.pages.transfer.jobs import begin, busy, planned
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import cluster_error, plain
@@ -44,12 +45,9 @@ Both = list[Key | None]
 def rewind(request: WriteRequest) -> HttpResponse:
     """`to`: the revision. `plan`: the job that compared with it."""
     page = keys_context("Rewind")
-    try:
-        keys, fields, prefix = range_of(request)
-        to = number_of(request.POST.get("to") or request.GET.get("to", ""))
-        base = number_of(request.POST.get("base", ""))
-    except BadAddress as error:
-        return plain(request, "This address names no range", str(error), 400)
+    keys, fields, prefix = range_of(request)
+    to = number_of(request.POST.get("to") or request.GET.get("to", ""))
+    base = number_of(request.POST.get("base", ""))
     page |= {"range": keys, "fields": fields, "prefix": prefix, "to": to}
     page["cancel_url"] = list_url(request.cluster, prefix)
     if not to:

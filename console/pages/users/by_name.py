@@ -9,13 +9,12 @@ from typing import Any
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
-from django.urls import reverse
 
-from console.audit_log import Outcome, recorded
+from console.audit_log import recorded
 from console.cluster_api import ClusterError
 from console.commands.users import PASSWORD
 from console.domain.byte_text import show
-from console.pages.users.forms import ctl, new_name, refusal, section_context, url
+from console.pages.users.forms import access_url, ctl, new_name, refusal, users_context
 from console.web.access import ConsoleRequest
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.errors import form_again
@@ -33,7 +32,7 @@ class Kind:
         return f"{self.noun}s"
 
     def page(self, request: ConsoleRequest, name: str) -> str:
-        return url(reverse(f"etcd_{self.noun}", args=[request.cluster.slug]), name=name)
+        return access_url(request.cluster, f"etcd_{self.noun}", name=name)
 
 
 USER = Kind("user", "It has no role yet.")
@@ -48,7 +47,7 @@ def create(
 ) -> HttpResponse:
     """Shows the form, or the result."""
     title, template = f"Create {kind.noun}", f"users/new_{kind.noun}.html"
-    context = section_context(request, kind.part, title, title) | {
+    context = users_context(request, kind.part, title) | {
         "errors": {},
         "name_text": request.POST.get("name", request.GET.get("name", "")),
         "command": ctl(request).line(
@@ -63,9 +62,8 @@ def create(
     command, add = plan(name, errors)
     if not errors:
         try:
-            with recorded(request, f"create etcd {kind.noun}", name, command=command) as row:
+            with recorded(request, f"create etcd {kind.noun}", name, command=command):
                 add()
-                row.outcome = Outcome.DONE
         except ClusterError as error:
             if not error.message.endswith("already exists"):
                 return form_again(request, template, error, context)
@@ -94,11 +92,10 @@ def delete(
             with recorded(request, f"delete etcd {kind.noun}", name, command=command) as row:
                 row.detail = detail
                 carry_out()
-                row.outcome = Outcome.DONE
             messages.success(request, f"Deleted {kind.noun} {shown}.")
             return redirect(kind.part, request.cluster.slug)
         error = WRONG_NAME
-    context = section_context(request, kind.part, f"Delete {kind.noun}", shown, "Delete") | {
+    context = users_context(request, kind.part, f"Delete {kind.noun}", shown, "Delete") | {
         "confirm_error": error,
         "command": command,
         "back": kind.page(request, name),

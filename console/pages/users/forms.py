@@ -16,28 +16,27 @@ from console.cluster_api.identity import own_name
 from console.commands.etcdctl import Etcdctl
 from console.domain.byte_text import range_words, show
 from console.domain.roles import Role
-from console.domain.users.directory import KINDS, Directory, Permission
+from console.domain.users.directory import KINDS, Directory, Permission, principals_with_access
 from console.domain.users.spans import Span, bounds, request_range
+from console.models import Cluster
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
-from console.web.errors import cluster_error, plain
-from console.web.key_urls import BadAddress, bytes_of, query_url
+from console.web.errors import cluster_error, plain, sentence
+from console.web.key_urls import BadAddress, bytes_of, page_url
+from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange
 
 NAME_BYTES_MAX = 200
 PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)
 
 
-def section_context(request: ConsoleRequest, part: str, title: str, *crumbs: str) -> dict[str, Any]:
-    """`part`: users, roles, permissions or own_access, the entry of the sidebar."""
+def users_context(request: ConsoleRequest, section: str, *titles: str) -> dict[str, Any]:
+    """`page_context`, and what the account may do with users and roles."""
     cluster = request.cluster
     is_admin = request.role >= Role.ADMIN
     why = "The connection is read-only" if cluster.is_read_only else "This needs the role admin"
-    words = PARTS[part]
     return {
-        "title": title,
-        "section": part,
-        "crumbs": [(words, part), *((crumb, None) for crumb in crumbs)],
+        **page_context(section, *titles),
         "may_change": is_admin and not cluster.is_read_only,
         "may_list_users": request.role >= Role.OPERATOR,
         "why_not": why,
@@ -45,25 +44,14 @@ def section_context(request: ConsoleRequest, part: str, title: str, *crumbs: str
     }
 
 
-PARTS = {
-    "users": "Users",
-    "roles": "Roles",
-    "permissions": "Permissions",
-    "own_access": "My access",
-}
-
-
 def named(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Answers for a view whose address names nothing, or something the cluster does not have."""
+    """Show error pages for a user or role that doesn't exist, or that may not be read."""
 
     @wraps(view)
     def answered(request: ConsoleRequest) -> HttpResponse:
         try:
             sampler.check_leader(request.cluster)
             return view(request)
-        except BadAddress as error:
-            text = f"In it {error}."
-            return plain(request, "This address names no user, role or range", text, 400)
         except Denied as error:
             return refused(request, error)
         except ClusterError as error:
@@ -79,9 +67,7 @@ def named(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
 def refused(request: ConsoleRequest, error: Denied) -> HttpResponse:
     """The page for users without etcd's role root, who may not see users and roles. It says which
     pages they can use instead."""
-    context = section_context(request, "users", "You may not see this", "Refused") | {
-        "denied": error
-    }
+    context = users_context(request, "users", "You may not see this", "Refused") | {"denied": error}
     return render(request, "users/refused.html", context, status=403)
 
 
@@ -155,10 +141,6 @@ def count_of(request: ConsoleRequest, span: Span) -> int | None:
         return None
 
 
-def sentence(error: Exception) -> str:
-    return f"{str(error)[:1].upper()}{str(error)[1:]}."
-
-
 def refusal(error: ClusterError) -> str:
     """The server's error message, as a sentence."""
     text = error.message.removeprefix("etcdserver: ") or error.code
@@ -170,18 +152,27 @@ def directory_of(request: ConsoleRequest) -> Directory:
     return directories.read(request.reader)
 
 
-def is_dialog(request: ConsoleRequest) -> bool:
-    return request.headers.get("HX-Target") == "dialog"
-
-
 def ctl(request: ConsoleRequest) -> Etcdctl:
     return etcdctl_for(request.cluster)
 
 
-def url(path: str, **names: str | bytes) -> str:
-    shown = {k: show(v.encode() if isinstance(v, str) else v) for k, v in names.items()}
-    return query_url(path, **shown)
-
-
 def bounds_text(permission: Permission) -> str:
     return range_words(permission.span.start, permission.span.end)
+
+
+def touching(request: ConsoleRequest, span: Span) -> dict[str, Any]:
+    """Users and roles that may read or write at least a part of the range."""
+    directory = directory_of(request)
+    users, roles = principals_with_access(directory, span)
+    return {
+        "span": span,
+        "touch_users": users,
+        "touch_roles": roles,
+        "directory": directory,
+        "is_enabled": auth.is_enabled(request.reader),
+    }
+
+
+def access_url(cluster: Cluster, view: str, **names: str | bytes) -> str:
+    shown = {k: show(v.encode() if isinstance(v, str) else v) for k, v in names.items()}
+    return page_url(cluster, view, **shown)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from django import template
-from django.urls import reverse
 
 from console.domain.byte_text import range_words, show
 from console.domain.users.directory import Permission
 from console.domain.users.lint import odd_range
 from console.domain.users.spans import Span, shape_fields
 from console.models import Cluster
-from console.web.key_urls import query_url
+from console.pages.users.forms import access_url
 
 register = template.Library()
+register.simple_tag(access_url)
 
 
 @register.filter
@@ -32,12 +32,6 @@ def oddity(permission: Permission) -> str:
     """A warning about unusual bounds, if there is one."""
     found = odd_range(permission)
     return found[2] if found else ""
-
-
-@register.simple_tag
-def access_url(cluster: Cluster, view: str, **names: str | bytes) -> str:
-    shown = {k: show(v.encode() if isinstance(v, str) else v) for k, v in names.items()}
-    return query_url(reverse(view, args=[cluster.slug]), **shown)
 
 
 @register.simple_tag

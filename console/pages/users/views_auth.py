@@ -7,6 +7,8 @@ the cluster has answered.
 
 from __future__ import annotations
 
+from functools import partial
+
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
@@ -26,9 +28,10 @@ from console.domain.users.preflight import (
     before_enabling,
     losses,
 )
-from console.pages.users.forms import ctl, directory_of, named, section_context, url
+from console.pages.users.forms import access_url, ctl, directory_of, named, users_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.key_urls import query_url
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
@@ -98,7 +101,7 @@ def _confirm_switch(
         if not errors:
             return _switch(request, verb, reason)
     title = f"{verb.capitalize()} authentication"
-    context = section_context(request, "users", title, title) | {
+    context = users_context(request, "users", title) | {
         "verb": verb,
         "checks": [(check, _remedy(request, check.remedy)) for check in checks],
         "is_ready": is_ready,
@@ -113,15 +116,15 @@ def _confirm_switch(
 
 def _remedy(request: ConsoleRequest, remedy: str) -> tuple[str, str] | None:
     """The page that helps, and its words."""
-    slug, own = request.cluster.slug, own_name(request.cluster)
-    new_user, role = reverse("new_user", args=[slug]), reverse("user_role", args=[slug])
-    connection = url(reverse("edit_cluster", args=[slug]), next=request.path)
+    cluster, own = request.cluster, own_name(request.cluster)
+    new_user, role = (partial(access_url, cluster, route) for route in ("new_user", "user_role"))
+    connection = query_url(reverse("edit_cluster", args=[cluster.slug]), next=request.path)
     return {
-        "create-root": (url(new_user, name=ROOT), "Create the user root"),
-        "grant-root": (url(role, user=ROOT, role=ROOT), "Grant it the role root"),
+        "create-root": (new_user(name=ROOT), "Create the user root"),
+        "grant-root": (role(user=ROOT, role=ROOT), "Grant it the role root"),
         "connection": (connection, "Change the connection"),
-        "create-own": (url(new_user, name=own), f"Create the user {own}") if own else None,
-        "grant-own": (url(role, user=own, role=ROOT), f"Grant {own} the role root"),
+        "create-own": (new_user(name=own), f"Create the user {own}") if own else None,
+        "grant-own": (role(user=own, role=ROOT), f"Grant {own} the role root"),
     }.get(remedy)
 
 
@@ -133,9 +136,8 @@ def _switch(request: WriteRequest, verb: str, reason: str) -> HttpResponse:
     with recorded(request, f"{verb} authentication", cluster.name, command=command) as row:
         row.detail = f"reason: {reason}"
         (auth.enable if verb == "enable" else auth.disable)(request.writer)
-        row.outcome = Outcome.DONE
     if verb == "enable" and (refusal := _shut_out(request)):
-        context = section_context(request, "users", "Authentication is on", "Enable") | {
+        context = users_context(request, "users", "Authentication is on", "Enable") | {
             "refusal": refusal
         }
         return render(request, "users/shut_out.html", context, status=403)
@@ -150,7 +152,6 @@ def _set_own_password(request: WriteRequest) -> None:
     command = commands.change_password(ctl(request), name)
     with recorded(request, "set etcd password", name, command=command) as row:
         auth.change_password(request.writer, name, password_of(cluster))
-        row.outcome = Outcome.DONE
         row.detail = "to the one this connection holds"
 
 

@@ -9,12 +9,10 @@ from django.shortcuts import render
 from console.cluster_api import Denied
 from console.cluster_api.own_access import own_access as access_of
 from console.domain.roles import Role
-from console.domain.users.directory import readable, touch
+from console.domain.users.directory import reach, readable, touch
 from console.domain.users.spans import span_of
-from console.pages.keys.views_key import key_context
-from console.pages.users.forms import ctl, named, section_context
-from console.pages.users.views_tester import touching
-from console.pages.users.views_users import reach
+from console.pages.keys.context import key_context
+from console.pages.users.forms import ctl, named, touching, users_context
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import key_of
 
@@ -24,7 +22,7 @@ from console.web.key_urls import key_of
 def own_access(request: ConsoleRequest) -> HttpResponse:
     found = access_of(request.reader)
     line = ctl(request).line("user get", found.name or "USER", detail=True)
-    context = section_context(request, "own_access", "My access") | {
+    context = users_context(request, "own_access") | {
         "access": found,
         "reach": reach(list(found.roles)),
         "roots": readable(found.roles),
@@ -41,7 +39,7 @@ def key_access(request: ConsoleRequest) -> HttpResponse:
     key = key_of(request)
     span = span_of(key, b"")
     found = access_of(request.reader)
-    context = section_context(request, "own_access", "Access") | key_context(key)
+    context = users_context(request, "own_access") | key_context(key)
     context |= {
         "tab": "access",
         "access": found,

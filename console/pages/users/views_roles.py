@@ -12,7 +12,7 @@ from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import Outcome, recorded
+from console.audit_log import recorded
 from console.cluster_api import Denied, auth
 from console.commands import users as commands
 from console.domain.byte_text import show
@@ -27,15 +27,15 @@ from console.pages.users.forms import (
     count_of,
     ctl,
     directory_of,
-    is_dialog,
     name_of,
     named,
     permission_of,
     range_of,
-    section_context,
+    users_context,
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.key_urls import BadAddress, bytes_of, number_of, query_url
+from console.web.layout import is_dialog
 
 PAGE_ROLES = 100
 
@@ -56,7 +56,7 @@ def roles(request: ConsoleRequest) -> HttpResponse:
     read |= {one.name: one for one in more}
     shown = [read[name] for name in page if name in read]
     asked = {"q": words} if words else {}
-    context = section_context(request, "roles", "Roles") | {
+    context = users_context(request, "roles") | {
         "command": ctl(request).line("role list"),
         "rows": [(one, directory.holders_of(one.name)) for one in shown],
         "directory": directory,
@@ -96,7 +96,7 @@ def role(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
     found = auth.role(request.reader, name)
     shown = show(name.encode())
-    context = section_context(request, "roles", shown, shown) | {
+    context = users_context(request, "roles", shown) | {
         "etcd_role": found,
         **_holders(request, name),
         "shapes": SHAPES,
@@ -148,9 +148,7 @@ def grant_permission(request: WriteRequest) -> HttpResponse:
     asked = request.GET
     permission = permission_of(asked, errors) if "shape" in asked else None
     line = commands.grant_permission(ctl(request), "ROLE", Permission("KIND", b"KEY", b""))
-    context = section_context(
-        request, "roles", "Grant permission", show(name.encode()), "Grant"
-    ) | {
+    context = users_context(request, "roles", "Grant permission", show(name.encode()), "Grant") | {
         "etcd_role": found,
         "shapes": SHAPES,
         "kinds": KINDS,
@@ -172,9 +170,8 @@ def grant_permission(request: WriteRequest) -> HttpResponse:
 def _grant(request: WriteRequest, name: str, permission: Permission) -> HttpResponse:
     command = commands.grant_permission(ctl(request), name, permission)
     target = f"{permission.kind_words} {bounds_text(permission)} to {name}"
-    with recorded(request, "grant permission", target, command=command) as row:
+    with recorded(request, "grant permission", target, command=command):
         auth.grant_permission(request.writer, name, permission)
-        row.outcome = Outcome.DONE
     messages.success(request, f"Granted {permission.kind_words} on {bounds_text(permission)}.")
     return redirect(ROLE.page(request, name))
 
@@ -217,13 +214,12 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
     command = commands.revoke_permission(ctl(request), name, permission)
     if request.method == "POST":
         target = f"{permission.kind_words} {bounds_text(permission)} from {name}"
-        with recorded(request, "revoke permission", target, command=command) as row:
+        with recorded(request, "revoke permission", target, command=command):
             auth.revoke_permission(request.writer, name, permission)
-            row.outcome = Outcome.DONE
         done = f"Revoked {permission.kind_words} on {bounds_text(permission)}."
         messages.success(request, done)
         return redirect(ROLE.page(request, name))
-    context = section_context(
+    context = users_context(
         request, "roles", "Revoke permission", show(name.encode()), "Revoke"
     ) | {
         "etcd_role": found,

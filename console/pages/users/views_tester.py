@@ -12,12 +12,12 @@ from typing import Any
 from django.http import HttpResponse
 from django.shortcuts import render
 
-from console.audit_log import Outcome, recorded
+from console.audit_log import recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.identity import own_name
 from console.commands.etcdctl import Unquoted
 from console.domain.roles import Role
-from console.domain.users.directory import EtcdRole, EtcdUser, principals_with_access
+from console.domain.users.directory import EtcdRole, EtcdUser
 from console.domain.users.lint import LEVELS, lint
 from console.domain.users.required_permissions import (
     VERBS,
@@ -32,18 +32,18 @@ from console.domain.users.required_permissions import (
 )
 from console.domain.users.spans import SHAPES, Span, span_of
 from console.monitoring.sampler import sampler
-from console.pages.leases.views import lease_id
 from console.pages.users.forms import (
     ctl,
     directory_of,
     named,
     range_of,
-    section_context,
-    sentence,
     text_of,
+    touching,
+    users_context,
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.key_urls import BadAddress
+from console.web.errors import sentence
+from console.web.key_urls import BadAddress, lease_id
 
 PIECES_SHOWN = 50
 PASSWORDS_TRIED_MAX = 50
@@ -140,7 +140,7 @@ def _page_context(
         names = auth.user_names(request.reader)
     except Denied:
         names = [one for one in [own_name(request.cluster)] if one]
-    return section_context(request, "permissions", "Permissions") | {
+    return users_context(request, "permissions") | {
         "tab": tab,
         "names": names,
         "who": who,
@@ -186,7 +186,7 @@ def _helpful(request: ConsoleRequest, held: list[EtcdRole], demands: list[Demand
 def who_tester(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
     asked = request.GET
-    context = section_context(request, "permissions", "Permissions") | {
+    context = users_context(request, "permissions") | {
         "tab": "who",
         "errors": errors,
         "shapes": SHAPES,
@@ -201,19 +201,6 @@ def who_tester(request: ConsoleRequest) -> HttpResponse:
     return render(request, "users/who.html", context)
 
 
-def touching(request: ConsoleRequest, span: Span) -> dict[str, Any]:
-    """Users and roles that may read or write at least a part of the range."""
-    directory = directory_of(request)
-    users, roles = principals_with_access(directory, span)
-    return {
-        "span": span,
-        "touch_users": users,
-        "touch_roles": roles,
-        "directory": directory,
-        "is_enabled": auth.is_enabled(request.reader),
-    }
-
-
 @allow(Role.OPERATOR)
 @named
 def findings(request: ConsoleRequest) -> HttpResponse:
@@ -224,7 +211,7 @@ def _findings(request: ConsoleRequest) -> dict[str, Any]:
     directory = directory_of(request)
     is_enabled = auth.is_enabled(request.reader)
     found = lint(directory, is_enabled=is_enabled)
-    return section_context(request, "permissions", "Permissions") | {
+    return users_context(request, "permissions") | {
         "tab": "findings",
         "findings": found,
         "counts": [(level, sum(one.level == level for one in found)) for level in LEVELS],
@@ -246,7 +233,6 @@ def try_passwords(request: WriteRequest) -> HttpResponse:
     with recorded(request, "try empty passwords", f"{len(users)} users", command=command) as row:
         results = {user.name: auth.try_empty_password(request.writer, user.name) for user in users}
         found = {way: [n for n, one in results.items() if one == way] for way in ("open", "none")}
-        row.outcome = Outcome.DONE
         row.detail = f"open: {', '.join(found['open']) or 'none'}"
     context |= {"open": found["open"], "certificate_only": found["none"], "tried": users}
     return render(request, "users/findings.html", context)

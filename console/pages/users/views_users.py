@@ -8,31 +8,23 @@ from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import Outcome, note, recorded
+from console.audit_log import note, recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.client_pool import clients
 from console.cluster_api.personal_credentials import remember
 from console.commands import users as commands
 from console.domain.byte_text import show
 from console.domain.roles import Role
-from console.domain.users.directory import RIGHTS, ROOT, EtcdRole, EtcdUser
-from console.domain.users.spans import union
+from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, reach
 from console.encryption import encrypt
 from console.models import Cluster, PersonalCredentials
 from console.pages.users import by_name
 from console.pages.users.by_name import USER
-from console.pages.users.forms import (
-    count_of,
-    ctl,
-    is_dialog,
-    name_of,
-    named,
-    new_password,
-    section_context,
-)
+from console.pages.users.forms import count_of, ctl, name_of, named, new_password, users_context
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import number_of, query_url
+from console.web.layout import is_dialog
 
 PAGE_USERS = 50
 COLUMNS_MAX = 24
@@ -51,7 +43,7 @@ def users(request: ConsoleRequest) -> HttpResponse:
     columns, left_out = _columns(auth.role_names(request.reader), shown, role_words)
     following = skip + PAGE_USERS
     asked = {k: v for k, v in (("q", words), ("role", role_words)) if v}
-    context = section_context(request, "users", "Users") | {
+    context = users_context(request, "users") | {
         "command": ctl(request).line("user list"),
         "is_enabled": auth.is_enabled(request.reader),
         "columns": columns,
@@ -88,7 +80,7 @@ def user(request: ConsoleRequest) -> HttpResponse:
     found = auth.user(request.reader, name)
     roles = auth.roles(request.reader, found.roles)
     shown = show(name.encode())
-    context = section_context(request, "users", shown, shown) | {
+    context = users_context(request, "users", shown) | {
         "etcd_user": found,
         "etcd_roles": roles,
         "reach": reach(roles),
@@ -96,13 +88,6 @@ def user(request: ConsoleRequest) -> HttpResponse:
         "command": ctl(request).line("user get", name, detail=True),
     }
     return render(request, "users/user.html", context)
-
-
-def reach(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:
-    """The ranges that these roles may read and those that they may write, each as few ranges as
-    possible."""
-    every = [one for role in roles for one in role.permissions]
-    return [(right, union(p.span for p in every if right in p.rights)) for right in RIGHTS]
 
 
 def _grantable(request: ConsoleRequest, user: EtcdUser) -> list[str]:
@@ -156,14 +141,13 @@ def user_password(request: WriteRequest) -> HttpResponse:
         if not is_confirmed(request):
             errors["confirm"] = WRONG_NAME
         if not errors:
-            with recorded(request, "set etcd password", name, command=command) as row:
+            with recorded(request, "set etcd password", name, command=command):
                 auth.change_password(request.writer, name, password)
-                row.outcome = Outcome.DONE
             if is_own and "keep" in request.POST:
                 _keep(request, password)
             messages.success(request, f"Set the password of {show(name.encode())}.")
             return redirect(USER.page(request, name))
-    context = section_context(request, "users", "Set password", show(name.encode()), "Password") | {
+    context = users_context(request, "users", "Set password", show(name.encode()), "Password") | {
         "etcd_user": found,
         "is_own": is_own,
         "errors": errors,
@@ -200,7 +184,7 @@ def user_role(request: WriteRequest) -> HttpResponse:
     [etcd_role] = auth.roles(request.reader, [role]) or [EtcdRole(role)]
     few = etcd_role.permissions[:RANGES_COUNTED]
     shown = show(name.encode())
-    context = section_context(request, "users", f"{verb.capitalize()} role", shown, "Role") | {
+    context = users_context(request, "users", f"{verb.capitalize()} role", shown, "Role") | {
         "verb": verb,
         "etcd_user": found,
         "etcd_role": etcd_role,
@@ -221,9 +205,8 @@ def _grant_or_revoke(
     change = auth.grant_role if verb == "grant" else auth.revoke_role
     to = "to" if verb == "grant" else "from"
     target = f"{role} {to} {user.name}"
-    with recorded(request, f"{verb} etcd role", target, command=command) as row:
+    with recorded(request, f"{verb} etcd role", target, command=command):
         change(request.writer, user.name, role)
-        row.outcome = Outcome.DONE
     done = "Granted" if verb == "grant" else "Revoked"
     shown = f"{show(role.encode())} {to} {show(user.name.encode())}"
     messages.success(request, f"{done} role {shown}.")

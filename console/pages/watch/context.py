@@ -15,10 +15,11 @@ from console.cluster_api.feed import Connection, EventBatch, Feed
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
 from console.domain.history.cursors import Cursor, Position, pack
+from console.domain.paging import EVERYTHING
 from console.domain.values.diff import Diff
 from console.models import Cluster
 from console.monitoring.authors import changes_of
-from console.pages.watch.scope import EVERYTHING, Pairs, Scope, label
+from console.pages.watch.scope import Pairs, Scope, label
 
 DIFF_BYTES_MAX = 8 * 1024
 DIFF_BYTES_PER_FRAME = 32 * 1024

@@ -17,6 +17,8 @@ from django.http import QueryDict
 
 from console.domain.byte_text import show
 from console.domain.history.cursors import union
+from console.domain.paging import EVERYTHING
+from console.domain.records import Event
 from console.web.key_urls import BadAddress, bytes_of, number_of
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range
 
@@ -24,7 +26,6 @@ KINDS = {"all": "puts and deletes", "puts": "puts only", "deletes": "deletes onl
 RANGES_MAX = 8
 """Each range is a stream to the cluster and a thread of the console."""
 
-EVERYTHING = prefix_range(b"")
 Pairs = list[tuple[str, str]]
 Read = TypeVar("Read")
 
@@ -52,6 +53,10 @@ class Scope:
     @property
     def has_deletes(self) -> bool:
         return self.kind != "puts"
+
+    def wants(self, event: Event) -> bool:
+        kind = self.has_deletes if event.is_delete else self.has_puts
+        return kind and self.wants_key(event.key)
 
     def wants_key(self, key: bytes) -> bool:
         """Letters of ASCII match in either case."""

@@ -10,7 +10,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import ClusterError, Denied, Event, History, Reader
+from console.cluster_api import ClusterError, Denied, History, Reader
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.roles import Role
@@ -19,6 +19,7 @@ from console.pages.watch.context import asked_of, export_url, rows_of, url
 from console.pages.watch.scope import KINDS, Scope, label, pairs_of, scope_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import cluster_error
+from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange
 
 PAGE_REVISIONS = 500
@@ -42,9 +43,7 @@ def watch(request: ConsoleRequest) -> HttpResponse:
     read, so that no event is missing."""
     scope = scope_of(request.GET)
     page: dict[str, Any] = {
-        "title": "Watch",
-        "section": "watch",
-        "crumbs": [("Watch", None)],
+        **page_context("watch"),
         "scope": scope,
         "kinds": KINDS,
         "text": show(scope.text),
@@ -92,7 +91,8 @@ def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
 
 def _found(request: ConsoleRequest, scope: Scope, ranges: list[RangeHistory]) -> dict[str, Any]:
     histories = [one.found for one in ranges if one.found]
-    events = wanted_events(scope, [event for found in histories for event in found.events])
+    wanted = (event for found in histories for event in found.events if scope.wants(event))
+    events = sorted(wanted, key=lambda event: event.revision)
     shown = events[-ROWS_AT_FIRST:]
     newest = max(one.newest for one in ranges)
     read_to = min(found.read_to for found in histories)
@@ -132,14 +132,3 @@ def _sound(scope: Scope) -> Scope:
 
 def _from(request: ConsoleRequest, scope: Scope, revision: int) -> str:
     return url(request.path, [*scope.query(start=False), ("rev", str(revision))])
-
-
-def wanted_events(scope: Scope, events: list[Event]) -> list[Event]:
-    """Those the filters let through, oldest first."""
-    wanted = [event for event in events if is_wanted(event, scope)]
-    return sorted(wanted, key=lambda event: event.revision)
-
-
-def is_wanted(event: Event, scope: Scope) -> bool:
-    kind = scope.has_deletes if event.is_delete else scope.has_puts
-    return kind and scope.wants_key(event.key)

@@ -13,12 +13,11 @@ from django.http import HttpResponse
 from console.cluster_api import Event, Key
 from console.domain.byte_text import show
 from console.domain.roles import Role
-from console.pages.keys.views_key import file_name
 from console.pages.watch.scope import label, scope_of
-from console.pages.watch.views import is_wanted
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
-from console.web.key_urls import BadAddress, number_of
+from console.web.file_download import as_download, file_name
+from console.web.key_urls import number_of
 
 EXPORT_EVENTS_MAX = 20_000
 EXPORT_BYTES_MAX = 64 * 1024 * 1024
@@ -29,10 +28,7 @@ def export(request: ConsoleRequest) -> HttpResponse:
     """Every event in a range of revisions, including those that were too many to be shown, one JSON
     object per line. Lines with `gap` mark missing ones."""
     scope = scope_of(request.GET)
-    try:
-        first, last = (number_of(request.GET.get(name, "")) for name in ("from", "to"))
-    except BadAddress as error:
-        return plain(request, "This address names no export", str(error), 400)
+    first, last = (number_of(request.GET.get(name, "")) for name in ("from", "to"))
     if scope.mistakes:
         return plain(request, "This address names no export", "; ".join(scope.mistakes), 400)
     newest = max(request.reader.newest_revision(keys) for keys in scope.ranges)
@@ -43,7 +39,7 @@ def export(request: ConsoleRequest) -> HttpResponse:
     size = 0
     stopped_at = 0
     for event in merged:
-        if not is_wanted(event, scope):
+        if not scope.wants(event):
             continue
         if len(lines) >= EXPORT_EVENTS_MAX or size > EXPORT_BYTES_MAX:
             stopped_at = event.revision
@@ -62,14 +58,8 @@ def export(request: ConsoleRequest) -> HttpResponse:
     if stopped_at:
         lines.append(_line({"gap": "not exported", "from_revision": str(stopped_at)}))
     name = file_name(f"watch-{request.cluster.slug}-{first}-{until}".encode())
-    return _download(b"".join(lines), f"{name}.ndjson")
-
-
-def _download(body: bytes, name: str) -> HttpResponse:
-    response = HttpResponse(body, content_type="application/x-ndjson")
-    response["Content-Disposition"] = f'attachment; filename="{name}"'
-    response["Content-Security-Policy"] = "default-src 'none'; sandbox"
-    return response
+    response = HttpResponse(b"".join(lines), content_type="application/x-ndjson")
+    return as_download(response, f"{name}.ndjson")
 
 
 def _line(record: dict[str, Any]) -> bytes:

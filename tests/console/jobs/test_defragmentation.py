@@ -101,7 +101,8 @@ def three() -> Three:
 def start(cluster: Cluster, olga: Account, three: Three, threshold: int = 20) -> Job:
     request = SimpleNamespace(cluster=cluster, user=olga, META={"REMOTE_ADDR": "192.0.2.1"})
     members = [row.member for row in three.read_health().rows]
-    return jobs.create(request, Job.Kind.ROLLING, defragmentation.steps_of(members), threshold)
+    steps = defragmentation.steps_of(members)
+    return jobs.create(request, Job.Kind.ROLLING, steps, threshold_percent=threshold)
 
 
 def run(job: Job, three: Three) -> dict[str, str]:

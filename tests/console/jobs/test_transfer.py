@@ -19,7 +19,7 @@ from console.jobs import worker as jobs
 from console.jobs.transfer import import_file, write_job
 from console.models import AuditRow, Cluster, ClusterGrant, Job, JobBatch
 from console.pages.transfer import views_import, views_rewind
-from console.pages.transfer.views_job import DONE_SHOWN
+from console.pages.transfer.job_context import DONE_SHOWN
 from kvserver.client import batches
 from kvserver.client.batches import Change
 from kvserver.client.key_files import encode_entry

@@ -11,7 +11,7 @@ from django.test import Client as Browser
 from django.urls import reverse
 
 from console.cluster_api.client_pool import clients
-from console.cluster_api.member_comparison import look
+from console.cluster_api.member_comparison import read_on_members
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading, judged, marked
 from console.domain.maintenance.plan import MemberHash
 from console.domain.maintenance.preflight import data_checks, space_checks
@@ -127,7 +127,9 @@ def test_members_are_compared_at_their_lowest_revision() -> None:
 
     members = [Member(i, f"m{i}", False, (), None, reached_at=f"http://m{i}:1") for i in (1, 2)]
     silent = Member(3, "m3", False, (), None, "gone")
-    readings, at = look(SimpleNamespace(_client=Fake()), [members[0], silent, members[1]], b"k")
+    readings, at = read_on_members(
+        SimpleNamespace(_client=Fake()), [members[0], silent, members[1]], b"k"
+    )
     assert at == 7
     assert [(r.serializable, r.revision) for r in asked] == [(False, 0), (True, 0), (True, 7)]
     assert [r.label for r in readings] == ["m1", "m3", "m2"]

@@ -19,8 +19,9 @@ from console.domain.history.cursors import (
     unpack,
     was_seen,
 )
+from console.domain.paging import EVERYTHING
 from console.pages.watch.context import Chip, chips_of
-from console.pages.watch.scope import EVERYTHING, RANGES_MAX, label, pairs_of, scope_of
+from console.pages.watch.scope import RANGES_MAX, label, pairs_of, scope_of
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range
 
 KEYS = st.binary(min_size=1, max_size=2).map(lambda key: bytes(b % 4 for b in key))

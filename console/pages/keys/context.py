@@ -1,0 +1,49 @@
+"""Template data that the pages about keys share."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from console.cluster_api import ClusterError
+from console.domain.byte_text import show
+from console.domain.keys.tree import base_of
+from console.domain.keys.view_options import PLAIN, ViewOptions
+from console.domain.records import Key, LeaseTime
+from console.web.access import ConsoleRequest
+from console.web.key_urls import path_parts
+from console.web.layout import page_context
+
+SEPARATORS = ("/", ":", ".", "none")
+"""Offered; an address may name any other."""
+
+
+def view_options_context(view_options: ViewOptions) -> dict[str, Any]:
+    """Data for the bar with the display options."""
+    offered: tuple[str, ...] = SEPARATORS
+    if view_options.separator_text not in offered:
+        offered = (view_options.separator_text, *offered)
+    return {"view_options": view_options, "separators": offered}
+
+
+def keys_context(title: str, *crumbs: str) -> dict[str, Any]:
+    return page_context("keys", title, *crumbs) | view_options_context(PLAIN)
+
+
+def key_context(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any]:
+    """The common content of all pages about this key."""
+    return view_options_context(view_options) | {
+        **page_context("keys", show(name)),
+        "key": name,
+        "parts": path_parts(name, view_options.separator),
+        "folder": base_of(name, view_options.separator),
+    }
+
+
+def lease_of(request: ConsoleRequest, found: Key) -> LeaseTime | None:
+    """The lease's time to live, when it has one and it may be asked for."""
+    if not found.lease:
+        return None
+    try:
+        return request.reader.lease_time(found.lease)
+    except ClusterError:
+        return None

@@ -1,0 +1,35 @@
+"""Reads a range or a selection of keys from a request."""
+
+from __future__ import annotations
+
+from console.domain.byte_text import show
+from console.web.access import ConsoleRequest
+from console.web.key_urls import BadAddress, bytes_of
+from kvserver.client.batches import OPS_MAX
+from kvserver.client.key_ranges import KeyRange, prefix_range
+
+
+def range_of(request: ConsoleRequest) -> tuple[KeyRange, dict[str, str], bytes]:
+    """The range a form means: a prefix, or `start` and `end` as they are; with the fields that
+    say so again and the prefix. Raises BadAddress."""
+    fields = request.POST if request.method == "POST" else request.GET
+    if "start" in fields:
+        start, end = bytes_of(fields["start"]), bytes_of(fields.get("end", ""))
+        if not start or not end:
+            raise BadAddress("a range has a first key and an end")
+        return KeyRange(start, end), {"start": show(start), "end": show(end)}, b""
+    if "prefix" not in fields:
+        raise BadAddress("this address names no range")
+    prefix = bytes_of(fields["prefix"])
+    return prefix_range(prefix), {"prefix": show(prefix)}, prefix
+
+
+def selected_keys(request: ConsoleRequest) -> list[bytes]:
+    """The keys that a form or an address names, in order. Raises BadAddress."""
+    fields = request.POST if request.method == "POST" else request.GET
+    keys = sorted({bytes_of(text) for text in fields.getlist("key")} - {b""})
+    if not keys:
+        raise BadAddress("no key is selected")
+    if len(keys) > OPS_MAX:
+        raise BadAddress(f"more than {OPS_MAX} keys are selected")
+    return keys

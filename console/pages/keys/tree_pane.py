@@ -1,0 +1,112 @@
+"""Reads the tree pane: the folders above a prefix, and one level below it."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+
+from console.cluster_api import ClusterError, Denied, Reader
+from console.domain.byte_text import show
+from console.domain.keys.tree import DEPTH_MAX, Branch, Node, base_of, folders_of, read_branch
+from console.domain.keys.view_options import ViewOptions
+from console.domain.users.roots import Root
+from console.models import Cluster
+from console.web.key_urls import list_url, page_url
+from kvserver.client.key_ranges import prefix_range
+
+LEVEL_SECONDS_MAX = 2.0
+"""Maximum time for one level. etcd counts a range by walking through it, so each folder next to a
+million keys takes a third of a second. The rest can be loaded with a click."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ancestor:
+    path: bytes
+    name: bytes
+    count: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Tree:
+    """`above`: the folders around the level, outermost first; those left out beyond a depth are
+    counted. `failure`: why there is no level to show."""
+
+    above: tuple[Ancestor, ...]
+    left_out: int
+    branch: Branch | None
+    rest_url: str = ""
+    failure: ClusterError | None = None
+
+
+def tree_url(cluster: Cluster, view_options: ViewOptions, folder: bytes, key: bytes = b"") -> str:
+    """For pages that load the tree after their main content."""
+    chosen = {"key": show(key)} if key else {}
+    return page_url(cluster, "key_tree", prefix=show(folder), **chosen, **view_options.params())
+
+
+def read_tree(
+    reader: Reader,
+    view_options: ViewOptions,
+    prefix: bytes,
+    *,
+    start: bytes | None = None,
+    pin: int = 0,
+) -> Tree:
+    """The level below `prefix` and the folders above it: at most tree.CALLS_MAX + DEPTH_MAX calls,
+    whatever the number of keys."""
+    deadline = time.monotonic() + LEVEL_SECONDS_MAX
+    around = folders_of(prefix, view_options.separator)
+    shown = around[-DEPTH_MAX:]
+    try:
+        branch = read_branch(
+            reader.part,
+            prefix,
+            view_options.separator,
+            start=start,
+            revision=view_options.revision or pin,
+            is_spent=lambda: time.monotonic() > deadline,
+        )
+        above = tuple(
+            Ancestor(
+                path,
+                path[len(base_of(path[:-1], view_options.separator)) :],
+                _count(reader, path, branch, deadline, is_level=path == prefix and not start),
+            )
+            for path in shown
+        )
+    except ClusterError as error:
+        return Tree((), 0, None, failure=error)
+    rest_url = ""
+    if branch.rest is not None:
+        rest_url = list_url(
+            reader.cluster,
+            prefix,
+            pin=branch.revision,
+            view_options=view_options,
+            start=show(branch.rest),
+        )
+    return Tree(above, len(around) - len(shown), branch, rest_url)
+
+
+def tree_of_roots(roots: list[tuple[Root, int | None]]) -> Tree:
+    """If the user may only read some ranges, they replace the first level."""
+    nodes = []
+    for root, count in roots:
+        path = root.key if root.prefix is None else root.prefix
+        if path:
+            nodes.append(Node(path, path, root.prefix is not None, count=count))
+    total = sum(count or 0 for _, count in roots)
+    return Tree((), 0, Branch(b"", tuple(nodes), total, 0, None, 0))
+
+
+def _count(
+    reader: Reader, path: bytes, branch: Branch, deadline: float, *, is_level: bool
+) -> int | None:
+    if is_level:
+        return branch.total
+    if time.monotonic() > deadline:
+        return None
+    try:
+        return int(reader.count(prefix_range(path), branch.revision))
+    except Denied:  # somebody may read this level and not all of the folder around it
+        return None

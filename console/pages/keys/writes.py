@@ -1,0 +1,59 @@
+"""Guarded writes of one key, with their audit row and their undo message."""
+
+from __future__ import annotations
+
+from django.contrib import messages
+
+from console.audit_log import Outcome, etcdctl_for, recorded
+from console.domain.byte_text import show
+from console.domain.records import Key, Written
+from console.models import AuditRow
+from console.web.access import ConsoleRequest, WriteRequest
+from console.web.key_urls import key_url
+from kvserver.client.txn import Put
+
+
+def put_key(
+    request: WriteRequest, action: str, put: Put, *, base: int, target: str = ""
+) -> Written:
+    """Put a key if its mod_revision is still `base`. `target` replaces the key in the audit log."""
+    command, target = put_command(request, put, base), target or show(put.key)
+    with recorded(request, action, target, command=command, revision_before=base or None) as row:
+        written = request.writer.put(
+            put.key, put.value, base_mod_revision=base, lease=put.lease, keeps_lease=put.keeps_lease
+        )
+        note_result(row, written.is_done, written.revision)
+    return written
+
+
+def put_command(request: ConsoleRequest, put: Put, base: int) -> str:
+    return etcdctl_for(request.cluster).put(
+        put.key, put.value, base=base, lease=put.lease, keeps_lease=put.keeps_lease
+    )
+
+
+def remove_key(request: WriteRequest, action: str, key: bytes, *, base: int) -> Written:
+    """Delete a key if its mod_revision is still `base`."""
+    command = etcdctl_for(request.cluster).delete(key, base=base)
+    with recorded(request, action, show(key), command=command, revision_before=base) as row:
+        written = request.writer.delete(key, base_mod_revision=base)
+        note_result(row, written.is_done, written.revision)
+    return written
+
+
+def note_result(row: AuditRow, is_done: bool, revision: int) -> None:
+    """Record whether the guards of a transaction held."""
+    row.outcome = Outcome.DONE if is_done else Outcome.CONFLICT
+    row.revision_after = revision
+
+
+def toast(request: ConsoleRequest, what: str, key: bytes, *, mod: int, to: int) -> None:
+    """`mod`: what the key must still be at for an undo; `to`: the revision that goes back to."""
+    undo = key_url(request.cluster, key, "undo_put", mod=0 if what == "Deleted" else mod, to=to)
+    messages.success(request, f"{what} {show(key)} at revision {mod}.", extra_tags=f"undo:{undo}")
+
+
+def restore_command(request: ConsoleRequest, old: Key, now: Key | None) -> str:
+    """The command that writes an old value and keeps the key's current lease."""
+    put = Put(old.key, old.value or b"", 0, bool(now and now.lease))
+    return put_command(request, put, now.mod_revision if now else 0)

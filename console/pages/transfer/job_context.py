@@ -1,0 +1,80 @@
+"""Data about an import or a rewind for its page, for polling and for the WebSocket."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db.models import Count, Sum
+from django.template.loader import render_to_string
+
+from console.domain.transfer.rewind import Rewind
+from console.jobs import worker
+from console.models import Job
+from console.pages.maintenance.job_context import LEVELS, steps_of
+from console.web.key_urls import list_url, page_url
+
+DONE_SHOWN = 20
+FAILED_SHOWN = 100
+"""Maximum number of batches on the page that were not written."""
+ENDED = {"done": "done", "stopped": "stopped", "aborted": "stopped as asked"}
+
+
+def fragment(job: Job) -> str:
+    """The live region to be swapped in by its id."""
+    return render_to_string("transfer/_job.html", job_context(job) | {"oob": True})
+
+
+def job_context(job: Job) -> dict[str, Any]:
+    state = str(Job.State.INTERRUPTED) if worker.is_silent(job) else job.state
+    [step] = steps_of(job)
+    sums = job.batches.values("state").annotate(batches=Count("pk"), keys=Sum("changes"))
+    states = {one["state"]: one["batches"] for one in sums.order_by("state")}
+    written = sum(one["keys"] for one in sums if one["state"] == "done")
+    failed = list(job.batches.exclude(state="done")[:FAILED_SHOWN])
+    newest = list(job.batches.filter(state="done").order_by("-number")[:DONE_SHOWN])
+    shown = sorted([*failed, *newest], key=lambda batch: batch.number)
+    for batch in shown:  # some databases give a view of the bytes
+        batch.first, batch.last = bytes(batch.first), bytes(batch.last)
+    is_partly = state == Job.State.DONE and bool(failed)
+    return {
+        "job": job,
+        "cluster": job.cluster,
+        "about": _about(job),
+        "state": state,
+        "headline": "partly done" if is_partly else ENDED.get(state, state),
+        "level": "warn" if is_partly else LEVELS.get(state, ""),
+        "is_running": state == Job.State.RUNNING,
+        "is_compare": job.kind == Job.Kind.COMPARE,
+        "step": step,
+        "percent": int(100 * step.share),
+        "written": written,
+        "states": states,
+        "has_failures": bool(failed),
+        "batches": shown,
+        "left_out": sum(states.values()) - len(shown),
+        "plan_url": _plan_url(job) if state == Job.State.DONE and "plan" in job.result else None,
+        "undo_url": _undo_url(job) if written and state != Job.State.RUNNING else None,
+        "back_url": list_url(job.cluster, b""),
+    }
+
+
+def _about(job: Job) -> str:
+    if "source" in job.result:
+        return str(job.result["source"]["name"])
+    rewind = Rewind.from_json(job.result["rewind"])
+    return f"{rewind.description} to revision {rewind.to}"
+
+
+def _plan_url(job: Job) -> str:
+    if "source" in job.result:
+        return page_url(job.cluster, "import_keys", plan=job.pk)
+    to = job.result["rewind"]["to"]
+    return page_url(job.cluster, "rewind", **job.result["fields"], to=to, plan=job.pk)
+
+
+def _undo_url(job: Job) -> str | None:
+    """The page that undoes a rewind: it rewinds the same range to the revision at which the plan
+    was made."""
+    if job.kind != Job.Kind.REWIND:
+        return None
+    return page_url(job.cluster, "rewind", **job.result["fields"], to=job.result["base"])

@@ -1,0 +1,39 @@
+"""Starts and finds the jobs of imports and rewinds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.http import HttpResponse
+from django.urls import reverse
+
+from console.jobs import runner, worker
+from console.jobs.worker import Step
+from console.models import Job
+from console.web.access import ConsoleRequest
+from console.web.errors import plain
+
+
+def begin(request: ConsoleRequest, kind: str, about: dict[str, Any], steps: list[Step]) -> Job:
+    """Raises Busy while another one of this cluster runs."""
+    job = worker.create(request, kind, steps, result=about)
+    runner.launch_and_wait(job)
+    return job
+
+
+def busy(request: ConsoleRequest) -> HttpResponse:
+    running = Job.objects.filter(
+        cluster=request.cluster, lane=Job.Lane.KEYS, state=Job.State.RUNNING
+    ).first()
+    who = f" {running.get_kind_display()} {running.pk} of {running.account_name}" if running else ""
+    text = f"One import or rewind a cluster at a time.{who} runs. Nothing was begun."
+    back = reverse("key_job", args=[request.cluster.slug, running.pk]) if running else ""
+    return plain(request, "Another one runs already", text, 409, back=back)
+
+
+def planned(request: ConsoleRequest, text: str) -> Job | None:
+    """The comparison that an address names, once it is done."""
+    if not (text.isascii() and text.isdigit() and len(text) < 18):
+        return None
+    done = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.COMPARE, state=Job.State.DONE)
+    return done.filter(pk=int(text), result__has_key="plan").first()
