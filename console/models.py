@@ -38,6 +38,14 @@ class Account(AbstractBaseUser):
     class Meta:
         ordering: ClassVar = ["username"]
 
+    def reset_password(self) -> str:
+        """Save and return a random password, which must be changed at the next sign-in."""
+        password = secrets.token_urlsafe(15)
+        self.set_password(password)
+        self.must_change_password = True
+        self.save()
+        return password
+
     def role_on(self, cluster: Cluster) -> Role | None:
         """The role this account holds on the cluster now, or None for none at all."""
         if not self.is_active:

@@ -2,7 +2,7 @@
 errors.
 
 A `Reader` has no method that changes anything. Views for GET requests get one, so that opening a
-page can't write. A `Writer` is a `Reader` that can. Only this package uses `kvserver.client` and
+page can't write. A `Writer` is a `Reader` that can. Only this package makes calls and uses
 protobuf messages.
 """
 
@@ -18,35 +18,17 @@ from console.cluster_api.errors import (
 )
 from console.cluster_api.reader import Reader
 from console.cluster_api.writer import Writer
-from console.domain.records import (
-    Event,
-    History,
-    Key,
-    LeaseList,
-    LeaseTime,
-    Listing,
-    Part,
-    Written,
-)
 
 __all__ = [
     "ClusterError",
     "Compacted",
     "Denied",
-    "Event",
-    "History",
-    "Key",
-    "LeaseList",
-    "LeaseTime",
-    "Listing",
     "NoLeader",
     "OutcomeUnknown",
-    "Part",
     "Reader",
     "TooLarge",
     "Unreachable",
     "Writer",
-    "Written",
     "check_endpoint",
     "clients",
 ]

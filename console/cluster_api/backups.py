@@ -9,11 +9,11 @@ from console.cluster_api import conversion
 from console.domain.records import Key
 from kvserver.client.backup import BackupError, BackupRecord, backup_record, backup_records
 
-__all__ = ["BackupError", "Kept", "key_at", "read"]
+__all__ = ["BackupEntry", "BackupError", "key_at", "read"]
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class BackupEntry:
     """One record of a file: a version of a key, or its deletion (`held` is None)."""
 
     revision_key: bytes
@@ -22,10 +22,10 @@ class Kept:
     held: Key | None
 
 
-def read(path: str) -> Iterator[list[Kept]]:
+def read(path: str) -> Iterator[list[BackupEntry]]:
     """Every record, oldest first, page by page. Raises BackupError and OSError."""
     for page in backup_records(path):
-        yield [_kept(record) for record in page]
+        yield [_entry_of(record) for record in page]
 
 
 def key_at(path: str, revision_key: bytes) -> Key | None:
@@ -34,6 +34,6 @@ def key_at(path: str, revision_key: bytes) -> Key | None:
     return conversion.key(record.kv, has_value=True) if record else None
 
 
-def _kept(record: BackupRecord) -> Kept:
+def _entry_of(record: BackupRecord) -> BackupEntry:
     held = None if record.is_tombstone else conversion.key(record.kv, has_value=True)
-    return Kept(record.revision_key, record.kv.key, record.revision, held)
+    return BackupEntry(record.revision_key, record.kv.key, record.revision, held)

@@ -16,20 +16,20 @@ from kvserver.client.observer import Observer
 
 
 @dataclass(slots=True)
-class _Kept:
+class _Entry:
     stamp: object
     client: Client
     observer: Observer
     used_at: float
 
 
-class Clients:
+class ClientPool:
     """One shared `Client` per connection, created again when the connection changes. If users sign
     in with their own credentials, each has a client, which is dropped at sign-out."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._clients: dict[tuple[int, PersonalCredentials | None], _Kept] = {}
+        self._clients: dict[tuple[int, PersonalCredentials | None], _Entry] = {}
 
     def of(self, cluster: Cluster) -> Client:
         return self._entry(cluster).client
@@ -37,19 +37,19 @@ class Clients:
     def observer_of(self, cluster: Cluster) -> Observer:
         return self._entry(cluster).observer
 
-    def _entry(self, cluster: Cluster) -> _Kept:
+    def _entry(self, cluster: Cluster) -> _Entry:
         now = time.monotonic()
         with self._lock:
-            kept = self._clients.get((cluster.pk, cluster.own))
-            if kept is None or kept.stamp != cluster.changed_at:
-                if kept is not None:
-                    kept.client.close()
+            entry = self._clients.get((cluster.pk, cluster.own))
+            if entry is None or entry.stamp != cluster.changed_at:
+                if entry is not None:
+                    entry.client.close()
                 self._drop_unused(now)
                 client = Client(client_config(cluster))
-                kept = _Kept(cluster.changed_at, client, Observer(client), now)
-                self._clients[cluster.pk, cluster.own] = kept
-            kept.used_at = now
-            return kept
+                entry = _Entry(cluster.changed_at, client, Observer(client), now)
+                self._clients[cluster.pk, cluster.own] = entry
+            entry.used_at = now
+            return entry
 
     def forget(self, cluster: Cluster) -> None:
         """Drop the client that has this person's password. A call in progress can finish."""
@@ -58,18 +58,18 @@ class Clients:
 
     def _drop_unused(self, now: float) -> None:
         """Clients of sessions that ended without a sign-out."""
-        for key, kept in list(self._clients.items()):
-            if key[1] is not None and now - kept.used_at > settings.SESSION_COOKIE_AGE:
+        for key, entry in list(self._clients.items()):
+            if key[1] is not None and now - entry.used_at > settings.SESSION_COOKIE_AGE:
                 del self._clients[key]
 
     def close(self) -> None:
         with self._lock:
-            for kept in self._clients.values():
-                kept.client.close()
+            for entry in self._clients.values():
+                entry.client.close()
             self._clients.clear()
 
 
-clients = Clients()
+clients = ClientPool()
 
 
 def client_config(cluster: Cluster) -> ClientConfig:

@@ -42,7 +42,7 @@ class _Known:
     roles: dict[str, EtcdRole | None] = field(default_factory=dict)
 
 
-class Directories:
+class DirectoryCache:
     """Thread-safe. A name that was listed and is gone when asked for is known as None."""
 
     def __init__(self) -> None:
@@ -108,4 +108,4 @@ def _fill(
     return calls_max
 
 
-directories = Directories()
+directories = DirectoryCache()

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from console.cluster_api.errors import ClusterError, cluster_errors, domain_error
 from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import WRITE_SECONDS, Writer
-from console.domain.cluster.health import Health
 from console.domain.maintenance.plan import MemberHash, Sizes
 from kvserver.client import Endpoint
+from kvserver.client.diagnosis import Health
 from kvserver.client.observation import Member, MemberStatus
 from kvserver.client.observer import status_of
 from kvserver.proto import rpc_pb2

@@ -99,16 +99,17 @@ def roots_within(reader: Reader, keys: KeyRange) -> list[tuple[Root, int | None]
         return []
     deadline = time.monotonic() + COUNT_SECONDS_MAX
     roots = roots_of(readable(found.roles), span_of(keys.start, keys.end))
-    return [(root, _count(reader, root.span, deadline)) for root in roots]
+    return [
+        (root, count_keys(reader, root.span) if time.monotonic() <= deadline else None)
+        for root in roots
+    ]
 
 
-def _count(reader: Reader, span: Span, deadline: float) -> int | None:
-    if time.monotonic() > deadline:
-        return None
-    key, range_end = request_range(span)
+def count_keys(reader: Reader, span: Span) -> int | None:
+    """The number of keys in a span; None if they may not be read or that takes too long."""
+    if span.is_empty:
+        return 0
     try:
-        if span.is_one_key:
-            return int(reader.key(key)[0] is not None)
-        return reader.count(KeyRange(key, range_end))
+        return reader.count(KeyRange(*request_range(span)))
     except ClusterError:
         return None

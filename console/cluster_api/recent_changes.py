@@ -9,7 +9,8 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 
-from console.cluster_api import Event, Key, Reader
+from console.cluster_api import Reader
+from console.domain.records import Event, Key
 from kvserver.client.key_ranges import KeyRange
 
 CHANGES_WANTED = 100

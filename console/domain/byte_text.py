@@ -8,7 +8,7 @@ as `\xNN`. So `parse(show(data)) == data` for all data.
 import re
 import unicodedata
 
-from kvserver.client.key_ranges import prefix_end
+from kvserver.client.key_ranges import KeyRange, prefix_end
 
 # Letters and digits of every script, marks, punctuation, symbols: things with a shape of their
 # own. Controls, bidirectional overrides, zero-width, private and unassigned ones have none.
@@ -27,12 +27,14 @@ def range_words(start: bytes, end: bytes | None) -> str:
     return f"from {show(start)} to before {show(end)}"
 
 
+def describe_range(keys: KeyRange) -> str:
+    return range_words(keys.start, keys.end if keys.has_end else None)
+
+
 def show(data: bytes) -> str:
     """The one writing of these bytes."""
-    text = "".join(
-        _escaped(run[0]) if isinstance(run, tuple) else "".join(map(_shown, run))
-        for run in _runs(data)
-    )
+    # Invalid UTF-8 becomes surrogates, which are not visible and so are escaped.
+    text = "".join(map(_shown, data.decode(errors="surrogateescape")))
     # Blanks at an end would be lost on screen and in a search box.
     if text.startswith(" "):
         text = r"\x20" + text[1:]
@@ -63,29 +65,9 @@ def is_plain(data: bytes) -> bool:
         return False
 
 
-def _runs(data: bytes) -> list[str | tuple[bytes]]:
-    """Decodable parts as str, the rest as tuples of bytes."""
-    runs: list[str | tuple[bytes]] = []
-    rest = data
-    while rest:
-        try:
-            runs.append(rest.decode())
-            break
-        except UnicodeDecodeError as error:
-            if error.start:
-                runs.append(rest[: error.start].decode())
-            runs.append((rest[error.start : error.end],))
-            rest = rest[error.end :]
-    return runs
-
-
 def _shown(char: str) -> str:
     if char == "\\":
         return "\\\\"
     if char == " " or unicodedata.category(char)[0] in VISIBLE:
         return char
-    return _escaped(char.encode())
-
-
-def _escaped(data: bytes) -> str:
-    return "".join(f"\\x{byte:02x}" for byte in data)
+    return "".join(f"\\x{byte:02x}" for byte in char.encode(errors="surrogateescape"))

@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from console.domain.paging import Page
 from kvserver.client.key_ranges import KeyRange, after
 
+INT64_MAX = 2**63 - 1
+"""The largest revision or lease ID."""
+
 
 @dataclass(frozen=True, slots=True)
 class Key:
@@ -56,6 +59,10 @@ class Part:
     count: int
     newest: int
     has_more: bool
+
+
+ReadPart = Callable[[KeyRange, int, int], Part]
+"""Reads the first keys of a range, given a limit and a revision."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,11 +8,11 @@ from typing import Any
 
 from django.db import connections
 
-from console.jobs.backups.open_backup import OpenJob
+from console.jobs.backups.open_backup import OpenBackup
 from console.jobs.backups.snapshot_job import SnapshotJob
 from console.jobs.maintenance.defragmentation import Defragmentation
 from console.jobs.maintenance.free_space import FreeSpace
-from console.jobs.maintenance.size_scan import SizesJob
+from console.jobs.maintenance.size_scan import SizeScan
 from console.jobs.transfer.write_job import CompareJob, ImportJob, RewindJob
 from console.jobs.worker import Worker
 from console.models import Job, PersonalCredentials
@@ -21,9 +21,9 @@ WORKERS: dict[str, Callable[[Job, Any], Worker]] = {
     Job.Kind.DEFRAGMENT: Defragmentation,
     Job.Kind.ROLLING: Defragmentation,
     Job.Kind.SPACE: FreeSpace,
-    Job.Kind.SIZES: SizesJob,
+    Job.Kind.SIZES: SizeScan,
     Job.Kind.SNAPSHOT: SnapshotJob,
-    Job.Kind.OPEN: OpenJob,
+    Job.Kind.OPEN: OpenBackup,
     Job.Kind.COMPARE: CompareJob,
     Job.Kind.IMPORT: ImportJob,
     Job.Kind.REWIND: RewindJob,

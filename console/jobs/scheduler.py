@@ -39,10 +39,10 @@ def scheduler() -> Ticker:
 def remove_past_uploads(at: datetime | None = None) -> int:
     """Deletes expired uploads; returns their number."""
     there, removed = archive(), 0
-    for upload in uploads.past(there.directory, at or now()):
-        backup_index.drop(upload.path)
-        upload.path.unlink(missing_ok=True)
-        log.info("removed %s of %s: its days are over", upload.path.name, upload.cluster)
+    for path in uploads.expired(there.directory, at or now()):
+        backup_index.drop(path)
+        path.unlink(missing_ok=True)
+        log.info("removed %s of %s: its days are over", path.name, path.parent.name)
         removed += 1
     return removed
 

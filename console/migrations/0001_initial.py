@@ -1,6 +1,13 @@
-import django.db.models.deletion
+from __future__ import annotations
+
 from django.conf import settings
 from django.db import migrations, models
+
+
+def primary_key() -> models.Field[int, int]:
+    return models.BigAutoField(
+        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+    )
 
 
 class Migration(migrations.Migration):
@@ -12,12 +19,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="Account",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("password", models.CharField(max_length=128, verbose_name="password")),
                 (
                     "last_login",
@@ -40,12 +42,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="Cluster",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("slug", models.SlugField(unique=True)),
                 ("name", models.CharField(max_length=80, unique=True)),
                 (
@@ -87,12 +84,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="LoginFailure",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("username", models.CharField(db_index=True, max_length=150)),
                 ("address", models.CharField(db_index=True, max_length=64)),
                 ("at", models.DateTimeField(db_index=True)),
@@ -101,12 +93,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="NotificationTarget",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("name", models.CharField(max_length=80)),
                 ("address_encrypted", models.TextField()),
                 (
@@ -128,12 +115,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="AuditRow",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("at", models.DateTimeField(auto_now_add=True, db_index=True)),
                 ("account_name", models.CharField(max_length=150)),
                 ("address", models.CharField(blank=True, default="", max_length=64)),
@@ -162,7 +144,7 @@ class Migration(migrations.Migration):
                     "account",
                     models.ForeignKey(
                         null=True,
-                        on_delete=django.db.models.deletion.SET_NULL,
+                        on_delete=models.SET_NULL,
                         to=settings.AUTH_USER_MODEL,
                     ),
                 ),
@@ -170,7 +152,7 @@ class Migration(migrations.Migration):
                     "cluster",
                     models.ForeignKey(
                         null=True,
-                        on_delete=django.db.models.deletion.SET_NULL,
+                        on_delete=models.SET_NULL,
                         to="console.cluster",
                     ),
                 ),
@@ -182,12 +164,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="Job",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 (
                     "lane",
                     models.CharField(
@@ -247,14 +224,14 @@ class Migration(migrations.Migration):
                     "account",
                     models.ForeignKey(
                         null=True,
-                        on_delete=django.db.models.deletion.SET_NULL,
+                        on_delete=models.SET_NULL,
                         to=settings.AUTH_USER_MODEL,
                     ),
                 ),
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="jobs",
                         to="console.cluster",
                     ),
@@ -267,12 +244,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="JobBatch",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("number", models.PositiveIntegerField()),
                 ("changes", models.PositiveIntegerField()),
                 ("first", models.BinaryField()),
@@ -285,7 +257,7 @@ class Migration(migrations.Migration):
                 (
                     "job",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="batches",
                         to="console.job",
                     ),
@@ -298,12 +270,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="LeaderChange",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("second", models.BigIntegerField()),
                 ("before", models.CharField(blank=True, default="", max_length=200)),
                 ("after", models.CharField(blank=True, default="", max_length=200)),
@@ -311,7 +278,7 @@ class Migration(migrations.Migration):
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="leader_changes",
                         to="console.cluster",
                     ),
@@ -324,12 +291,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="PrefixSize",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("prefix", models.BinaryField()),
                 ("live_keys", models.BigIntegerField(default=0)),
                 ("live_bytes", models.BigIntegerField(default=0)),
@@ -342,7 +304,7 @@ class Migration(migrations.Migration):
                 (
                     "job",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="sizes",
                         to="console.job",
                     ),
@@ -352,12 +314,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="Sample",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("second", models.BigIntegerField()),
                 ("grain_seconds", models.PositiveIntegerField()),
                 ("member", models.CharField(max_length=16)),
@@ -376,7 +333,7 @@ class Migration(migrations.Migration):
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="samples",
                         to="console.cluster",
                     ),
@@ -386,12 +343,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="Snapshot",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("file", models.CharField(max_length=200)),
                 (
                     "state",
@@ -419,7 +371,7 @@ class Migration(migrations.Migration):
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="snapshots",
                         to="console.cluster",
                     ),
@@ -432,12 +384,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="SnapshotSchedule",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("is_on", models.BooleanField(default=False)),
                 ("every_minutes", models.PositiveIntegerField(default=1440)),
                 ("keep_count", models.PositiveIntegerField(default=7)),
@@ -448,14 +395,14 @@ class Migration(migrations.Migration):
                     "account",
                     models.ForeignKey(
                         null=True,
-                        on_delete=django.db.models.deletion.SET_NULL,
+                        on_delete=models.SET_NULL,
                         to=settings.AUTH_USER_MODEL,
                     ),
                 ),
                 (
                     "cluster",
                     models.OneToOneField(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="schedule",
                         to="console.cluster",
                     ),
@@ -465,12 +412,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="VisitedKey",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 ("key", models.TextField()),
                 ("is_prefix", models.BooleanField(default=False)),
                 ("is_favourite", models.BooleanField(default=False)),
@@ -478,7 +420,7 @@ class Migration(migrations.Migration):
                 (
                     "account",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="visited_keys",
                         to=settings.AUTH_USER_MODEL,
                     ),
@@ -486,7 +428,7 @@ class Migration(migrations.Migration):
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="visited_keys",
                         to="console.cluster",
                     ),
@@ -496,12 +438,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="ClusterGrant",
             fields=[
-                (
-                    "id",
-                    models.BigAutoField(
-                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-                    ),
-                ),
+                ("id", primary_key()),
                 (
                     "role",
                     models.PositiveSmallIntegerField(
@@ -511,7 +448,7 @@ class Migration(migrations.Migration):
                 (
                     "account",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="grants",
                         to=settings.AUTH_USER_MODEL,
                     ),
@@ -519,7 +456,7 @@ class Migration(migrations.Migration):
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=django.db.models.deletion.CASCADE,
+                        on_delete=models.CASCADE,
                         related_name="grants",
                         to="console.cluster",
                     ),

@@ -51,16 +51,16 @@ def record_all(pool: ThreadPoolExecutor) -> None:
     others."""
     second = int(time()) // SAMPLE_SECONDS * SAMPLE_SECONDS
     clusters = list(Cluster.objects.filter(asks_sign_in=False))
-    found = pool.map(_look, clusters)
+    found = pool.map(_read_health, clusters)
     for cluster, health in zip(clusters, found, strict=True):
         if health is not None:
             record(cluster, health, second)
 
 
-def _look(cluster: Cluster) -> Health | None:
+def _read_health(cluster: Cluster) -> Health | None:
     try:
         health = sampler.snapshot(cluster).health
-        disk_times.look(cluster, health)
+        disk_times.update(cluster, health)
         return health
     except Exception:
         # A connection that cannot even be tried, for a secret that was lost: said on its pages.
@@ -92,7 +92,7 @@ class DiskTimes:
         self._before: dict[tuple[int, str], Metrics] = {}
         self._slowest: dict[tuple[int, str], dict[str, float]] = {}
 
-    def look(self, cluster: Cluster, health: Health) -> None:
+    def update(self, cluster: Cluster, health: Health) -> None:
         for row in health.rows:
             member = row.member
             key = cluster.pk, member.hex_id

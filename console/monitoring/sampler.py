@@ -14,8 +14,8 @@ from console.models import Cluster
 from kvserver.client.diagnosis import Health
 from kvserver.client.observation import Member
 
-_looks = ThreadPoolExecutor(8, thread_name_prefix="look")
-"""Looks that a page waits for with a limit."""
+_pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
+"""Polls that a page waits for with a limit."""
 
 SHARED_SECONDS = 1.0
 """An answer this young serves the next who asks: fifty open tabs cost what one does."""
@@ -72,18 +72,18 @@ class Sampler:
         """The members' state now, or None if that takes longer than this time. The request
         continues, so a later call gets the result sooner."""
         try:
-            return _looks.submit(self.snapshot, cluster).result(seconds)
+            return _pool.submit(self.snapshot, cluster).result(seconds)
         except TimeoutError:
             return None
 
     def all_within(self, clusters: Sequence[Cluster], seconds: float) -> list[Snapshot | None]:
         """The same for several clusters at once. Instead of one that takes longer, the state that
         was seen last; None also for a connection that can't be tried."""
-        looks = [_looks.submit(self.snapshot, cluster) for cluster in clusters]
-        wait(looks, seconds)
+        polls = [_pool.submit(self.snapshot, cluster) for cluster in clusters]
+        wait(polls, seconds)
         return [
-            look.result() if look.done() and not look.exception() else self.latest(cluster)
-            for cluster, look in zip(clusters, looks, strict=True)
+            poll.result() if poll.done() and not poll.exception() else self.latest(cluster)
+            for cluster, poll in zip(clusters, polls, strict=True)
         ]
 
     def latest(self, cluster: Cluster) -> Snapshot | None:

@@ -3,8 +3,11 @@ time."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+from typing import Any
+
 from django.db import transaction
-from django.db.models import Count, F, Max, Q
+from django.db.models import Count, F, Max, Q, QuerySet
 
 from console.models import Sample
 
@@ -14,6 +17,11 @@ FINE_KEPT_SECONDS = 24 * 3600
 COARSE_KEPT_SECONDS = 90 * 24 * 3600
 SLOTS_A_TURN = 200
 """Five-minute slots thinned in one transaction: the database is not held for long."""
+MAXIMA = (
+    *("name", "db_size_bytes", "db_in_use_bytes", "db_quota_bytes", "revision", "applied_lag"),
+    *("round_trip_ms", "fsync_ms", "commit_ms", "apply_ms"),
+)
+"""The fields of `Sample` of which a slot keeps the largest value."""
 
 
 def thin(now: int) -> int:
@@ -33,47 +41,35 @@ def thin(now: int) -> int:
 
 def _thin_span(first: int, until: int) -> int:
     fine = Sample.objects.filter(grain_seconds=FINE_SECONDS, second__gte=first, second__lt=until)
-    groups = (
-        fine.annotate(slot=F("second") / COARSE_SECONDS)
-        .values("cluster", "slot", "member")
-        .annotate(
-            seen=Count("pk"),
-            up=Count("pk", filter=Q(is_up=True)),
-            led=Count("pk", filter=Q(is_leader=True)),
-            name=Max("name"),
-            size=Max("db_size_bytes"),
-            in_use=Max("db_in_use_bytes"),
-            quota=Max("db_quota_bytes"),
-            revision=Max("revision"),
-            lag=Max("applied_lag"),
-            trip=Max("round_trip_ms"),
-            fsync=Max("fsync_ms"),
-            commit=Max("commit_ms"),
-            apply=Max("apply_ms"),
-        )
-    )
     rows = [
         Sample(
             cluster_id=group["cluster"],
             second=group["slot"] * COARSE_SECONDS,
             grain_seconds=COARSE_SECONDS,
             member=group["member"],
-            name=group["name"],
             # Down for most of it is down; led for most of it is the leader.
-            is_up=2 * group["up"] >= group["seen"],
-            is_leader=2 * group["led"] > group["seen"],
-            db_size_bytes=group["size"],
-            db_in_use_bytes=group["in_use"],
-            db_quota_bytes=group["quota"],
-            revision=group["revision"],
-            applied_lag=group["lag"],
-            round_trip_ms=group["trip"],
-            fsync_ms=group["fsync"],
-            commit_ms=group["commit"],
-            apply_ms=group["apply"],
+            is_up=2 * group["up"] >= group["count"],
+            is_leader=2 * group["led"] > group["count"],
+            **{name: group[name] for name in MAXIMA},
         )
-        for group in groups
+        for group in by_slot(fine, COARSE_SECONDS)
     ]
     with transaction.atomic():
         Sample.objects.bulk_create(rows, ignore_conflicts=True)
         return fine.delete()[0]
+
+
+def by_slot(samples: QuerySet[Sample], slot_seconds: int) -> Iterable[Mapping[str, Any]]:
+    """The `MAXIMA` of each member in each slot, oldest first. Of its `count` samples, it was `up`
+    in some and `led` in some."""
+    return (
+        samples.annotate(slot=F("second") / slot_seconds)
+        .values("cluster", "slot", "member")
+        .annotate(
+            count=Count("pk"),
+            up=Count("pk", filter=Q(is_up=True)),
+            led=Count("pk", filter=Q(is_leader=True)),
+            **{name: Max(name) for name in MAXIMA},
+        )
+        .order_by("slot")
+    )

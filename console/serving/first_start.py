@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -59,11 +58,7 @@ def bootstrap_admin() -> str | None:
     at the first sign-in, because it may stand in a log."""
     if Account.objects.exists():
         return None
-    password = secrets.token_urlsafe(15)
-    account = Account.objects.create(ADMIN, password, is_admin=True)
-    account.must_change_password = True
-    account.save()
-    return password
+    return Account(username=ADMIN, is_admin=True).reset_password()
 
 
 def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:

@@ -9,19 +9,13 @@ from django.http import HttpRequest
 from django.urls import reverse
 
 from console.domain.byte_text import show
-from console.domain.keys.view_options import (
-    INT64_MAX,
-    SEPARATOR,
-    BadAddress,
-    ViewOptions,
-    bytes_of,
-    number_of,
-)
+from console.domain.keys.view_options import SEPARATOR, BadAddress, ViewOptions, bytes_of, number_of
 from console.domain.paging import Page
+from console.domain.records import INT64_MAX
 from console.models import Cluster
 from kvserver.client.key_ranges import prefix_range
 
-__all__ = ["INT64_MAX", "BadAddress", "bytes_of", "key_of", "key_url", "number_of"]
+__all__ = ["BadAddress", "bytes_of", "key_of", "key_url", "number_of"]
 
 
 def key_of(request: HttpRequest) -> bytes:

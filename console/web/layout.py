@@ -12,6 +12,7 @@ from django.urls import reverse
 from console.domain.roles import Role
 from console.models import Account, Cluster
 from console.web.help import help_of
+from console.web.key_urls import query_url
 
 THEMES = ("system", "light", "dark")
 THEME_COOKIE = "keydeck_theme"
@@ -168,3 +169,15 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
 
 def is_dialog(request: HttpRequest) -> bool:
     return request.headers.get("HX-Target") == "dialog"
+
+
+def pager(request: HttpRequest, skip: int, size: int, total: int, **query: str) -> dict[str, Any]:
+    """The numbers of the first and last row of a page, and links that keep `query`."""
+    kept = {name: value for name, value in query.items() if value}
+    end = skip + size
+    return {
+        "first": skip + 1,
+        "last": min(end, total),
+        "first_url": query_url(request.path, **kept) if skip else None,
+        "next_url": query_url(request.path, skip=end, **kept) if end < total else None,
+    }

@@ -13,12 +13,11 @@ from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 
-from console.cluster_api import Event
 from console.domain.byte_size import bytesize
-from console.domain.byte_text import range_words
-from console.domain.byte_text import show as show_bytes
+from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
 from console.domain.keys.search import Excerpt
+from console.domain.records import Event
 from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
 from console.monitoring.authors import Change
@@ -34,16 +33,12 @@ from kvserver.client.txn import Guard, Operation, Put
 
 register = template.Library()
 register.filter(bytesize)
+register.filter(show)
+register.simple_tag(describe_range, name="range_words")
 
 NAME_END_CHARACTERS = 8
 GROUPS_OPEN = 5
 """Keys whose changes are unfolded when a history is opened."""
-
-
-@register.filter
-def show(data: bytes) -> str:
-    """Bytes as byte text; the template escapes it like any text."""
-    return show_bytes(data)
 
 
 @register.filter
@@ -52,7 +47,7 @@ def highlight(found: Excerpt) -> SafeString:
 
     def part(data: bytes) -> str:
         # Between two other characters a blank at an end is shown as a blank.
-        return show_bytes(b"|" + data + b"|")[1:-1]
+        return show(b"|" + data + b"|")[1:-1]
 
     return format_html(
         "{}{}<mark>{}</mark>{}{}",
@@ -106,12 +101,12 @@ def key_name(key: bytes, folder: bytes = b"") -> SafeString:
     head, slash, last = shown.rpartition(b"/")
     if slash and not last:  # a name that ends in a slash
         head, slash, last = b"", b"", shown
-    text = show_bytes(last)
+    text = show(last)
     cut = max(0, len(text) - NAME_END_CHARACTERS)
     return format_html(
         '<span class="name"><span class="dir">{}</span><span class="stem">{}</span>'
         '<span class="end">{}</span></span>',
-        show_bytes(head + slash),
+        show(head + slash),
         text[:cut],
         text[cut:],
     )
@@ -238,9 +233,7 @@ def export_url(context: Context, kind: str) -> str:
     """The listed range as a file."""
     path = reverse("export_keys", args=[context["cluster"].slug])
     view_options = {n: v for n, v in context["view_options"].params().items() if n != "sep"}
-    return key_urls.query_url(
-        path, prefix=show_bytes(context["prefix"]), format=kind, **view_options
-    )
+    return key_urls.query_url(path, prefix=show(context["prefix"]), format=kind, **view_options)
 
 
 @register.simple_tag
@@ -262,8 +255,8 @@ def op_range(operation: Operation) -> str:
     """The key, or the exact range."""
     end = b"" if isinstance(operation, Put) else operation.end
     if not end:
-        return show_bytes(operation.key)
-    return f"[{show_bytes(operation.key)}, {'∞' if end == FROM_NUL else show_bytes(end)})"
+        return show(operation.key)
+    return f"[{show(operation.key)}, {'∞' if end == FROM_NUL else show(end)})"
 
 
 @register.simple_tag
@@ -271,22 +264,17 @@ def under(keys: KeyRange) -> SafeString | str:
     """A range in a sentence: `under /config/`, with the exact interval as a tooltip."""
     if keys.is_everything:
         return "in the whole cluster"
-    start, end = show_bytes(keys.start), show_bytes(keys.end) if keys.has_end else "∞"
+    start, end = show(keys.start), show(keys.end) if keys.has_end else "∞"
     if keys.is_prefix:
         return format_html('under <code title="[{}, {})">{}</code>', start, end, start)
     return format_html("in <code>[{}, {})</code>", start, end)
-
-
-@register.simple_tag(name="range_words")
-def words_of_range(keys: KeyRange) -> str:
-    return range_words(keys.start, keys.end if keys.has_end else None)
 
 
 @register.simple_tag
 def given(guard: Guard) -> str:
     """The operand of a compare."""
     if isinstance(guard.given, bytes):
-        return show_bytes(guard.given)
+        return show(guard.given)
     return f"{guard.given:x}" if guard.target == "lease" else str(guard.given)
 
 

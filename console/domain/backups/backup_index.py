@@ -8,8 +8,8 @@ can be deleted at any time.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import closing
 from dataclasses import dataclass
 from glob import escape
 from pathlib import Path
@@ -60,8 +60,7 @@ def build(
     on_progress: Callable[[int], None],
 ) -> None:
     """`pages` of (revision, entry or None for a deletion, key), oldest first. `on_progress` is
-    called with
-    the number of records so far and may raise an exception to cancel."""
+    called with the number of records so far and may raise an exception to cancel."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     part = path.with_suffix(".part")
     part.unlink(missing_ok=True)
@@ -102,13 +101,8 @@ def drop(snapshot: Path) -> None:
         old.unlink(missing_ok=True)
 
 
-@contextmanager
-def _opened(path: Path) -> Iterator[sqlite3.Connection]:
-    database = sqlite3.connect(f"file:{path}?mode=ro", uri=True)
-    try:
-        yield database
-    finally:
-        database.close()
+def _opened(path: Path) -> closing[sqlite3.Connection]:
+    return closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True))
 
 
 def facts(path: Path) -> Facts:

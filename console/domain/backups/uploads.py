@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -33,18 +32,9 @@ def ends_at(name: str) -> datetime:
     return datetime.strptime(found[1], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC) + KEPT
 
 
-@dataclass(frozen=True, slots=True)
-class Upload:
-    path: Path
-
-    @property
-    def cluster(self) -> str:
-        return self.path.parent.name
-
-
-def past(directory: Path, now: datetime) -> Iterator[Upload]:
+def expired(directory: Path, now: datetime) -> Iterator[Path]:
     """Uploads of all clusters whose time is over, and parts of some that never ended."""
     for path in sorted(directory.glob(f"*/{PREFIX}*")):
         name = path.name.removesuffix(".part")
         if is_upload(name) and ends_at(name) < now:
-            yield Upload(path)
+            yield path

@@ -72,8 +72,7 @@ def draw(
     is_binary: bool = False,
 ) -> Chart:
     """`format_value` writes a value. A threshold is drawn when it is near enough to matter: never
-    so far
-    above the values that they would lie flat on the floor."""
+    so far above the values that they would lie flat on the floor."""
     shown = list(lines)[:LINES_MAX]
     largest = max((line.largest for line in shown), default=0.0)
     near = [(value, words) for value, words in thresholds if value <= 4 * largest]

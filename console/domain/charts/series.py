@@ -1,7 +1,7 @@
 """Turns samples into series for charts, and evaluates the official alert rules.
 
-A point is (second, value); None is a gap without an answer or a sample
-(spec/observability.md §2.8).
+A point is (second, value); None is a gap without an answer or a sample (spec/observability.md
+§2.8).
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from statistics import linear_regression
 
 Point = tuple[int, float | None]
 
@@ -29,7 +30,7 @@ GROWTH_WINDOW_SECONDS = 4 * 3600
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class SlotSample:
     """One member in one slot of a chart. `is_up`: it answered at least once; `was_down`: at least
     once it did not."""
 
@@ -80,7 +81,9 @@ class Line:
         return next((value for _, value in reversed(self.points) if value is not None), None)
 
 
-def by_member(seen: Iterable[Seen], span: Span, pick: Callable[[Seen], float | None]) -> list[Line]:
+def by_member(
+    seen: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float | None]
+) -> list[Line]:
     """A line a member, in the order of their names."""
     found: dict[str, dict[int, float]] = defaultdict(dict)
     names: dict[str, str] = {}
@@ -96,7 +99,7 @@ def by_member(seen: Iterable[Seen], span: Span, pick: Callable[[Seen], float | N
 
 
 def over_members(
-    name: str, seen: Iterable[Seen], span: Span, pick: Callable[[Seen], float]
+    name: str, seen: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float]
 ) -> Line:
     """The largest of all members, slot by slot."""
     worst: dict[int, float] = {}
@@ -106,12 +109,12 @@ def over_members(
     return Line(name, tuple((slot, worst.get(slot)) for slot in span.slots))
 
 
-def free_percent(one: Seen) -> float:
+def free_percent(one: SlotSample) -> float:
     """The share of free pages in the file."""
     return 100 * max(0, one.db_size_bytes - one.db_in_use_bytes) / max(1, one.db_size_bytes)
 
 
-def answering(name: str, seen: Iterable[Seen], span: Span) -> Line:
+def answering(name: str, seen: Iterable[SlotSample], span: Span) -> Line:
     """The number of members that always answered, per slot."""
     found: dict[int, int] = defaultdict(int)
     for one in seen:
@@ -145,12 +148,8 @@ def predicted(line: Line, seconds_on: int) -> float | None:
     recent = [(s - newest, v) for s, v in known if s >= newest - GROWTH_WINDOW_SECONDS]
     if len(recent) < 3 or recent[0][0] > -GROWTH_WINDOW_SECONDS / 4:
         return None
-    count = len(recent)
-    mean_x = sum(x for x, _ in recent) / count
-    mean_y = sum(y for _, y in recent) / count
-    spread = sum((x - mean_x) ** 2 for x, _ in recent)
-    slope = sum((x - mean_x) * (y - mean_y) for x, y in recent) / spread
-    return mean_y + slope * (seconds_on - mean_x)
+    slope, intercept = linear_regression([x for x, _ in recent], [y for _, y in recent])
+    return intercept + slope * seconds_on
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +162,9 @@ class Finding:
     """The page that helps."""
 
 
-def findings(seen: Sequence[Seen], span: Span, leader_changes: Sequence[int]) -> list[Finding]:
+def findings(
+    seen: Sequence[SlotSample], span: Span, leader_changes: Sequence[int]
+) -> list[Finding]:
     """The rules that hold at the end of the span."""
     newest = _newest(seen)
     found = [*_down(seen), *_full(newest), *_fragmented(newest)]
@@ -181,7 +182,7 @@ def findings(seen: Sequence[Seen], span: Span, leader_changes: Sequence[int]) ->
     return found
 
 
-def _down(seen: Sequence[Seen]) -> list[Finding]:
+def _down(seen: Sequence[SlotSample]) -> list[Finding]:
     """etcdMembersDown, by the last sample."""
     last = max((one.second for one in seen), default=0)
     names = [one.name for one in seen if one.second == last and not one.is_up]
@@ -192,15 +193,15 @@ def _down(seen: Sequence[Seen]) -> list[Finding]:
     return [Finding("etcdMembersDown", words, "members")]
 
 
-def _newest(seen: Iterable[Seen]) -> list[Seen]:
-    last: dict[str, Seen] = {}
+def _newest(seen: Iterable[SlotSample]) -> list[SlotSample]:
+    last: dict[str, SlotSample] = {}
     for one in seen:
         if one.is_up and (one.member not in last or last[one.member].second < one.second):
             last[one.member] = one
     return list(last.values())
 
 
-def _full(newest: Iterable[Seen]) -> list[Finding]:
+def _full(newest: Iterable[SlotSample]) -> list[Finding]:
     return [
         Finding(
             "etcdDatabaseQuotaLowSpace",
@@ -213,7 +214,7 @@ def _full(newest: Iterable[Seen]) -> list[Finding]:
     ]
 
 
-def _fragmented(newest: Iterable[Seen]) -> list[Finding]:
+def _fragmented(newest: Iterable[SlotSample]) -> list[Finding]:
     return [
         Finding(
             "etcdDatabaseHighFragmentationRatio",

@@ -10,9 +10,9 @@ import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from console.domain.records import INT64_MAX
 from kvserver.client.key_ranges import KeyRange
 
-NUMBER_MAX = 2**63 - 1
 CURSORS_MAX = 64
 
 
@@ -117,4 +117,4 @@ def _number(text: object) -> int:
     """64-bit numbers travel as strings."""
     if not (isinstance(text, str) and text.isascii() and text.isdecimal() and len(text) < 20):
         raise ValueError("no number")
-    return min(int(text), NUMBER_MAX)
+    return min(int(text), INT64_MAX)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from console.domain.records import History, Key
 
@@ -40,8 +40,7 @@ def versions(history: History, baseline: Key | None, *, is_newest_known: bool) -
         older = event.revision
     rows.reverse()
     if rows and is_newest_known and rows[0].state == "old":
-        first = rows[0]
-        rows[0] = Version(first.revision, first.kind, "current", first.held, first.older)
+        rows[0] = replace(rows[0], state="current")
     return rows
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 from console.domain.byte_text import parse
 from console.domain.durations import parse_seconds
+from console.domain.records import INT64_MAX
 from console.domain.values.decoders import submitted_bytes
 from kvserver.client.txn import Put
-
-INT64_MAX = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,13 +99,7 @@ def _number(text: str) -> int:
 
 def lease_error(text: str) -> str:
     """The error for a lease ID, or nothing if it is valid."""
-    if _is_lease_id(text):
-        return ""
+    with suppress(ValueError):
+        if 0 < int(text, 16) <= INT64_MAX:
+            return ""
     return "A lease id is a hexadecimal number, as etcdctl lease list shows it."
-
-
-def _is_lease_id(text: str) -> bool:
-    try:
-        return 0 < int(text, 16) <= INT64_MAX
-    except ValueError:
-        return False

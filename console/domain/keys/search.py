@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from console.domain.records import Key, Part
+from console.domain.records import Key, ReadPart
 from kvserver.client.key_ranges import KeyRange, after
 
 KEYS_A_CALL, CALLS_A_STEP = 1000, 20
@@ -19,9 +19,6 @@ BYTES_A_STEP = 64 * 1024 * 1024
 MATCHES_A_STEP = 200
 EXCERPT_BYTES = 48
 """Shown on either side of a hit in a value."""
-
-Ask = Callable[[KeyRange, int, int], Part]
-"""(range, limit, revision) → its first keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,13 +72,13 @@ class Step:
 
 
 def scan(
-    ask: Ask,
+    read: ReadPart,
     keys: KeyRange,
     needle: Needle,
     *,
     last_key: bytes | None = None,
     revision: int = 0,
-    is_spent: Callable[[], bool] = lambda: False,
+    is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> Step:
     """One step of a search, which starts after `last_key`."""
     limit = VALUES_A_CALL if needle.in_values else KEYS_A_CALL
@@ -90,7 +87,7 @@ def scan(
     scanned = left = size = 0
     for calls in range(1, calls_max + 1):
         start = keys.start if last_key is None else after(last_key)
-        part = ask(KeyRange(start, keys.end), limit, revision)
+        part = read(KeyRange(start, keys.end), limit, revision)
         if calls == 1:
             left, revision = part.count, revision or part.newest
         for key in part.keys:
@@ -104,6 +101,6 @@ def scan(
                     break
         if scanned >= left or not part.keys:
             return Step(tuple(matches), scanned, left, None, revision, calls)
-        if len(matches) == MATCHES_A_STEP or size > BYTES_A_STEP or is_spent():
+        if len(matches) == MATCHES_A_STEP or size > BYTES_A_STEP or is_out_of_time():
             break
     return Step(tuple(matches), scanned, left, last_key, revision, calls)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from console.domain.records import Key, Part
+from console.domain.records import Key, Part, ReadPart
 from kvserver.client.key_ranges import KeyRange, after, prefix_end, prefix_range
 
 NODES_MAX = 100
@@ -25,9 +25,6 @@ DEPTH_MAX = 12
 
 FEW_KEYS, MANY_KEYS = 4, 128
 """Number of keys per call: few while there are folders, many while there are keys."""
-
-Ask = Callable[[KeyRange, int, int], Part]
-"""(range, limit, revision) → its first keys, without values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,31 +52,31 @@ class Branch:
 
 
 def read_branch(
-    ask: Ask,
+    read: ReadPart,
     prefix: bytes,
     separator: bytes,
     *,
     start: bytes | None = None,
     revision: int = 0,
-    is_spent: Callable[[], bool] = lambda: False,
+    is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> Branch:
-    """One page of the level below `prefix`, from `start` on. `is_spent` ends it early."""
+    """One page of the level below `prefix`, from `start` on. `is_out_of_time` ends it early."""
     level = _Level(prefix, separator)
     keys = prefix_range(prefix)
     position: bytes | None = start or keys.start
     limit, calls, total = MANY_KEYS // 4, 0, 0
-    while position is not None and level.has_room and calls < CALLS_MAX:
-        if calls and is_spent():
+    while position is not None and level.wants_more and calls < CALLS_MAX:
+        if calls and is_out_of_time():
             break
         if calls == CALLS_MAX - 1:
             level.add_no_more()
-        part = ask(KeyRange(position, keys.end), limit, revision)
+        part = read(KeyRange(position, keys.end), limit, revision)
         calls += 1
         if calls == 1:
             revision, total = revision or part.newest, part.count
         position, was_skipped = level.take(part, position)
         limit = max(FEW_KEYS, limit // 2) if was_skipped else min(MANY_KEYS, limit * 2)
-    return Branch(prefix, tuple(level.rows()), total, revision, position, calls)
+    return Branch(prefix, tuple(level.nodes), total, revision, position, calls)
 
 
 class _Level:
@@ -89,24 +86,21 @@ class _Level:
         self._prefix = prefix
         self._separator = separator
         self._base = len(base_of(prefix, separator))
-        self._nodes: list[Node] = []
+        self.nodes: list[Node] = []
         self._nodes_max = NODES_MAX
         self._open_count: int | None = None
         """Of the last row, when it is a folder whose end is not reached: the keys from its first
         one to the end of the level."""
 
     @property
-    def has_room(self) -> bool:
+    def wants_more(self) -> bool:
         # The last folder still gets its count, so that a row is whole.
-        return len(self._nodes) < self._nodes_max or self._open_count is not None
-
-    def rows(self) -> list[Node]:
-        return self._nodes
+        return len(self.nodes) < self._nodes_max or self._open_count is not None
 
     def add_no_more(self) -> None:
         """The response of the last range is only needed for the number of keys in the last
         folder."""
-        self._nodes_max = len(self._nodes)
+        self._nodes_max = len(self.nodes)
 
     def take(self, part: Part, position: bytes) -> tuple[bytes | None, bool]:
         """Where to continue, None at the end, and whether that skips the rest of a folder."""
@@ -114,22 +108,22 @@ class _Level:
             left = part.count - number
             folder = folder_of(key.key, self._prefix, self._separator)
             if self._open_count is not None:
-                if folder == self._nodes[-1].path:
+                if folder == self.nodes[-1].path:
                     continue
                 self._close(left)
-            if len(self._nodes) >= self._nodes_max:
+            if len(self.nodes) >= self._nodes_max:
                 return key.key, False
             if folder is None:
-                self._nodes.append(Node(key.key, key.key[self._base :], False, key))
+                self.nodes.append(Node(key.key, key.key[self._base :], False, key))
             else:
                 its_key = key if key.key == folder else None
-                self._nodes.append(Node(folder, folder[self._base :], True, its_key))
+                self.nodes.append(Node(folder, folder[self._base :], True, its_key))
                 self._open_count = left
         if not part.keys:
             self._close(0)
             return None, False
         if self._open_count is not None:
-            beyond = prefix_end(self._nodes[-1].path)
+            beyond = prefix_end(self.nodes[-1].path)
             if not part.has_more or beyond == prefix_range(self._prefix).end:
                 self._close(0)
                 return None, False
@@ -140,8 +134,8 @@ class _Level:
         """The open folder ends where `left` keys of the level are still to come."""
         if self._open_count is None:
             return
-        last = self._nodes[-1]
-        self._nodes[-1] = Node(last.path, last.name, True, last.key, self._open_count - left)
+        last = self.nodes[-1]
+        self.nodes[-1] = Node(last.path, last.name, True, last.key, self._open_count - left)
         self._open_count = None
 
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from console.domain.records import Key
 from kvserver.client.key_ranges import KeyRange, after
 from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn
-
-if TYPE_CHECKING:  # the gateway sends these values, and is not there yet when it asks for them
-    from console.domain.records import Key
 
 TARGETS = ("mod", "create", "version", "lease", "value")
 SIGNS = ("=", "!=", ">", "<")

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from console.domain.byte_text import parse
 from console.domain.keys.draft import lease_error
 from console.domain.keys.txn import SIGNS, TARGETS
+from console.domain.records import INT64_MAX
 from console.domain.values.decoders import submitted_bytes
 from kvserver.client.key_ranges import FROM_NUL, prefix_range
 from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn
 
-INT64_MAX = 2**63 - 1
 ROWS_MAX = 128
 GET_LIMIT = 100
 """Keys that a get over a range shows."""

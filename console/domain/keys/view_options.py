@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from console.domain.byte_text import parse, show
+from console.domain.records import INT64_MAX
 
 SEPARATOR = b"/"
 FLAT = "none"
-INT64_MAX = 2**63 - 1
 
 
 class BadAddress(ValueError):

@@ -6,21 +6,19 @@ Equal mod_revisions mean equal keys (spec/kv.md M4), so values are only read whe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, Protocol
 
-from console.domain.byte_text import parse, range_words, show
-from console.domain.records import Key, LeaseTime, Part, read_parts
+from console.domain.byte_text import describe_range, parse, show
+from console.domain.records import Key, LeaseTime, Part, ReadPart, read_parts
 from kvserver.client.batches import Change
 from kvserver.client.key_ranges import KeyRange
 
 KEYS_A_CALL = 1000
 VALUES_AT_ONCE = 32
 """Values may be a megabyte each."""
-
-Ask = Callable[[KeyRange, int, int], Part]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,9 +41,9 @@ class Difference:
         return "change" if self.now else "create"
 
 
-def walk(ask: Ask, keys: KeyRange, revision: int) -> Iterator[Key]:
+def walk(read: ReadPart, keys: KeyRange, revision: int) -> Iterator[Key]:
     """Every key of a range at a revision, in order."""
-    return chain.from_iterable(read_parts(lambda rest: ask(rest, KEYS_A_CALL, revision), keys))
+    return chain.from_iterable(read_parts(lambda rest: read(rest, KEYS_A_CALL, revision), keys))
 
 
 def differences(old: Iterator[Key], now: Iterator[Key]) -> Iterator[Difference | None]:
@@ -81,7 +79,7 @@ class Rewind:
 
     @property
     def description(self) -> str:
-        return range_words(self.keys.start, self.keys.end if self.keys.has_end else None)
+        return f"{describe_range(self.keys)} to revision {self.to}"
 
     def to_json(self) -> dict[str, str]:
         return {"start": show(self.keys.start), "end": show(self.keys.end), "to": str(self.to)}
@@ -90,8 +88,8 @@ class Rewind:
     def from_json(cls, kept: dict[str, Any]) -> Rewind:
         return cls(KeyRange(parse(kept["start"]), parse(kept["end"])), int(kept["to"]))
 
-    def differences(self, ask: Ask, base: int) -> Iterator[Difference | None]:
-        return differences(walk(ask, self.keys, self.to), walk(ask, self.keys, base))
+    def differences(self, read: ReadPart, base: int) -> Iterator[Difference | None]:
+        return differences(walk(read, self.keys, self.to), walk(read, self.keys, base))
 
     def changes(self, values: Values, base: int, *, takes_leases: bool) -> Iterator[Change]:
         """The change that restores a key. It keeps its current lease unless the old one is selected

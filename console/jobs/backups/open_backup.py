@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from console.cluster_api import backups
-from console.cluster_api.backups import BackupError, Kept
+from console.cluster_api.backups import BackupEntry, BackupError
 from console.domain.backups import uploads
 from console.domain.backups.archive import Archive, ArchiveError
 from console.domain.backups.backup_index import Entry, build, index_path
@@ -19,7 +19,7 @@ from console.models import Cluster, Job
 
 @dataclass(frozen=True, slots=True)
 class Dependencies:
-    read: Callable[[str], Iterator[list[Kept]]] = backups.read
+    read: Callable[[str], Iterator[list[BackupEntry]]] = backups.read
 
 
 def stages(file: str) -> list[Step]:
@@ -38,7 +38,7 @@ def file_of(cluster: Cluster, name: str) -> Path:
     return path
 
 
-class OpenJob(Worker):
+class OpenBackup(Worker):
     def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
         super().__init__(job)
         self.dependencies = dependencies or Dependencies()
@@ -65,13 +65,13 @@ class OpenJob(Worker):
 
 
 def _entries(
-    pages: Iterator[list[Kept]],
+    pages: Iterator[list[BackupEntry]],
 ) -> Iterator[Iterable[tuple[int, Entry | None, bytes]]]:
     for page in pages:
         yield [(kept.revision, _entry(kept), kept.key) for kept in page]
 
 
-def _entry(kept: Kept) -> Entry | None:
+def _entry(kept: BackupEntry) -> Entry | None:
     key = kept.held
     if key is None:
         return None

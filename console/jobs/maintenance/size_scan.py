@@ -64,7 +64,7 @@ def stages() -> list[Step]:
     ]
 
 
-class SizesJob(Worker):
+class SizeScan(Worker):
     def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
         super().__init__(job)
         self.dependencies = dependencies or dependencies_for(job.cluster)

@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from console.cluster_api import Key, Reader, backups
-from console.domain.records import read_parts
+from console.cluster_api import Reader, backups
+from console.domain.records import Key, read_parts
 from console.jobs.transfer.import_file import ENTRIES_MAX, Source, keep
 from kvserver.client.key_files import KeyFileError, encode_entry
 from kvserver.client.key_ranges import prefix_range

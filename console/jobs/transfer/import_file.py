@@ -9,15 +9,15 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any
 
 from django.conf import settings
 
-from console.cluster_api import Key, Reader
+from console.cluster_api import Reader
 from console.domain.byte_text import parse
+from console.domain.records import Key
 from console.domain.transfer.rewind import walk
 from kvserver.client.batches import Change
 from kvserver.client.key_files import Entry, KeyFileError, read_entries
@@ -40,13 +40,6 @@ class Source:
     takes_leases: bool = False
     deletes_under: str | None = None
     """As byte text."""
-
-    @classmethod
-    def from_json(cls, kept: dict[str, Any]) -> Source:
-        return cls(**kept)
-
-    def to_json(self) -> dict[str, Any]:
-        return asdict(self)
 
     @property
     def path(self) -> Path:

@@ -81,7 +81,7 @@ class CompareJob(_KeysJob):
     def job_plan(self, step: Step) -> Plan:
         reader = _RetryingReader(self.job.cluster)
         if "source" in self.about:
-            source = Source.from_json(self.about["source"])
+            source = Source(**self.about["source"])
             base = reader.newest_revision(one_key(import_file.first_entry(source).key))
             found = import_plan(reader, source, base)
         else:
@@ -172,14 +172,14 @@ class ImportJob(_WriteJob):
 
     def run(self) -> None:
         super().run()
-        Source.from_json(self.about["source"]).forget()
+        Source(**self.about["source"]).forget()
 
     @property
     def target(self) -> str:
         return str(self.about["source"]["name"])
 
     def changes(self, reader: Reader) -> Iterator[Change]:
-        source = Source.from_json(self.about["source"])
+        source = Source(**self.about["source"])
         for _, _, change in import_file.compared(reader, source, int(self.about["base"])):
             if change:
                 yield change
@@ -190,8 +190,7 @@ class RewindJob(_WriteJob):
 
     @property
     def target(self) -> str:
-        rewind = Rewind.from_json(self.about["rewind"])
-        return f"{rewind.description} to revision {rewind.to}"
+        return Rewind.from_json(self.about["rewind"]).description
 
     def changes(self, reader: Reader) -> Iterator[Change]:
         rewind = Rewind.from_json(self.about["rewind"])

@@ -17,8 +17,15 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from console.serving.first_start import create_files
-from console.serving.member import HOST, Child, ChildFailed, LocalMember, Supervisor, local_members
 from console.serving.ports import taken
+from console.serving.supervisor import (
+    HOST,
+    Child,
+    ChildFailed,
+    LocalMember,
+    Supervisor,
+    local_members,
+)
 
 
 class Command(BaseCommand):

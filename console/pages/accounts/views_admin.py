@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
-
 from django.contrib import messages
 from django.core.exceptions import ValidationError
 from django.db import transaction
@@ -33,9 +31,8 @@ def new_account(request: HttpRequest) -> HttpResponse:
         username = request.POST.get("username", "").strip()
         errors = _name_errors(username)
         if not errors:
-            first = temporary_password()
-            account = Account.objects.create(username, first)
-            account.must_change_password = True
+            account = Account(username=username)
+            first = account.reset_password()
             _save_rights(request, account)
             note(request, "create account", username, detail=_rights_text(account))
             return _show_password(request, account, first)
@@ -60,16 +57,9 @@ def account(request: HttpRequest, pk: int) -> HttpResponse:
 @allow(Who.CONSOLE_ADMIN, "POST")
 def reset_password(request: HttpRequest, pk: int) -> HttpResponse:
     found = get_object_or_404(Account, pk=pk)
-    fresh = temporary_password()
-    found.set_password(fresh)
-    found.must_change_password = True
-    found.save()
+    fresh = found.reset_password()
     note(request, "reset password", found.username)
     return _show_password(request, found, fresh)
-
-
-def temporary_password() -> str:
-    return secrets.token_urlsafe(15)
 
 
 def _active(request: HttpRequest) -> bool:

@@ -10,13 +10,14 @@ from django.shortcuts import redirect, render
 from django.urls import reverse
 
 from console.audit_log import note
-from console.cluster_api import Key, backups
+from console.cluster_api import backups
 from console.cluster_api.backups import BackupError
 from console.domain.backups import backup_index, uploads
 from console.domain.backups.archive import ArchiveError
 from console.domain.backups.backup_index import index_path
 from console.domain.byte_text import show
 from console.domain.paging import PAGE_KEYS
+from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.jobs import runner, worker

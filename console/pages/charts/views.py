@@ -7,16 +7,15 @@ from datetime import UTC, datetime
 from time import time
 from typing import Any
 
-from django.db.models import Count, F, Max, Q
 from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.domain.byte_size import bytesize
 from console.domain.charts import geometry, series
-from console.domain.charts.series import Seen, Span
+from console.domain.charts.series import SlotSample, Span
 from console.domain.roles import Role
 from console.models import AuditRow, Cluster, LeaderChange, Sample
-from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS
+from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS, MAXIMA, by_slot
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
 
@@ -81,55 +80,27 @@ def chart_context(cluster: Cluster, wanted: str) -> dict[str, Any]:
     }
 
 
-def samples(cluster: Cluster, span: Span) -> list[Seen]:
+def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
     """The worst of each member in each slot."""
-    rows = (
-        Sample.objects.filter(
-            cluster=cluster,
-            grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),  # the index begins with these
-            second__gte=span.first,
-            second__lt=span.until,
-        )
-        .annotate(slot=F("second") / span.slot_seconds)
-        .values("slot", "member")
-        .annotate(
-            count=Count("pk"),
-            up=Count("pk", filter=Q(is_up=True)),
-            label=Max("name"),
-            size=Max("db_size_bytes"),
-            in_use=Max("db_in_use_bytes"),
-            quota=Max("db_quota_bytes"),
-            newest=Max("revision"),
-            lag=Max("applied_lag"),
-            trip=Max("round_trip_ms"),
-            fsync=Max("fsync_ms"),
-            commit=Max("commit_ms"),
-            apply=Max("apply_ms"),
-        )
-        .order_by("slot")
+    rows = Sample.objects.filter(
+        cluster=cluster,
+        grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),  # the index begins with these
+        second__gte=span.first,
+        second__lt=span.until,
     )
     return [
-        Seen(
-            row["slot"] * span.slot_seconds,
-            row["member"],
-            row["label"],
-            row["up"] > 0,
-            row["size"],
-            row["in_use"],
-            row["quota"],
-            row["newest"],
-            row["lag"],
-            row["trip"],
-            row["fsync"],
-            row["commit"],
-            row["apply"],
-            row["up"] < row["count"],
+        SlotSample(
+            second=row["slot"] * span.slot_seconds,
+            member=row["member"],
+            is_up=row["up"] > 0,
+            was_down=row["up"] < row["count"],
+            **{name: row[name] for name in MAXIMA},
         )
-        for row in rows
+        for row in by_slot(rows, span.slot_seconds)
     ]
 
 
-def drawn(seen: list[Seen], span: Span, size: series.Line) -> list[geometry.Chart]:
+def drawn(seen: list[SlotSample], span: Span, size: series.Line) -> list[geometry.Chart]:
     quota = max((one.db_quota_bytes for one in seen), default=0)
     limits = []
     if quota > 0:

@@ -8,9 +8,9 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import Key
 from console.domain.byte_text import show
 from console.domain.history.versions import Version, versions, window
+from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.monitoring.authors import changes_of

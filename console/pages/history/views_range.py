@@ -12,12 +12,13 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import ClusterError, Denied, Event
+from console.cluster_api import ClusterError, Denied
 from console.cluster_api.recent_changes import grouped, recent_changes
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
 from console.domain.history.versions import window
 from console.domain.paging import EVERYTHING
+from console.domain.records import Event
 from console.domain.roles import Role
 from console.domain.values.diff import Diff, Row
 from console.monitoring.authors import changes_of

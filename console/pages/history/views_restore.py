@@ -7,8 +7,8 @@ from typing import Any
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.cluster_api import Key, LeaseTime
 from console.domain.byte_text import show
+from console.domain.records import Key, LeaseTime
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.pages.keys.context import key_context, lease_of
@@ -33,7 +33,7 @@ def restore_key(request: WriteRequest) -> HttpResponse:
             return render(request, "keys/absent.html", {**page, "newest": newest}, status=404)
         if request.method != "POST":
             return _plan(request, old, page)
-        return _put_back(request, old, base, page)
+        return _restore(request, old, base, page)
 
 
 def _plan(
@@ -62,7 +62,7 @@ def _may_attach(lease: LeaseTime | None, now: Key | None) -> bool:
     return bool(lease and lease.remaining_seconds >= 0 and (not now or now.lease != lease.id))
 
 
-def _put_back(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -> HttpResponse:
+def _restore(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -> HttpResponse:
     """`lease` chooses: keep (the current lease of the key), old (that of the version), none."""
     choice = request.POST.get("lease", "none")
     keeps_lease = choice == "keep" and base > 0

@@ -64,7 +64,7 @@ def read_tree(
             view_options.separator,
             start=start,
             revision=view_options.revision or pin,
-            is_spent=lambda: time.monotonic() > deadline,
+            is_out_of_time=lambda: time.monotonic() > deadline,
         )
         above = tuple(
             Ancestor(

@@ -9,9 +9,10 @@ from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for, recorded
-from console.cluster_api import ClusterError, Key
+from console.cluster_api import ClusterError
 from console.domain.byte_text import show
 from console.domain.keys.draft import lease_error
+from console.domain.records import Key
 from console.domain.roles import Role
 from console.pages.keys.context import key_context, lease_of
 from console.pages.keys.writes import note_result, toast

@@ -9,12 +9,12 @@ from django.shortcuts import redirect, render
 from django.utils import timezone
 
 from console.audit_log import etcdctl_for, note
-from console.cluster_api import Key
 from console.cluster_api.own_access import write_limits
 from console.cluster_api.rules import rules_for
 from console.domain.byte_text import show
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import ViewOptions
+from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.domain.values.decoders import (

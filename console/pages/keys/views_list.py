@@ -12,11 +12,12 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import ClusterError, Denied, Listing, Reader
+from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.own_access import roots_within, write_limits
 from console.domain.byte_text import show
 from console.domain.keys.view_options import PLAIN, ViewOptions
 from console.domain.paging import EVERYTHING, PAGE_KEYS, Page
+from console.domain.records import Listing
 from console.domain.roles import Role
 from console.domain.users.spans import span_of
 from console.monitoring.authors import changes_of

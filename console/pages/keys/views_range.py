@@ -12,7 +12,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for, recorded
-from console.domain.byte_text import range_words
+from console.domain.byte_text import describe_range
 from console.domain.keys.txn import none_newer
 from console.domain.roles import Role
 from console.pages.keys.context import keys_context
@@ -34,17 +34,13 @@ def delete_range(request: WriteRequest) -> HttpResponse:
     keys, fields, prefix = range_of(request)
     base = number_of(request.POST.get("base", ""))
     page |= {"range": keys, "fields": fields, "prefix": prefix}
-    with attempt(f"Deleting the range {range_text(keys)}", **page):
+    with attempt(f"Deleting the range {describe_range(keys)}", **page):
         if request.method == "POST" and base and request.POST.get("step") == "start":
             if is_confirmed(request):
                 is_guarded = "anyway" not in request.POST
                 return _delete(request, keys, base, fields, page, is_guarded=is_guarded)
             return _delete_plan(request, keys, page, confirm_error=WRONG_NAME)
         return _delete_plan(request, keys, page)
-
-
-def range_text(keys: KeyRange) -> str:
-    return range_words(keys.start, keys.end if keys.has_end else None)
 
 
 def _delete_plan(
@@ -81,7 +77,7 @@ def _delete(
     txn = _delete_txn(keys, base) if is_guarded else Txn((), (Delete(keys.start, keys.end),))
     command = etcdctl_for(request.cluster).txn(txn)
     with recorded(
-        request, "delete range", range_text(keys), command=command, revision_before=base
+        request, "delete range", describe_range(keys), command=command, revision_before=base
     ) as row:
         result = request.writer.txn(txn)
         note_result(row, result.succeeded, result.revision)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import Any
 
 from django.http import HttpResponse
@@ -10,7 +11,6 @@ from django.shortcuts import render
 from django.urls import reverse
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import Part
 from console.domain.byte_text import show
 from console.domain.keys.search import Needle, Step, scan
 from console.domain.keys.tree import base_of
@@ -78,17 +78,13 @@ def _step(
 ) -> Step:
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     deadline = time.monotonic() + STEP_SECONDS_MAX
-
-    def ask(part: KeyRange, limit: int, at: int) -> Part:
-        return reader.part(part, limit, at, has_values=needle.in_values)
-
     return scan(
-        ask,
+        partial(reader.part, has_values=needle.in_values),
         keys,
         needle,
         last_key=last_key,
         revision=revision,
-        is_spent=lambda: time.monotonic() > deadline,
+        is_out_of_time=lambda: time.monotonic() > deadline,
     )
 
 

@@ -14,12 +14,13 @@ from django.http import HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for, recorded
-from console.cluster_api import ClusterError, Compacted, Key, Written
+from console.cluster_api import ClusterError, Compacted
 from console.domain.byte_text import show
 from console.domain.durations import parse_seconds
 from console.domain.keys.draft import Draft
 from console.domain.keys.tree import base_of
 from console.domain.keys.view_options import SEPARATOR
+from console.domain.records import Key, Written
 from console.domain.roles import Role
 from console.domain.values.decoders import editable_text, visible, why_not_editable
 from console.domain.values.diff import Diff, compare

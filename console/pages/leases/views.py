@@ -14,13 +14,14 @@ from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError, Denied, LeaseTime
+from console.cluster_api import ClusterError, Denied
 from console.domain.durations import parse_seconds
+from console.domain.records import LeaseTime
 from console.domain.roles import Role
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, sentence
-from console.web.key_urls import BadAddress, lease_id, number_of, query_url
-from console.web.layout import is_dialog, page_context
+from console.web.key_urls import BadAddress, lease_id, number_of
+from console.web.layout import is_dialog, page_context, pager
 
 PAGE_LEASES = 100
 KEYS_SHOWN = 200
@@ -40,14 +41,10 @@ def leases(request: ConsoleRequest) -> HttpResponse:
         return render(request, "leases/list.html", {**page, "denied": error}, status=403)
     except ClusterError as error:
         return cluster_error(request, error, "Reading the leases", **page)
-    following = skip + PAGE_LEASES
     context = {
         "listed": listed,
         "rows": sorted(listed.leases, key=lambda lease: lease.remaining_seconds),
-        "first_number": skip + 1,
-        "last_number": min(following, listed.total),
-        "first_url": request.path if skip else None,
-        "next_url": query_url(request.path, skip=following) if following < listed.total else None,
+        **pager(request, skip, PAGE_LEASES, listed.total),
     }
     return render(request, "leases/list.html", page | context)
 

@@ -18,7 +18,7 @@ from console.pages.maintenance.job_context import job_context
 from console.pages.overview.context import MemberRow, health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
-from kvserver.client.diagnosis import Alarm, Health
+from kvserver.client.diagnosis import Alarm
 
 JOBS_SHOWN = 8
 

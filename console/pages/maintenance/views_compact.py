@@ -10,12 +10,13 @@ from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for, recorded
-from console.cluster_api import History, maintenance
+from console.cluster_api import maintenance
 from console.domain.history.versions import window
 from console.domain.maintenance.plan import proposed_revision
 from console.domain.maintenance.prefixes import largest
 from console.domain.maintenance.reclaim import Freed, Reclaim, suggestions
 from console.domain.paging import EVERYTHING
+from console.domain.records import History
 from console.domain.roles import Role
 from console.monitoring.past_samples import revisions_before
 from console.monitoring.sampler import sampler

@@ -36,6 +36,6 @@ class OverviewConsumer(LiveConsumer):
             changed["member-rows"] = whole_table
         # An HTML parser drops table rows that follow other content: rows have a frame of their own.
         for in_table in (False, True):
-            frame = [h for n, h in changed.items() if n.startswith("member-") is in_table]
-            if frame:
-                await self.send("\n".join(frame))
+            message = [h for n, h in changed.items() if n.startswith("member-") is in_table]
+            if message:
+                await self.send("\n".join(message))

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 
 from django.urls import reverse
 
+from console.domain.records import INT64_MAX
 from console.domain.roles import Role
 from console.models import Account, Cluster
-from console.web.key_urls import INT64_MAX, bytes_of, key_url, list_url
+from console.web.key_urls import bytes_of, key_url, list_url
 from console.web.layout import sidebar
 from console.web.visits import visited_keys
 

@@ -30,7 +30,6 @@ def palette(request: ConsoleRequest) -> HttpResponse:
     """Targets that need no request to a cluster. Keys are requested separately, so that a slow
     cluster doesn't delay the others."""
     account = request.user
-    assert isinstance(account, Account)
     clusters = visible_clusters(account)
     wanted = request.GET.get("cluster", "")
     cluster = next((one for one in clusters if one.slug == wanted), None)
@@ -99,12 +98,11 @@ def _found(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
 def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Target]:
     """Keys with the text anywhere but at their beginning, as far as a short scan finds them."""
     deadline = time.monotonic() + CONTAINING_SECONDS_MAX
-    reader = Reader(cluster)
     step = scan(
-        lambda keys, count, revision: reader.part(keys, count, revision),
+        Reader(cluster).part,
         EVERYTHING,
         Needle(text, ignores_case=True),
-        is_spent=lambda: time.monotonic() > deadline,
+        is_out_of_time=lambda: time.monotonic() > deadline,
     )
     found = [match.key.key for match in step.matches if not match.key.key.startswith(text)]
     return [Target(show(key), key_url(cluster, key), "keys", "", True) for key in found[:limit]]

@@ -61,8 +61,7 @@ def job_context(job: Job) -> dict[str, Any]:
 def _about(job: Job) -> str:
     if "source" in job.result:
         return str(job.result["source"]["name"])
-    rewind = Rewind.from_json(job.result["rewind"])
-    return f"{rewind.description} to revision {rewind.to}"
+    return Rewind.from_json(job.result["rewind"]).description
 
 
 def _plan_url(job: Job) -> str:

@@ -8,7 +8,7 @@ the changes in both cases (write_job.py). The user's session refers to the file.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from django.http import Http404, HttpResponse
@@ -88,12 +88,12 @@ def _upload(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
 def _compare_source(request: ConsoleRequest, page: dict[str, Any], source: Source) -> HttpResponse:
     """The plan of a file, or the page of the job that makes it. The session refers to the file."""
     _forget(request)  # the one sent before is not wanted any more
-    waiting = {"cluster": request.cluster.pk, "source": source.to_json(), "job": 0}
+    waiting = {"cluster": request.cluster.pk, "source": asdict(source), "job": 0}
     request.session[SESSION] = waiting
     try:
         if source.path.stat().st_size <= AT_ONCE_BYTES_MAX:
             return _show(request, page, source, _compare(request, source))
-        about = {"source": source.to_json()}
+        about = {"source": asdict(source)}
         job = begin(request, Job.Kind.COMPARE, about, stages("Entries compared", lines(source)))
     except (KeyFileError, Busy, ClusterError):
         _forget(request)
@@ -111,7 +111,7 @@ def _waiting(request: ConsoleRequest) -> dict[str, Any]:
     waiting: dict[str, Any] = request.session.get(SESSION) or {}
     if waiting.get("cluster") != request.cluster.pk:
         raise KeyFileError("the file is not here any more: send it again")
-    if not Source.from_json(waiting["source"]).path.exists():
+    if not Source(**waiting["source"]).path.exists():
         raise KeyFileError("the file is not here any more: send it again")
     return waiting
 
@@ -119,7 +119,7 @@ def _waiting(request: ConsoleRequest) -> dict[str, Any]:
 def _forget(request: ConsoleRequest) -> None:
     waiting = request.session.pop(SESSION, None)
     if waiting:
-        Source.from_json(waiting["source"]).forget()
+        Source(**waiting["source"]).forget()
 
 
 def _compare(request: ConsoleRequest, source: Source) -> Plan:
@@ -135,7 +135,7 @@ def _compared_before(request: ConsoleRequest) -> tuple[Source, Plan]:
     job = planned(request, request.GET.get("plan") or request.POST.get("plan", ""))
     if job is None or job.pk != waiting["job"]:
         raise Http404("There is no such plan in this session.")
-    return Source.from_json(waiting["source"]), kept_plan(job)
+    return Source(**waiting["source"]), kept_plan(job)
 
 
 def _show(
@@ -172,7 +172,7 @@ def _diffs(request: ConsoleRequest, plan: Plan) -> list[tuple[Any, Diff | None]]
 
 def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     waiting = _waiting(request)
-    source = _as_chosen(request, Source.from_json(waiting["source"]))
+    source = _as_chosen(request, Source(**waiting["source"]))
     try:
         base = number_of(request.POST.get("base", ""))
         total = number_of(request.POST.get("changes", ""))
@@ -183,7 +183,7 @@ def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     if not is_confirmed(request):
         plan = _compared_before(request)[1] if waiting["job"] else _compare(request, source)
         return _show(request, page, source, plan, confirm_error=WRONG_NAME)
-    about = {"source": source.to_json(), "base": str(base)}
+    about = {"source": asdict(source), "base": str(base)}
     job = begin(request, Job.Kind.IMPORT, about, stages("Keys written", total))
     # The file is the job's from here on.
     del request.session[SESSION]

@@ -11,8 +11,9 @@ from typing import Any
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect, render
 
-from console.cluster_api import ClusterError, Key, Reader
+from console.cluster_api import ClusterError, Reader
 from console.commands.command import Command
+from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.transfer.plan import Plan
 from console.domain.transfer.rewind import Rewind

@@ -17,14 +17,13 @@ from console.commands.etcdctl import Etcdctl
 from console.domain.byte_text import range_words, show
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, Directory, Permission, principals_with_access
-from console.domain.users.spans import Span, bounds, request_range
+from console.domain.users.spans import Span, bounds
 from console.models import Cluster
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import cluster_error, plain, sentence
 from console.web.key_urls import BadAddress, bytes_of, page_url
 from console.web.layout import page_context
-from kvserver.client.key_ranges import KeyRange
 
 NAME_BYTES_MAX = 200
 PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)
@@ -44,7 +43,7 @@ def users_context(request: ConsoleRequest, section: str, *titles: str) -> dict[s
     }
 
 
-def named(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
+def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
     """Show error pages for a user or role that doesn't exist, or that may not be read."""
 
     @wraps(view)
@@ -127,17 +126,6 @@ def range_of(fields: Any, errors: dict[str, str]) -> tuple[bytes, bytes] | None:
         return bounds(shape, bytes_of(fields.get("key", "")), end)
     except ValueError as error:
         errors["key"] = sentence(error)
-        return None
-
-
-def count_of(request: ConsoleRequest, span: Span) -> int | None:
-    """The current number of keys in it; None if it isn't allowed or takes too long."""
-    if span.is_empty:
-        return 0
-    key, range_end = request_range(span)
-    try:
-        return int(request.reader.count(KeyRange(key, range_end)))
-    except ClusterError:
         return None
 
 

@@ -28,14 +28,14 @@ from console.domain.users.preflight import (
     before_enabling,
     losses,
 )
-from console.pages.users.forms import access_url, ctl, directory_of, named, users_context
+from console.pages.users.forms import access_url, ctl, directory_of, users_context, with_error_pages
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import query_url
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def enable_auth(request: WriteRequest) -> HttpResponse:
     if auth.is_enabled(request.reader):
         return _already(request, "on")
@@ -47,7 +47,7 @@ def enable_auth(request: WriteRequest) -> HttpResponse:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def disable_auth(request: WriteRequest) -> HttpResponse:
     if not auth.is_enabled(request.reader):
         return _already(request, "off")

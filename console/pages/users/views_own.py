@@ -12,13 +12,13 @@ from console.domain.roles import Role
 from console.domain.users.directory import reach, readable, touch
 from console.domain.users.spans import span_of
 from console.pages.keys.context import key_context
-from console.pages.users.forms import ctl, named, touching, users_context
+from console.pages.users.forms import ctl, touching, users_context, with_error_pages
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import key_of
 
 
 @allow(Role.VIEWER)
-@named
+@with_error_pages
 def own_access(request: ConsoleRequest) -> HttpResponse:
     found = access_of(request.reader)
     line = ctl(request).line("user get", found.name or "USER", detail=True)
@@ -32,7 +32,7 @@ def own_access(request: ConsoleRequest) -> HttpResponse:
 
 
 @allow(Role.VIEWER)
-@named
+@with_error_pages
 def key_access(request: ConsoleRequest) -> HttpResponse:
     """Who can access this key: the own user always, all users for operators with permission to list
     them."""

@@ -14,6 +14,7 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import recorded
 from console.cluster_api import Denied, auth
+from console.cluster_api.own_access import count_keys
 from console.commands import users as commands
 from console.domain.byte_text import show
 from console.domain.roles import Role
@@ -24,38 +25,35 @@ from console.pages.users import by_name
 from console.pages.users.by_name import ROLE
 from console.pages.users.forms import (
     bounds_text,
-    count_of,
     ctl,
     directory_of,
     name_of,
-    named,
     permission_of,
     range_of,
     users_context,
+    with_error_pages,
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
-from console.web.key_urls import BadAddress, bytes_of, number_of, query_url
-from console.web.layout import is_dialog
+from console.web.key_urls import BadAddress, bytes_of, number_of
+from console.web.layout import is_dialog, pager
 
 PAGE_ROLES = 100
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def roles(request: ConsoleRequest) -> HttpResponse:
     """`q`: a part of the name."""
     names = auth.role_names(request.reader)
     words = request.GET.get("q", "").strip()
     found = [name for name in names if words.lower() in show(name.encode()).lower()]
     skip = number_of(request.GET.get("skip", ""))
-    following = skip + PAGE_ROLES
     directory = directory_of(request)
     read = {one.name: one for one in directory.roles}
-    page = found[skip:following]
+    page = found[skip : skip + PAGE_ROLES]
     more = auth.roles(request.reader, [name for name in page if name not in read])
     read |= {one.name: one for one in more}
     shown = [read[name] for name in page if name in read]
-    asked = {"q": words} if words else {}
     context = users_context(request, "roles") | {
         "command": ctl(request).line("role list"),
         "rows": [(one, directory.holders_of(one.name)) for one in shown],
@@ -63,12 +61,7 @@ def roles(request: ConsoleRequest) -> HttpResponse:
         "q": words,
         "total": len(names),
         "found": len(found),
-        "first": skip + 1,
-        "last": skip + len(shown),
-        "first_url": query_url(request.path, **asked) if skip else None,
-        "next_url": query_url(request.path, skip=following, **asked)
-        if following < len(found)
-        else None,
+        **pager(request, skip, PAGE_ROLES, len(found), q=words),
     }
     return render(request, "users/roles.html", context)
 
@@ -91,7 +84,7 @@ def _all_holders(request: ConsoleRequest, role: str) -> dict[str, object]:
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def role(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
     found = auth.role(request.reader, name)
@@ -109,7 +102,7 @@ def role(request: ConsoleRequest) -> HttpResponse:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def new_role(request: WriteRequest) -> HttpResponse:
     def plan(name: str, errors: dict[str, str]) -> tuple[str, Callable[[], None]]:
         command = ctl(request).line("role add", name)
@@ -119,7 +112,7 @@ def new_role(request: WriteRequest) -> HttpResponse:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def delete_role(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
     found = auth.role(request.reader, name)
@@ -136,7 +129,7 @@ def delete_role(request: WriteRequest) -> HttpResponse:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def grant_permission(request: WriteRequest) -> HttpResponse:
     """The form is a GET that shows what would be granted; only the confirmation is a POST, and
     it carries the bounds themselves, as they were seen."""
@@ -180,7 +173,7 @@ def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> 
     key_and_end = (permission.key, permission.range_end)
     same = [one for one in role.permissions if (one.key, one.range_end) == key_and_end]
     return {
-        "count": count_of(request, permission.span),
+        "count": count_keys(request.reader, permission.span),
         "odd": odd_range(permission),
         "replaced": next(iter(same), None),
         "is_same": permission in role.permissions,
@@ -201,7 +194,7 @@ def _exact(request: ConsoleRequest) -> Permission:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def revoke_permission(request: WriteRequest) -> HttpResponse:
     """One permission, named by its bounds: the server asks for both to be exact."""
     name = name_of(request)
@@ -224,7 +217,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
     ) | {
         "etcd_role": found,
         "permission": permission,
-        "count": count_of(request, permission.span),
+        "count": count_keys(request.reader, permission.span),
         **_all_holders(request, name),
         "is_dialog": is_dialog(request),
         "command": command,
@@ -234,7 +227,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def permission_range(request: ConsoleRequest) -> HttpResponse:
     """The bounds a shape means, while it is typed."""
     errors: dict[str, str] = {}

@@ -35,11 +35,11 @@ from console.monitoring.sampler import sampler
 from console.pages.users.forms import (
     ctl,
     directory_of,
-    named,
     range_of,
     text_of,
     touching,
     users_context,
+    with_error_pages,
 )
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import sentence
@@ -60,7 +60,7 @@ class Asked:
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def tester(request: ConsoleRequest) -> HttpResponse:
     asked = Asked(
         text_of(request.GET.get("user", "")),
@@ -116,7 +116,7 @@ def _watch_hole(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def txn_tester(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
     who, text = text_of(request.GET.get("user", "")), request.GET.get("txn", "")
@@ -182,7 +182,7 @@ def _helpful(request: ConsoleRequest, held: list[EtcdRole], demands: list[Demand
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def who_tester(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
     asked = request.GET
@@ -202,7 +202,7 @@ def who_tester(request: ConsoleRequest) -> HttpResponse:
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def findings(request: ConsoleRequest) -> HttpResponse:
     return render(request, "users/findings.html", _findings(request))
 
@@ -223,7 +223,7 @@ def _findings(request: ConsoleRequest) -> dict[str, Any]:
 
 
 @allow(Role.ADMIN, "POST", writes=True)
-@named
+@with_error_pages
 def try_passwords(request: WriteRequest) -> HttpResponse:
     """Signs in as each user with nothing for a password. That leaves a token behind where it
     works, so it is no page that opens by itself."""

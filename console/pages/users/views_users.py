@@ -11,6 +11,7 @@ from django.shortcuts import redirect, render
 from console.audit_log import note, recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.client_pool import clients
+from console.cluster_api.own_access import count_keys
 from console.cluster_api.personal_credentials import remember
 from console.commands import users as commands
 from console.domain.byte_text import show
@@ -20,11 +21,11 @@ from console.encryption import encrypt
 from console.models import Cluster, PersonalCredentials
 from console.pages.users import by_name
 from console.pages.users.by_name import USER
-from console.pages.users.forms import count_of, ctl, name_of, named, new_password, users_context
+from console.pages.users.forms import ctl, name_of, new_password, users_context, with_error_pages
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
-from console.web.key_urls import number_of, query_url
-from console.web.layout import is_dialog
+from console.web.key_urls import number_of
+from console.web.layout import is_dialog, pager
 
 PAGE_USERS = 50
 COLUMNS_MAX = 24
@@ -32,7 +33,7 @@ RANGES_COUNTED = 8
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def users(request: ConsoleRequest) -> HttpResponse:
     """Users × roles."""
     names = auth.user_names(request.reader)
@@ -41,8 +42,6 @@ def users(request: ConsoleRequest) -> HttpResponse:
     skip = number_of(request.GET.get("skip", ""))
     shown = auth.users(request.reader, found[skip : skip + PAGE_USERS])
     columns, left_out = _columns(auth.role_names(request.reader), shown, role_words)
-    following = skip + PAGE_USERS
-    asked = {k: v for k, v in (("q", words), ("role", role_words)) if v}
     context = users_context(request, "users") | {
         "command": ctl(request).line("user list"),
         "is_enabled": auth.is_enabled(request.reader),
@@ -51,14 +50,9 @@ def users(request: ConsoleRequest) -> HttpResponse:
         "rows": [(one, [(role, role in one.roles) for role in columns]) for one in shown],
         "total": len(names),
         "found": len(found),
-        "first": skip + 1,
-        "last": skip + len(shown),
         "q": words,
         "role_words": role_words,
-        "first_url": query_url(request.path, **asked) if skip else None,
-        "next_url": query_url(request.path, skip=following, **asked)
-        if following < len(found)
-        else None,
+        **pager(request, skip, PAGE_USERS, len(found), q=words, role=role_words),
     }
     return render(request, "users/list.html", context)
 
@@ -74,7 +68,7 @@ def _columns(known: list[str], shown: list[EtcdUser], words: str) -> tuple[list[
 
 
 @allow(Role.OPERATOR)
-@named
+@with_error_pages
 def user(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
     found = auth.user(request.reader, name)
@@ -99,7 +93,7 @@ def _grantable(request: ConsoleRequest, user: EtcdUser) -> list[str]:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def new_user(request: WriteRequest) -> HttpResponse:
     how = request.POST.get("with", "password")
 
@@ -113,7 +107,7 @@ def new_user(request: WriteRequest) -> HttpResponse:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def delete_user(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
     found = auth.user(request.reader, name)
@@ -129,7 +123,7 @@ def delete_user(request: WriteRequest) -> HttpResponse:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def user_password(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
     found = auth.user(request.reader, name)
@@ -172,7 +166,7 @@ def _keep(request: ConsoleRequest, password: str) -> None:
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
-@named
+@with_error_pages
 def user_role(request: WriteRequest) -> HttpResponse:
     """Grant or revoke one role of one user, whichever changes the current state."""
     name, role = name_of(request, "user"), name_of(request, "role")
@@ -188,7 +182,7 @@ def user_role(request: WriteRequest) -> HttpResponse:
         "verb": verb,
         "etcd_user": found,
         "etcd_role": etcd_role,
-        "counted": [(one, count_of(request, one.span)) for one in few],
+        "counted": [(one, count_keys(request.reader, one.span)) for one in few],
         "left_out": len(etcd_role.permissions) - len(few),
         "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",

@@ -10,12 +10,12 @@ from urllib.parse import quote, urlencode
 from django.template.loader import render_to_string
 from django.urls import reverse
 
-from console.cluster_api import Event
 from console.cluster_api.feed import Connection, EventBatch, Feed
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.paging import EVERYTHING
+from console.domain.records import Event
 from console.domain.values.diff import Diff
 from console.models import Cluster
 from console.monitoring.authors import changes_of

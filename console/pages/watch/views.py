@@ -10,9 +10,10 @@ from django.http import HttpResponse
 from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import ClusterError, Denied, History, Reader
+from console.cluster_api import ClusterError, Denied, Reader
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
+from console.domain.records import History
 from console.domain.roles import Role
 from console.monitoring.authors import changes_of
 from console.pages.watch.context import asked_of, export_url, rows_of, url

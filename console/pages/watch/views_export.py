@@ -10,8 +10,8 @@ from typing import Any
 
 from django.http import HttpResponse
 
-from console.cluster_api import Event, Key
 from console.domain.byte_text import show
+from console.domain.records import Event, Key
 from console.domain.roles import Role
 from console.pages.watch.scope import label, scope_of
 from console.web.access import ConsoleRequest, allow

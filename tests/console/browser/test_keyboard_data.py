@@ -258,7 +258,7 @@ def test_keys_and_values_are_searched(keys: Keyboard, served_store: Store) -> No
     expect(page.locator("h1")).to_have_text("/hand/needle")
 
 
-def test_versions_are_compared_and_put_back(keys: Keyboard, served_store: Store) -> None:
+def test_versions_are_compared_and_restore(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     made = [served_store.put(b"/hand/old", b"line %d\n" % number) for number in range(3)]
     served_store.put(b"/hand/lost", b"bye\n")

@@ -9,7 +9,7 @@ import pytest
 
 from console.cluster_api import auth
 from console.cluster_api import directory_cache as directory
-from console.cluster_api.directory_cache import Directories
+from console.cluster_api.directory_cache import DirectoryCache
 from console.domain.users.directory import EtcdRole, EtcdUser
 
 READER: Any = SimpleNamespace(cluster=SimpleNamespace(pk=1, user_name="", changed_at=0))
@@ -42,7 +42,7 @@ def told(monkeypatch: pytest.MonkeyPatch) -> Told:
 
 
 def test_next_page_continues_reading_users(told: Told) -> None:
-    directories = Directories()
+    directories = DirectoryCache()
     first = directories.read(READER, calls_max=10)
     assert (len(first.roles), len(first.users)) == (5, 4)  # u1 is gone
     assert (first.users_left_out, first.users_total) == (20, 24)
@@ -58,7 +58,7 @@ def test_next_page_continues_reading_users(told: Told) -> None:
 
 @pytest.mark.parametrize("revision", [(8, 0), (7, 1)])
 def test_change_of_a_user_invalidates_the_cache(told: Told, revision) -> None:
-    directories = Directories()
+    directories = DirectoryCache()
     directories.read(READER, calls_max=100)
     told.revision = revision
     directories.read(READER, calls_max=100)
@@ -68,7 +68,7 @@ def test_change_of_a_user_invalidates_the_cache(told: Told, revision) -> None:
 def test_incomplete_results_are_continued_without_an_auth_revision(told: Told) -> None:
     """Before 3.5 there is no auth revision (spec/auth.md §3)."""
     told.revision = (None, 0)
-    directories = Directories()
+    directories = DirectoryCache()
     directories.read(READER, calls_max=20)
     assert directories.read(READER, calls_max=20).is_whole
     assert len(told.asked) == 30
@@ -78,7 +78,7 @@ def test_incomplete_results_are_continued_without_an_auth_revision(told: Told) -
 
 def test_old_incomplete_result_is_discarded(told: Told, monkeypatch) -> None:
     told.revision = (None, 0)
-    directories = Directories()
+    directories = DirectoryCache()
     directories.read(READER, calls_max=20)
     monkeypatch.setattr(directory, "KEPT_SECONDS", -1.0)
     directories.read(READER, calls_max=20)
@@ -87,7 +87,7 @@ def test_old_incomplete_result_is_discarded(told: Told, monkeypatch) -> None:
 
 def test_connections_have_separate_caches_with_a_limit(told: Told, monkeypatch) -> None:
     monkeypatch.setattr(directory, "DIRECTORIES_MAX", 2)
-    directories = Directories()
+    directories = DirectoryCache()
     for number in (1, 2, 3, 1):
         cluster = SimpleNamespace(pk=number, user_name="", changed_at=0)
         reader: Any = SimpleNamespace(cluster=cluster)

@@ -168,6 +168,13 @@ def test_every_route_declares_the_rule_it_should(name: str) -> None:
     assert (rule.who, rule.writes) == RULES[name]
 
 
+@pytest.mark.parametrize("name", ROUTES)
+def test_view_takes_a_write_request_only_if_its_rule_writes(name: str) -> None:
+    """mypy then rejects a write in any other view."""
+    annotation = ROUTES[name].callback.__annotations__["request"]
+    assert (annotation == "WriteRequest") == rule_of(name).writes
+
+
 def test_table_has_no_removed_routes() -> None:
     assert RULES.keys() == ROUTES.keys()
 

@@ -9,7 +9,7 @@ from console.domain.charts.geometry import HEIGHT, WIDTH, draw, path_of, scale, 
 from console.domain.charts.series import (
     GROWTH_WINDOW_SECONDS,
     Line,
-    Seen,
+    SlotSample,
     Span,
     answering,
     by_member,
@@ -24,7 +24,7 @@ MIB = 1024 * 1024
 SPAN = Span(0, 600, 60)
 
 
-def seen(second: int, member: str = "a", **figures) -> Seen:
+def seen(second: int, member: str = "a", **figures) -> SlotSample:
     values = {
         "is_up": True,
         "db_size_bytes": 100,
@@ -35,7 +35,7 @@ def seen(second: int, member: str = "a", **figures) -> Seen:
         "round_trip_ms": 1.0,
         **figures,
     }
-    return Seen(second, member, member.upper(), **values)
+    return SlotSample(second, member, member.upper(), **values)
 
 
 def values(line: Line) -> list[float | None]:
@@ -112,7 +112,7 @@ def test_growth_is_extrapolated() -> None:
     assert predicted(Line("x", ()), 1000) is None
 
 
-def rules(rows: list[Seen], changes: list[int] | None = None, span: Span = SPAN) -> list[str]:
+def rules(rows: list[SlotSample], changes: list[int] | None = None, span: Span = SPAN) -> list[str]:
     return [one.rule for one in findings(rows, span, changes or [])]
 
 

@@ -69,7 +69,7 @@ def test_steps_are_bounded_by_calls_matches_bytes_and_time(monkeypatch) -> None:
     assert (step.scanned, step.calls) == (20_000, search.CALLS_A_STEP)
     few = {key: pairs[key] for key in list(pairs)[:5000]}
     assert len(scan(asked(few), EVERYTHING, Needle(b"0")).matches) == search.MATCHES_A_STEP
-    assert scan(asked(few), EVERYTHING, Needle(b"nope"), is_spent=lambda: True).calls == 1
+    assert scan(asked(few), EVERYTHING, Needle(b"nope"), is_out_of_time=lambda: True).calls == 1
     monkeypatch.setattr(search, "BYTES_A_STEP", 150_000)
     assert scan(asked(few), EVERYTHING, Needle(b"nope", in_values=True)).scanned == 200
     assert whole(few, Needle(b"0")) == sorted(few)  # the bound on matches loses none

@@ -106,7 +106,7 @@ def test_pages_of_a_long_level_are_bounded_and_whole(keys: list[bytes]) -> None:
 
 def test_level_that_takes_too_long_can_be_continued() -> None:
     model = Model([b"/f%02d/%d" % (f, n) for f in range(20) for n in range(50)])
-    page = read_branch(model, b"", b"/", is_spent=lambda: model.calls >= 3)
+    page = read_branch(model, b"", b"/", is_out_of_time=lambda: model.calls >= 3)
     assert page.calls == 3
     assert page.rest is not None
     assert page.nodes[-1].count is None  # not known, not guessed
