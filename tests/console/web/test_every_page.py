@@ -106,11 +106,7 @@ def objects(store: Store) -> dict[str, str]:
 @pytest.fixture
 def calls(monkeypatch) -> Iterator[list[str]]:
     made: list[str] = []
-    real_call, real_begin, real_stream = Client._call, Client._start_call, Client.stream
-
-    def call(self, endpoint, pick, request, *rest):
-        made.append(type(request).__name__)
-        return real_call(self, endpoint, pick, request, *rest)
+    real_begin, real_stream = Client._start_call, Client.stream
 
     def begin(self, endpoint, pick, request, *rest):
         made.append(type(request).__name__)
@@ -120,7 +116,6 @@ def calls(monkeypatch) -> Iterator[list[str]]:
         made.append("stream")
         return real_stream(self, *rest, **named)
 
-    monkeypatch.setattr(Client, "_call", call)
     monkeypatch.setattr(Client, "_start_call", begin)
     monkeypatch.setattr(Client, "stream", stream)
     yield made

@@ -25,8 +25,8 @@ def jobs_are_done_at_once(monkeypatch) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
 
 
-def compare(browser, source: bytes, target: bytes, **more: str):
-    form = {"source": "cluster:one", "prefix": show(source), "target": show(target), **more}
+def compare(browser, prefix: bytes, target: bytes, **more: str):
+    form = {"source": "cluster:one", "prefix": show(prefix), "target": show(target), **more}
     return browser.post(reverse("copy_keys", args=["one"]), form)
 
 
