@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -201,13 +202,16 @@ def test_write_without_response_after_link_was_down_names_the_lost_connection(
     scripted.run(5.0)
     started_at = process.clock.monotonic()
     scripted.run(0.1)
-    assert type(member._timeout_of(started_at)) is errors.Timeout
+    assert type(member._timeouts.choose(member.leader, started_at)) is errors.Timeout
     scripted.isolate(process.name)
     scripted.run(0.1)
     scripted.heal()
     scripted.run(0.1)
     assert member.leader
-    assert type(member._timeout_of(started_at)) is errors.TimeoutDueToConnectionLost
+    assert (
+        type(member._timeouts.choose(member.leader, started_at))
+        is errors.TimeoutDueToConnectionLost
+    )
 
 
 def test_paused_leader_counts_and_logs_late_heartbeats(make: Make) -> None:
@@ -266,10 +270,11 @@ def test_removed_leader_does_not_retry_proposals_endlessly(
     # As if it had been removed right after the read with which publishing begins.
     monkeypatch.setattr(member.reads, "readable", member.leader_known)
     cluster.published = leader.loop.create_future()
-    before = member.proposals.taken
+    propose = Mock(wraps=member.proposals.propose)
+    monkeypatch.setattr(member.proposals, "propose", propose)
     cluster.start()
     scripted.run(0.5)
-    assert 0 < member.proposals.taken - before <= 4
+    assert 0 < propose.call_count <= 4
 
 
 @pytest.mark.parametrize("seed", range(1, 6))

@@ -48,7 +48,7 @@ def test_fixed_seeds_reach_every_feature(monkeypatch: pytest.MonkeyPatch) -> Non
     places = {
         "long deletion": (WatchHub, "notify_deletion"),
         "output held behind a long deletion": (ResponseQueue, "send"),
-        "waiting in a queue": (LockQueue, "_gone"),
+        "waiting in a queue": (LockQueue, "_wait_for_deletion"),
     }
     missing = {*places, "repeated call", "lock", "election", "watch at a bumped compact revision"}
 
