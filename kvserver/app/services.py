@@ -16,11 +16,12 @@ from typing import Any
 from kvserver.app.bootstrap import map_bytes
 from kvserver.app.core import Core, Dependencies
 from kvserver.config import Config
-from kvserver.http.endpoints import HealthCounters, HttpApp, MonitoringApp
-from kvserver.http.gateway import ClientApp, Gateway, HttpAccessControl
+from kvserver.http.access_control import HttpAccessControl
+from kvserver.http.client_app import ClientApp
+from kvserver.http.gateway.gateway import Gateway
 from kvserver.http.metrics import register_metrics
-from kvserver.http.peer_api import PeerApi
-from kvserver.http.peer_app import PeerHttpApp
+from kvserver.http.monitoring_app import HealthCounters, MonitoringApp
+from kvserver.http.peer_app import PeerApp
 from kvserver.http.pprof import ROOT as PPROF_ROOT
 from kvserver.http.pprof import Pprof
 from kvserver.limits import GRPC_OVERHEAD_BYTES
@@ -143,7 +144,7 @@ class Services:
         pprof = Pprof(clock) if is_profiled else None
         if pprof is not None:
             log.info("pprof is enabled", path=PPROF_ROOT)
-        app = HttpApp(member, registry, health, log, pprof)
+        app = MonitoringApp(member, registry, health, log, pprof)
         shares = self._shares = connections_max(raise_limit())
         limits = TransportLimits(
             connections_max=shares.clients,
@@ -157,8 +158,7 @@ class Services:
         methods = list(self._methods(interceptor, access))
         self.clients = self._client_transport(methods, access, app, limits)
         raft = RaftHttp(network, self._snapshot_receiver, clock)
-        peer_api = PeerApi(member, network.identity, self._changes, self._leases)
-        peers = PeerHttpApp(member, recovered.cluster_id, app, raft, peer_api)
+        peers = PeerApp(member, network.identity, self._changes, self._leases, raft, app)
         self.peers = Transport(
             (),
             peers,
@@ -171,7 +171,7 @@ class Services:
         self.corruption = CorruptionChecks(member, PeerHashes(network, log), log)
         self.monitoring = Transport(
             (),
-            MonitoringApp(app),
+            app.serve_metrics_port,
             replace(limits, connections_max=shares.metrics),
             self._transport_log,
             turns=Turns(deps.scheduler),
@@ -186,14 +186,14 @@ class Services:
             network=network,
             received=self._snapshot_receiver,
             health=health,
-            pages=app.pages,
+            scrapes=app.scrapes,
             methods=methods,
             features=config.feature_gates,
             is_extensive=config.metrics == "extensive",
         )
 
     def _client_transport(
-        self, methods: list[Method], access: Access, app: HttpApp, limits: TransportLimits
+        self, methods: list[Method], access: Access, app: MonitoringApp, limits: TransportLimits
     ) -> Transport:
         """Adds the reflection service to `methods`."""
         config = self._config

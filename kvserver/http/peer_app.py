@@ -1,58 +1,214 @@
-"""Plain HTTP on the peer port of a member: raft, /version and /members (spec/peer.md §5)."""
+"""HTTP on the peer port: raft, the member list, promotions, leases, hashes (spec/peer.md §5)."""
 
 from __future__ import annotations
 
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from kvserver import errors
 from kvserver.http.canonical_path import redirect_to_canonical_path
-from kvserver.http.endpoints import TEXT, HttpApp
-from kvserver.http.peer_api import PeerApi, encode_members
+from kvserver.limits import PEER_APPLIED_WAIT_SECONDS
 from kvserver.member.loop import MemberLoop
+from kvserver.membership.ids import format_id
+from kvserver.membership.member import Member
+from kvserver.platform import failpoints
+from kvserver.platform.json_object import JsonObject
+from kvserver.proto import lease_pb2, rpc_pb2
+from kvserver.rafthttp.identity import Identity, RefusedPeer
 from kvserver.rafthttp.server import RaftHttp
+from kvserver.rpc.peers.member_changes import MemberChanges
+from kvserver.rpc.peers.peer_hashes import hash_here
+from kvserver.rpc.services.lease import LeaseService
 from kvserver.transport import HttpRequest, HttpResponse
+from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, text_response
 
-JSON = {"Content-Type": "application/json"}
+PROTOBUF = {"Content-Type": "application/protobuf"}
+ID_DIGITS_MAX = 20
+NOT_CAUGHT_UP = "waiting for node to catch up its applied index has timed out"
+PRECONDITIONS = (
+    errors.MemberNotLearner,
+    errors.LearnerNotReady,
+    errors.MemberNotEnoughStarted,
+)
+Handler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 
-class PeerHttpApp:
-    """Routes requests of the peer port."""
+class PeerApp:
+    """Routes the requests of the peer port. Owner: the event loop."""
 
     def __init__(
         self,
         member: MemberLoop,
-        cluster_id: int,
-        client_app: HttpApp,
+        identity: Identity,
+        changes: MemberChanges,
+        leases: LeaseService,
         raft: RaftHttp,
-        side: PeerApi,
+        version: Handler,
     ) -> None:
         self._member = member
-        self._cluster_id = cluster_id
-        self._client_app = client_app
+        self._identity = identity
+        self._changes = changes
+        self._leases = leases
         self._raft = raft
-        self._side = side
+        self._routes: dict[str, Handler] = {
+            "/version": version,
+            "/members": self._members,
+            "/leases": self._renew,
+            "/leases/internal": self._time_to_live,
+            "/members/hashkv": self._hash_kv,
+            "/downgrade/enabled": self._downgrade_enabled,
+        }
 
     async def __call__(self, request: HttpRequest) -> HttpResponse:
         redirect = redirect_to_canonical_path(request)
         if redirect is not None:
             return redirect
-        path = request.path
-        if path.startswith("/raft"):
-            answer = await self._raft(request)
-            if answer is not None:
-                return answer
-        if path == "/version":
-            return await self._client_app(request)
-        if path == "/members":
-            return self._list(request)
-        if path.startswith("/members/promote/"):
-            return await self._side.promote(request)
-        handler = self._side.routes.get(path)
-        if handler is not None:
-            return await handler(request)
-        return HttpResponse(404, TEXT, b"404 page not found\n")
+        if request.path.startswith("/raft"):
+            return await self._raft(request) or NOT_FOUND
+        if request.path.startswith("/members/promote/"):
+            return await self._promote(request)
+        handler = self._routes.get(request.path)
+        return NOT_FOUND if handler is None else await handler(request)
 
-    def _list(self, request: HttpRequest) -> HttpResponse:
+    # -- members
+
+    async def _members(self, request: HttpRequest) -> HttpResponse:
         if request.method not in ("GET", "HEAD"):
-            return HttpResponse(405, {**TEXT, "Allow": "GET"}, b"Method Not Allowed\n")
-        headers = {**JSON, "X-Etcd-Cluster-ID": f"{self._cluster_id:x}"}
+            return text_response(405, "Method Not Allowed", Allow="GET")
+        return self._member_list(self._member.membership.known_members(self._member.member_id))
+
+    def _member_list(self, members: list[Member]) -> HttpResponse:
+        headers = {**JSON_HEADERS, "X-Etcd-Cluster-ID": format_id(self._identity.cluster_id)}
+        body = json.dumps([_fields(member) for member in members], separators=(",", ":"))
+        return HttpResponse(200, headers, body.encode() + b"\n")
+
+    async def _promote(self, request: HttpRequest) -> HttpResponse:
+        if request.method != "POST":
+            return text_response(405, "Method Not Allowed", Allow="POST")
+        text = request.path.rpartition("/")[2]
+        if not (text.isascii() and text.isdecimal() and len(text) <= ID_DIGITS_MAX):
+            return text_response(404, f"member {text} not found in cluster")
+        try:
+            await self._changes.promote_here(int(text))
+        except errors.MemberNotFound:
+            return text_response(404, "membership: ID not found")
+        except errors.RequestError as error:
+            if isinstance(error, PRECONDITIONS):
+                return text_response(412, error.message)
+            return HttpResponse(500, JSON_HEADERS, b'{"message":"Internal Server Error"}\n')
+        return self._member_list(self._member.membership.members())
+
+    # -- leases
+
+    async def _renew(self, request: HttpRequest) -> HttpResponse:
+        if request.method != "POST":
+            return text_response(405, "Method Not Allowed", Allow="POST")
+        try:
+            lease_id = rpc_pb2.LeaseKeepAliveRequest.FromString(request.body).ID
+        except DecodeError:
+            return text_response(400, "error unmarshalling request")
+        refusal = await self._wait_applied()
+        if refusal is not None:
+            return refusal
+        await failpoints.wait("beforeServeHTTPLeaseRenew")
+        try:
+            ttl = await self._leases.renew_here(lease_id)
+        except errors.RequestError as error:
+            return text_response(400, error.message)
+        if ttl is None:
+            return text_response(400, "not a primary lessor")
+        if not ttl:
+            return text_response(404, "lease not found")
+        answer = rpc_pb2.LeaseKeepAliveResponse(ID=lease_id, TTL=ttl)
+        return HttpResponse(200, PROTOBUF, answer.SerializeToString())
+
+    async def _time_to_live(self, request: HttpRequest) -> HttpResponse:
+        if request.method != "POST":
+            return text_response(405, "Method Not Allowed", Allow="POST")
+        wrapped = lease_pb2.LeaseInternalRequest()
+        try:
+            wrapped.ParseFromString(request.body)
+        except DecodeError:
+            return text_response(400, "error unmarshalling request")
+        if not wrapped.HasField("LeaseTimeToLiveRequest"):
+            return text_response(400, "error unmarshalling request")
+        refusal = await self._wait_applied()
+        if refusal is not None:
+            return refusal
+        await failpoints.wait("beforeLookupWhenForwardLeaseTimeToLive")
+        lessor, asked = self._member.lessor, wrapped.LeaseTimeToLiveRequest
+        if not lessor.is_primary:
+            return text_response(400, "not a primary lessor")
+        if not lessor.exists(asked.ID):
+            return text_response(404, "lease not found")
+        ttl, granted = lessor.time_to_live(asked.ID, self._member.clock.monotonic())
+        answer = lease_pb2.LeaseInternalResponse()
+        found = answer.LeaseTimeToLiveResponse
+        found.header.SetInParent()
+        found.ID, found.TTL, found.grantedTTL = asked.ID, ttl, granted
+        if asked.keys:
+            found.keys.extend(self._member.state.lease_keys(asked.ID))
+        return HttpResponse(200, PROTOBUF, answer.SerializeToString())
+
+    async def _wait_applied(self) -> HttpResponse | None:
+        """The lease may be in an entry that is committed but not applied here: wait for it."""
         member = self._member
-        known = member.membership.known_members(member.member_id)
-        return HttpResponse(200, headers, encode_members(known))
+        observable_commit_index = member.node.observable_commit_index
+        end = member.loop.time() + PEER_APPLIED_WAIT_SECONDS
+        while member.applied_index < observable_commit_index:
+            if member.loop.time() > end:
+                return text_response(408, NOT_CAUGHT_UP)
+            await asyncio.sleep(0.001)
+        return None
+
+    # -- hashes
+
+    async def _hash_kv(self, request: HttpRequest) -> HttpResponse:
+        if request.method != "GET":
+            return text_response(405, "Method Not Allowed", Allow="GET")
+        if "x-etcd-cluster-id" in request.headers:
+            try:
+                self._identity.check_cluster(request.headers)
+            except RefusedPeer as refusal:
+                return text_response(refusal.status, refusal.text)
+        try:
+            revision = JsonObject.parse(request.body).number("revision")
+        except ValueError:
+            return text_response(400, "error unmarshalling request")
+        try:
+            found = await hash_here(self._member, revision)
+        except errors.RequestError as error:
+            return text_response(400, error.message.removeprefix("etcdserver: "))
+        fields = {
+            "header": {"revision": self._member.store.revision},
+            "hash": found.hash,
+            "compact_revision": found.compact_revision,
+            "hash_revision": found.revision,
+        }
+        return HttpResponse(200, JSON_HEADERS, json.dumps(fields, separators=(",", ":")).encode())
+
+    # -- downgrades
+
+    async def _downgrade_enabled(self, request: HttpRequest) -> HttpResponse:
+        """Asked by members that are about to join."""
+        try:
+            await self._member.reads.readable()
+        except errors.RequestError as error:
+            return text_response(500, f"failed linearized read: {error.message}")
+        answer = b"true" if self._member.membership.downgrade_target else b"false"
+        return HttpResponse(200, {"Content-Type": "text/plain; charset=utf-8"}, answer)
+
+
+def _fields(member: Member) -> dict[str, Any]:
+    fields: dict[str, Any] = {"id": member.id, "peerURLs": list(member.peer_urls)}
+    if member.is_learner:
+        fields["isLearner"] = True
+    if member.name:
+        fields["name"] = member.name
+    if member.client_urls:
+        fields["clientURLs"] = list(member.client_urls)
+    return fields

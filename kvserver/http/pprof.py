@@ -25,9 +25,9 @@ from kvserver.observability.profiling import (
 )
 from kvserver.platform.clock import Clock, thread_cpu_seconds
 from kvserver.transport import HttpError, HttpRequest, HttpResponse
+from kvserver.transport.http_message import TEXT_HEADERS
 
 ROOT = "/debug/pprof"
-TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 ABSENT = ("allocs", "block", "heap", "mutex", "trace")
 INDEX = f"""{ROOT}/
 
@@ -69,13 +69,13 @@ class Pprof:
         return await page(parse_qs(request.query))
 
     async def _index(self, query: dict[str, list[str]]) -> HttpResponse:
-        return HttpResponse(200, TEXT, INDEX.encode())
+        return HttpResponse(200, TEXT_HEADERS, INDEX.encode())
 
     async def _cmdline(self, query: dict[str, list[str]]) -> HttpResponse:
-        return HttpResponse(200, TEXT, "\0".join(redacted_arguments(sys.argv)).encode())
+        return HttpResponse(200, TEXT_HEADERS, "\0".join(redacted_arguments(sys.argv)).encode())
 
     async def _symbol(self, query: dict[str, list[str]]) -> HttpResponse:
-        return HttpResponse(200, TEXT, b"num_symbols: 0\n")
+        return HttpResponse(200, TEXT_HEADERS, b"num_symbols: 0\n")
 
     async def _threads(self, query: dict[str, list[str]]) -> HttpResponse:
         detail = _number(query, "debug", 0)
@@ -90,7 +90,7 @@ class Pprof:
                 parts.append(f"task {task.get_name()}\n{stack_lines(stack)}")
             if len(tasks) > PROFILE_TASKS_MAX:
                 parts.append(f"and {len(tasks) - PROFILE_TASKS_MAX} tasks more\n")
-        return HttpResponse(200, TEXT, "\n".join(parts).encode())
+        return HttpResponse(200, TEXT_HEADERS, "\n".join(parts).encode())
 
     async def _profile(self, query: dict[str, list[str]]) -> HttpResponse:
         seconds = _number(query, "seconds", PROFILE_SECONDS_DEFAULT)

@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 from kvserver.observability.histogram import Histogram
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+Kind = Literal["counter", "gauge", "histogram"]
 Labels = Mapping[str, str]
 Value = float | Histogram
 Samples = Iterable[tuple[Labels, Value]]
@@ -16,8 +17,7 @@ Samples = Iterable[tuple[Labels, Value]]
 class Family(NamedTuple):
     """One metric: its samples are read when the page is asked for."""
 
-    name: str
-    kind: Literal["counter", "gauge", "histogram"]
+    kind: Kind
     help: str
     read: Callable[[], Samples]
 
@@ -28,28 +28,23 @@ class Registry:
     def __init__(self) -> None:
         self._families: dict[str, Family] = {}
 
-    def add(self, family: Family) -> None:
-        if family.name in self._families:
-            raise ValueError(f"the metric {family.name} exists already")
-        self._families[family.name] = family
+    def labelled(self, name: str, kind: Kind, help_text: str, read: Callable[[], Samples]) -> None:
+        if name in self._families:
+            raise ValueError(f"the metric {name} exists already")
+        self._families[name] = Family(kind, help_text, read)
 
-    def single(
-        self,
-        name: str,
-        kind: Literal["counter", "gauge", "histogram"],
-        help_text: str,
-        read: Callable[[], Value],
-    ) -> None:
-        """A metric without labels."""
-        self.add(Family(name, kind, help_text, lambda: (({}, read()),)))
+    def counter(self, name: str, help_text: str, read: Callable[[], float]) -> None:
+        self.labelled(name, "counter", help_text, lambda: [({}, read())])
 
-    def names(self) -> list[str]:
-        return sorted(self._families)
+    def gauge(self, name: str, help_text: str, read: Callable[[], float]) -> None:
+        self.labelled(name, "gauge", help_text, lambda: [({}, read())])
+
+    def histogram(self, name: str, help_text: str, histogram: Histogram) -> None:
+        self.labelled(name, "histogram", help_text, lambda: [({}, histogram)])
 
     def render(self) -> bytes:
         lines: list[str] = []
-        for name in self.names():
-            family = self._families[name]
+        for name, family in sorted(self._families.items()):
             lines.append(f"# HELP {name} {family.help}")
             lines.append(f"# TYPE {name} {family.kind}")
             for labels, value in family.read():

@@ -13,8 +13,8 @@ from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.peer import KINDS
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.transport import HttpRequest, HttpResponse
+from kvserver.transport.http_message import TEXT_HEADERS
 
-TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 STREAM_ROOT = "/raft/stream/"
 
 
@@ -44,7 +44,10 @@ class RaftHttp:
             if path.startswith(STREAM_ROOT):
                 return self._stream(request)
         except RefusedPeer as refusal:
-            headers = {**TEXT, "X-Etcd-Cluster-ID": format_id(self._network.identity.cluster_id)}
+            headers = {
+                **TEXT_HEADERS,
+                "X-Etcd-Cluster-ID": format_id(self._network.identity.cluster_id),
+            }
             if refusal.status == 405:
                 headers["Allow"] = "GET" if path.startswith(STREAM_ROOT) else "POST"
             return HttpResponse(refusal.status, headers, f"{refusal.text}\n".encode())

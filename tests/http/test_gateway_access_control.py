@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
-from kvserver.http.endpoints import TEXT
-from kvserver.http.gateway import ClientApp, HttpAccessControl
+from kvserver.http.access_control import HttpAccessControl
+from kvserver.http.client_app import ClientApp
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
 from kvserver.transport import HttpRequest, HttpResponse, Remote
+from kvserver.transport.http_message import TEXT_HEADERS
 
 PAGE = {"origin": "https://evil.example", "host": "127.0.0.1:2379"}
 JSON = {"content-type": "application/json"}
@@ -33,7 +34,7 @@ class FakeGateway:
 
 
 async def plain(request: HttpRequest) -> HttpResponse:
-    return HttpResponse(404, TEXT, b"plain")
+    return HttpResponse(404, TEXT_HEADERS, b"plain")
 
 
 def app(

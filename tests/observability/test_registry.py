@@ -4,7 +4,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvserver.observability.histogram import Histogram, exponential
-from kvserver.observability.metrics import Family, Registry
+from kvserver.observability.metrics import Registry
 
 
 def test_observation_on_a_bound_is_in_that_bucket() -> None:
@@ -19,7 +19,7 @@ def test_fsync_bounds_are_etcds() -> None:
     """spec/observability.md test case 12: 0.001, 0.002, ... 8.192, +Inf."""
     registry = Registry()
     histogram = Histogram(exponential(0.001, 2, 14))
-    registry.single("h", "histogram", "help", lambda: histogram)
+    registry.histogram("h", "help", histogram)
     lines = registry.render().decode().splitlines()
     bounds = [line.split('"')[1] for line in lines if line.startswith("h_bucket")]
     assert bounds[0] == "0.001" and bounds[-2:] == ["8.192", "+Inf"] and len(bounds) == 15
@@ -27,11 +27,9 @@ def test_fsync_bounds_are_etcds() -> None:
 
 def test_metrics_page_can_be_parsed() -> None:
     registry = Registry()
-    registry.single("etcd_server_health_success", "counter", "no suffix", lambda: 3)
-    registry.single("etcd_server_proposals_committed_total", "gauge", "a gauge", lambda: 2**40)
-    registry.add(
-        Family("labelled", "gauge", "quotes", lambda: [({"name": 'a"b\\c\nd'}, 1.5)]),
-    )
+    registry.counter("etcd_server_health_success", "no suffix", lambda: 3)
+    registry.gauge("etcd_server_proposals_committed_total", "a gauge", lambda: 2**40)
+    registry.labelled("labelled", "gauge", "quotes", lambda: [({"name": 'a"b\\c\nd'}, 1.5)])
     page = registry.render().decode()
     families = {f.name: f for f in text_string_to_metric_families(page)}
     assert "# TYPE etcd_server_health_success counter" in page
@@ -43,6 +41,6 @@ def test_metrics_page_can_be_parsed() -> None:
 
 def test_metric_name_can_be_registered_once() -> None:
     registry = Registry()
-    registry.single("x", "gauge", "", lambda: 1)
+    registry.gauge("x", "", lambda: 1)
     with pytest.raises(ValueError, match="exists already"):
-        registry.single("x", "gauge", "", lambda: 1)
+        registry.gauge("x", "", lambda: 1)

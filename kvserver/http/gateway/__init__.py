@@ -15,9 +15,3 @@ Also different from etcd: bad JSON in the first request of a stream returns HTTP
 bad JSON; the metadata field `grpcgateway-accept` is always present, so the name in a client
 certificate is never the identity of a gateway call. HTTP trailers are not supported.
 """
-
-from kvserver.http.gateway.access_control import HttpAccessControl
-from kvserver.http.gateway.app import ClientApp
-from kvserver.http.gateway.gateway import Gateway
-
-__all__ = ["ClientApp", "Gateway", "HttpAccessControl"]

@@ -78,13 +78,13 @@ STREAMS = STREAMS_OF_REQUESTS | {
 
 
 class Binding(NamedTuple):
-    """A path's method; `method` is None for one that this server does not serve."""
+    """The gRPC method of a path, and its message types."""
 
     name: str
     """Package, service and method: "etcdserverpb.KV/Put"."""
     request: type[Message]
     response: type[Message]
-    method: Method | None
+    method: Method
 
     @property
     def is_stream(self) -> bool:
@@ -107,4 +107,4 @@ def _bindings(methods: Mapping[str, Method]) -> Iterator[tuple[str, Binding]]:
         described = SERVICES[package].services_by_name[short].methods_by_name[rpc]
         request: type[Message] = GetMessageClass(described.input_type)
         response: type[Message] = GetMessageClass(described.output_type)
-        yield "/v3/" + path, Binding(name, request, response, methods.get(name))
+        yield "/v3/" + path, Binding(name, request, response, methods[name])

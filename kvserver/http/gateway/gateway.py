@@ -11,18 +11,19 @@ from collections.abc import AsyncIterator, Iterable
 
 from google.protobuf.message import Message
 
-from kvserver.errors import Code, RequestError
+from kvserver.errors import RequestError
 from kvserver.http.gateway import responses
 from kvserver.http.gateway.bindings import Binding, bindings
-from kvserver.http.gateway.lines import Lines
+from kvserver.http.gateway.json_decoder import decode
+from kvserver.http.gateway.json_encoder import encode_in_slices
+from kvserver.http.gateway.json_lines import JsonLines
+from kvserver.http.gateway.json_splitter import JsonSplitter
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
-from kvserver.http.gateway.objects import JsonSplitter
-from kvserver.http.gateway.reading import decode
-from kvserver.http.gateway.writing import encode_in_slices
 from kvserver.platform.scheduler import WorkQueue
 from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
-from kvserver.transport import HttpRequest, HttpResponse, Method
+from kvserver.transport import HttpRequest, HttpResponse, Method, RpcError
 from kvserver.transport.grpc.deadlines import TIMER_SECONDS
+from kvserver.transport.grpc.framing import too_large
 from kvserver.wire.decoding import decode_trusted
 
 JSON_BYTES_PER_BYTE = 2
@@ -52,24 +53,19 @@ class Gateway:
             return responses.not_found()
         if request.method != "POST":
             return responses.not_allowed()
-        method = binding.method
-        if method is None:
-            service, _, name = binding.name.partition("/")
-            text = f"unknown method {name} for service {service}"
-            return responses.refusal(Code.UNIMPLEMENTED, text)
         try:
             if binding.is_stream:
-                return await self._stream(binding, method, request)
-            return await self._unary(binding, method, request)
+                return await self._stream(binding, request)
+            return await self._unary(binding, request)
         except Exception as error:
-            return responses.refusal(*status_of(error, method.path, self._log))
+            return responses.refusal(*status_of(error, binding.method.path, self._log))
 
     # -- unary
 
-    async def _unary(self, binding: Binding, method: Method, request: HttpRequest) -> HttpResponse:
+    async def _unary(self, binding: Binding, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
-        body = _request(binding, method, request.body)
-        call = LocalCall(metadata_of(request), request.remote, method)
+        body = _request(binding, request.body)
+        call = LocalCall(metadata_of(request), request.remote, binding.method)
         if seconds is not None:
             call.deadline = asyncio.get_running_loop().time() + seconds
         reply = await call.run(body)
@@ -78,16 +74,18 @@ class Gateway:
 
     # -- streams
 
-    async def _stream(self, binding: Binding, method: Method, request: HttpRequest) -> HttpResponse:
+    async def _stream(self, binding: Binding, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
-        requests = _requests(binding, method, request, self._queue)
+        requests = _requests(binding, request, self._queue)
         first = await anext(requests, None)
         if first is None and not binding.takes_many:
             first = b""
         rest = requests if binding.takes_many else None
-        stream = LocalStream(metadata_of(request), request.remote, _chain(first, rest), method)
-        lines = Lines(stream, binding.response, self._log)
-        stream.start(method.handler(stream), seconds)
+        stream = LocalStream(
+            metadata_of(request), request.remote, _chain(first, rest), binding.method
+        )
+        lines = JsonLines(stream, binding.response, self._log)
+        stream.start(binding.method.handler(stream), seconds)
         try:
             return await lines.response()
         except BaseException:
@@ -101,41 +99,37 @@ def _timer_seconds(request: HttpRequest) -> float | None:
     return None if seconds is None else seconds + 2 * TIMER_SECONDS
 
 
-def _request(binding: Binding, method: Method, json: bytes) -> bytes:
-    """A request's JSON as the bytes that the handler expects. Raises `RequestError`."""
-    size_max = method.request_bytes_max
+def _request(binding: Binding, json: bytes) -> bytes:
+    """A request's JSON as the bytes that the handler expects. Raises `RequestError` or
+    `RpcError`."""
+    size_max = binding.method.request_bytes_max
     if len(json) > size_max * JSON_BYTES_PER_BYTE:
-        raise _too_large(len(json), size_max * JSON_BYTES_PER_BYTE)
+        raise too_large(len(json), size_max * JSON_BYTES_PER_BYTE)
     message: Message = decode(binding.request, json)
     body = message.SerializeToString()
     if len(body) > size_max:
-        raise _too_large(len(body), size_max)
+        raise too_large(len(body), size_max)
     return body
 
 
-def _too_large(size: int, size_max: int) -> RequestError:
-    text = f"grpc: received message larger than max ({size} vs. {size_max})"
-    return RequestError(text, Code.RESOURCE_EXHAUSTED)
-
-
 async def _requests(
-    binding: Binding, method: Method, request: HttpRequest, queue: WorkQueue
+    binding: Binding, request: HttpRequest, queue: WorkQueue
 ) -> AsyncIterator[bytes]:
     """The requests in a body. An invalid first one is reported; a later one only ends the client's
     side, because the response has begun."""
-    splitter = JsonSplitter(method.request_bytes_max * JSON_BYTES_PER_BYTE)
+    splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
     is_first = True
     try:
         async for piece in _pieces(request):
             for number, json in enumerate(splitter.feed(piece), 1):
-                yield _request(binding, method, json)
+                yield _request(binding, json)
                 is_first = False
                 if number % REQUESTS_PER_TURN == 0:
                     await queue.next_turn()  # a piece may hold thousands
         splitter.end()
     except ConnectionResetError:
         return
-    except RequestError:
+    except (RequestError, RpcError):
         if is_first:
             raise
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from kvserver.errors import Code
 from kvserver.transport import HttpResponse
+from kvserver.transport.http_message import JSON_HEADERS
 
-JSON = {"Content-Type": "application/json"}
-OK_HEADERS = JSON | {"Grpc-Metadata-Content-Type": "application/grpc"}
+OK_HEADERS = JSON_HEADERS | {"Grpc-Metadata-Content-Type": "application/grpc"}
 
 HTTP_STATUS: dict[int, int] = {
     Code.CANCELLED: 499,
@@ -34,9 +34,9 @@ HTTP_STATUS: dict[int, int] = {
 
 def refusal(code: int, message: str, status: int | None = None) -> HttpResponse:
     """The answer of a call that failed, or that never was one."""
-    headers = JSON
+    headers = JSON_HEADERS
     if code == Code.UNAUTHENTICATED:
-        headers = JSON | {"WWW-Authenticate": message}
+        headers = JSON_HEADERS | {"WWW-Authenticate": message}
     body = _dump({"code": int(code), "message": message})
     return HttpResponse(status or HTTP_STATUS.get(code, 500), headers, body)
 
@@ -56,7 +56,7 @@ def stream_error(code: int, message: str) -> bytes:
 
 def refused_stream(code: int, message: str) -> HttpResponse:
     """A stream that failed before its first message."""
-    return HttpResponse(HTTP_STATUS.get(code, 500), JSON, stream_error(code, message))
+    return HttpResponse(HTTP_STATUS.get(code, 500), JSON_HEADERS, stream_error(code, message))
 
 
 def _dump(value: Any) -> bytes:

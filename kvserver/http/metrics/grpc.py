@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvserver.observability.histogram import Histogram
-from kvserver.observability.metrics import Family, Registry, Samples
+from kvserver.observability.metrics import Registry, Samples
 from kvserver.transport import Method
 
 CODES = (
@@ -59,14 +59,8 @@ def register_handling_times(registry: Registry, methods: Sequence[Method]) -> No
             histogram = Histogram(HANDLING_BUCKETS)
             method.on_handled = histogram.observe
             timed.append((_labels(method), histogram))
-    registry.add(
-        Family(
-            "grpc_server_handling_seconds",
-            "histogram",
-            "Histogram of response latency (seconds) of gRPC that had been application-level "
-            "handled by the server.",
-            lambda: timed,
-        )
+    registry.labelled(
+        "grpc_server_handling_seconds", "histogram", "Time of unary calls.", lambda: timed
     )
 
 
@@ -88,47 +82,24 @@ def register_grpc(registry: Registry, methods: Sequence[Method]) -> None:
             for number, code in enumerate(CODES):
                 yield {"grpc_code": code, **label}, by_code.get(number, 0)
 
-    for name, help_text, read in (
-        (
-            "grpc_server_started_total",
-            "Total number of RPCs started on the server.",
-            started,
-        ),
-        (
-            "grpc_server_handled_total",
-            "Total number of RPCs completed on the server, regardless of success or failure.",
-            handled,
-        ),
-        (
-            "grpc_server_msg_received_total",
-            "Total number of RPC stream messages received on the server.",
-            received,
-        ),
-        (
-            "grpc_server_msg_sent_total",
-            "Total number of gRPC stream messages sent by the server.",
-            sent,
-        ),
-    ):
-        registry.add(Family(name, "counter", help_text, read))
-    registry.add(
-        Family(
-            "etcd_network_server_stream_failures_total",
-            "counter",
-            "The total number of stream failures from the local server.",
-            lambda: _stream_failures(methods),
-        )
-    )
-    registry.single(
-        "etcd_network_client_grpc_sent_bytes_total",
+    registry.labelled("grpc_server_started_total", "counter", "Started calls.", started)
+    registry.labelled("grpc_server_handled_total", "counter", "Ended calls, by status.", handled)
+    registry.labelled("grpc_server_msg_received_total", "counter", "Received messages.", received)
+    registry.labelled("grpc_server_msg_sent_total", "counter", "Sent messages.", sent)
+    registry.labelled(
+        "etcd_network_server_stream_failures_total",
         "counter",
-        "The total number of bytes sent to grpc clients.",
+        "Streams that ended with an error.",
+        lambda: _stream_failures(methods),
+    )
+    registry.counter(
+        "etcd_network_client_grpc_sent_bytes_total",
+        "Bytes of sent messages.",
         lambda: sum(method.counters.bytes_sent for method in methods),
     )
-    registry.single(
+    registry.counter(
         "etcd_network_client_grpc_received_bytes_total",
-        "counter",
-        "The total number of bytes received from grpc clients.",
+        "Bytes of received messages.",
         lambda: sum(method.counters.bytes_received for method in methods),
     )
 

@@ -1,10 +1,12 @@
-"""process_*, os_fd_*: this process (spec/observability.md §2.7)."""
+"""Metrics of this process and its event loop (spec/observability.md §2.7)."""
 
 from __future__ import annotations
 
 import os
 import resource
 
+from kvserver.http.monitoring_app import ScrapeCounters
+from kvserver.member.periodic_tasks import PeriodicTasks
 from kvserver.observability.metrics import Registry
 
 PAGE_BYTES = resource.getpagesize()
@@ -35,33 +37,45 @@ def register_process(registry: Registry) -> None:
         limit = resource.getrlimit(resource.RLIMIT_AS)[0]
         return float(2**64 - 1 if limit == resource.RLIM_INFINITY else limit)
 
-    single = registry.single
-    single("process_resident_memory_bytes", "gauge", "Resident memory size.", lambda: statm(1))
-    single("process_virtual_memory_bytes", "gauge", "Virtual memory size.", lambda: statm(0))
-    single(
-        "process_virtual_memory_max_bytes",
-        "gauge",
-        "Maximum amount of virtual memory available in bytes.",
-        memory_max,
+    registry.gauge("process_resident_memory_bytes", "Resident memory.", lambda: statm(1))
+    registry.gauge("process_virtual_memory_bytes", "Virtual memory.", lambda: statm(0))
+    registry.gauge("process_virtual_memory_max_bytes", "The limit of virtual memory.", memory_max)
+    registry.counter("process_cpu_seconds_total", "User and system CPU time.", cpu)
+    registry.gauge("process_start_time_seconds", "Unix time of the start.", _start_time)
+    registry.gauge("process_open_fds", "Open file descriptors.", open_files)
+    registry.gauge("os_fd_used", "Open file descriptors.", open_files)
+    registry.gauge("process_max_fds", "The limit of file descriptors.", files_max)
+    registry.gauge("os_fd_limit", "The limit of file descriptors.", files_max)
+    registry.counter(
+        "process_network_receive_bytes_total", "Received bytes.", lambda: network("InOctets")
     )
-    single("process_cpu_seconds_total", "counter", "User and system CPU time.", cpu)
-    single("process_open_fds", "gauge", "Number of open file descriptors.", open_files)
-    single("process_max_fds", "gauge", "Maximum number of open file descriptors.", files_max)
-    single(
-        "process_network_receive_bytes_total",
+    registry.counter(
+        "process_network_transmit_bytes_total", "Sent bytes.", lambda: network("OutOctets")
+    )
+
+
+def register_event_loop(
+    registry: Registry, periodic: PeriodicTasks, scrapes: ScrapeCounters
+) -> None:
+    registry.gauge(
+        "keydeck_loop_lag_seconds_max",
+        "The longest pause of the event loop in the last minute.",
+        lambda: periodic.lag.max_seconds,
+    )
+    registry.histogram(
+        "keydeck_loop_lag_seconds",
+        "Pauses of the event loop, probed every 10 ms.",
+        periodic.lag.histogram,
+    )
+    registry.gauge(
+        "promhttp_metric_handler_requests_in_flight", "Running scrapes.", lambda: scrapes.in_flight
+    )
+    registry.labelled(
+        "promhttp_metric_handler_requests_total",
         "counter",
-        "Number of bytes received by the process over the network.",
-        lambda: network("InOctets"),
+        "Scrapes by HTTP status.",
+        lambda: [({"code": str(code)}, count) for code, count in scrapes.by_code.items()],
     )
-    single(
-        "process_network_transmit_bytes_total",
-        "counter",
-        "Number of bytes sent by the process over the network.",
-        lambda: network("OutOctets"),
-    )
-    single("process_start_time_seconds", "gauge", "Start time since the epoch.", _start_time)
-    single("os_fd_used", "gauge", "The number of used file descriptors.", open_files)
-    single("os_fd_limit", "gauge", "The file descriptor limit.", files_max)
 
 
 def _start_time() -> float:

@@ -1,5 +1,5 @@
 """HashKV among members: ours, and theirs over the peer port (spec/maintenance.md C4). The other
-side of the question is `http/peer_api.py`. Owner: the loop."""
+side of the question is `http/peer_app.py`. Owner: the loop."""
 
 from __future__ import annotations
 

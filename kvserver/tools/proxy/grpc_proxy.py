@@ -266,22 +266,20 @@ class GrpcProxy:
 
     def _make_registry(self) -> Registry:
         """With the names that etcd's proxy has."""
-        registry = Registry()
-        cache, watches = self._cache, self._watches
-        metrics: tuple[tuple[str, Any, str, Callable[[], int]], ...] = (
-            ("cache_hits", "gauge", "cache hits", lambda: cache.hits),
-            ("cache_misses", "gauge", "cache misses", lambda: cache.misses),
-            ("cache_keys", "gauge", "keys/ranges cached", lambda: len(cache)),
-            ("events_coalescing", "counter", "events coalescing", lambda: watches.combined_events),
-            (
-                "watchers_coalescing",
-                "gauge",
-                "current watchers coalescing",
-                lambda: watches.combined,
-            ),
+        registry, cache, watches = Registry(), self._cache, self._watches
+        registry.gauge("etcd_grpc_proxy_cache_hits_total", "Cache hits.", lambda: cache.hits)
+        registry.gauge("etcd_grpc_proxy_cache_misses_total", "Cache misses.", lambda: cache.misses)
+        registry.gauge("etcd_grpc_proxy_cache_keys_total", "Cached ranges.", lambda: len(cache))
+        registry.counter(
+            "etcd_grpc_proxy_events_coalescing_total",
+            "Events that watchers shared.",
+            lambda: watches.combined_events,
         )
-        for name, kind, text, read in metrics:
-            registry.single(f"etcd_grpc_proxy_{name}_total", kind, f"Total number of {text}", read)
+        registry.gauge(
+            "etcd_grpc_proxy_watchers_coalescing_total",
+            "Watchers that share a watch.",
+            lambda: watches.combined,
+        )
         return registry
 
 

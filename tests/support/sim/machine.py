@@ -19,8 +19,7 @@ from kvserver.app.bootstrap import NewCluster, recover
 from kvserver.app.core import Core, Dependencies, RaftLimits
 from kvserver.config import Config, complete
 from kvserver.errors import FatalError
-from kvserver.http.peer_api import PeerApi
-from kvserver.http.peer_app import PeerHttpApp
+from kvserver.http.peer_app import PeerApp
 from kvserver.limits import GRPC_OVERHEAD_BYTES
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.storage import MemberStorage
@@ -371,13 +370,8 @@ class Process:
         mark_writes(self.methods.values())
         hashes = PeerHashes(self.network, self.log)  # type: ignore[arg-type]
         self.corruption = CorruptionChecks(member, hashes, self.log)  # type: ignore[arg-type]
-        side = PeerApi(member, self.network.identity, changes, leases)
-        self._peer_app = PeerHttpApp(
-            member,
-            core.recovered.cluster_id,
-            _version,  # type: ignore[arg-type]
-            self.transfers.http,
-            side,
+        self._peer_app = PeerApp(
+            member, self.network.identity, changes, leases, self.transfers.http, _version
         )
 
     # -- incoming requests

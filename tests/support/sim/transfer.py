@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvserver.app.core import Core
 from kvserver.errors import FatalError
-from kvserver.http.peer_app import PeerHttpApp
+from kvserver.http.peer_app import PeerApp
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
@@ -89,7 +89,7 @@ class Transfers:
         )
         self.http = RaftHttp(core.network, receiver, process.clock)
 
-    def listen(self, app: PeerHttpApp) -> None:
+    def listen(self, app: PeerApp) -> None:
         """Open the peer port."""
         server = Server(
             (), app, PORT_LIMITS, self._tell, wants_body_stream=wants_body_stream, kind="peer"

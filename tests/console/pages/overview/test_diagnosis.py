@@ -22,7 +22,7 @@ import pytest
 from click.testing import CliRunner
 from django.urls import reverse
 
-from console.cluster_api import clients
+from console.cluster_api import client_pool as clients
 from console.encryption import encrypt
 from console.models import Cluster
 from kvserver.client import Client, ClientConfig

@@ -30,10 +30,9 @@ from kvserver.platform.compiled import is_compiled
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_cursor import read_range
 from kvserver.transport import HttpRequest, HttpResponse
+from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, TEXT_HEADERS, text_response
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
-TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
-JSON = {"Content-Type": "application/json"}
 LIVEZ = ("serializable_read",)
 GZIP_LEVEL = 1
 """The fastest level, because the event loop waits for it. It makes the page ten times shorter."""
@@ -53,7 +52,7 @@ class HealthCounters:
         self.checks: Counter[tuple[str, str, str]] = Counter()
 
 
-class PageCounters:
+class ScrapeCounters:
     """Requests for the metrics page, for the page itself."""
 
     def __init__(self) -> None:
@@ -61,8 +60,8 @@ class PageCounters:
         self.by_code = {200: 0, 500: 0, 503: 0}
 
 
-class HttpApp:
-    """Routes requests of the client port (and of `--listen-metrics-urls`)."""
+class MonitoringApp:
+    """Routes the plain HTTP requests of the client port."""
 
     def __init__(
         self,
@@ -72,7 +71,7 @@ class HttpApp:
         log: Logger,
         pprof: Pprof | None = None,
     ) -> None:
-        self.pages = PageCounters()
+        self.scrapes = ScrapeCounters()
         self._member = member
         self._registry = registry
         self._counters = counters
@@ -94,12 +93,20 @@ class HttpApp:
     async def __call__(self, request: HttpRequest) -> HttpResponse:
         handler = self._handler(request.path)
         if handler is None:
-            return HttpResponse(404, TEXT, b"404 page not found\n")
+            return NOT_FOUND
         if request.method != "GET" and (request.method, request.path) != ("HEAD", "/metrics"):
             if request.path == "/health":
                 self._log.warn("/health error", status_code=405)
-            return HttpResponse(405, {**TEXT, "Allow": "GET"}, b"Method Not Allowed\n")
+            return text_response(405, "Method Not Allowed", Allow="GET")
         return await handler(request)
+
+    async def serve_metrics_port(self, request: HttpRequest) -> HttpResponse:
+        """Serve only the paths of `--listen-metrics-urls` (spec/observability.md §1)."""
+        redirect = redirect_to_canonical_path(request)
+        if redirect is not None:
+            return redirect
+        is_served = request.path.split("/")[1] in ("metrics", "health", "livez", "readyz")
+        return await self(request) if is_served else NOT_FOUND
 
     def _handler(self, path: str) -> Handler | None:
         for root, names in (("/livez", LIVEZ), ("/readyz", READYZ)):
@@ -113,11 +120,6 @@ class HttpApp:
             return self._pprof.answer
         return self._routes.get(path)
 
-    @property
-    def monitoring_paths(self) -> tuple[str, ...]:
-        """The handlers for `--listen-metrics-urls` (spec/observability.md §1)."""
-        return ("/metrics", "/health", "/livez", "/readyz")
-
     async def _version(self, request: HttpRequest) -> HttpResponse:
         fields = {
             "etcdserver": SERVER_VERSION,
@@ -126,18 +128,18 @@ class HttpApp:
             "keydeck": KEYDECK_VERSION,
             "build": "compiled" if is_compiled() else "python",
         }
-        return HttpResponse(200, JSON, json.dumps(fields, separators=(",", ":")).encode())
+        return HttpResponse(200, JSON_HEADERS, json.dumps(fields, separators=(",", ":")).encode())
 
     async def _metrics(self, request: HttpRequest) -> HttpResponse:
-        pages = self.pages
-        pages.in_flight += 1
+        scrapes = self.scrapes
+        scrapes.in_flight += 1
         code = 500
         try:
             body = self._registry.render()
             code = 200
         finally:
-            pages.in_flight -= 1
-            pages.by_code[code] += 1
+            scrapes.in_flight -= 1
+            scrapes.by_code[code] += 1
         headers = {"Content-Type": CONTENT_TYPE}
         if accepts_gzip(request.headers.get("accept-encoding", "")):
             headers["Content-Encoding"] = "gzip"
@@ -164,7 +166,7 @@ class HttpApp:
                 "leadtransferee": f"{status.transferee:x}",
             },
         }
-        return HttpResponse(200, JSON, json.dumps(fields).encode())
+        return HttpResponse(200, JSON_HEADERS, json.dumps(fields).encode())
 
     # -- /health
 
@@ -178,12 +180,12 @@ class HttpApp:
         if reason:
             self._counters.failures += 1
             self._log.warn("/health error", output=text, status_code=503)
-            return HttpResponse(503, TEXT, f"{text}\n".encode())
+            return text_response(503, text)
         self._counters.success += 1
-        return HttpResponse(200, TEXT, text.encode())
+        return HttpResponse(200, TEXT_HEADERS, text.encode())
 
     async def _unhealthy_reason(self, excluded: set[str], is_serializable: bool) -> str:
-        """Results that are also logged (spec/observability.md §6)."""
+        """Why the member is unhealthy, or "". The reason is logged (spec/observability.md §6)."""
         for _, kind in self._member.alarms.pairs():
             name = alarm_name(kind)
             if name not in excluded:
@@ -218,9 +220,9 @@ class HttpApp:
             failed = failed or bool(reason)
             lines.append(f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n")
         if failed:
-            return HttpResponse(503, TEXT, ("".join(lines) + "\n").encode())
+            return text_response(503, "".join(lines))
         verbose = "".join(lines) if "verbose" in query else ""
-        return HttpResponse(200, TEXT, (verbose + "ok\n").encode())
+        return text_response(200, verbose + "ok")
 
     async def _run_check(self, root: str, name: str) -> str:
         reason = ""
@@ -251,19 +253,3 @@ def accepts_gzip(accepted: str) -> bool:
         if coding == "gzip":
             return not weight or weight.strip("0.") != ""
     return False
-
-
-class MonitoringApp:
-    """Serves only the monitoring paths of `HttpApp`."""
-
-    def __init__(self, app: HttpApp) -> None:
-        self._app = app
-
-    async def __call__(self, request: HttpRequest) -> HttpResponse:
-        redirect = redirect_to_canonical_path(request)
-        if redirect is not None:
-            return redirect
-        root = "/" + request.path.split("/")[1]
-        if root not in self._app.monitoring_paths:
-            return HttpResponse(404, TEXT, b"404 page not found\n")
-        return await self._app(request)

@@ -1,5 +1,5 @@
 """Access control for HTTP requests on the client port: host names, web origins, certificates
-(spec/wire-api.md §3.4, §4.5, §4.7). The package's docstring lists the differences from etcd."""
+(spec/wire-api.md §3.4, §4.5, §4.7). `gateway/__init__.py` lists the differences from etcd."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from kvserver.errors import Code
 from kvserver.http.gateway import responses
 from kvserver.rpc.access import Access
 from kvserver.transport import HttpRequest, HttpResponse
+from kvserver.transport.http_message import text_response
 
 ANY = "*"
-_TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 _CORS_HEADERS = {
     "Access-Control-Allow-Methods": "POST, GET, OPTIONS, PUT, DELETE",
     "Access-Control-Allow-Headers": "accept, content-type, authorization",
@@ -35,8 +35,8 @@ class HttpAccessControl:
         host = _hostname(request.headers.get("host", ""))
         if host in self._hosts:
             return None
-        text = f"host {host!r} is not in --host-whitelist of this member; add it there or use TLS\n"
-        return HttpResponse(421, _TEXT, text.encode())
+        text = f"host {host!r} is not in --host-whitelist of this member; add it there or use TLS"
+        return text_response(421, text)
 
     def cors_headers(self, request: HttpRequest) -> Mapping[str, str]:
         if self._origins is None:
@@ -51,11 +51,11 @@ class HttpAccessControl:
         pages of other origins."""
         text = self._access.gateway_refusal(request.remote.common_name)
         if text is not None:
-            return HttpResponse(400, _TEXT, text.encode() + b"\n")
+            return text_response(400, text)
         headers = request.headers
         origin = headers.get("origin")
         if origin is None and headers.get("sec-fetch-site", "none") == "none":
-            return None  # no page's doing
+            return None  # not sent by a web page
         is_own = origin is not None and origin.partition("://")[2] == headers.get("host")
         if not is_own and self._origins is not None and origin not in self._origins:
             text = f"origin {origin or 'unknown'} is not in --cors of this member"

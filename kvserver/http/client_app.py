@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from urllib.parse import unquote
 
+from kvserver.http.access_control import HttpAccessControl
 from kvserver.http.canonical_path import canonical_path, redirect_to_canonical_path
-from kvserver.http.gateway.access_control import HttpAccessControl
 from kvserver.http.gateway.gateway import Gateway
 from kvserver.transport import HttpRequest, HttpResponse
 

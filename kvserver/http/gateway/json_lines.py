@@ -5,12 +5,13 @@ from __future__ import annotations
 from google.protobuf.message import Message
 
 from kvserver.http.gateway import responses
-from kvserver.http.gateway.writing import encode
+from kvserver.http.gateway.json_encoder import encode
 from kvserver.rpc.local_call import LocalStream, Log, status_of
 from kvserver.transport import HttpResponse
+from kvserver.transport.http_message import JSON_HEADERS
 
 
-class Lines:
+class JsonLines:
     """A response body. Closing it, which also happens when the client disconnects, cancels the
     call."""
 
@@ -28,11 +29,11 @@ class Lines:
         except Exception as error:
             return responses.refused_stream(*self._status(error))
         if body is None:
-            return HttpResponse(200, responses.JSON, b"")
+            return HttpResponse(200, JSON_HEADERS, b"")
         self._first = self._line(body)
         return HttpResponse(200, responses.OK_HEADERS, self)
 
-    def __aiter__(self) -> Lines:
+    def __aiter__(self) -> JsonLines:
         return self
 
     async def __anext__(self) -> bytes:

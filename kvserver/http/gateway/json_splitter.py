@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from kvserver.http.gateway.reading import BadJson
+from kvserver.http.gateway.json_decoder import BadJson
 
 _OUTSIDE_STRINGS = re.compile(rb'["{}\[\]]')
 _INSIDE_STRINGS = re.compile(rb'["\\]')

@@ -1,0 +1,145 @@
+"""Metrics of the disk, the store, watches and leases (spec/observability.md §2.2-§2.4)."""
+
+from __future__ import annotations
+
+from kvserver.member.disk.storage import DISK_BUCKETS, MemberStorage
+from kvserver.member.loop import MemberLoop
+from kvserver.observability.histogram import Histogram
+from kvserver.observability.metrics import Registry
+from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
+
+
+def register_disk(registry: Registry, storage: MemberStorage, received: SnapshotReceiver) -> None:
+    stats = storage.stats
+    empty = Histogram(DISK_BUCKETS)
+    commit, save = "etcd_debugging_disk_backend_commit", "etcd_debugging_snap_save"
+    for name, help_text, histogram in (
+        ("etcd_disk_wal_fsync", "Time to write and sync the WAL.", stats.wal_fsync),
+        ("etcd_disk_wal_write", "Time to write and sync the WAL.", stats.wal_fsync),
+        ("etcd_disk_backend_commit", "Time of a flush.", stats.backend_commit),
+        ("etcd_disk_backend_defrag", "Time of a defragmentation.", stats.defragment),
+        (f"{commit}_write", "Time of a flush.", stats.backend_commit),
+        (f"{commit}_rebalance", "Empty: LMDB's commits have no such phase.", empty),
+        (f"{commit}_spill", "Empty: LMDB's commits have no such phase.", empty),
+        (f"{save}_marshalling", "Time to encode a raft snapshot.", stats.snapshot_marshalling),
+        (f"{save}_total", "Time to save a raft snapshot.", stats.snapshot_save),
+        ("etcd_snap_fsync", "Time to save a raft snapshot.", stats.snapshot_save),
+        ("etcd_snap_db_fsync", "Time to sync a received database.", received.flush_seconds),
+    ):
+        registry.histogram(f"{name}_duration_seconds", help_text, histogram)
+    registry.gauge(
+        "etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.", lambda: stats.wal_bytes
+    )
+    registry.gauge(
+        "etcd_server_snapshot_apply_in_progress_total",
+        "1 while a received snapshot is installed.",
+        lambda: storage.is_installing,
+    )
+    registry.gauge(
+        "etcd_disk_defrag_inflight", "1 during a defragmentation.", lambda: storage.is_defragmenting
+    )
+
+
+def register_store(registry: Registry, member: MemberLoop, storage: MemberStorage) -> None:
+    store, backend = member.store, storage.backend
+    for prefix in ("etcd_mvcc", "etcd_debugging_mvcc"):  # dashboards for 3.4 use the second
+        registry.gauge(
+            f"{prefix}_db_total_size_in_bytes", "Size of the database.", lambda: backend.size_bytes
+        )
+        registry.counter(f"{prefix}_range_total", "Ranges.", lambda: store.counters.ranges)
+        registry.counter(f"{prefix}_put_total", "Puts.", lambda: store.counters.puts)
+        registry.counter(f"{prefix}_delete_total", "Deletions.", lambda: store.counters.deletes)
+        registry.counter(f"{prefix}_txn_total", "Transactions.", lambda: store.counters.txns)
+    registry.gauge(
+        "etcd_mvcc_db_total_size_in_use_in_bytes",
+        "Size of the database without its free pages.",
+        lambda: backend.size_in_use_bytes,
+    )
+    registry.gauge(
+        "etcd_server_quota_backend_bytes", "The quota.", lambda: max(member.applier.quota_bytes, 0)
+    )
+    registry.gauge("etcd_mvcc_db_open_read_transactions", "Always 1.", lambda: 1)
+    registry.gauge("etcd_debugging_mvcc_keys_total", "Keys.", lambda: store.live_keys)
+    registry.gauge("etcd_debugging_mvcc_current_revision", "The revision.", lambda: store.revision)
+    registry.gauge(
+        "etcd_debugging_mvcc_compact_revision",
+        "The revision of the last compaction.",
+        lambda: max(store.compact_revision, 0),
+    )
+    registry.gauge(
+        "etcd_debugging_mvcc_total_put_size_in_bytes",
+        "Bytes of the keys and values of all puts.",
+        lambda: store.counters.put_bytes,
+    )
+
+
+def register_maintenance(registry: Registry, member: MemberLoop) -> None:
+    stats, reads = member.compactions.stats, member.sliced_reads
+    for name, help_text, histogram in (
+        ("db_compaction_pause", "Time of a compaction's slice.", stats.pause_ms),
+        ("index_compaction_pause", "Time of a compaction's slice.", stats.index_pause_ms),
+        ("db_compaction_total", "Time of a compaction.", stats.total_ms),
+    ):
+        name = f"etcd_debugging_mvcc_{name}_duration_milliseconds"
+        registry.histogram(name, help_text, histogram)
+    registry.gauge(
+        "etcd_debugging_mvcc_db_compaction_last",
+        "Unix time of the last compaction; 0 after a start.",
+        lambda: stats.last_seconds,
+    )
+    registry.counter(
+        "etcd_debugging_mvcc_db_compaction_keys_total",
+        "Records that compactions have removed.",
+        lambda: member.store.compactions.removed_records,
+    )
+    registry.histogram("etcd_mvcc_hash_duration_seconds", "Time of a Hash.", reads.hash_seconds)
+    registry.histogram(
+        "etcd_mvcc_hash_rev_duration_seconds", "Time of a HashKV.", reads.hash_rev_seconds
+    )
+    registry.histogram(
+        "etcd_disk_backend_snapshot_duration_seconds", "Time of a backup.", reads.backup_seconds
+    )
+
+
+def register_watches(registry: Registry, member: MemberLoop) -> None:
+    hub, times = member.hub, member.watch_times
+    registry.gauge(
+        "etcd_debugging_mvcc_watch_stream_total", "Watch streams.", lambda: len(hub.streams)
+    )
+    registry.gauge("etcd_debugging_mvcc_watcher_total", "Watchers.", lambda: hub.watcher_count)
+    registry.gauge(
+        "etcd_debugging_mvcc_slow_watcher_total",
+        "Unsynced watchers.",
+        lambda: hub.slow_watcher_count,
+    )
+    registry.gauge(
+        "etcd_debugging_mvcc_pending_events_total",
+        "Revisions that wait for watchers with a full stream.",
+        lambda: hub.pending_revisions,
+    )
+    registry.counter("etcd_debugging_mvcc_events_total", "Sent events.", lambda: hub.events_sent)
+    for name, help_text, histogram in (
+        ("watch_stream_duration", "Time to send a response with events.", times.responses),
+        ("watch_stream_duration_per_event", "Time to send an event.", times.events),
+        ("control_stream_duration", "Time to answer a watch request.", times.control),
+        ("progress_duration", "Time to send a progress notification.", times.progress),
+    ):
+        name = f"etcd_debugging_server_watch_send_loop_{name}_seconds"
+        registry.histogram(name, help_text, histogram)
+
+
+def register_leases(registry: Registry, member: MemberLoop) -> None:
+    lessor = member.lessor
+    registry.counter("etcd_debugging_lease_granted_total", "Grants.", lambda: lessor.granted_total)
+    registry.counter(
+        "etcd_debugging_lease_revoked_total", "Revocations.", lambda: lessor.revoked_total
+    )
+    registry.counter(
+        "etcd_debugging_lease_renewed_total", "Renewals.", lambda: lessor.renewed_total
+    )
+    registry.counter(
+        "etcd_debugging_server_lease_expired_total",
+        "Expired leases.",
+        lambda: member.counters.leases_expired,
+    )
+    registry.histogram("etcd_debugging_lease_ttl_total", "TTLs of granted leases.", lessor.ttls)
