@@ -2,7 +2,7 @@
 64-bit numbers as text.
 
 protobuf's own JSON writer isn't used, because it takes ten times as long and can't pause: a
-response with a hundred thousand keys must not block the event loop (design D6).
+response with a hundred thousand keys must not block the event loop.
 """
 
 from __future__ import annotations
