@@ -106,7 +106,11 @@ def objects(store: Store) -> dict[str, str]:
 @pytest.fixture
 def calls(monkeypatch) -> Iterator[list[str]]:
     made: list[str] = []
-    real_begin, real_stream = Client._start_call, Client.stream
+    real_write, real_begin, real_stream = Client.write_to, Client._start_call, Client.stream
+
+    def write_to(self, endpoint, pick, request, *rest):
+        made.append(type(request).__name__)
+        return real_write(self, endpoint, pick, request, *rest)
 
     def begin(self, endpoint, pick, request, *rest):
         made.append(type(request).__name__)
@@ -116,6 +120,7 @@ def calls(monkeypatch) -> Iterator[list[str]]:
         made.append("stream")
         return real_stream(self, *rest, **named)
 
+    monkeypatch.setattr(Client, "write_to", write_to)
     monkeypatch.setattr(Client, "_start_call", begin)
     monkeypatch.setattr(Client, "stream", stream)
     yield made
