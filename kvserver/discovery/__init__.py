@@ -21,7 +21,7 @@ def discover(
     lookup: SrvLookup | None = None,
     resolve: Resolve = resolve_host,
 ) -> Config:
-    """The configuration with the founding members in it. Raises `FatalError`."""
+    """Return `config` with the discovered initial cluster. Raises `FatalError`."""
     if config.discovery_srv:
         return _by_srv(config, log, lookup or SystemDns(), resolve)
     if config.discovery_endpoints:

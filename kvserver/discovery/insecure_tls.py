@@ -1,5 +1,5 @@
-"""`--discovery-insecure-skip-tls-verify`: gRPC's client can't disable verification, so the
-certificate that the server sends now is trusted for this discovery."""
+"""Implements `--discovery-insecure-skip-tls-verify`. gRPC's client can't disable verification, so
+discovery fetches the server's certificate and trusts it."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from kvserver.errors import FatalError
 
 
 def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple[bytes, str]:
-    """Returns the certificate to trust and its name. Raises `FatalError` if the server doesn't
-    answer."""
+    """Fetch the endpoints' certificates. Return them as PEM, with the server name of the first one.
+    Raises `FatalError` if no endpoint responds."""
     certificates: list[str] = []
     failure: Exception | None = None
     for endpoint in endpoints:

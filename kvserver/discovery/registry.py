@@ -25,13 +25,15 @@ from kvserver.proto import kv_pb2, rpc_pb2
 ROOT = "/_etcd/registry"
 RETRY_DOUBLINGS_MAX = 8
 KEEPALIVE_SECONDS_MIN = 10.0
-"""Of a gRPC client: pings closer than that cost the connection (spec/wire-api.md §3.3)."""
+"""The shortest keepalive interval. The server closes the connection of a client that pings more
+often (spec/wire-api.md §3.3)."""
 LogFunction = Callable[..., None]
 T = TypeVar("T")
 
 
 class Registry:
-    """The keys of one discovery token. Blocks; a cluster that does not answer is asked again."""
+    """Reads and writes the keys of one discovery token. Calls block, and retry until the discovery
+    cluster responds."""
 
     def __init__(
         self,
@@ -65,7 +67,8 @@ class Registry:
         return size
 
     def members(self) -> tuple[list[Any], int]:
-        """(key-values in the order of registration, the revision they are of)."""
+        """Return the members' key-values in the order of registration, and the revision of the
+        read."""
         request = rpc_pb2.RangeRequest(
             key=self._members_prefix,
             range_end=prefix_end(self._members_prefix),
@@ -75,20 +78,20 @@ class Registry:
         response = self._retry(lambda: self._read(request))
         return list(response.kvs), response.header.revision
 
-    def register(self, own_id: int, contents: str) -> None:
-        request = rpc_pb2.PutRequest(key=self.key_of(own_id), value=contents.encode())
+    def register(self, local_id: int, contents: str) -> None:
+        request = rpc_pb2.PutRequest(key=self.key_of(local_id), value=contents.encode())
         self._retry(
             lambda: self._client.write(lambda stubs: stubs.kv.Put, request, self._request_seconds)
         )
 
     def watch_registrations(self, revision: int) -> Iterable[Any]:
-        """Key-values registered after `revision`, as they come."""
+        """Yield the key-values of members that register after `revision`."""
         request = rpc_pb2.WatchCreateRequest(
             key=self._members_prefix, range_end=prefix_end(self._members_prefix)
         )
-        follow = ResumableWatch(self._client, request, start=revision + 1)
+        watch = ResumableWatch(self._client, request, start=revision + 1)
         try:
-            for item in follow:
+            for item in watch:
                 if isinstance(item, Resuming):
                     self._warn("waiting for members is interrupted", error=str(item.error))
                 elif isinstance(item, Events):
@@ -99,10 +102,10 @@ class Registry:
         except CallFailed as failure:
             raise FatalError(f"discovery failed: {failure}") from None
         finally:
-            follow.close()
+            watch.close()
 
-    def key_of(self, own_id: int) -> bytes:
-        return self._members_prefix + format_id(own_id).encode()
+    def key_of(self, local_id: int) -> bytes:
+        return self._members_prefix + format_id(local_id).encode()
 
     @property
     def _members_prefix(self) -> bytes:
@@ -131,16 +134,16 @@ class Registry:
 def register_and_wait(
     registry: Registry, name: str, urls: Iterable[str], token: str, info: LogFunction
 ) -> Mapping[str, tuple[str, ...]]:
-    """Register this member, and wait until as many are registered as the cluster is to have.
-    Returns them by name. Raises `FatalError` if the cluster was complete before."""
+    """Register this member, and wait until the cluster has its configured size. Return the peer
+    URLs by member name. Raises `FatalError` if the cluster is full without this member."""
     urls = tuple(urls)
-    own_id = member_id(urls, token)
-    own, size = registry.key_of(own_id), registry.size()
+    local_id = member_id(urls, token)
+    local_key, size = registry.key_of(local_id), registry.size()
     members, _ = registry.members()
-    if own not in _keys(members[:size]):
+    if local_key not in _keys(members[:size]):
         if len(members) >= size:
             raise FatalError("discovery: cluster is full")
-        registry.register(own_id, ",".join(f"{name}={url}" for url in urls))
+        registry.register(local_id, ",".join(f"{name}={url}" for url in urls))
     members, revision = registry.members()
     members = members[:size]
     info("found peers from discovery service", found_peers=len(members), size=size)
@@ -151,7 +154,7 @@ def register_and_wait(
                 info("found a peer from discovery service", found_peer=registration.value.decode())
             if len(members) == size:
                 break
-    if own not in _keys(members):
+    if local_key not in _keys(members):
         raise FatalError("discovery: cluster is full")
     return _cluster(members)
 
@@ -161,18 +164,19 @@ def _keys(members: Iterable[Any]) -> set[bytes]:
 
 
 def _cluster(members: Iterable[Any]) -> Mapping[str, tuple[str, ...]]:
-    """The members' registrations as `name=url,name=url`, checked like the flag."""
+    """Parse the members' registrations like the value of `--initial-cluster`."""
     try:
         return parse_initial_cluster(",".join(member.value.decode() for member in members))
     except (ConfigError, UnicodeDecodeError) as error:
         raise FatalError(f"discovery: what members have registered is bad: {error}") from None
 
 
-# -- how the registry is reached
+# -- client configuration
 
 
 def client_config(config: Config) -> ClientConfig:
-    """From the `--discovery-…` flags. Raises `FatalError` for files that cannot be read."""
+    """Build the client configuration from the `--discovery-…` flags. Raises `FatalError` if a file
+    can't be read."""
     endpoints = tuple(
         _endpoint(text, is_tls=not config.discovery_insecure_transport)
         for text in config.discovery_endpoints

@@ -1,4 +1,4 @@
-"""Founding members and client endpoints from DNS SRV records (spec/cluster.md §8.1)."""
+"""Finds the initial members and client endpoints in DNS SRV records (spec/cluster.md §8.1)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LOOKUP_SECONDS_MAX = 30.0
 
 
 class SrvRecord(NamedTuple):
-    """`target` is without its dot at the end."""
+    """A DNS SRV record. `target` has no trailing dot."""
 
     target: str
     port: int
@@ -32,7 +32,7 @@ class SrvLookup(Protocol):
 
 
 class SystemDns:
-    """The name servers of this machine."""
+    """Looks up SRV records with the name servers of this machine."""
 
     def __init__(self, resolver: dns.resolver.Resolver | None = None) -> None:
         self._resolver = resolver
@@ -58,8 +58,8 @@ class SystemDns:
 def client_endpoints(
     domain: str, suffix: str, lookup: SrvLookup, *, accepts_http: bool, warn: Callable[[str], None]
 ) -> list[tuple[str, SrvRecord]]:
-    """(URL, record) of every address where members answer clients. Raises `LookupError` if none is
-    found."""
+    """Return (URL, record) for each client endpoint of a domain. Raises `LookupError` if there is
+    none."""
     found: list[tuple[str, SrvRecord]] = []
     reason = f"no usable records for {domain}"
     for scheme, service in CLIENT_SERVICES:
@@ -81,7 +81,7 @@ def client_endpoints(
 
 
 def cluster_from_srv(
-    own_name: str,
+    local_name: str,
     domain: str,
     suffix: str,
     advertised: Iterable[str],
@@ -89,9 +89,9 @@ def cluster_from_srv(
     resolve: Resolve,
     warn: Callable[..., None],
 ) -> Mapping[str, tuple[str, ...]]:
-    """Members by name: `own_name` for the record that leads to one of our `advertised` URLs,
-    numbers for the others. Raises `FatalError` when no service is found at all."""
-    own = {_address(url, resolve): url for url in advertised}
+    """Return the peer URLs by member name. The record that resolves to an `advertised` URL is named
+    `local_name`; the others are numbered. Raises `FatalError` if there are no records."""
+    local_urls = {_address(url, resolve): url for url in advertised}
     found: dict[str, list[str]] = {}
     failures: list[str] = []
     others = 0
@@ -108,15 +108,15 @@ def cluster_from_srv(
             if not address:
                 warn("failed to resolve a target of an SRV record", target=target, service=label)
                 continue
-            if address not in own:
+            if address not in local_urls:
                 name, others = str(others), others + 1
-            elif urlsplit(own[address]).scheme != scheme:
+            elif urlsplit(local_urls[address]).scheme != scheme:
                 raise FatalError(
                     f"bootstrap at {url} from DNS for {label} has scheme mismatch with expected "
-                    f"peer {own[address]}"
+                    f"peer {local_urls[address]}"
                 )
             else:
-                name = own_name
+                name = local_name
             found.setdefault(name, []).append(url)
     if not found:
         raise FatalError(f"error querying DNS SRV records: {'; '.join(failures) or 'no records'}")
@@ -124,7 +124,7 @@ def cluster_from_srv(
 
 
 def _address(url: str, resolve: Resolve) -> str:
-    """address:port of a name, or "" if it can't be resolved."""
+    """Return a URL's `address:port`, or "" if its host can't be resolved."""
     parts = urlsplit(url)
     address = resolve(parts.hostname or "")
     return f"{address}:{parts.port}" if address else ""

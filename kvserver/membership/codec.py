@@ -1,6 +1,6 @@
-"""A member as JSON: in the log's conf changes and in the backend (spec/raft-wire.md §4).
+"""Encodes members as JSON, for conf changes in the log and for the backend (spec/raft-wire.md §4).
 
-Written as Go's encoder does it, because real members compare and parse it: no spaces, a fixed key
+Written as Go's encoder does it, because etcd members compare and parse it: no spaces, a fixed key
 order, `<`, `>`, `&`, U+2028 and U+2029 escaped, ids as plain integers.
 """
 
@@ -27,7 +27,8 @@ def _dump(fields: dict[str, Any]) -> bytes:
 def encode_conf_context(
     member: Member, *, is_promote: bool = False, peer_urls: Sequence[str] | None = ()
 ) -> bytes:
-    """The context of a conf change; `peer_urls=None` writes null, as a promotion does."""
+    """Encode the context of a conf change. `peer_urls=None` is written as null, as in a
+    promotion."""
     urls = None if peer_urls is None else list(peer_urls or member.peer_urls)
     fields: dict[str, Any] = {"id": member.id, "peerURLs": urls}
     if member.is_learner:
@@ -42,13 +43,13 @@ def encode_conf_context(
 
 
 def decode_conf_context(context: bytes) -> tuple[Member, bool]:
-    """A conf change's member and whether it is a promotion. Raises ValueError."""
+    """Return the member of a conf change, and whether it is a promotion. Raises ValueError."""
     fields = JsonObject.parse(context)
     return member_of(fields), fields.flag("isPromote")
 
 
 def member_of(fields: JsonObject) -> Member:
-    """Raises ValueError."""
+    """Convert a JSON object to a member. Raises ValueError."""
     if "id" not in fields:
         raise ValueError("a member has no ID")
     return Member(
@@ -86,7 +87,7 @@ def encode_attributes(member: Member) -> str:
 
 
 def encode_conf_state(conf_state: Any) -> bytes:
-    """The `confState` mark in JSON, stored with the applied index."""
+    """Encode a ConfState as the JSON that is stored under `confState`, with the applied index."""
     return _dump(
         {
             "voters": list(conf_state.voters),
@@ -99,7 +100,7 @@ def encode_conf_state(conf_state: Any) -> bytes:
 
 
 def decode_conf_state(record: bytes) -> dict[str, Any]:
-    """Raises ValueError."""
+    """Decode the JSON of `encode_conf_state` into the fields of a ConfState. Raises ValueError."""
     fields = JsonObject.parse(record)
     names = ("voters", "learners", "voters_outgoing", "learners_next")
     lists = {name: fields.numbers(name, UINT64) for name in names}

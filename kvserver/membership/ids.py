@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 
 def member_id(peer_urls: Sequence[str], token: str, added_at_seconds: int | None = None) -> int:
-    """The id of a member founded with `peer_urls`; members added at run time pass the time."""
+    """Compute a member's ID. For a member that is added at run time, pass `added_at_seconds`."""
     text = "".join(sorted(peer_urls)) + token
     if added_at_seconds is not None:
         text += str(added_at_seconds)
@@ -21,7 +21,7 @@ def cluster_id(member_ids: Iterable[int]) -> int:
 
 
 def parse_id(text: str) -> int:
-    """The opposite of `format_id`. Raises ValueError."""
+    """Parse a hexadecimal ID. Raises ValueError."""
     number = int(text, 16)
     if number < 0 or number.bit_length() > 64:
         raise ValueError(f"{text[:40]!r} is no member ID")
@@ -29,7 +29,7 @@ def parse_id(text: str) -> int:
 
 
 def format_id(number: int) -> str:
-    """Ids are shown as lower-case hex without padding."""
+    """Format an ID as lower-case hexadecimal without padding."""
     return f"{number:x}"
 
 

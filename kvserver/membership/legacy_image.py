@@ -1,4 +1,5 @@
-"""The old store's JSON image inside a raft snapshot: membership only (spec/raft-wire.md §6).
+"""The JSON image of etcd's v2 store in a raft snapshot. Keydeck only writes the membership into it
+(spec/raft-wire.md §6).
 
 Members up to 3.5 take the membership of an installed snapshot from here, so it must be exact.
 """
@@ -28,7 +29,7 @@ class LegacyMembership(NamedTuple):
 
 
 def encode_legacy_image(membership: Membership) -> bytes:
-    """The minimal form that every release from 3.4 on accepts."""
+    """Encode the membership as a minimal image that every release from 3.4 on accepts."""
     members = {
         format_id(member.id): _directory(
             f"/0/members/{format_id(member.id)}",

@@ -1,6 +1,6 @@
-"""Attributes and the cluster version as releases up to 3.5 propose them: a v2 PUT that is the whole
-entry (spec/raft-wire.md §5). Members of 3.4 know no other form, and those of etcd 3.7 do not know
-this one; ours apply both."""
+"""The v2 PUT requests with which etcd up to 3.5 proposes member attributes and the cluster version
+(spec/raft-wire.md §5). etcd 3.4 knows only this form, and etcd 3.7 only the newer one. Keydeck
+applies both."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvserver.proto import legacy_pb2
 
 ATTRIBUTES_PATH = re.compile("/0/members/([0-9a-f]{1,16})/attributes")
 KEYS_DIRECTORY = "/1"
-"""Contains the keys of the v2 API."""
+"""The directory of the v2 store that contains the keys of the v2 API."""
 
 
 def apply_legacy(request: legacy_pb2.Request, membership: Membership) -> None:
@@ -60,7 +60,7 @@ def put_version(version: str) -> legacy_pb2.Request:
 
 
 def _put(path: str, value: str) -> legacy_pb2.Request:
-    """Every field but two is written, zeros too, as etcd writes them."""
+    """Build a v2 PUT request. As in etcd, all fields except two are set, even if they are zero."""
     request = legacy_pb2.Request(ID=0, Method="PUT", Path=path, Val=value)
     for field in request.DESCRIPTOR.fields:
         if field.name not in ("PrevExist", "Refresh") and not request.HasField(field.name):

@@ -1,4 +1,4 @@
-"""The one value of membership: a member."""
+"""The `Member` type."""
 
 from __future__ import annotations
 

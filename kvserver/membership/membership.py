@@ -20,7 +20,7 @@ from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 ADD_VOTER, REMOVE, UPDATE, ADD_LEARNER = range(4)
 """raftpb.ConfChangeType, by number."""
 V2_KEY_PREFIX = b"v2Key"
-"""Of the rows in `meta` that name keys of the v2 API."""
+"""The prefix of the rows in `meta` that record the names of v2 API keys."""
 V2_PATH_BYTES_MAX = 400
 
 
@@ -42,8 +42,8 @@ class Membership:
     def __init__(
         self, tables: Tables, learners_max: int = 1, joined_members: Iterable[Member] = ()
     ) -> None:
-        """`joined_members`: those of a cluster that this member is about to join, whose log it has
-        not received yet."""
+        """`joined_members` are the members of the cluster that this member is joining. They are
+        used until it has received the cluster's log."""
         self._joined_members = tuple(joined_members)
         self._tables = tables
         self._learners_max = learners_max
@@ -51,7 +51,7 @@ class Membership:
         self._removed: set[int] = set()
         self.version: str | None = None
         self.downgrade_target = ""
-        """The version that the cluster is being taken down to, or "" (spec/cluster.md §6.4)."""
+        """The target version of the current downgrade, or "" (spec/cluster.md §6.4)."""
 
     def restore(self) -> None:
         """Read everything back from the backend."""
@@ -73,11 +73,11 @@ class Membership:
         """All members in ascending id order."""
         return [self._members[member_id] for member_id in sorted(self._members)]
 
-    def known_members(self, own: int) -> list[Member]:
-        """The same for the member `own`. Until it has received the log of the cluster that it
-        joins, these include the members it knew before."""
+    def known_members(self, local_id: int) -> list[Member]:
+        """Return the members that the member `local_id` knows. Until it has applied its own
+        addition to the cluster, they include `joined_members`."""
         members = self.members()
-        if own in self._members or own in self._removed:
+        if local_id in self._members or local_id in self._removed:
             return members
         known = {member.id: member for member in (*self._joined_members, *members)}
         return [known[member_id] for member_id in sorted(known)]
@@ -100,7 +100,7 @@ class Membership:
         decided = minor_version(self.version or "") or (0, 0)
         return decided if decided >= (3, 4) else OWN_MINOR
 
-    # -- judging a change, before it is proposed and again when it is applied
+    # -- checking a change, before it is proposed and again when it is applied
 
     def check_change(self, kind: int, member: Member, *, is_promote: bool = False) -> None:
         """Raise the error that this change would cause now (spec/raft-wire.md §4)."""
@@ -133,15 +133,15 @@ class Membership:
                 raise errors.TooManyLearners
 
     def _check_urls(self, member: Member) -> None:
-        wanted = set(member.peer_urls)
+        urls = set(member.peer_urls)
         for other in self._members.values():
-            if other.id != member.id and wanted & set(other.peer_urls):
+            if other.id != member.id and urls & set(other.peer_urls):
                 raise errors.PeerURLExist
 
     # -- changing
 
     def apply_change(self, kind: int, member: Member, *, is_promote: bool = False) -> None:
-        """Carry out a change that `check_change` has passed."""
+        """Apply a change that has passed `check_change`."""
         if kind == REMOVE:
             self._remove(member.id)
         elif is_promote:
@@ -152,7 +152,7 @@ class Membership:
             self._save(member)
 
     def set_attributes(self, member_id: int, name: str, client_urls: Iterable[str]) -> bool:
-        """Publish a member's name and client URLs; False when it is not a member (any more)."""
+        """Set a member's name and client URLs. Return False if there is no such member."""
         member = self._members.get(member_id)
         if member is None:
             return False
@@ -175,9 +175,9 @@ class Membership:
             )
 
     def set_downgrade(self, target: str) -> None:
-        """Begin to take the cluster down to `target`, as "3.6.0"; "" ends that."""
+        """Start a downgrade to `target`, such as "3.6.0". An empty string ends the downgrade."""
         self.downgrade_target = target
-        # In the words of etcd's own record (spec/bbolt.md §3.2).
+        # The same JSON as etcd's record (spec/bbolt.md §3.2).
         fields = {"target-version": target, "enabled": True} if target else {"enabled": False}
         record = json.dumps(fields, separators=(",", ":")).encode()
         self._tables.put("cluster", b"downgrade", record)
@@ -185,7 +185,7 @@ class Membership:
     # -- keys of the v2 API, which members up to 3.5 keep next to the membership
 
     def v2_keys(self) -> list[str]:
-        """The names of those that may exist in the cluster. Their values are not stored."""
+        """Return the names of the v2 API keys that may exist. Their values are not stored."""
         names = (key for key, _ in self._tables.items("meta") if key.startswith(V2_KEY_PREFIX))
         return [name[len(V2_KEY_PREFIX) :].decode(errors="replace") for name in names]
 

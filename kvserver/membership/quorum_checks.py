@@ -1,9 +1,9 @@
-"""The strict checks of a reconfiguration: would the cluster still have a quorum afterwards?
-(spec/cluster.md §3.6)
+"""Strict reconfiguration checks: whether the cluster would still have a quorum after a change
+(spec/cluster.md §3.6).
 
 These are pure functions of the members and of those that are connected. A voter that was added and
-never started counts as one that is down. `connected` holds ids whose link has been up for long
-enough, this member's own among them.
+never started counts as one that is down. `connected` contains the IDs of the members that have been
+connected for long enough, including this member.
 """
 
 from __future__ import annotations
@@ -30,35 +30,38 @@ def _started(voters: Iterable[Member]) -> int:
 
 
 def check_add(members: Iterable[Member], is_learner: bool, connected: Set[int]) -> None:
-    """Raises `MemberNotEnoughStarted` or `Unhealthy`."""
+    """Check that the cluster keeps its quorum if a member is added. Raises `MemberNotEnoughStarted`
+    or `Unhealthy`."""
     voters = _voters(members)
     is_alone = len(voters) == 1 and voters[0].is_started
     if not is_learner and not is_alone and _started(voters) < quorum(len(voters) + 1):
         raise errors.MemberNotEnoughStarted
-    reached = sum(1 for voter in voters if voter.id in connected)
-    if len(voters) != 1 and reached < quorum(len(voters) + 1):
+    connected_voters = sum(1 for voter in voters if voter.id in connected)
+    if len(voters) != 1 and connected_voters < quorum(len(voters) + 1):
         raise errors.Unhealthy
 
 
 def check_remove(
-    members: Iterable[Member], target: int, own: int, connected: Set[int], is_target_up: bool
+    members: Iterable[Member], target: int, local_id: int, connected: Set[int], is_target_up: bool
 ) -> None:
-    """`is_target_up`: whether the link to the target is up now, however short."""
+    """Check that the cluster keeps its quorum if `target` is removed. `is_target_up` is whether the
+    target is connected now, for any length of time."""
     voters = _voters(members)
     if target not in {voter.id for voter in voters}:
         return
     remaining = [voter for voter in voters if voter.id != target]
     if _started(remaining) < quorum(len(remaining)):
         raise errors.MemberNotEnoughStarted
-    if target != own and not is_target_up:
+    if target != local_id and not is_target_up:
         return
-    reached = sum(1 for voter in voters if voter.id in connected)
-    if reached - 1 < 1 + (len(voters) - 1) // 2:
+    connected_voters = sum(1 for voter in voters if voter.id in connected)
+    if connected_voters - 1 < 1 + (len(voters) - 1) // 2:
         raise errors.Unhealthy
 
 
 def check_promote(members: Iterable[Member]) -> None:
-    """Only counts the started voters: the learner itself has started, because it is in sync."""
+    """Check that enough voters have started to promote a learner. The learner counts as started,
+    because it is in sync."""
     voters = _voters(members)
     if _started(voters) + 1 < quorum(len(voters) + 1):
         raise errors.MemberNotEnoughStarted

@@ -1,4 +1,5 @@
-"""The only module of the server that imports `time`. All others receive a `Clock`."""
+"""Access to the time. This is the only server module that imports `time`; all others receive a
+`Clock`."""
 
 from __future__ import annotations
 
@@ -23,8 +24,8 @@ class SystemClock:
 
 
 def thread_cpu_seconds(native_id: int) -> float:
-    """Processor time that a thread of this process has used; 0 when it has ended. Linux: the
-    number of a thread's clock is made of its id (CPUCLOCK_SCHED | CPUCLOCK_PERTHREAD_MASK)."""
+    """Return the CPU time that a thread of this process has used, or 0 if it has ended. On Linux, a
+    thread's clock ID is derived from its ID (CPUCLOCK_SCHED | CPUCLOCK_PERTHREAD_MASK)."""
     try:
         return time.clock_gettime(~native_id << 3 | 0b110)
     except OSError:

@@ -21,11 +21,11 @@ from types import ModuleType
 
 PACKAGE = Path(__file__).parent.parent
 SWITCH = "KEYDECK_COMPILED"
-"""Environment variable; 0 runs the sources although there are compiled modules."""
+"""The environment variable that disables compiled modules if it is 0."""
 QUICK = "-quick"
-"""Ends the name of a directory whose modules are not optimized, for tests."""
+"""The suffix of a directory with unoptimized modules, which are built for tests."""
 SHARED_LIBRARY = "keydeck__mypyc"
-"""Contains the code of all modules, which are only entry points to it."""
+"""The library with the code of all compiled modules. The modules are only entry points to it."""
 
 MODULES = {
     "apply": "alarms applier auth command quota",
@@ -108,7 +108,7 @@ def compiled_directory() -> Path | None:
 
 
 class CompiledModuleFinder:
-    """Finds extension modules in a directory of their own before Python looks for the sources."""
+    """An import finder that prefers the extension modules in a directory to the sources."""
 
     def __init__(self, directory: Path) -> None:
         self._files = {

@@ -19,7 +19,7 @@ _SECONDS = {
 
 
 def parse_duration(text: str) -> float:
-    """Raises ValueError with Go's message."""
+    """Parse a Go duration into seconds. Raises ValueError with Go's message."""
     sign, rest = 1.0, text
     if rest[:1] in ("+", "-"):
         sign, rest = (-1.0 if rest[0] == "-" else 1.0), rest[1:]
@@ -57,8 +57,8 @@ def format_duration(seconds: float) -> str:
 
 
 def _decimal(value: int, unit: int) -> str:
-    whole, part = divmod(value, unit)
-    if not part:
-        return str(whole)
-    digits = str(part).rjust(len(str(unit)) - 1, "0").rstrip("0")
-    return f"{whole}.{digits}"
+    integer, fraction = divmod(value, unit)
+    if not fraction:
+        return str(integer)
+    digits = str(fraction).rjust(len(str(unit)) - 1, "0").rstrip("0")
+    return f"{integer}.{digits}"

@@ -1,4 +1,4 @@
-"""Failpoints: places where a test may make the member die, stall or misbehave.
+"""Failpoints: places where a test can make the member crash, stall or misbehave.
 
 A failpoint is a call such as `failpoints.hit("raftBeforeSave")`, which costs nearly nothing while
 no failpoint is armed. The terms and the HTTP surface are those of etcd's failpoints, so that the
@@ -8,12 +8,12 @@ same scripts drive both: `panic`, `sleep("1s")` or `sleep(100)` (milliseconds), 
 A `sleep` only delays the code at the failpoint. On the event loop the caller must take care of
 that: `pause` returns the seconds, and `wait` is for coroutines.
 
-A test in the same process may also have a place call it back (`arm_call`).
+A test in the same process can also register a callback (`arm_call`).
 
 Armed only by tests: through the variable `GOFAIL_FAILPOINTS` (`name=term;name=term`) or the
-endpoint that `GOFAIL_HTTP` opens, for which `answer` is the whole logic.
+endpoint that `GOFAIL_HTTP` opens, which `handle_request` serves.
 
-Owner: any thread may hit; a term is one reference in a dict, replaced as a whole.
+Any thread may hit a failpoint, because a term is a dictionary value that is replaced atomically.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ NAMES: Final = (
     "walAfterSync",
     "walBeforeSync",
 )
-"""etcd's, spelling included."""
+"""The names of etcd's failpoints, including a misspelled one."""
 
 _TERM: Final = re.compile(
     r"""\s*(?:(?P<count>\d+)\*)?
@@ -97,7 +97,7 @@ class _Term:
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def take(self) -> bool:
-        """Count one hit; False once the first N are used up."""
+        """Count one hit. Return False if the term's `N*` limit is used up."""
         with self.lock:
             if self.hits_left == 0:
                 return False
@@ -111,7 +111,7 @@ _armed: Final[dict[str, _Term]] = {}
 
 
 def hit(name: str) -> str | None:
-    """Pass a failpoint. Returns the text of an active `return("text")`, else None."""
+    """Evaluate a failpoint. Returns the text of an active `return("text")`, else None."""
     if not _armed:
         return None
     return _act(name)
@@ -123,7 +123,7 @@ def is_armed(name: str) -> bool:
 
 
 def pause(name: str) -> float:
-    """Pass a failpoint on the event loop. Returns the seconds of an active `sleep`; the caller
+    """Evaluate a failpoint on the event loop. Returns the seconds of an active `sleep`; the caller
     delays its next step by this time, without blocking the event loop."""
     if not _armed:
         return 0.0
@@ -133,13 +133,13 @@ def pause(name: str) -> float:
 
 
 async def wait(name: str) -> None:
-    """Pass a failpoint in a coroutine."""
+    """Evaluate a failpoint in a coroutine. A `sleep` delays only this coroutine."""
     if seconds := pause(name):
         await asyncio.sleep(seconds)
 
 
 def fires(name: str) -> bool:
-    """Pass a failpoint with its own effect, which any term except `off` triggers."""
+    """Whether a failpoint with a built-in effect triggers. Any term except `off` triggers it."""
     term = _take(name)
     if term is None:
         return False
@@ -211,20 +211,23 @@ def disarm_all() -> None:
 
 
 def arm_from_variable(value: str) -> None:
-    """`GOFAIL_FAILPOINTS`: `name=term` pairs between semicolons."""
+    """Arm the failpoints in the value of `GOFAIL_FAILPOINTS`: `name=term;name=term`."""
     for pair in filter(None, value.split(";")):
         name, _, text = pair.partition("=")
         arm(name.strip(), text)
 
 
-def answer(method: str, path: str, body: str) -> tuple[int, str]:
-    """Status and text of one request to the failpoint endpoint."""
+def handle_request(method: str, path: str, body: str) -> tuple[int, str]:
+    """Handle a request to the failpoint endpoint. Return the HTTP status and the body."""
     name = path.strip("/")
     if method == "GET" and not name:
-        lines = [f"{each}={_armed[each].text if each in _armed else ''}\n" for each in NAMES]
+        lines = [
+            f"{failpoint}={_armed[failpoint].text if failpoint in _armed else ''}\n"
+            for failpoint in NAMES
+        ]
         return 200, "".join(lines)
     if name.endswith("/count"):
-        return _answer_count(name.removesuffix("/count"))
+        return _count_response(name.removesuffix("/count"))
     if name not in NAMES:
         return 404, "failpoint does not exist\n"
     if method == "GET":
@@ -240,6 +243,6 @@ def answer(method: str, path: str, body: str) -> tuple[int, str]:
     return 405, "Method not allowed\n"
 
 
-def _answer_count(name: str) -> tuple[int, str]:
+def _count_response(name: str) -> tuple[int, str]:
     term = _armed.get(name)
     return (404, "failpoint is off\n") if term is None else (200, str(term.hits))

@@ -26,7 +26,8 @@ def raise_limit() -> int:
 
 
 class ConnectionsMax(NamedTuple):
-    """Each kind of listener has a separate share, so that clients can't shut members out."""
+    """The connection limit for each kind of listener. The limits are separate, so that clients
+    can't use up the connections of peers."""
 
     clients: int
     peers: int
@@ -36,7 +37,7 @@ class ConnectionsMax(NamedTuple):
 
 
 def connections_max(limit: int) -> ConnectionsMax:
-    """Raises `FatalError` if the limit leaves no descriptors for connections."""
+    """Divide the open file limit among the listeners. Raises `FatalError` if it is too low."""
     if limit <= RESERVED:
         raise FatalError(
             "file descriptor limit of etcd process is too low; please set higher: "

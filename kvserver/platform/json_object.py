@@ -60,7 +60,7 @@ class JsonObject:
 
 
 def parse_texts(text: str) -> list[str]:
-    """An array of strings."""
+    """Parse a JSON array of strings."""
     return [_text(item) for item in _typed(_parse(text), list)]
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from urllib.parse import urlsplit
 
 Resolve = Callable[[str], str]
-"""The first address of a name; "" if it has none."""
+"""Returns the first address of a host name, or "" if it has none."""
 
 
 def resolve_host(name: str) -> str:
@@ -23,7 +23,7 @@ def resolve_host(name: str) -> str:
 
 
 def resolved_url(url: str, resolve: Resolve) -> str:
-    """The URL with the address of its host, or unchanged if it has one. `localhost` isn't resolved,
+    """Replace the host name in a URL with its address, if it has one. `localhost` isn't resolved,
     because other members can't reach it."""
     parts = urlsplit(url)
     host = parts.hostname or ""
@@ -45,8 +45,8 @@ def _is_address(host: str) -> bool:
 
 
 def local_host(urls: Iterable[str]) -> str:
-    """The first of the URLs' hosts that is an address which others can reach us at, as etcd takes
-    it: names are not looked up. "" if there is none."""
+    """Return the first host in `urls` that is an IP address and neither loopback nor unspecified,
+    or "". As in etcd, names are not resolved."""
     for url in urls:
         host = urlsplit(url).hostname or ""
         if _is_address(host):

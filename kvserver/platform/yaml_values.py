@@ -1,4 +1,4 @@
-"""YAML with the values that Go's libraries read."""
+"""A YAML loader that reads values as Go's libraries do."""
 
 from __future__ import annotations
 

@@ -17,8 +17,8 @@ Handler = Callable[[Raft, Message], None]
 
 
 def _as_follower(handler: Handler) -> Handler:
-    """Another member is the leader of this term: become its follower, then handle the message as a
-    follower."""
+    """Wrap a follower's handler so that the candidate first becomes a follower of the sender, which
+    is the leader of this term."""
 
     def handle(raft: Raft, message: Message) -> None:
         raft.become_follower(message.term, message.from_)
@@ -32,8 +32,8 @@ def _count_vote(raft: Raft, message: Message) -> None:
 
 
 def _count_pre_vote(raft: Raft, message: Message) -> None:
-    """A pre-vote is granted for the term that was requested; one for an older campaign is
-    outdated."""
+    """Count a pre-vote response. A grant for any term but the next one belongs to an older campaign
+    and is ignored."""
     if message.reject or message.term == raft.term + 1:
         election.count_vote(raft, message.from_, not message.reject)
 

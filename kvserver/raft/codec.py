@@ -1,7 +1,7 @@
 """Converts raft's values to raftpb and back (spec/raft-wire.md §1, §2).
 
-Bytes out are the short form: a zero is left out, except where every release writes it (HardState,
-ConfState.auto_leave). Bytes in may be any form of any release: zeros spelled out, packed lists,
+Encoding omits zero values, except those that every release writes (HardState,
+ConfState.auto_leave). Decoding accepts the form of any release: explicit zeros, packed lists,
 unknown fields, an empty snapshot that means none.
 
 The hot parts are encoded by `wire/raftpb.py`. Invalid bytes raise `MalformedMessage`.
@@ -55,7 +55,7 @@ def snapshot_message(snapshot: Snapshot) -> raft_pb2.Snapshot:
 
 
 def encode_message(message: Message, entries: Sequence[bytes] | None = None) -> bytes:
-    """raftpb.Message; `entries` are the encoded entries if the caller has them already."""
+    """Encode a raftpb.Message. Pass `entries` if the message's entries are already encoded."""
     if entries is None:
         entries = raftpb.encode_entries(message.entries)
     kind, to, from_, term, log_term, index, _, commit, snapshot, reject, hint, context = message
@@ -73,7 +73,7 @@ def encode_message(message: Message, entries: Sequence[bytes] | None = None) -> 
 
 
 def encode_conf_change(change: ConfChange | ConfChangeV2) -> bytes:
-    """Data of an entry whose type is `conf_change_entry_type(change)`."""
+    """Encode a change as the data of an entry of type `conf_change_entry_type(change)`."""
     if isinstance(change, ConfChange):
         return raft_pb2.ConfChange(
             ID=change.id or None,
@@ -88,7 +88,7 @@ def encode_conf_change(change: ConfChange | ConfChangeV2) -> bytes:
 
 
 def _enum(number: int) -> Any:
-    """A value for protobuf's enum with the same numbers. Zero is left out."""
+    """Convert an enum value for protobuf. Zero becomes None, so that the field is omitted."""
     return int(number) or None
 
 
@@ -133,8 +133,9 @@ def snapshot_value(message: raft_pb2.Snapshot) -> Snapshot:
 
 
 def _snapshot(pb: raft_pb2.Snapshot) -> Snapshot | None:
-    """None for the empty one that older releases put into every message. An impossible
-    configuration is refused here, before anything is stored: no member can start with it."""
+    """Decode a snapshot. Return None for the empty one that older releases put into every message.
+    An invalid configuration is rejected before it is stored, because no member can start with
+    it."""
     if pb.metadata.index == 0:
         return None
     snapshot = snapshot_value(pb)
@@ -149,8 +150,8 @@ def decode_entry(body: bytes) -> Entry:
 
 
 def decode_message(body: bytes) -> Message:
-    """Accepts the form of any release. An unknown type is returned as HUP, which is rejected from
-    the network."""
+    """Decode a raftpb.Message of any release. An unknown type is returned as HUP, which
+    `RawNode.step` ignores."""
     pb = _parse(raft_pb2.Message, body)
     return Message(
         _MESSAGE_TYPES[pb.type],
@@ -169,7 +170,7 @@ def decode_message(body: bytes) -> Message:
 
 
 def decode_conf_change(entry: Entry) -> ConfChange | ConfChangeV2:
-    """The change in an entry of either conf change type."""
+    """Decode the change in a CONF_CHANGE or CONF_CHANGE_V2 entry."""
     if entry.type is EntryType.CONF_CHANGE:
         pb = _parse(raft_pb2.ConfChange, entry.data)
         return ConfChange(pb.ID, ConfChangeType(pb.type), pb.node_id, pb.context)

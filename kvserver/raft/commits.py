@@ -26,8 +26,8 @@ def min_sent(raft: Raft) -> int:
 
 
 def broadcast(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
-    """Send the commit index in an append without entries to all members that don't have it, or that
-    don't have the index `lacking`."""
+    """Send an empty append with the commit index to the members that may not know it. With
+    `lacking`, send it only to those that may not know that this index is committed."""
     index = min(lacking, raft.log.committed)
     for member, progress in raft.tracker.progress.items():
         if member != raft.id and progress.may_lack_commit(index):
@@ -35,8 +35,8 @@ def broadcast(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
 
 
 def send(raft: Raft, member: int) -> None:
-    """Like `broadcast` for one member, unless it can derive the commit index from an early commit
-    hint."""
+    """Send the commit index to one member, unless it already knows the index or can derive it from
+    an early commit hint."""
     progress = raft.tracker.progress.get(member)
     committed = raft.log.committed
     if (

@@ -46,7 +46,7 @@ class Configuration(NamedTuple):
         return self.all_voters | self.learners
 
     def conf_state(self) -> ConfState:
-        """As stored and sent: ascending IDs."""
+        """Convert to the form that is stored and sent, with IDs in ascending order."""
         return ConfState(
             voters=tuple(sorted(self.voters)),
             learners=tuple(sorted(self.learners)),
@@ -79,8 +79,8 @@ def change(configuration: Configuration, conf_change: ConfChangeV2) -> Configura
 
 
 def _simple(configuration: Configuration, changes: tuple[ConfChangeSingle, ...]) -> Configuration:
-    """At most one voter is added or removed, so that old and new majorities overlap (thesis
-    §4.1)."""
+    """Apply a change without a joint configuration. It may add or remove at most one voter, so that
+    the old and the new majorities overlap (thesis §4.1)."""
     check(not configuration.is_joint, "simple conf change in a joint configuration")
     changed = _apply(configuration, changes)
     moved = configuration.voters ^ changed.voters
@@ -108,7 +108,7 @@ def _leave_joint(configuration: Configuration) -> Configuration:
 
 def _apply(configuration: Configuration, changes: tuple[ConfChangeSingle, ...]) -> Configuration:
     for single in changes:
-        # An application that finds a change invalid empties it by this ID (spec/raft-wire.md §4).
+        # The application cancels an invalid change by setting its ID to 0 (spec/raft-wire.md §4).
         if single.node_id != NO_ID:
             configuration = _CHANGES[single.type](configuration, single.node_id)
     return configuration

@@ -10,11 +10,12 @@ from kvserver import limits
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Times are counted in ticks; the owner decides how long a tick is (100 ms in etcd)."""
+    """The settings of a `RawNode`. Times are counted in ticks; the owner decides how long a tick is
+    (100 ms in etcd)."""
 
     id: int
     random: Callable[[int, int], int]
-    """Returns an integer between both arguments, including them. The only source of randomness."""
+    """Returns a random integer between its arguments, inclusive. The only source of randomness."""
     election_ticks: int = 10
     heartbeat_ticks: int = 1
     pre_vote: bool = True
@@ -28,9 +29,9 @@ class Config:
     append_bytes_max: int = limits.APPEND_BYTES_MAX
     """Size limit of the entries in one append message. It contains at least one entry."""
     inflight_appends_max: int = limits.INFLIGHT_APPENDS_MAX
-    """Append messages to one follower that may be unanswered."""
+    """Maximum number of unacknowledged append messages to one follower."""
     apply_bytes_max: int = limits.APPLY_BYTES_MAX
-    """Committed entries handed out in one Ready; at least one."""
+    """Size limit of the committed entries in one Ready. A larger entry is returned alone."""
 
     def __post_init__(self) -> None:
         assert self.id > 0, "a member's ID is not 0"

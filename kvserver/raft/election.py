@@ -1,4 +1,4 @@
-"""Time, campaigns and votes (spec/raft.md §5, thesis §3.4, §4.2.3, §9.6)."""
+"""Ticks, campaigns and votes (spec/raft.md §5, thesis §3.4, §4.2.3, §9.6)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvserver.raft.types import CAMPAIGN_TRANSFER, NO_ID, EntryType, Message, Me
 
 
 def tick(raft: Raft) -> None:
-    """One tick of the owner's clock has passed."""
+    """Advance the election and heartbeat timers by one tick."""
     raft.election_elapsed += 1
     if raft.role is Role.LEADER:
         _tick_leader(raft)
@@ -50,7 +50,7 @@ def hup(raft: Raft, is_transfer: bool = False) -> None:
 
 def _pre_campaign(raft: Raft) -> None:
     raft.become_pre_candidate()
-    # Our own consent rests on nothing that is not on disk, so it counts at once.
+    # A pre-vote needs no disk write, so this member's pre-vote counts immediately.
     if raft.tracker.record_vote(raft.id, True) is VoteResult.WON:
         _campaign(raft, is_transfer=False)
     else:
@@ -58,7 +58,8 @@ def _pre_campaign(raft: Raft) -> None:
 
 
 def _campaign(raft: Raft, is_transfer: bool) -> None:
-    """Our own vote is counted when it is on disk, by `vote_persisted`."""
+    """Become a candidate and request votes. The vote for itself is counted by `vote_persisted`,
+    once it is on disk."""
     raft.become_candidate()
     context = CAMPAIGN_TRANSFER if is_transfer else b""
     _request_votes(raft, MessageType.VOTE, raft.term, context)
@@ -81,7 +82,7 @@ def _request_votes(raft: Raft, kind: MessageType, term: int, context: bytes) -> 
 
 
 def vote_persisted(raft: Raft) -> None:
-    """Term and vote have reached the disk; a candidate's own vote counts from here."""
+    """Count a candidate's vote for itself if its term and vote are now on disk."""
     if (
         raft.role is Role.CANDIDATE
         and raft.persisted_term == raft.term
@@ -91,7 +92,7 @@ def vote_persisted(raft: Raft) -> None:
 
 
 def count_vote(raft: Raft, voter: int, granted: bool) -> None:
-    """Count an answer to the campaign that is going on, and act on a decision."""
+    """Count a vote in the current campaign, and change the role if that decides the election."""
     result = raft.tracker.record_vote(voter, granted)
     if result is VoteResult.LOST:
         raft.become_follower(raft.term, NO_ID)
@@ -103,8 +104,8 @@ def count_vote(raft: Raft, voter: int, granted: bool) -> None:
 
 
 def _start_term(raft: Raft) -> None:
-    """Append an empty entry, because entries of older terms are only committed together with one of
-    the current term."""
+    """Become the leader and append an empty entry. Entries of older terms can only be committed
+    together with an entry of the current term."""
     raft.become_leader()
     replication.append_datas(raft, [b""], EntryType.NORMAL)
     replication.broadcast_append(raft)
@@ -116,8 +117,8 @@ def _start_term(raft: Raft) -> None:
 def handle_vote_request(raft: Raft, message: Message) -> None:
     """Vote for the first candidate of a term whose log contains everything that may be committed.
 
-    A granted pre-vote is not recorded and binds nothing. Learners vote too: they may have been
-    promoted without knowing it (spec/raft.md §5).
+    A granted pre-vote is not recorded and doesn't restrict later votes. Learners vote too: they may
+    have been promoted without knowing it (spec/raft.md §5).
     """
     is_pre_vote = message.type is MessageType.PRE_VOTE
     may_vote = (
@@ -130,7 +131,7 @@ def handle_vote_request(raft: Raft, message: Message) -> None:
         Message(
             MessageType.PRE_VOTE_RESPONSE if is_pre_vote else MessageType.VOTE_RESPONSE,
             to=message.from_,
-            # A grant speaks of the term asked for, a refusal of the voter's own.
+            # A grant contains the requested term, a rejection the voter's current term.
             term=message.term if granted else raft.term,
             reject=not granted,
         )

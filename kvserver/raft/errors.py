@@ -17,12 +17,12 @@ def check(holds: bool, message: str, *values: object) -> None:
 
 
 def violation(message: str, *values: object) -> InvariantViolation:
-    """The exception for hot paths, which check the condition themselves to save a call."""
+    """Create an `InvariantViolation`. For hot paths, which avoid the cost of calling `check`."""
     return InvariantViolation("raft: " + (message % values if values else message))
 
 
 class MalformedMessage(KeydeckError):
-    """The bytes are no valid raftpb message, or no frame of a stream between members."""
+    """The bytes are not a valid raftpb message or a valid frame of a peer stream."""
 
 
 class DropReason(Enum):

@@ -1,6 +1,6 @@
 """Message handlers of followers (spec/raft.md §6.1, §6.4, §7, §8).
 
-Candidates use those for a leader's messages too, after they have become followers.
+A candidate that receives a leader's message becomes a follower and uses the same handlers.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def _record_leader_contact(raft: Raft, message: Message) -> None:
 
 
 def handle_append(raft: Raft, message: Message) -> None:
-    # Hot, and with one put after the other it finds the caches cold: a call saved is 1 us.
+    # Hot path: `_record_leader_contact` is inlined, which saves 1 us with cold caches.
     raft.election_elapsed = 0
     raft.leader = message.from_
     log = raft.log
@@ -60,8 +60,8 @@ def _acknowledge(raft: Raft, to: int, index: int) -> None:
 
 
 def _reject(raft: Raft, message: Message) -> None:
-    """Our log differs from the leader's before the append. The response contains the last index at
-    which both may agree."""
+    """Reject an append that doesn't match this log. The response contains the last index at which
+    the two logs may agree."""
     log = raft.log
     hint = log.last_index_with_term_up_to(min(message.index, log.last_index), message.log_term)
     raft.send(
@@ -122,11 +122,12 @@ def _restore(raft: Raft, snapshot: Snapshot) -> bool:
 
 
 def handle_timeout_now(raft: Raft, message: Message) -> None:
-    """The leader transfers the leadership to this member (thesis §3.10)."""
+    """Campaign immediately, because the leader is transferring leadership to this member
+    (thesis §3.10)."""
     election.hup(raft, is_transfer=True)
 
 
-# -- proposals and reads, passed on
+# -- proposals and reads, forwarded to the leader
 
 
 def handle_propose(raft: Raft, message: Message) -> None:
@@ -136,7 +137,7 @@ def handle_propose(raft: Raft, message: Message) -> None:
 
 
 def handle_read_index(raft: Raft, message: Message) -> None:
-    """Without a leader the read is dropped; the owner repeats it."""
+    """Forward a read to the leader. Without a leader it is dropped, and the owner retries."""
     if raft.leader != NO_ID:
         raft.send(message._replace(to=raft.leader, term=0))
 

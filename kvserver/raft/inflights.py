@@ -1,7 +1,7 @@
-"""The window of append messages to one follower that are not answered yet.
+"""The window of unacknowledged append messages to one follower.
 
-Each is known by the index of its last entry; an answer for an index frees that one and all before
-it. Owner: the leader's Progress of that follower.
+Each message is identified by the index of its last entry. Acknowledging an index frees that message
+and all earlier ones. Owner: the leader's `Progress` for that follower.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Inflights:
         self.is_full = len(indexes) >= self.messages_max
 
     def free_up_to(self, index: int) -> None:
-        """Messages whose last entry is at or below `index` have been answered."""
+        """Free the messages whose last entry is at or below `index`."""
         indexes = self._last_indexes
         while indexes and indexes[0] <= index:
             indexes.popleft()

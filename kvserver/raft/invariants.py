@@ -13,7 +13,8 @@ from kvserver.raft.types import NO_ID, HardState, Role
 
 
 def check_hard_state(before: HardState, after: HardState) -> None:
-    """Term and commit never go back, and a vote once given in a term is kept (thesis §3.4)."""
+    """Check that term and commit index never decrease, and that the vote doesn't change within a
+    term (thesis §3.4)."""
     if after.term == before.term and after.vote == before.vote and after.commit >= before.commit:
         return
     check(after.term >= before.term, "term went back from %d to %d", before.term, after.term)
@@ -30,8 +31,9 @@ def check_hard_state(before: HardState, after: HardState) -> None:
 
 
 def check_cursors(log: RaftLog) -> None:
-    """applied <= handed out for apply <= committed <= last; nothing unpersisted is applied."""
-    # Hot: what holds is seen without a call.
+    """Check that applied <= applying <= committed <= last, and that only persisted entries are
+    applied."""
+    # Hot path: test the normal case without calling `check`.
     last, persisting, persisted, applying = (
         log.last_index,
         log.persisting,

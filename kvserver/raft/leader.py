@@ -15,14 +15,14 @@ from kvserver.raft.types import NO_ID, Entry, EntryType, Message, MessageType
 
 
 def propose_datas(raft: Raft, datas: Sequence[bytes]) -> None:
-    """Append and send normal entries. Hot path: hundreds at once, nothing done per entry."""
+    """Append and send normal entries. Hot path: takes hundreds at once, with no work per entry."""
     _check_accepts_proposals(raft)
     replication.append_datas(raft, datas, EntryType.NORMAL)
     replication.broadcast_append(raft)
 
 
 def handle_propose(raft: Raft, message: Message) -> None:
-    """Entries of any type, ours or forwarded."""
+    """Append and send proposed entries of any type, local or forwarded."""
     entries = message.entries
     _check_accepts_proposals(raft)
     first = raft.log.last_index + 1
@@ -32,7 +32,7 @@ def handle_propose(raft: Raft, message: Message) -> None:
             if _may_change_configuration(raft, entry):
                 raft.pending_conf_index = index
             else:
-                # The proposer's waiter never fires: it learns by timing out (spec/raft.md §8).
+                # Drop the change. The proposer isn't notified and times out (spec/raft.md §8).
                 entry = Entry(0, 0, EntryType.NORMAL, b"")
         accepted.append(entry)
     replication.append_entries(raft, accepted)
@@ -55,13 +55,14 @@ def _may_change_configuration(raft: Raft, entry: Entry) -> bool:
     return leaves_joint == raft.configuration.is_joint
 
 
-# -- answers of followers
+# -- responses of followers
 
 
 def _with_progress(
     handler: Callable[[Raft, Message, Progress], None],
 ) -> Callable[[Raft, Message], None]:
-    """Handle a message only if it is from, or about, a member of the configuration."""
+    """Wrap a handler so that it gets the `Progress` of `message.from_`. Messages of members outside
+    the configuration are ignored."""
 
     def handle(raft: Raft, message: Message) -> None:
         progress = raft.tracker.progress.get(message.from_)
@@ -94,7 +95,7 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
         replication.maybe_commit_and_broadcast(raft)
     if raft.config.broadcasts_commits and progress.may_lack_commit(raft.log.committed):
         replication.maybe_send_append(raft, message.from_, progress)
-    while progress.next <= raft.log.last_index:  # Hot: most often there is nothing more.
+    while progress.next <= raft.log.last_index:  # Hot path: usually nothing is left to send.
         if not replication.maybe_send_append(raft, message.from_, progress, sends_empty=False):
             break
     if message.from_ == raft.transferee and progress.match == raft.log.last_index:
@@ -112,7 +113,8 @@ def _handle_rejection(raft: Raft, message: Message, progress: Progress) -> None:
 
 
 def _handle_heartbeat_response(raft: Raft, message: Message, progress: Progress) -> None:
-    """A lost append is detected here, within one heartbeat interval (spec/raft.md §6.3)."""
+    """Confirm reads and resume replication. This recovers from a lost append within one heartbeat
+    interval (spec/raft.md §6.3)."""
     progress.recent_active = True
     progress.resume()
     if message.context:
@@ -141,7 +143,7 @@ def handle_read_index(raft: Raft, message: Message) -> None:
 
 
 def _handle_transfer_leader(raft: Raft, message: Message, progress: Progress) -> None:
-    """Message.from_ is the member that is to lead (thesis §3.10)."""
+    """Start transferring leadership to the member `message.from_` (thesis §3.10)."""
     transferee = message.from_
     if progress.is_learner or transferee in (raft.id, raft.transferee):
         return

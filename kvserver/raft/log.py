@@ -25,7 +25,7 @@ from kvserver.raft.types import ENTRY_OVERHEAD_BYTES, Entry, EntryType, Snapshot
 
 
 class PendingWrite:
-    """Entries up to last_index, term and vote that one Ready passed to the disk."""
+    """An unfinished disk write of one Ready: the entries up to `last_index`, term and vote."""
 
     __slots__ = ("last_index", "number", "term", "vote")
 
@@ -37,7 +37,7 @@ class PendingWrite:
 
 
 class RaftLog:
-    """Appends, truncates and compares entries; never looks at terms of leaders or roles."""
+    """Appends, truncates and compares entries, independently of the member's role and term."""
 
     __slots__ = (
         "applied",
@@ -56,7 +56,7 @@ class RaftLog:
         self.storage = storage
         last = storage.last_index
         self.last_index = last
-        """Stored separately because it is read very often."""
+        """A copy of `storage.last_index`, which is read very often."""
         self.persisted = last
         self.persisting = last
         self.applied = self.applying = max(applied, storage.offset)
@@ -70,7 +70,7 @@ class RaftLog:
             last,
         )
         self.pending_snapshot: Snapshot | None = None
-        """Received, and not yet installed as the state machine's state."""
+        """A snapshot that was received but is not yet installed in the state machine."""
         self.is_snapshot_persisting = False
         self.pending_writes: deque[PendingWrite] = deque()
 
@@ -87,7 +87,7 @@ class RaftLog:
         return term
 
     def term(self, index: int) -> int | None:
-        """None if the entry is compacted or doesn't exist yet; 0 for index 0."""
+        """Return the term of an entry: 0 for index 0, None if it is compacted or doesn't exist."""
         return self.storage.term(index)
 
     def matches(self, index: int, term: int) -> bool:
@@ -99,7 +99,8 @@ class RaftLog:
         return (term, index) >= (self.last_term, self.last_index)
 
     def entries_from(self, index: int, bytes_max: int, last: int | None = None) -> list[Entry]:
-        """Entries from `index` on, at most bytes_max of them but at least one if there is one."""
+        """Return entries from `index` on, up to `bytes_max` in total. A larger entry is returned
+        alone."""
         entries = self.storage.slice(index, self.last_index if last is None else last)
         if len(entries) < 2 or entries_bytes(entries) <= bytes_max:
             return entries
@@ -110,7 +111,8 @@ class RaftLog:
     def last_index_with_term_up_to(self, index: int, term: int) -> int:
         """Highest position <= index whose term is <= term, or whose term is unknown.
 
-        Both sides use it to skip whole terms when a follower's log differs (spec/raft.md §6).
+        Leader and follower use it to skip whole terms when a follower's log differs
+        (spec/raft.md §6).
         """
         while index > 0:
             local_term = self.storage.term(index)
@@ -127,13 +129,14 @@ class RaftLog:
         self.last_index += len(entries)
 
     def merge(self, prev_index: int, entries: Sequence[Entry]) -> int:
-        """Take over a leader's entries after prev_index, which matches; return the last index.
+        """Merge a leader's entries into the log, which matches at `prev_index`. Return the index of
+        the last of these entries.
 
-        Entries we have stay; the first that differs, and all after it, are replaced. A shorter
-        append never truncates (spec/raft.md §6.1).
+        Matching entries are kept. The first conflicting entry and all later ones are replaced. An
+        append that is only shorter than the log never truncates it (spec/raft.md §6.1).
         """
         last_new = prev_index + len(entries)
-        if prev_index == self.last_index:  # Hot: a leader's next entries most often follow ours.
+        if prev_index == self.last_index:  # Hot path: the usual case, without overlap.
             self.storage.append(entries)
             self.last_index = last_new
             return last_new
@@ -196,7 +199,7 @@ class RaftLog:
         return min(self.committed, self.persisted)
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
-        """The next entries to apply, marked as handed out."""
+        """Return the next entries to apply, and advance `applying` past them."""
         last = self.appliable
         if last <= self.applying:
             return []
@@ -205,10 +208,10 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int) -> None:
-        """The state machine has taken in everything up to `index`, or installed a snapshot."""
+        """Record that the state machine has reached `index`, through entries or a snapshot."""
         snapshot = self.pending_snapshot
         if snapshot is not None:
-            # Installed: this one, or one that was replaced by a newer one on its way.
+            # The installed snapshot is the pending one, or an older one that it has replaced.
             self.applying = max(self.applying, index)
             if index >= snapshot.index:
                 self.pending_snapshot = None
@@ -234,29 +237,30 @@ class RaftLog:
 
     @property
     def last_pending_write(self) -> int:
-        """The newest Ready whose writes are still under way, which messages have to wait for; 0 if
-        there is none."""
+        """The number of the newest Ready that is still being written; 0 if there is none. Messages
+        that depend on the disk wait for it."""
         return self.pending_writes[-1].number if self.pending_writes else 0
 
     def take_snapshot(self) -> Snapshot | None:
-        """The snapshot the disk has not been given yet, which is now being written."""
+        """Return the snapshot that needs to be written, if any, and mark it as being written."""
         if self.pending_snapshot is None or self.is_snapshot_persisting:
             return None
         self.is_snapshot_persisting = True
         return self.pending_snapshot
 
     def take_unpersisted(self) -> list[Entry]:
-        """Entries the disk has not been given yet, which are now being written."""
+        """Return the entries that need to be written, and mark them as being written."""
         first = max(self.persisting, self.storage.offset) + 1
         self.persisting = self.last_index
         return self.storage.slice(first, self.last_index) if first <= self.last_index else []
 
     def record_pending_write(self, number: int, term: int, vote: int) -> None:
-        """A Ready took everything up to last_index, and this term and vote, to the disk."""
+        """Record that Ready `number` writes the entries up to `last_index`, this term and this
+        vote."""
         self.pending_writes.append(PendingWrite(number, self.last_index, term, vote))
 
     def persisted_up_to(self, number: int) -> PendingWrite | None:
-        """The disk has finished the writes up to that number; return the last of them."""
+        """Mark the writes up to Ready `number` as finished, and return the last of them."""
         finished = None
         while self.pending_writes and self.pending_writes[0].number <= number:
             finished = self.pending_writes.popleft()

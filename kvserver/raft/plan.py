@@ -9,7 +9,7 @@ once). Steps that wait may be overtaken by those that follow, never by each othe
     SaveSnapshot      the snapshot's file, then its record in the log; synced.
     AppendEntries     entries, then hard state; one write, synced if must_sync. When this Ready
                       and all before it are on disk: RawNode.persisted(number). Without must_sync
-                      it may be put off and written with the next one.
+                      it may be delayed and written with the next one.
     ApplyEntries      to the state machine, in order; conf changes go to RawNode.apply_conf_change.
                       Then RawNode.applied(index of the last one). These entries are on disk, so
                       this need not wait for AppendEntries, which may still be syncing.
@@ -21,7 +21,7 @@ once). Steps that wait may be overtaken by those that follow, never by each othe
 Committed entries may be applied after the later steps, in slices. The exception is a conf change on
 a follower: it must take effect before SendAfterPersist acknowledges the entries after it.
 
-Steps are tuples because some are made for every write of a lone client.
+Steps are tuples because they are cheap to create, and a single write needs several.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ Step = (
 
 
 def plan_ready(ready: Ready) -> list[Step]:
-    """The steps of a Ready, without those that have nothing to do."""
+    """Return the steps of a Ready in order. Empty steps are omitted."""
     steps: list[Step] = []
     if ready.messages_now:
         steps.append(SendMessages(ready.messages_now))

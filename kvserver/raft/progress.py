@@ -15,9 +15,9 @@ from kvserver.raft.inflights import Inflights
 
 class ProgressState(Enum):
     PROBE = "probe"
-    """One append at a time, until the follower says where its log agrees with ours."""
+    """One append is sent at a time, until the leader finds where the two logs match."""
     REPLICATE = "replicate"
-    """Appends are sent ahead of their answers."""
+    """Appends are sent without waiting for responses."""
     SNAPSHOT = "snapshot"
     """A snapshot is being sent."""
 
@@ -53,10 +53,11 @@ class Progress:
     # -- transitions
 
     def become_probe(self) -> None:
-        """Find out where the logs agree; after a snapshot, start with the entry that follows it."""
-        behind = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
+        """Enter PROBE to find where the logs match. After a snapshot, start with the entry that
+        follows it."""
+        snapshot_index = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._reset(ProgressState.PROBE)
-        self.next = max(self.match, behind) + 1
+        self.next = max(self.match, snapshot_index) + 1
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def become_replicate(self) -> None:
@@ -70,8 +71,8 @@ class Progress:
         self.sent_commit = snapshot_index
 
     def snapshot_reported(self, is_success: bool) -> None:
-        """The transport has reported whether the snapshot was sent. Wait for the member's response
-        before anything else is sent."""
+        """Record whether the transport has sent the snapshot, and pause appends until the member
+        responds."""
         if not is_success:
             self.pending_snapshot = 0
         self.become_probe()
@@ -96,7 +97,8 @@ class Progress:
         return self.state is not ProgressState.REPLICATE or not self.inflights.is_full
 
     def sent(self, count: int, commit: int) -> None:
-        """An append with so many entries from `next` on, and this commit index, has been sent."""
+        """Record that an append with `count` entries from `next` on and this commit index was
+        sent."""
         if commit > self.sent_commit:
             self.sent_commit = commit
         if self.state is ProgressState.REPLICATE:
@@ -112,14 +114,14 @@ class Progress:
             self.sent_commit = commit
 
     def may_lack_commit(self, commit: int) -> bool:
-        """Whether an empty append would tell the member a commit index that it can use."""
+        """Whether an empty append would give the member a newer commit index that it can use."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
-    # -- answers
+    # -- responses
 
     def acknowledged(self, index: int) -> bool:
-        """The member's log is the same as ours up to `index`. Returns whether the index is higher
-        than before."""
+        """Record that the member's log matches ours up to `index`. Return whether `match` has
+        increased."""
         if index <= self.match:
             return False
         self.match = index
@@ -128,7 +130,8 @@ class Progress:
         return True
 
     def maybe_step_back(self, rejected: int, hint: int) -> bool:
-        """The append after `rejected` was refused; try after `hint`. False if that is stale.
+        """Lower `next` because the append after index `rejected` was rejected, using the member's
+        `hint`. Return False if the rejection is stale.
 
         A rejection is recognised as stale by its index, not by its order (spec/raft.md §13.5).
         """
@@ -145,5 +148,5 @@ class Progress:
         return True
 
     def resume(self) -> None:
-        """A heartbeat was answered: one more append may be tried."""
+        """Allow another append, because the member has responded to a heartbeat."""
         self.is_paused_flow = False

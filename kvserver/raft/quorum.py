@@ -1,4 +1,4 @@
-"""Majorities: of one set of voters, and of two at once while a configuration is joint.
+"""Majorities of one set of voters, or of both sets of a joint configuration.
 
 Pure functions. An empty set of voters agrees to everything, so that a configuration that is not
 joint is a joint one with an empty outgoing half (thesis §4.3).
@@ -51,7 +51,7 @@ def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> VoteRes
 def joint_vote(
     incoming: Collection[int], outgoing: Collection[int], votes: Mapping[int, bool]
 ) -> VoteResult:
-    """Both halves must be won; if one is lost, the vote is lost."""
+    """Return the result of a vote in a joint configuration. Winning needs both majorities."""
     results = {majority_vote(incoming, votes), majority_vote(outgoing, votes)}
     if VoteResult.LOST in results:
         return VoteResult.LOST

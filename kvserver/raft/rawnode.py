@@ -1,10 +1,10 @@
 """The interface of the core: one member, driven by its owner.
 
-The owner calls step, tick, propose and so on; whenever has_ready() it takes ready(), and does the
-steps of plan_ready in order, reporting back with persisted(number) and applied(index). ready()
-may be called again before earlier writes are done.
+The owner calls step, tick, propose and so on. Whenever has_ready() is true, it calls ready(), runs
+the steps of plan_ready in order, and reports progress with persisted(number) and applied(index).
+ready() may be called again before earlier writes are done.
 
-Invariants checked on every Ready, in production too: those of invariants.py.
+The invariants of invariants.py are checked on every Ready, also in production.
 
 Owner: the event loop. Nothing here blocks, waits, or reads a clock.
 """
@@ -58,7 +58,7 @@ _LOCAL_TYPES: Final = frozenset(
         MessageType.FORGET_LEADER,
     }
 )
-"""Dropped when they come from the network (spec/raft-wire.md §1)."""
+"""Message types that are dropped if they come from the network (spec/raft-wire.md §1)."""
 _WITHOUT_TERM: Final = frozenset({MessageType.PROPOSE, MessageType.READ_INDEX})
 _RESPONSES: Final = frozenset(
     {
@@ -73,7 +73,8 @@ _RESPONSES: Final = frozenset(
 
 
 class RawNode:
-    """A member that starts from what `storage` holds; `applied` is the state machine's index."""
+    """One raft member. It starts from the state in `storage`; `applied` is the index that the state
+    machine has reached."""
 
     __slots__ = ("_hard_state", "_number", "_raft", "_soft_state")
 
@@ -141,7 +142,7 @@ class RawNode:
     # -- inputs
 
     def tick(self) -> None:
-        """One heartbeat interval of the owner's clock has passed."""
+        """Advance the member's timers by one tick, which is one heartbeat interval."""
         election.tick(self._raft)
 
     def step(self, message: Message) -> None:
@@ -162,7 +163,7 @@ class RawNode:
         election.hup(self._raft)
 
     def propose(self, datas: Sequence[bytes]) -> None:
-        """Propose normal entries, in order. Raises ProposalDropped; then none was taken."""
+        """Propose normal entries, in order. Raises ProposalDropped if all of them are dropped."""
         raft = self._raft
         if raft.role is Role.LEADER:
             leader.propose_datas(raft, datas)
@@ -173,14 +174,15 @@ class RawNode:
             step(raft, Message(kind, from_=id_, entries=entries, context=context))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2) -> None:
-        """Propose a configuration; one at a time, else an empty entry takes its place."""
+        """Propose a configuration change. While another change is pending, the leader replaces it
+        with an empty entry."""
         kind = codec.conf_change_entry_type(change)
         entry = Entry(0, 0, kind, codec.encode_conf_change(change))
         raft = self._raft
         step(raft, Message(MessageType.PROPOSE, from_=raft.id, entries=(entry,)))
 
     def apply_conf_change(self, change: ConfChange | ConfChangeV2) -> ConfState:
-        """A conf change has been applied: it takes effect now. Returns the configuration.
+        """Put a committed configuration change into effect, and return the new configuration.
 
         An application that refuses the change passes it with node_id 0, which changes nothing.
         """
@@ -188,7 +190,8 @@ class RawNode:
         return self.conf_state
 
     def read_index(self, context: bytes) -> None:
-        """Ask from which applied index on a read is linearizable; see Ready.read_states.
+        """Request the index that a linearizable read must wait for. The result appears in
+        `Ready.read_states`.
 
         Contexts must be unique in the cluster. The response never comes if a message is lost or
         the leader changes: the owner repeats the request, with the same context so that a response
@@ -199,7 +202,7 @@ class RawNode:
         step(raft, Message(MessageType.READ_INDEX, from_=raft.id, entries=(entry,)))
 
     def read_index_now(self) -> int | None:
-        """The index for a read that needs no confirmation, else None.
+        """Return the read index if it needs no confirmation by other members, else None.
 
         Only a leader that is the sole voter, and has committed an entry in its term, knows it at
         once.
@@ -214,7 +217,7 @@ class RawNode:
         step(self._raft, Message(MessageType.TRANSFER_LEADER, from_=transferee))
 
     def report_unreachable(self, member: int) -> None:
-        """A message to the member was dropped by the transport."""
+        """Report that the transport has dropped a message to `member`."""
         step(self._raft, Message(MessageType.UNREACHABLE, from_=member))
 
     def report_snapshot(self, member: int, is_success: bool) -> None:
@@ -242,20 +245,21 @@ class RawNode:
         return commits.min_sent(self._raft)
 
     def broadcast_commit(self, lacking: int = INFINITE_INDEX) -> None:
-        """Send the commit index, in an append without entries, to all members that don't have it,
-        or that don't have the index `lacking`."""
+        """Send an empty append with the commit index to the members that may not know it. With
+        `lacking`, send it only to those that may not know that this index is committed."""
         if self._raft.role is Role.LEADER:
             commits.broadcast(self._raft, lacking)
 
     def send_commit(self, member: int) -> None:
-        """The same for one member, unless it can derive the commit index from an early commit
-        hint."""
+        """Send the commit index to one member, unless it already knows the index or can derive it
+        from an early commit hint."""
         if self._raft.role is Role.LEADER:
             commits.send(self._raft, member)
 
     def early_commit_hint(self, member: int) -> Message | None:
-        """A message for a member that understands early commit hints: how much of the log is on
-        this disk. None if that wouldn't make a majority."""
+        """Return an early commit hint for `member`: a message with the last index on this leader's
+        disk. Return None if the two members would not be a majority. The member must support
+        hints."""
         if self._raft.role is not Role.LEADER:
             return None
         return commits.early_commit_hint(self._raft, member)
@@ -271,28 +275,28 @@ class RawNode:
     def has_ready(self) -> bool:
         raft = self._raft
         log = raft.log
-        last, seen = self._hard_state, self._soft_state
+        hard_state, soft_state = self._hard_state, self._soft_state
         return bool(
             raft.messages_now
             or raft.messages_after_persist
             or raft.read_states
             or log.persisting < log.last_index
-            or log.committed != last.commit
+            or log.committed != hard_state.commit
             or (log.committed > log.applying and log.appliable > log.applying)
             or (log.pending_snapshot is not None and not log.is_snapshot_persisting)
-            or raft.term != last.term
-            or raft.vote != last.vote
-            or raft.leader != seen.leader
-            or raft.role is not seen.role
+            or raft.term != hard_state.term
+            or raft.vote != hard_state.vote
+            or raft.leader != soft_state.leader
+            or raft.role is not soft_state.role
         )
 
     def ready(self) -> Ready:
-        """Everything that has to be done now; it isn't returned again. See Ready and plan_ready."""
+        """Return the work that is due now. It isn't returned again. See Ready and plan_ready."""
         raft = self._raft
         log = raft.log
         invariants.check_state(raft)
         self._number += 1
-        # Hot, and with one put after the other it finds the caches cold: a call saved is 1 us.
+        # Hot path: the conditions avoid calls, which cost 1 us each with cold caches.
         entries = log.take_unpersisted() if log.persisting < log.last_index else []
         snapshot = log.take_snapshot() if log.pending_snapshot is not None else None
         must_sync = bool(entries) or snapshot is not None
@@ -309,7 +313,7 @@ class RawNode:
         committed: list[Entry] = []
         if log.committed > log.applying:
             committed = log.take_committed(raft.config.apply_bytes_max)
-        ready = Ready(  # by position: names cost a lone write 1 us
+        ready = Ready(  # positional, because keyword arguments cost 1 us
             self._number,
             raft.role,
             soft_state,
@@ -327,7 +331,7 @@ class RawNode:
         return ready
 
     def persisted(self, number: int) -> None:
-        """Everything of the Readys up to `number` is on the local disk."""
+        """Report that all Readys up to `number` are on the local disk."""
         raft = self._raft
         finished = raft.log.persisted_up_to(number)
         if finished is None:
@@ -341,7 +345,7 @@ class RawNode:
             commits.accept_early_commit_hint(raft)
 
     def applied(self, index: int) -> None:
-        """The state machine has everything up to `index`, by entries or by a snapshot."""
+        """Report that the state machine has reached `index`, through entries or a snapshot."""
         self._raft.log.applied_to(index)
         if self._raft.tracker.configuration.auto_leave:
             reconfigure.maybe_leave_joint(self._raft)

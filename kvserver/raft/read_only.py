@@ -23,7 +23,7 @@ _CONTEXT_BYTES: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class PendingRead:
-    """A read of a client of some member, and its commit index."""
+    """A read that waits for confirmation, with the requesting member and the read index."""
 
     number: int
     from_: int
@@ -36,7 +36,7 @@ class ReadOnly:
 
     def __init__(self) -> None:
         self.requested = 0
-        """Reads recorded in this term: the number of the latest."""
+        """The number of the latest read in this term."""
         self.postponed: list[tuple[int, bytes]] = []
         """(from, context) of reads that wait for the first commit of the term."""
         self._pending: deque[PendingRead] = deque()
@@ -55,7 +55,7 @@ class ReadOnly:
         return self.requested.to_bytes(_CONTEXT_BYTES, "little")
 
     def echoed(self, from_: int, context: bytes) -> None:
-        """A member has sent a heartbeat's context back."""
+        """Record the context of a member's heartbeat response."""
         if len(context) == _CONTEXT_BYTES:
             number = int.from_bytes(context, "little")
             if self._echoed.get(from_, 0) < number <= self.requested:

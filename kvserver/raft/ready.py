@@ -11,9 +11,10 @@ from kvserver.raft.types import Entry, HardState, Message, ReadState, Role, Snap
 
 
 class Ready(NamedTuple):
-    """Nothing in it is returned a second time, and the lists belong to the caller.
+    """The work that is due after raft has processed its inputs. Nothing in it is returned a second
+    time, and the lists belong to the caller.
 
-    A tuple because one is made for every write of a lone client: 1.5 us less than a dataclass.
+    It is a tuple, which takes 1.5 us less to create than a dataclass.
 
     Readys are numbered from 1. Several may be outstanding; their writes go to the disk in order,
     and `RawNode.persisted(number)` reports the newest that is there.
@@ -26,19 +27,19 @@ class Ready(NamedTuple):
     hard_state: HardState | None
     """Term, vote and commit, if they changed."""
     snapshot: Snapshot | None
-    """Received from the leader: to be saved, then installed as the state machine's state."""
+    """A snapshot from the leader, to be saved and then installed in the state machine."""
     entries: list[Entry]
-    """To be written to the log. They replace existing entries from the first one's index on."""
+    """Entries to write to the WAL. They replace existing entries from the first one's index on."""
     must_sync: bool
     """Whether persisted() has to be called for this Ready, because entries, term, vote or snapshot
     must be on disk before messages that depend on them are sent. If False, there is at most a
     commit index to write, which may be lost."""
     committed_entries: list[Entry]
-    """To be applied; all are on the local disk."""
+    """Entries to apply. All of them are on the local disk."""
     read_states: list[ReadState]
     messages_now: list[Message]
-    """May leave at once, before anything of this Ready is written."""
+    """Messages that may be sent before anything of this Ready is written."""
     messages_after_persist: list[Message]
-    """May leave once persisted(n) has been called with n >= after_persist."""
+    """Messages that may be sent once persisted(n) has been called with n >= after_persist."""
     after_persist: int
     """Number of the newest Ready, this one or an earlier one, that waits for the disk."""

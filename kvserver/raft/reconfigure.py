@@ -1,4 +1,4 @@
-"""Applied conf changes: the configuration takes effect here (spec/raft.md §10, thesis §4)."""
+"""Puts applied configuration changes into effect (spec/raft.md §10, thesis §4)."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ def apply_conf_change(raft: Raft, change: ConfChangeV2) -> None:
     raft.tracker.adopt(confchange.change(raft.configuration, change), raft.log.last_index)
     if raft.role is not Role.LEADER:
         return
-    own = raft.tracker.progress.get(raft.id)
-    if own is None or own.is_learner:
+    local = raft.tracker.progress.get(raft.id)
+    if local is None or local.is_learner:
         # A removed leader continues until it is stopped. It doesn't count its own vote and takes no
         # proposals, but the others must learn of the commit (spec/raft.md S20).
         _abandon_transfer(raft)
         return
-    # A voter fewer may have made a majority of those who have an entry, or have echoed a read.
+    # With one voter fewer, an entry or a read may now have a majority.
     if replication.maybe_commit(raft):
         replication.broadcast_append(raft)
     else:
@@ -35,7 +35,8 @@ def _abandon_transfer(raft: Raft) -> None:
 
 
 def maybe_leave_joint(raft: Raft) -> bool:
-    """A leader proposes to leave a joint configuration by itself, if the change requested that."""
+    """Propose to leave a joint configuration if this member leads and `auto_leave` is set. Return
+    whether it was proposed."""
     if (
         raft.role is not Role.LEADER
         or not raft.configuration.auto_leave

@@ -13,7 +13,7 @@ from kvserver.raft.types import Entry, EntryType, Message, MessageType, ReadStat
 
 
 def append_datas(raft: Raft, datas: Sequence[bytes], kind: EntryType) -> None:
-    """Give each data the next index and our term, and append them all.
+    """Append one entry for each item of `datas`, with consecutive indexes and the current term.
 
     Hot path: map and zip build the tuples without a bytecode per entry (0.13 against 0.28 us).
     """
@@ -22,7 +22,7 @@ def append_datas(raft: Raft, datas: Sequence[bytes], kind: EntryType) -> None:
 
 
 def append_entries(raft: Raft, entries: Sequence[Entry]) -> None:
-    """The same for entries of mixed types; their index and term are given here."""
+    """Append entries of any type, with consecutive indexes and the current term."""
     first = raft.log.last_index + 1
     term = raft.term
     raft.log.append(
@@ -31,9 +31,9 @@ def append_entries(raft: Raft, entries: Sequence[Entry]) -> None:
 
 
 def entries_persisted(raft: Raft) -> None:
-    """More of the log is on this leader's disk, which counts like that of any voter."""
-    own = raft.tracker.progress.get(raft.id)
-    if own is not None and own.acknowledged(raft.log.persisted):
+    """Update the leader's own match index after a disk write, and commit if possible."""
+    local = raft.tracker.progress.get(raft.id)
+    if local is not None and local.acknowledged(raft.log.persisted):
         maybe_commit_and_broadcast(raft)
 
 
@@ -107,7 +107,7 @@ def maybe_send_append(raft: Raft, to: int, progress: Progress, *, sends_empty: b
 
 
 def _maybe_send_snapshot(raft: Raft, to: int, progress: Progress) -> bool:
-    """The member lacks entries that are compacted; one that is silent gets nothing."""
+    """Send a snapshot to a member that needs compacted entries, if it was recently active."""
     if not progress.recent_active:
         return False
     snapshot = raft.log.storage.snapshot
@@ -120,7 +120,7 @@ def _maybe_send_snapshot(raft: Raft, to: int, progress: Progress) -> bool:
 
 
 def broadcast_heartbeat(raft: Raft) -> None:
-    """Prevent elections, and confirm the latest read.
+    """Send heartbeats to all members. They prevent elections and confirm pending reads.
 
     A member accepts the commit index of a heartbeat without comparing logs, so it must not be
     higher than what the member is known to have (spec/raft.md §13.4).
@@ -144,7 +144,8 @@ def broadcast_heartbeat(raft: Raft) -> None:
 
 
 def request_read(raft: Raft, from_: int, context: bytes) -> None:
-    """Begin a read: answer it, number it and ask for echoes, or keep it for later."""
+    """Start a read. It is postponed until the first commit of the term. A sole voter responds
+    immediately; other leaders send heartbeats to confirm it."""
     if not has_committed_in_term(raft):
         raft.read_only.postponed.append((from_, context))
     elif raft.tracker.sole_voter == raft.id:
@@ -162,7 +163,8 @@ def release_postponed_reads(raft: Raft) -> None:
 
 
 def respond_to_read(raft: Raft, from_: int, context: bytes, index: int) -> None:
-    """Pass a confirmed read to the member that requested it: for this member, as a read state."""
+    """Send the index of a confirmed read to the requesting member. A local read gets a `ReadState`
+    instead."""
     if from_ == raft.id:
         raft.read_states.append(ReadState(index, context))
         return
@@ -180,6 +182,6 @@ def respond_to_read(raft: Raft, from_: int, context: bytes, index: int) -> None:
 
 
 def confirm_reads(raft: Raft) -> None:
-    """Answer the reads that a majority's echoes have confirmed."""
+    """Respond to the reads that a majority has confirmed with heartbeat responses."""
     for read in raft.read_only.take_confirmed(raft.configuration, raft.id):
         respond_to_read(raft, read.from_, read.context, read.index)

@@ -69,13 +69,14 @@ class Raft:
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self.election_timeout = 0
-        """In ticks; a new random value at every change of role or term (spec/raft.md §1)."""
+        """The election timeout in ticks, randomized at every change of role or term
+        (spec/raft.md §1)."""
         self.transferee = NO_ID
         self.pending_conf_index = 0
         """Index of the last conf change that may be unapplied (leader only)."""
         self.early_commit_index = 0
-        """Of a leader: the index that a member may consider committed before the leader does. Of a
-        follower: how much of the log is on the leader's disk."""
+        """On a leader, the highest index that a follower may have committed because of a hint. On a
+        follower, the last index known to be on the leader's disk."""
         self.read_only = ReadOnly()
         self.read_states: list[ReadState] = []
         self.messages_now: list[Message] = []
@@ -152,11 +153,11 @@ class Raft:
         self._reset(self.term)
         self.role = Role.LEADER
         self.leader = self.id
-        own = self.tracker.progress[self.id]
-        own.acknowledged(self.log.persisted)
-        own.become_replicate()
-        own.recent_active = True
-        # Everything up to here may hold a conf change; finding out would mean reading it all.
+        local = self.tracker.progress[self.id]
+        local.acknowledged(self.log.persisted)
+        local.become_replicate()
+        local.recent_active = True
+        # Assume that the log has an unapplied conf change, to avoid scanning it.
         self.pending_conf_index = self.log.last_index
 
     def _reset(self, term: int) -> None:

@@ -37,7 +37,7 @@ class Status(NamedTuple):
     transferee: int
     configuration: Configuration
     progress: dict[int, MemberProgress]
-    """By member; empty unless this member leads."""
+    """The progress by member ID; empty unless this member is the leader."""
 
 
 def status_of(raft: Raft) -> Status:
@@ -46,16 +46,16 @@ def status_of(raft: Raft) -> Status:
     if raft.role is Role.LEADER:
         progress = {
             member: MemberProgress(
-                match=each.match,
-                next=each.next,
-                state=each.state,
-                is_learner=each.is_learner,
-                is_paused=each.is_paused,
-                is_recent_active=each.recent_active,
-                pending_snapshot=each.pending_snapshot,
-                inflight_appends=len(each.inflights),
+                match=tracked.match,
+                next=tracked.next,
+                state=tracked.state,
+                is_learner=tracked.is_learner,
+                is_paused=tracked.is_paused,
+                is_recent_active=tracked.recent_active,
+                pending_snapshot=tracked.pending_snapshot,
+                inflight_appends=len(tracked.inflights),
             )
-            for member, each in sorted(raft.tracker.progress.items())
+            for member, tracked in sorted(raft.tracker.progress.items())
         }
     return Status(
         id=raft.id,

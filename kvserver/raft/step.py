@@ -54,7 +54,7 @@ def _check_term(raft: Raft, message: Message) -> bool:
     if is_vote and raft.is_in_lease and message.context != CAMPAIGN_TRANSFER:
         return False
     keeps_term = kind is MessageType.PRE_VOTE or (
-        # Granted for the term we would campaign in: not reached before the real election.
+        # A granted pre-vote contains the next term, which only starts with the real election.
         kind is MessageType.PRE_VOTE_RESPONSE and not message.reject
     )
     if not keeps_term:
@@ -63,12 +63,12 @@ def _check_term(raft: Raft, message: Message) -> bool:
 
 
 def _respond_to_stale(raft: Raft, message: Message) -> None:
-    """Respond with our term to a sender with an older one, in cases in which it would otherwise be
+    """Send the current term to a sender with an older term, if the sender could otherwise be
     stuck."""
     if not (raft.config.check_quorum or raft.config.pre_vote):
         return
     if message.type in (MessageType.HEARTBEAT, MessageType.APPEND):
-        # A leader that cannot reach us with its old term, nor we it by a vote in its lease.
+        # Make the stale leader step down. It ignores our vote requests while it is in its lease.
         raft.send(Message(MessageType.APPEND_RESPONSE, to=message.from_, term=raft.term))
     elif message.type is MessageType.PRE_VOTE:
         raft.send(

@@ -29,7 +29,8 @@ class MemoryStorage:
         entries: Iterable[Entry] = (),
         conf_state: ConfState | None = None,
     ) -> None:
-        """State as read from disk; conf_state is that of the applied index, the snapshot's if None.
+        """Start with the state that was read from disk. `conf_state` is the configuration at the
+        applied index; the default is that of the snapshot.
 
         The entries are those after the snapshot. hard_state and conf_state are the initial ones;
         they are not kept up to date here.
@@ -45,7 +46,7 @@ class MemoryStorage:
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry still here, or that the next one will get."""
+        """The index of the first stored entry; in an empty log, that of the next entry."""
         return self.offset + 1
 
     @property
@@ -53,7 +54,8 @@ class MemoryStorage:
         return self.offset + len(self.entries)
 
     def term(self, index: int) -> int | None:
-        """Term of an entry, or of the position just before the first; None if it is not here."""
+        """Return the term at `index`, or None if it is unknown. The term of the last compacted
+        entry is known."""
         position = index - self.offset
         if position > 0:
             entries = self.entries
@@ -61,14 +63,14 @@ class MemoryStorage:
         return self.offset_term if position == 0 else None
 
     def slice(self, first: int, last: int) -> list[Entry]:
-        """Entries first..last, both included; all must be here."""
+        """Return the entries from `first` to `last`, inclusive. None of them may be compacted."""
         offset = self.offset
         if first <= offset:
             raise violation("entry %d is compacted up to %d", first, offset)
         return self.entries[first - offset - 1 : last - offset]
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Put entries behind the last one; they must follow it."""
+        """Append entries. Their indexes must continue the log."""
         if entries:
             stored = self.entries
             last = self.offset + len(stored)
@@ -77,7 +79,7 @@ class MemoryStorage:
             stored.extend(entries)
 
     def truncate_from(self, index: int) -> None:
-        """Forget entry `index` and all after it."""
+        """Remove the entry at `index` and all later ones."""
         check(index > self.offset, "cannot cut at %d, compacted up to %d", index, self.offset)
         del self.entries[index - self.offset - 1 :]
 
@@ -95,7 +97,7 @@ class MemoryStorage:
         return self.snapshot
 
     def compact(self, index: int) -> None:
-        """Forget the entries up to and with `index`; the stored snapshot must cover them."""
+        """Remove the entries up to and including `index`. The stored snapshot must cover them."""
         if index <= self.offset:
             return
         check(index <= self.snapshot.index, "compact %d, snapshot %d", index, self.snapshot.index)
@@ -105,7 +107,7 @@ class MemoryStorage:
         self.offset, self.offset_term = index, term or 0
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Start over behind a snapshot: no entries."""
+        """Replace all entries with a snapshot."""
         self.snapshot = snapshot
         self.entries.clear()
         self.offset, self.offset_term = snapshot.index, snapshot.term

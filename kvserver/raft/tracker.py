@@ -1,4 +1,4 @@
-"""The members as this one sees them: configuration, progress of each, votes of a campaign.
+"""Tracks the configuration, the progress of each member and the votes of a campaign.
 
 Owner: the event loop, through `Raft`.
 """
@@ -18,7 +18,7 @@ class ProgressTracker:
         self.inflight_appends_max = inflight_appends_max
         self.configuration = Configuration()
         self.sole_voter = 0
-        """The voter of a configuration that has just one, else 0."""
+        """The ID of the only voter; 0 if there isn't exactly one."""
         self.progress: dict[int, Progress] = {}
         self.votes: dict[int, bool] = {}
 

@@ -1,4 +1,4 @@
-"""The values of Raft: what goes over the wire, into the log and out to the runtime.
+"""The value types of Raft: messages, entries, states and configuration changes.
 
 Nothing here changes after construction. Entry and Message are tuples because they are made by
 the hundred thousand a second: a tuple costs 0.13 us where a frozen dataclass costs 0.53 us.
@@ -14,7 +14,7 @@ from enum import Enum, IntEnum
 from typing import Final, NamedTuple
 
 NUMBER_MAX: Final = 2**62 - 1
-"""No cluster reaches such a term or index. Counting on from higher ones could overflow 64 bits."""
+"""The highest accepted term or index. Incrementing higher ones could overflow 64 bits."""
 NO_ID: Final = 0
 """The ID that stands for no member."""
 
@@ -35,7 +35,7 @@ class EntryType(IntEnum):
 
 
 class MessageType(IntEnum):
-    """raftpb.MessageType by number; the names are ours, spelled out."""
+    """The values of raftpb.MessageType, with unabbreviated names."""
 
     HUP = 0
     BEAT = 1
@@ -70,13 +70,14 @@ class Role(Enum):
     LEADER = "leader"
 
     __hash__ = object.__hash__
-    """Enum's own is written in Python, and every message looks its role up."""
+    """A faster hash than Enum's, which is written in Python. Every message looks up its handler by
+    role."""
 
 
 class Entry(NamedTuple):
     """One entry of the log; in a forwarded proposal index and term are 0."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
     term: int
     type: EntryType
     data: bytes
@@ -87,7 +88,7 @@ ENTRY_OVERHEAD_BYTES: Final = 16
 
 
 def entries_bytes(entries: Sequence[Entry]) -> int:
-    """The size that limits are measured in: data and a flat overhead per entry."""
+    """Return the size of entries for size limits: their data plus a fixed overhead per entry."""
     return sum([len(entry[3]) for entry in entries]) + ENTRY_OVERHEAD_BYTES * len(entries)
 
 
@@ -119,7 +120,7 @@ class ConfState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state up to and with entry (index, term); data is the application's."""
+    """The state up to and including the entry (index, term). The application defines `data`."""
 
     index: int
     term: int
@@ -135,7 +136,7 @@ class Message(NamedTuple):
     from_: int = NO_ID
     term: int = 0
     log_term: int = 0
-    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which is not used
     entries: tuple[Entry, ...] = ()
     commit: int = 0
     snapshot: Snapshot | None = None
@@ -146,7 +147,8 @@ class Message(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """The read with this context may be served once `index` is applied (spec/raft.md §7)."""
+    """The result of a read request: the read with this context may be served once `index` is
+    applied (spec/raft.md §7)."""
 
     index: int
     context: bytes
@@ -171,7 +173,7 @@ class ConfChangeSingle(NamedTuple):
 
 
 class ConfChange(NamedTuple):
-    """A change of one member, the only form that etcd proposes; id is the proposer's waiter."""
+    """A change of one member, the only form that etcd proposes. `id` identifies the request."""
 
     id: int
     type: ConfChangeType

@@ -1,4 +1,5 @@
-"""Raft messages and databases between members, in etcd's protocol over HTTP/1.1 (spec/peer.md).
+"""Transfers raft messages and databases between members, with etcd's protocol over HTTP/1.1
+(spec/peer.md).
 
 The receiver opens a stream with GET; the sender writes messages into the endless response. Two
 kinds of streams in each direction make four long-lived connections for each pair of members.

@@ -1,12 +1,12 @@
-"""The bytes of the two kinds of stream between members (spec/peer.md §3).
+"""Encodes and decodes the two kinds of streams between members (spec/peer.md §3).
 
-`message` stream: length (8) and a marshalled message, again and again. `msgapp` stream: a type
-byte, then nothing (link heartbeat), or entries that continue where both sides know the stream to
-be, or a whole APPEND. All integers are big-endian and 8 bytes.
+A `message` stream is a sequence of marshalled messages, each preceded by its length. A frame of a
+`msgapp` stream starts with a type byte. It is followed by nothing (link heartbeat), by entries that
+continue the previous frame, or by a complete APPEND. Integers are 8 bytes, big-endian.
 
-The state of a msgapp stream, term and index, begins at 0 on both sides and belongs to one
-connection: the first frame is always a whole message. Lengths are bounded before anything is
-allocated for them. A link heartbeat never leaves this module.
+Both sides of a msgapp stream track its term and index. They start at 0 for each connection, so the
+first frame is always a complete message. Lengths are checked before memory is allocated. Link
+heartbeats are not passed to the caller.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ _ENTRIES: Final = bytes((ENTRIES,))
 
 
 class EntryCache:
-    """The encoded form of the entries sent last: all followers get the same ones, and those that
-    are as far as each other the same frame."""
+    """Caches the encoding of the entries that were sent last. All followers get the same entries,
+    and followers at the same index also get the same frame."""
 
     def __init__(self) -> None:
         self._entries: Sequence[Entry] = ()
@@ -56,7 +56,7 @@ class EntryCache:
         return self._encoded
 
     def frame(self, entries: Sequence[bytes], commit: int) -> bytes:
-        """The ENTRIES frame of what `encode` gave last."""
+        """Return an ENTRIES frame for the last result of `encode`."""
         if entries is not self._framed or commit != self._commit:
             self._framed, self._commit = entries, commit
             pack = LENGTH.pack
@@ -69,7 +69,7 @@ class EntryCache:
 
 
 class MessageWriter:
-    """Frames of a `message` stream."""
+    """Encodes messages as frames of a `message` stream."""
 
     heartbeat: ClassVar[bytes] = LENGTH.pack(2) + encode_message(Message(MessageType.HEARTBEAT))
     """A heartbeat without sender and receiver keeps the connection alive."""
@@ -84,7 +84,7 @@ class MessageWriter:
 
 
 class AppendWriter:
-    """Frames of a `msgapp` stream."""
+    """Encodes APPEND messages as frames of a `msgapp` stream."""
 
     heartbeat: ClassVar[bytes] = bytes((HEARTBEAT,))
 
@@ -114,19 +114,19 @@ class MessageReader:
         self._buffer = b""
 
     def feed(self, data: bytes) -> list[Message]:
-        """The messages that are complete now. Raises `MalformedMessage`."""
+        """Add received bytes, and return the completed messages. Raises `MalformedMessage`."""
         data = self._buffer + data if self._buffer else data
-        messages, at, size = [], 0, len(data)
-        while size - at >= LENGTH.size:
-            length = _length(data, at)
-            end = at + LENGTH.size + length
+        messages, offset, size = [], 0, len(data)
+        while size - offset >= LENGTH.size:
+            length = _length(data, offset)
+            end = offset + LENGTH.size + length
             if end > size:
                 break
-            message = decode_message(data[at + LENGTH.size : end])
+            message = decode_message(data[offset + LENGTH.size : end])
             if message.from_ or message.type is not MessageType.HEARTBEAT:
                 messages.append(message)
-            at = end
-        self._buffer = data[at:]
+            offset = end
+        self._buffer = data[offset:]
         return messages
 
 
@@ -141,73 +141,73 @@ class AppendReader:
         self._index = 0
 
     def feed(self, data: bytes) -> list[Message]:
-        """The messages that are complete now. Raises `MalformedMessage`."""
+        """Add received bytes, and return the completed messages. Raises `MalformedMessage`."""
         data = self._buffer + data if self._buffer else data
-        messages, at = [], 0
-        while at < len(data):
-            kind = data[at]
+        messages, offset = [], 0
+        while offset < len(data):
+            kind = data[offset]
             if kind == HEARTBEAT:
-                at += 1
+                offset += 1
                 continue
             if kind == ENTRIES:
-                found = self._entries(data, at + 1)
+                found = self._entries(data, offset + 1)
             elif kind == APPEND:
-                found = self._append(data, at + 1)
+                found = self._append(data, offset + 1)
             else:
                 raise MalformedMessage(f"unknown frame type {kind} on the stream of appends")
             if found is None:
                 break
-            message, at = found
+            message, offset = found
             messages.append(message)
-        self._buffer = data[at:]
+        self._buffer = data[offset:]
         return messages
 
-    def _append(self, data: bytes, at: int) -> tuple[Message, int] | None:
-        if len(data) < at + LENGTH.size:
+    def _append(self, data: bytes, offset: int) -> tuple[Message, int] | None:
+        if len(data) < offset + LENGTH.size:
             return None
-        end = at + LENGTH.size + _length(data, at)
+        end = offset + LENGTH.size + _length(data, offset)
         if len(data) < end:
             return None
-        message = decode_message(data[at + LENGTH.size : end])
+        message = decode_message(data[offset + LENGTH.size : end])
         self._term = message.term
         self._index = message.entries[-1].index if message.entries else message.index
         return message, end
 
-    def _entries(self, data: bytes, at: int) -> tuple[Message, int] | None:
-        # Hot: with one put after the other, each finds the caches cold, and a call takes 1 us.
+    def _entries(self, data: bytes, offset: int) -> tuple[Message, int] | None:
+        # Hot path: `_length` is inlined, because a call takes 1 us with cold caches.
         size, unpack = len(data), LENGTH.unpack_from
-        if size < at + LENGTH.size:
+        if size < offset + LENGTH.size:
             return None
-        count: int = unpack(data, at)[0]
+        count: int = unpack(data, offset)[0]
         if count * ENTRY_BYTES_MIN > PEER_FRAME_BYTES_MAX:
             raise MalformedMessage(f"a frame of {count} entries is more than a frame may hold")
-        at += LENGTH.size
-        if size - at < count * ENTRY_BYTES_MIN:
+        offset += LENGTH.size
+        if size - offset < count * ENTRY_BYTES_MIN:
             return None
         bodies = []
         for _ in range(count):
-            first = at + LENGTH.size
+            first = offset + LENGTH.size
             if size < first:
                 return None
-            length = unpack(data, at)[0]
+            length = unpack(data, offset)[0]
             if length > PEER_FRAME_BYTES_MAX:
                 raise _too_long()
-            at = first + length
-            bodies.append(data[first:at])
-        if size < at + LENGTH.size:
+            offset = first + length
+            bodies.append(data[first:offset])
+        if size < offset + LENGTH.size:
             return None
-        commit: int = unpack(data, at)[0]
+        commit: int = unpack(data, offset)[0]
         entries = tuple([decode_entry(body) for body in bodies])
         kind, term = MessageType.APPEND, self._term
         message = Message(
             kind, self._receiver, self._sender, term, term, self._index, entries, commit
         )
         self._index += count
-        return message, at + LENGTH.size
+        return message, offset + LENGTH.size
 
 
-def _length(data: bytes, at: int) -> int:
-    length: int = LENGTH.unpack_from(data, at)[0]
+def _length(data: bytes, offset: int) -> int:
+    length: int = LENGTH.unpack_from(data, offset)[0]
     if length > PEER_FRAME_BYTES_MAX:
         raise _too_long()
     return length

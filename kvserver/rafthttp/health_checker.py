@@ -17,7 +17,7 @@ from kvserver.rafthttp.peer import Peer
 
 
 class HealthChecker:
-    """Asks every peer for the time, every few seconds."""
+    """Requests the current time from every peer, every few seconds."""
 
     def __init__(
         self,

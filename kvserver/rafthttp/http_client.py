@@ -1,5 +1,5 @@
-"""HTTP/1.1 as a client of other members: short requests on connections that are used again, and
-bodies without an end on connections of their own. Owner: the event loop."""
+"""The HTTP/1.1 client for requests to other members. Short requests reuse connections; streams and
+uploads have separate ones. Owner: the event loop."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ class HttpConnection(asyncio.Protocol):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_head: HeadHandler | None = None) -> None:
         self.response: asyncio.Future[PeerResponse] = loop.create_future()
-        """Resolved when the body has ended; fails with `PeerUnreachable`, or with what the
-        body's receiver raised."""
+        """The response, resolved when its body has ended. Fails with `PeerUnreachable`, or with the
+        error that the body's receiver raised."""
         self.received_bytes = 0
         self.transport: asyncio.Transport | None = None
         self._is_complete = False
@@ -150,7 +150,8 @@ class HttpConnection(asyncio.Protocol):
             self._drained.set_result(None)
 
     async def write(self, data: bytes, stall_seconds: float) -> None:
-        """Raises `TimeoutError` if the other side doesn't read for that long."""
+        """Write data, and wait while the write buffer is full. Raises `TimeoutError` after
+        `stall_seconds`."""
         assert self.transport is not None
         if self.response.done():
             raise PeerUnreachable("the connection was closed")
@@ -171,8 +172,8 @@ class HttpClient:
         local_host: str = "",
         dial_seconds_max: float = PEER_DIAL_SECONDS_BASE + ELECTION_SECONDS,
     ) -> None:
-        """`local_host`: the address of this machine to dial from, if not the system's choice.
-        `dial_seconds_max`: for a connection, with the TLS handshake three round trips."""
+        """`local_host` is the source address of connections; by default the system chooses it.
+        `dial_seconds_max` limits the time to connect, which takes three round trips with TLS."""
         self.dial_seconds_max = dial_seconds_max
         self._loop = loop
         self._tls = tls
@@ -182,10 +183,10 @@ class HttpClient:
         self._is_stopped = False
 
     async def open(self, url: str, on_head: HeadHandler | None = None) -> HttpConnection:
-        """A connection to the member at `url`. Raises `PeerUnreachable`."""
+        """Open a connection to the member at `url`. Raises `PeerUnreachable`."""
         parts = _split(url)
 
-        def make() -> HttpConnection:
+        def new_connection() -> HttpConnection:
             return HttpConnection(self._loop, on_head)
 
         is_secure = parts.scheme in ("https", "unixs")
@@ -195,11 +196,11 @@ class HttpClient:
             async with asyncio.timeout(self.dial_seconds_max):
                 if parts.scheme.startswith("unix"):
                     transport, connection = await self._loop.create_unix_connection(
-                        make, parts.netloc + parts.path, ssl=context, server_hostname=name
+                        new_connection, parts.netloc + parts.path, ssl=context, server_hostname=name
                     )
                 else:
                     transport, connection = await self._loop.create_connection(
-                        make,
+                        new_connection,
                         parts.hostname or "",
                         parts.port or 0,
                         ssl=context,
@@ -234,7 +235,7 @@ class HttpClient:
         timeout_seconds: float = 5.0,
         is_repeatable: bool = True,
     ) -> PeerResponse:
-        """One request with a short body and a short response. Raises `PeerUnreachable`.
+        """Send a request with a short body, and return the response. Raises `PeerUnreachable`.
 
         `timeout_seconds`: for the response, once there is a connection. `is_repeatable`: whether
         the request may be sent twice. The other side may close an idle connection at the moment it
@@ -278,7 +279,7 @@ class HttpClient:
         return None
 
     def _keep_idle(self, url: str, connection: HttpConnection) -> None:
-        """Keep a connection for less time than etcd's idle timeout (spec/peer.md §3.4)."""
+        """Keep a connection for reuse, for less than etcd's idle timeout (spec/peer.md §3.4)."""
         is_full = len(self._idle_to(url)) >= PEER_IDLE_PER_URL_MAX
         if self._is_stopped or is_full or not connection.is_reusable:
             connection.close()
@@ -308,13 +309,13 @@ class HttpClient:
         response_seconds: float,
         stall_seconds: float = SNAPSHOT_STALL_SECONDS,
     ) -> PeerResponse:
-        """POST a body that is made while it is sent. Raises `PeerUnreachable`."""
+        """POST a body from an iterator, with chunked encoding. Raises `PeerUnreachable`."""
         connection = await self.open(url)
         try:
             fields = {"Transfer-Encoding": "chunked", **headers}
             await connection.write(request_head(url, "POST", path, fields), stall_seconds)
             async for chunk in chunks:
-                if connection.response.done():  # a refusal may come at any time
+                if connection.response.done():  # the peer may reject the request at any time
                     break
                 if chunk:
                     await connection.write(b"%x\r\n%b\r\n" % (len(chunk), chunk), stall_seconds)
@@ -329,7 +330,7 @@ class HttpClient:
 
 
 def _split(url: str) -> SplitResult:
-    """Members can have any text as a URL."""
+    """Parse a peer URL. Raises `PeerUnreachable` if it is invalid."""
     try:
         return urlsplit(url)
     except ValueError as error:

@@ -15,7 +15,7 @@ NO_VERSION = "2.0.0"
 
 
 class RefusedPeer(Exception):
-    """The caller is answered with this status and text."""
+    """Rejects a request of another member with an HTTP status and a text."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -31,7 +31,7 @@ class Identity(NamedTuple):
     peer_urls: tuple[str, ...] = ()
 
     def request_headers(self, to: int | None = None) -> dict[str, str]:
-        """For streams (with `to`) and for POSTs."""
+        """Return the headers of a request to another member. Stream requests need `to`."""
         headers = {
             "X-Server-From": format_id(self.member_id),
             "X-Server-Version": SERVER_VERSION,
@@ -44,19 +44,20 @@ class Identity(NamedTuple):
         return headers
 
     def response_headers(self) -> dict[str, str]:
-        """Obligatory on streams: without the version etcd's dialler never connects."""
+        """Return the headers of a stream response. etcd rejects a stream without the version."""
         return {
             "X-Etcd-Cluster-ID": format_id(self.cluster_id),
             "X-Server-Version": SERVER_VERSION,
         }
 
     def check(self, headers: Mapping[str, str]) -> None:
-        """Rows 2 and 3 of the table of checks. Raises `RefusedPeer`."""
-        theirs = minor_version(headers.get("x-server-version", NO_VERSION))
-        their_min = minor_version(headers.get("x-min-cluster-version", NO_VERSION))
-        if theirs is None or their_min is None:
+        """Check the version and the cluster ID of a request (spec/peer.md §2). Raises
+        `RefusedPeer`."""
+        peer_version = minor_version(headers.get("x-server-version", NO_VERSION))
+        peer_version_min = minor_version(headers.get("x-min-cluster-version", NO_VERSION))
+        if peer_version is None or peer_version_min is None:
             raise RefusedPeer(412, "incompatible version")
-        if theirs < (3, 0) or their_min > OWN_MINOR:
+        if peer_version < (3, 0) or peer_version_min > OWN_MINOR:
             raise RefusedPeer(412, "incompatible version")
         self.check_cluster(headers)
 

@@ -68,7 +68,8 @@ def _get(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> 
 
 
 def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: ClientTls | None) -> None:
-    """A lost member must not come back empty: its votes and its log are gone (§2.1)."""
+    """Raise `FatalError` if the cluster reports that this member has started before. It must not
+    return with an empty data directory, without its votes and its log (spec/cluster.md §2.1)."""
     for url in others:
         found = fetch_members(url, PRESENCE_SECONDS_MAX, tls)
         if found is None:
@@ -82,7 +83,8 @@ def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: ClientTls
 def join(
     name: str, cluster: Mapping[str, Sequence[str]], tls: ClientTls | None, learners_max: int
 ) -> Joined:
-    """Find this member's place in an existing cluster, and check that it fits there (§2.2)."""
+    """Look up this member in an existing cluster, and check that it is compatible with the cluster
+    (spec/cluster.md §2.2)."""
     for url in (url for other, urls in cluster.items() if other != name for url in urls):
         found = fetch_members(url, JOIN_SECONDS_MAX, tls)
         if found is not None:
@@ -99,12 +101,12 @@ def join(
 
 
 def _check_versions(others: Sequence[Member], tls: ClientTls | None) -> None:
-    """At least one member must report the cluster version, and no version may be one that this
-    release can't join."""
+    """Raise `FatalError` if no member reports a cluster version, or if one reports a version that
+    this release can't join."""
     versions = set(filter(None, map(_cluster_version, _first_responses(others, "/version", tls))))
     lowest, highest = CLUSTER_VERSION_MIN, OWN_MINOR
-    # The response needs a quorum, which a cluster that waits for this very member may lack: it is
-    # not asked for where it would change nothing.
+    # This request needs a quorum, which the cluster may lack until this member has joined. The
+    # iterator is lazy, so the request is only sent if the result matters.
     downgrades = _first_responses(others, "/downgrade/enabled", tls)
     if versions != {OWN_MINOR} and next(downgrades, b"").strip() == b"true":
         lowest = highest = OWN_MINOR[0], OWN_MINOR[1] + 1
@@ -126,7 +128,7 @@ def _cluster_version(body: bytes) -> tuple[int, int] | None:
 def _first_responses(
     members: Iterable[Member], path: str, tls: ClientTls | None
 ) -> Iterator[bytes]:
-    """The first response of each member, from any of its URLs."""
+    """Request `path` from each member, and yield the body of its first successful response."""
     for member in members:
         responses = (_get(url, path, JOIN_SECONDS_MAX, tls) for url in member.peer_urls)
         found = next((response for response in responses if response is not None), None)
@@ -141,8 +143,9 @@ def match_members(
     members: tuple[Member, ...],
     resolve: Resolve = resolve_host,
 ) -> Joined:
-    """Which member of the existing cluster `name` is: every one must be in our list, with the same
-    URLs or with URLs that resolve to the same addresses."""
+    """Find the member `name` among the `members` of an existing cluster. Raises `FatalError` unless
+    each of them is listed in `cluster`, with the same URLs or with URLs that resolve to the same
+    addresses."""
     listed = ",".join(f"{format_id(m.id)}={'+'.join(m.peer_urls)}" for m in members)
     prefix = f"error validating peerURLs {{{listed}}}"
     if len(cluster) != len(members):
@@ -155,12 +158,13 @@ def match_members(
         for listed_name, urls in cluster.items():
             if sorted(urls) == sorted(member.peer_urls):
                 return listed_name
-        wanted = resolved(member.peer_urls)
+        addresses = resolved(member.peer_urls)
         return next(
-            (listed_name for listed_name, urls in cluster.items() if resolved(urls) == wanted), None
+            (listed_name for listed_name, urls in cluster.items() if resolved(urls) == addresses),
+            None,
         )
 
-    own = 0
+    local_id = 0
     for member in members:
         listed_name = name_of(member)
         if listed_name is None:
@@ -170,6 +174,6 @@ def match_members(
                 f"({format_id(member.id)}, [{urls}])"
             )
         if listed_name == name:
-            own = member.id
-    assert own, "as many names as members, and every member has one"
-    return Joined(own, cluster_id, members)
+            local_id = member.id
+    assert local_id, "as many names as members, and every member has one"
+    return Joined(local_id, cluster_id, members)

@@ -1,8 +1,8 @@
 """The connections to all other members.
 
-They follow the membership: `reconcile` is called after every applied conf change. Messages to
-unknown members are dropped silently, except snapshots: the result of each must be reported to raft.
-Nothing here blocks raft or calls it from within `send`.
+The connections follow the membership: `reconcile` is called after every applied conf change.
+Messages to unknown members are dropped silently, except snapshots: the result of each must be
+reported to raft. Nothing here blocks raft or calls it from within `send`.
 
 A *remote* (spec/peer.md §3.4) is a sender that the membership doesn't contain yet, because this
 member lags behind: it is answered by POST at the URLs it sent, until the membership contains it.
@@ -35,7 +35,7 @@ REMOTES_MAX = 64
 
 
 class PeerNetwork:
-    """Peers by member id."""
+    """Manages one `Peer` for each other member, and routes messages to them."""
 
     def __init__(
         self,
@@ -51,12 +51,12 @@ class PeerNetwork:
         read_seconds_max: float = PEER_IO_SECONDS_MIN,
         write_seconds_max: float = PEER_IO_SECONDS_MIN,
     ) -> None:
-        """A stream that receives or sends nothing for longer than these is closed and dialled
-        again."""
+        """A stream that exceeds `read_seconds_max` or `write_seconds_max` without progress is
+        closed and dialled again."""
         self.identity = identity
         self.client = client
         self.stats: dict[int, PeerStats] = {}
-        """By member ID, without remotes."""
+        """Statistics by member ID. Remotes are not included."""
         self._health_checker = HealthChecker(loop, clock, self.client, self.peers, log)
         self._loop = loop
         self._clock = clock
@@ -92,16 +92,16 @@ class PeerNetwork:
 
     def reconcile(self) -> None:
         """Connect to the members that the membership contains now, and to no others."""
-        own = self.identity.member_id
-        wanted = {m.id: m for m in self._membership.known_members(own) if m.id != own}
-        for peer_id in [peer_id for peer_id in self._peers if peer_id not in wanted]:
+        local_id = self.identity.member_id
+        members = {m.id: m for m in self._membership.known_members(local_id) if m.id != local_id}
+        for peer_id in [peer_id for peer_id in self._peers if peer_id not in members]:
             self._peers.pop(peer_id).stop()
         if self._is_stopped:
             return
-        for peer_id, member in wanted.items():
-            known = self._peers.get(peer_id)
-            if known is not None:
-                known.urls.replace(member.peer_urls)
+        for peer_id, member in members.items():
+            peer = self._peers.get(peer_id)
+            if peer is not None:
+                peer.urls.replace(member.peer_urls)
                 continue
             remote = self._remotes.pop(peer_id, None)
             if remote is not None:
@@ -119,7 +119,7 @@ class PeerNetwork:
     def peers(self) -> list[Peer]:
         return list(self._peers.values())
 
-    # -- out
+    # -- sending
 
     def send(self, messages: Sequence[Message]) -> None:
         """Queue messages for their members. Never blocks, never calls raft."""
@@ -149,10 +149,10 @@ class PeerNetwork:
         for peer in list(self._peers.values()):
             peer.send_heartbeats()
 
-    # -- in
+    # -- receiving
 
     def peer_for_stream(self, peer_id: int, urls: str) -> Peer:
-        """The peer that dials this member. Raises `RefusedPeer`."""
+        """Return the peer that is requesting a stream. Raises `RefusedPeer`."""
         if self._membership.is_removed(peer_id):
             raise RefusedPeer(410, "removed member")
         peer = self._peers.get(peer_id)
@@ -162,7 +162,7 @@ class PeerNetwork:
         return peer
 
     def check_sender(self, peer_id: int) -> None:
-        """403 stops the other process for good: it is for removed members only."""
+        """Reject a removed member with status 403, which makes that member stop permanently."""
         if self._membership.is_removed(peer_id):
             raise RefusedPeer(403, "cannot process message from removed member")
 
@@ -190,10 +190,10 @@ class PeerNetwork:
             self.stats_of(message.from_).received_bytes += size_bytes
         self._raft.receive((message,))
 
-    # -- the links
+    # -- connection state
 
     def active_since(self, peer_id: int) -> float | None:
-        """When the link to the member came up (monotonic), or None while it is down."""
+        """Return the monotonic time at which the peer became active, or None if it is inactive."""
         peer = self._peers.get(peer_id)
         return None if peer is None else peer.active_since
 
@@ -207,21 +207,23 @@ class PeerNetwork:
         return sum(1 for peer in self._peers.values() if peer.active_since is not None)
 
     async def connected(self, count: int) -> None:
-        """Wait until so many links are up."""
+        """Wait until at least `count` peers are active."""
         while self.active_count() < count:
             self._context.activated.clear()
             await self._context.activated.wait()
 
 
 def io_deadlines(read_seconds: float, write_seconds: float) -> tuple[float, int]:
-    """(seconds without a byte, heartbeats in a row that could not leave) that end a stream. The
-    first of those heartbeats starts the clock."""
-    reading, writing = (max(asked, PEER_IO_SECONDS_MIN) for asked in (read_seconds, write_seconds))
+    """Return the limits of a stream: the read timeout in seconds, and the number of consecutive
+    heartbeats that may be blocked. The write timeout starts with the first blocked heartbeat."""
+    reading, writing = (
+        max(seconds, PEER_IO_SECONDS_MIN) for seconds in (read_seconds, write_seconds)
+    )
     return reading, 1 + math.ceil(writing / PEER_HEARTBEAT_SECONDS)
 
 
 def without_stale_acknowledgements(messages: Sequence[Message]) -> Sequence[Message]:
-    """Of several acknowledgements to one leader, only the last one is needed."""
+    """Keep only the last of consecutive successful append responses to the same leader."""
     kept: list[Message] = []
     for message in messages:
         if (

@@ -37,7 +37,7 @@ class RaftHandler(Protocol):
     def report_snapshot(self, member: int, is_success: bool) -> None: ...
 
     def note_removed(self) -> None:
-        """Another member responded that this one was removed from the cluster."""
+        """Report that, according to another member, this member was removed from the cluster."""
 
 
 class PeerContext(NamedTuple):
@@ -71,7 +71,7 @@ class Peer:
         self._log = context.log
         self._is_stopped = False
         self._last_warning = ("", 0.0)
-        """Its reason and its time."""
+        """The reason and the time of the last warning."""
         self._streams: dict[str, PeerStreamWriter] = {}
         self._pipeline = Pipeline(
             loop=context.loop,

@@ -36,8 +36,9 @@ class PeerUrls:
 
 
 def is_peer_url(url: str) -> bool:
-    """Scheme, host and port and nothing more (spec/cluster.md §3.1). This is stricter than Python's
-    parser, because etcd members stop at a URL that theirs rejects, such as one that ends in `/`."""
+    """Whether a URL consists of only a scheme, a host and a port (spec/cluster.md §3.1). This is
+    stricter than Python's parser, because etcd members stop at a URL that Go's parser rejects, such
+    as one that ends in `/`."""
     found = PEER_URL.fullmatch(url)
     try:
         if found is not None and found["ipv6"]:

@@ -1,5 +1,5 @@
-"""Single messages by POST, while the other member has not dialled our streams
-(spec/peer.md §4.1). Owner: the loop."""
+"""Sends single messages by POST while the other member has no stream open (spec/peer.md §4.1).
+Owner: the event loop."""
 
 from __future__ import annotations
 

@@ -18,14 +18,14 @@ from kvserver.storage.snap.snapshotter import snapshot_db_name
 
 TEMPORARY_PREFIX = "tmp-received-"
 OpenBackend = Callable[[str, int], FileBackend]
-"""(path, bytes of address space)."""
+"""Opens a backend, given its path and its map size in bytes."""
 
 
 class SpooledImage:
     """The received part of an image, in a temporary file."""
 
     def __init__(self, fs: FileSystem, directory: str, number: int) -> None:
-        """`number` makes the file's name unique in this process."""
+        """Create the file. `number` makes its name unique in this process."""
         self.size_bytes = 0
         self._fs = fs
         self._path = os.path.join(directory, f"{TEMPORARY_PREFIX}image-{number}")
@@ -41,7 +41,8 @@ class SpooledImage:
 
 
 class ReceivedBackend:
-    """The backend under its temporary name, until `rename` or `discard`."""
+    """The backend file that is built from a received image. It has a temporary name until
+    `rename`."""
 
     def __init__(
         self, fs: FileSystem, directory: str, index: int, open_backend: OpenBackend
@@ -62,7 +63,7 @@ class ReceivedBackend:
         """Rename the complete and closed file. Raft may only learn of the snapshot after that."""
         self._close()
         self._remove(self._temporary + LOCK)
-        # In one step: an equal one may be waiting there to be installed at this very moment.
+        # Replace atomically: a file for the same index may be waiting to be installed.
         self._fs.rename(self._temporary, self._final)
         self._fs.sync_dir(self._directory)
 

@@ -19,7 +19,8 @@ STREAM_ROOT = "/raft/stream/"
 
 
 def wants_body_stream(method: str, path: str) -> bool:
-    """A snapshot's body may be gigabytes: its handler starts before it has arrived."""
+    """Whether the handler of a request reads the body as a stream. A snapshot may have
+    gigabytes."""
     return method == "POST" and path == "/raft/snapshot"
 
 
@@ -32,7 +33,7 @@ class RaftHttp:
         self._clock = clock
 
     async def __call__(self, request: HttpRequest) -> HttpResponse | None:
-        """None for a path that is not handled here."""
+        """Handle a request. Return None if its path is not a /raft endpoint."""
         path = request.path
         if path == "/raft/probing":
             return self._probing()

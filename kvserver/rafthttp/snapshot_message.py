@@ -1,5 +1,6 @@
-"""The head of a snapshot's body: length (8, big-endian) and the marshalled SNAPSHOT message; the
-raw database image follows to the end (spec/peer.md §4.2)."""
+"""The envelope that starts the body of a snapshot request (spec/peer.md §4.2). It consists of a
+length (8 bytes, big-endian) and the marshalled SNAPSHOT message. The rest of the body is the
+database image."""
 
 from __future__ import annotations
 
@@ -19,23 +20,24 @@ def encode_envelope(message: Message) -> bytes:
 
 
 async def read_envelope(chunks: AsyncIterator[bytes]) -> tuple[Message, bytes]:
-    """The message, and what has come of the image with it. Raises `RefusedPeer`."""
+    """Read the envelope. Return its message and the bytes of the image that were read with it.
+    Raises `RefusedPeer`."""
     buffered = b""
-    wanted = LENGTH.size
+    envelope_bytes = LENGTH.size
     async for chunk in chunks:
         buffered += chunk
         if len(buffered) >= LENGTH.size:
-            wanted = LENGTH.size + LENGTH.unpack_from(buffered)[0]
-            if wanted > SNAPSHOT_ENVELOPE_BYTES_MAX:
+            envelope_bytes = LENGTH.size + LENGTH.unpack_from(buffered)[0]
+            if envelope_bytes > SNAPSHOT_ENVELOPE_BYTES_MAX:
                 raise RefusedPeer(400, "failed to decode raft message (it is too long)")
-        if len(buffered) >= LENGTH.size and len(buffered) >= wanted:
+        if len(buffered) >= LENGTH.size and len(buffered) >= envelope_bytes:
             break
     else:
         raise RefusedPeer(400, "failed to decode raft message (unexpected EOF)")
     try:
-        message = decode_message(buffered[LENGTH.size : wanted])
+        message = decode_message(buffered[LENGTH.size : envelope_bytes])
     except MalformedMessage as error:
         raise RefusedPeer(400, f"failed to decode raft message ({error})") from None
     if message.type is not MessageType.SNAPSHOT or message.snapshot is None:
         raise RefusedPeer(400, "wrong raft message type")
-    return message, buffered[wanted:]
+    return message, buffered[envelope_bytes:]

@@ -50,7 +50,7 @@ millisecond."""
 
 
 class Flusher(Protocol):
-    """The flush thread."""
+    """The interface of the flush thread."""
 
     def submit(self, job: Job, done: Callable[[Job], None]) -> None: ...
 
@@ -80,7 +80,7 @@ class SnapshotReceiver:
         self._directory = directory
         self._index = index
         self._map_bytes = map_bytes
-        """Address space for a backend that begins with so many bytes."""
+        """Returns the map size for a backend with the given initial size."""
         self._log = log
         self._open_backend = open_backend
         self._limits = limits
@@ -88,14 +88,14 @@ class SnapshotReceiver:
         self._lock = asyncio.Lock()
         self._images = 0
         self.flush_seconds = Histogram(exponential(0.001, 2, 14))
-        """Writing and syncing parts of received databases."""
+        """The time to write and sync each part of a received database."""
 
     def stop(self) -> None:
         self._thread.shutdown(wait=False)
 
     async def receive(self, request: HttpRequest) -> HttpResponse:
-        """Raises `RefusedPeer`, or another error, which is returned as status 500. Raft then sends
-        another snapshot."""
+        """Receive and store a snapshot, then pass its message to raft. Raises `RefusedPeer`, or
+        another error that becomes status 500. The leader then sends another snapshot."""
         assert request.chunks is not None
         body = TimeoutReader(request.chunks, self._limits.stall_seconds)
         message, first = await read_envelope(body)
@@ -114,7 +114,7 @@ class SnapshotReceiver:
             is_received = True
         finally:
             stats.end(is_received, self._loop.time() - started)
-        network.check_sender(message.from_)  # which may have been removed meanwhile
+        network.check_sender(message.from_)  # the sender may have been removed meanwhile
         network.receive(message)
         cluster = format_id(network.identity.cluster_id)
         return HttpResponse(204, {"X-Etcd-Cluster-ID": cluster})
@@ -159,7 +159,7 @@ class SnapshotReceiver:
             submit_cleanup(self._thread, received.discard)
             raise
         self._index.put(snapshot.index, builder)
-        # Raft ignores a snapshot that the log has overtaken: nothing takes its index then.
+        # If the log has overtaken the snapshot, raft ignores it, and its key index is never used.
         self._loop.call_later(INDEX_KEPT_SECONDS, self._index.discard, builder)
 
     def _in_thread(self, work: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
@@ -201,5 +201,5 @@ class SnapshotReceiver:
             await asyncio.shield(ended)
             self.flush_seconds.observe(self._loop.time() - began)
         except asyncio.CancelledError:
-            await ended  # the file is not to be closed under the flush thread's hands
+            await ended  # don't close the file while the flush thread uses it
             raise

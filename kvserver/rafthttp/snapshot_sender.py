@@ -131,7 +131,7 @@ class SnapshotSender:
                     peer.urls.current(),
                     "/raft/snapshot",
                     headers,
-                    self._pieces(encode_envelope(filled), file),
+                    self._chunks(encode_envelope(filled), file),
                     self._limits.response_seconds,
                     self._limits.stall_seconds,
                 )
@@ -152,7 +152,7 @@ class SnapshotSender:
                 await self._queue.next_turn()
         await self._in_thread(file.complete, builder.metas)
 
-    async def _pieces(self, envelope: bytes, file: SpoolFile) -> AsyncIterator[bytes]:
+    async def _chunks(self, envelope: bytes, file: SpoolFile) -> AsyncIterator[bytes]:
         yield envelope
         while data := await self._in_thread(file.read, SNAPSHOT_READ_BYTES):
             yield data

@@ -33,7 +33,8 @@ class SnapshotStats:
 
 
 class PeerStats:
-    """Since the start of the process, including members that have been removed."""
+    """Statistics about one other member since this process started. They are kept when the member
+    is removed."""
 
     __slots__ = (
         "disconnects",
@@ -50,8 +51,8 @@ class PeerStats:
         self.sent_bytes = 0
         self.received_bytes = 0
         self.sent_failures = 0
-        """Messages that did not fit, or were lost with their stream or POST; several at once
-        count once."""
+        """How often messages were dropped by a full queue or lost with their stream or POST.
+        Messages that are lost together count once."""
         self.received_failures = 0
         """Streams that ended because the received bytes were invalid."""
         self.disconnects = 0

@@ -1,7 +1,7 @@
-"""Keeps one stream open at one other member, and reads what it writes (spec/peer.md §3).
+"""Keeps one stream open to another member, and reads its messages (spec/peer.md §3).
 
-Ends for good only when that member says that we were removed; anything else is tried again, at
-its next URL. Owner: the loop.
+The reader only gives up if that member responds that this one was removed. After any other error it
+retries with the next URL. Owner: the event loop.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from kvserver.version import minor_version
 
 
 class MemberRemoved(KeydeckError):
-    """The other member says that this one was removed from the cluster."""
+    """The other member has responded that this one was removed from the cluster."""
 
 
 class RefusedStream(KeydeckError):
-    """The other member has answered, but doesn't open a stream."""
+    """The other member has responded without opening a stream."""
 
 
 class PeerStreamReader:
-    """One stream, `message` or `msgapp`, that we read."""
+    """Reads one `message` or `msgapp` stream, and reconnects when it ends."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class PeerStreamReader:
             await asyncio.sleep(PEER_REDIAL_SECONDS)
 
     async def _read_stream(self) -> None:
-        """From the dial to the end of the stream; a clean end raises nothing."""
+        """Connect and read the stream until it ends. Raises nothing if it ends normally."""
         url = self._urls.current()
         connection = await self._client.open(url, self._on_headers)
         try:

@@ -1,4 +1,4 @@
-"""One attached stream: a bounded queue of frames that is the body of a response.
+"""The sending side of a stream: a bounded queue of frames that forms the body of an HTTP response.
 
 Messages are encoded when they are queued, because the state of a msgapp stream follows their
 order. Owner: the loop.
@@ -15,11 +15,12 @@ from kvserver.rafthttp.frames import AppendWriter, MessageWriter
 from kvserver.rafthttp.stats import PeerStats
 
 CHUNK_BYTES_MAX = 1024 * 1024
-"""Amount of data passed to the socket at once. With less, its back-pressure takes effect."""
+"""Limit for the data that is passed to the socket at once, so that its back-pressure takes
+effect."""
 
 
 class PeerStreamWriter:
-    """Messages to one member on one stream."""
+    """Sends messages to one member on one stream."""
 
     def __init__(
         self,
@@ -38,7 +39,7 @@ class PeerStreamWriter:
         self._write_piece: Callable[[bytes], bool] | None = None
         self._is_closed = False
         self.stuck_heartbeats = 0
-        """Link heartbeats in a row that found a queue of which nothing had left meanwhile."""
+        """The number of consecutive link heartbeats at which the queue had made no progress."""
 
     def send(self, message: Message) -> bool:
         """Queue a message; returns False if the queue is full.
@@ -63,9 +64,9 @@ class PeerStreamWriter:
         return True
 
     def write_with(self, write_piece: Callable[[bytes], bool]) -> None:
-        """The response has begun. If the queue is empty, a message is written to the connection at
-        once, instead of waiting for the task that sends the queue. If one put follows the other,
-        that saves a fifth of the cost of a message."""
+        """Set the function that writes directly to the connection, once the response has started.
+        While the queue is empty, messages then bypass the task that sends the queue. For sequential
+        puts, that saves a fifth of the cost of a message."""
         self._write_piece = write_piece
 
     def send_heartbeat(self) -> None:
@@ -83,7 +84,7 @@ class PeerStreamWriter:
         self._wake()
 
     def close(self) -> None:
-        """End the body: replaced by a newer stream, or the member is gone."""
+        """End the stream and drop its queue, e.g. because a newer stream replaces it."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -109,7 +110,7 @@ class PeerStreamWriter:
             self.close()
 
     def _pop_chunk(self) -> bytes:
-        self.stuck_heartbeats = 0  # slow is not stuck
+        self.stuck_heartbeats = 0  # a slow stream still makes progress
         frames = self._frames
         if self.queued_bytes <= CHUNK_BYTES_MAX:
             data = b"".join(frames)

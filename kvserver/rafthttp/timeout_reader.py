@@ -1,4 +1,4 @@
-"""Ends the reading of a request's body if no more data comes. Owner: the loop."""
+"""Reads the body of a request with an idle timeout. Owner: the event loop."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from kvserver.errors import KeydeckError
 
 
 class TimeoutReader:
-    """The parts of the body as they arrive. If the sender has lost power, the operating system
-    would report it only after hours."""
+    """Iterates over the chunks of a body, with a timeout for each. Without it, a sender that has
+    lost power would only be detected after hours."""
 
     def __init__(self, chunks: AsyncIterator[bytes], stall_seconds: float) -> None:
         self._chunks = chunks
@@ -20,8 +20,7 @@ class TimeoutReader:
         return self
 
     async def __anext__(self) -> bytes:
-        """Raises `KeydeckError` if no data has come for this time, or the sender has
-        disconnected."""
+        """Return the next chunk. Raises `KeydeckError` after a timeout or a disconnect."""
         try:
             async with asyncio.timeout(self._stall_seconds):
                 return await anext(self._chunks)

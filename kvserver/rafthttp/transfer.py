@@ -25,8 +25,8 @@ class TransferLimits(NamedTuple):
 
 
 def submit_cleanup(thread: Executor, work: Callable[[], object]) -> None:
-    """Let a thread close or remove a file after its current work; nothing waits for it. If the
-    thread has already stopped, do it here."""
+    """Run `work`, which closes or removes a file, in `thread` without waiting for it. If the thread
+    has stopped, run it immediately."""
     try:
         thread.submit(work)
     except RuntimeError:

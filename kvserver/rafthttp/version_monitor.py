@@ -15,7 +15,8 @@ from kvserver.version import SERVER_VERSION, minor_version
 
 FIRST_VERSION = "3.0.0"
 DOWNGRADE_TARGET_MIN = (3, 5)
-"""3.4 can't apply the entries that begin and end a downgrade."""
+"""The oldest version to downgrade to. 3.4 can't apply the entries that start and end a
+downgrade."""
 Versions = Mapping[int, str | None]
 """The server version of every member by its ID; None if it doesn't respond."""
 
@@ -35,19 +36,21 @@ def next_version(current: str | None, versions: Iterable[str | None]) -> str | N
 
 
 def previous_minor(version: str) -> str:
-    """The only version a cluster may be taken down to: 3.6.0 for 3.7.0. "" if there is none."""
+    """Return the only valid downgrade target, e.g. 3.6.0 for 3.7.0, or "" if there is none."""
     major, minor = minor_version(version) or (0, 0)
     return f"{major}.{minor - 1}.0" if (major, minor) > DOWNGRADE_TARGET_MIN else ""
 
 
 def is_downgraded(target: str, versions: Iterable[str | None]) -> bool:
     """Whether every member runs a release of the target version."""
-    wanted = minor_version(target)
-    return all(version is not None and minor_version(version) == wanted for version in versions)
+    target_minor = minor_version(target)
+    return all(
+        version is not None and minor_version(version) == target_minor for version in versions
+    )
 
 
 class VersionMonitor:
-    """Asks every member's /version, while this one leads. Owner: the loop."""
+    """Polls /version of every member while this member is the leader. Owner: the event loop."""
 
     def __init__(
         self,
@@ -74,7 +77,7 @@ class VersionMonitor:
         self._task: asyncio.Task[None] | None = None
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """From the moment this member leads, for as long as it does."""
+        """Start monitoring. It ends when this member is no longer the leader."""
         if self._task is None or self._task.done():
             self._task = loop.create_task(self._run())
 
@@ -89,12 +92,12 @@ class VersionMonitor:
 
     async def _monitor_versions(self) -> None:
         while self._is_leader():
-            versions = await self.ask()
+            versions = await self.fetch_versions()
             if versions and self._is_leader():
                 self._update_version(versions)
             await asyncio.sleep(VERSION_POLL_SECONDS)
 
-    def wanted(self, versions: Iterable[str | None]) -> str | None:
+    def desired_version(self, versions: Iterable[str | None]) -> str | None:
         """Returns the new cluster version, if it should change."""
         current, target = self._current(), self._downgrade_target()
         if target and current is not None:
@@ -105,10 +108,14 @@ class VersionMonitor:
         while self._is_leader():
             await asyncio.sleep(self._downgrade_check_seconds)
             target = self._downgrade_target()
-            if target and is_downgraded(target, (await self.ask()).values()) and self._is_leader():
+            if (
+                target
+                and is_downgraded(target, (await self.fetch_versions()).values())
+                and self._is_leader()
+            ):
                 self._end_downgrade()
 
-    async def ask(self) -> Versions:
+    async def fetch_versions(self) -> Versions:
         members = self._members()
         versions = await asyncio.gather(*map(self._version_of, members))
         return {member.id: version for member, version in zip(members, versions, strict=True)}

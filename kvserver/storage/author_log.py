@@ -1,13 +1,14 @@
-"""Who wrote each revision, and when: kept by the member that the client wrote through.
+"""Records who wrote each revision, and when. Only the member that received a write knows its
+client's address.
 
-Nothing of it is replicated. For entries of other members' clients a member only knows the user, so
-`kvctl blame` asks all members.
+The log is not replicated. For writes through other members, a member only knows the user, so `kvctl
+blame` queries all members.
 
     <data-dir>/member/authors/<first revision>.log   16 bytes each: revision, seconds, author
     <data-dir>/member/authors/<first revision>.json  the authors: address, user, request
 
-Revisions only grow, so a file is searched by halves. It is written once a second without a sync: a
-crash costs the last second. A snapshot from the leader leaves a gap, too. The oldest file is
+Revisions only grow, so lookups use binary search. The log is written once a second without a sync,
+so a crash loses the last second. A snapshot from the leader leaves a gap, too. The oldest file is
 deleted when the log is too large or too old.
 
 A record has the time at which this member applied the revision. That is the time of the write for
@@ -30,17 +31,18 @@ from kvserver.platform.json_object import parse_texts
 
 ENTRY_BYTES: Final = 16
 FILES: Final = 8
-"""The log consists of so many files; the oldest is deleted as a whole."""
+"""The maximum number of log files. The oldest file is deleted as a whole."""
 AUTHOR_BITS: Final = 32
 LATE: Final = 1 << (AUTHOR_BITS - 1)
-"""The revision may have been written long before its recorded time."""
+"""The flag of a record whose revision may have been written long before the recorded time."""
 AUTHOR_MASK: Final = LATE - 1
 LATE_SKIPPED_MAX: Final = 1000
-"""Late records that `revision_at` passes to find an upper bound."""
+"""The maximum number of late records that `revision_at` skips to find an upper bound."""
 
 
 class Author(NamedTuple):
-    """`seconds` is Unix time. `address` and `user` are empty if they aren't known."""
+    """The author of a revision. `seconds` is Unix time. `address` and `user` are empty if they
+    aren't known."""
 
     revision: int
     seconds: int
@@ -72,8 +74,8 @@ class AuthorLog:
         call_later: Callable[[float, Callable[[], None]], Any] | None = None,
         requests: Mapping[Any, str] | None = None,
     ) -> None:
-        """Without `bytes_max` nothing is recorded, and no clock is needed. `seconds_max` is 0 for
-        no limit. `requests`: names of the kinds of requests."""
+        """Without `bytes_max`, nothing is recorded and no clock is needed. `seconds_max` is the
+        retention time; 0 means no limit. `requests` maps request types to their names."""
         self.is_enabled = bytes_max > 0
         self._directory = directory
         self._file_bytes_max = max(bytes_max // FILES, ENTRY_BYTES)
@@ -82,11 +84,11 @@ class AuthorLog:
         self._call_later = call_later
         self._requests = requests or {}
         self._entries: list[int] = []
-        """Seconds and author of the last revisions, which aren't written yet."""
+        """The time and author number of each revision that isn't written yet."""
         self._seconds = 0
-        """The Unix time of all of them."""
+        """The Unix time of the revisions in `_entries`."""
         self._batch = object()
-        """Another one for each time that they are written."""
+        """A token for the current batch, replaced by each flush."""
         self._known_without_peer: KnownAuthor | None = None
         self._numbers: dict[tuple[str, str, str], int] = {}
         self._new_authors: list[tuple[str, str, str]] = []
@@ -107,14 +109,15 @@ class AuthorLog:
         if self._starts:
             entries = self._read(self._starts[-1])
             self._last = entries[-2] if entries else 0
-        # The next entry begins a file: the authors' numbers of the last one aren't known here.
+        # Start a new file with the next entry: the author numbers of the last file aren't loaded.
         self._size = self._file_bytes_max
 
     # Writing
 
     def note(self, revision: int, remote: Any, user: str, kind: int, is_late: bool = False) -> None:
-        """Hot path. `remote` is None if the client isn't known. A revision that is known stays as
-        it is: after a crash its entry is applied again, without its client."""
+        """Record the author of a revision (hot path). `remote` is None if the client is unknown. An
+        existing record is kept, because after a crash the entry is applied again without its
+        client."""
         if not self._entries or revision != self._last + 1:
             if revision <= self._last:
                 return
@@ -131,7 +134,7 @@ class AuthorLog:
         self._entries.append(known.entry | LATE if is_late else known.entry)
 
     def _begin_batch(self) -> None:
-        """Its revisions follow each other: they only don't after a snapshot."""
+        """Flush, and start a batch of consecutive revisions that ends with the current second."""
         self.flush()
         assert self._wall is not None and self._call_later is not None
         now = self._wall()
@@ -175,15 +178,16 @@ class AuthorLog:
         self._size += len(entries) * entries.itemsize
 
     def _begin_file(self, entries: array[int]) -> None:
-        """Numbers of authors are those of one file."""
+        """Start a new file, and delete the oldest ones if necessary. Author numbers are per file,
+        so `entries` are renumbered."""
         known = list(self._numbers)
         used = sorted({number & AUTHOR_MASK for number in entries[1::2]})
-        places = {number: place for place, number in enumerate(used)}
-        for place in range(1, len(entries), 2):
-            seconds = entries[place] & ~AUTHOR_MASK
-            entries[place] = seconds | places[entries[place] & AUTHOR_MASK]
+        renumbered = {number: position for position, number in enumerate(used)}
+        for position in range(1, len(entries), 2):
+            seconds = entries[position] & ~AUTHOR_MASK
+            entries[position] = seconds | renumbered[entries[position] & AUTHOR_MASK]
         self._new_authors = [known[number] for number in used]
-        self._numbers = {author: place for place, author in enumerate(self._new_authors)}
+        self._numbers = {author: position for position, author in enumerate(self._new_authors)}
         self._starts.append(entries[0])
         self._size = 0
         while len(self._starts) > FILES or self._is_expired():
@@ -210,10 +214,12 @@ class AuthorLog:
         """The recorded authors of these revisions, in order. Call `flush` first."""
         by_file: dict[int, list[int]] = {}
         for revision in sorted(set(revisions)):
-            place = bisect_right(self._starts, revision) - 1
-            if place >= 0:
-                by_file.setdefault(self._starts[place], []).append(revision)
-        return [author for start, some in by_file.items() for author in self._find_in(start, some)]
+            position = bisect_right(self._starts, revision) - 1
+            if position >= 0:
+                by_file.setdefault(self._starts[position], []).append(revision)
+        return [
+            author for start, in_file in by_file.items() for author in self._find_in(start, in_file)
+        ]
 
     def _find_in(self, start: int, revisions: list[int]) -> list[Author]:
         entries = self._read(start)
@@ -225,9 +231,9 @@ class AuthorLog:
             return []
         found = []
         for revision in revisions:
-            place = bisect_left(known, revision)
-            if place < len(known) and known[place] == revision:
-                number = entries[2 * place + 1]
+            position = bisect_left(known, revision)
+            if position < len(known) and known[position] == revision:
+                number = entries[2 * position + 1]
                 if number & AUTHOR_MASK < len(authors):
                     address, user, request = authors[number & AUTHOR_MASK]
                     seconds = number >> AUTHOR_BITS
@@ -235,16 +241,16 @@ class AuthorLog:
         return found
 
     def revision_at(self, seconds: int) -> tuple[int, int]:
-        """The lowest and the highest revision that may have been the newest at the end of this
-        second; 0 for a bound that isn't known. Call `flush` first."""
+        """Return lower and upper bounds for the store's revision at the end of the Unix second
+        `seconds`. An unknown bound is 0. Call `flush` first."""
         lowest = 0
         for start in list(self._starts):
             entries = self._read(start)
             numbers = entries[1::2]
-            place = bisect_left(numbers, (seconds + 1) << AUTHOR_BITS)
-            if place:
-                lowest = max(lowest, entries[2 * (place - 1)])
-            for later in range(place, min(len(numbers), place + LATE_SKIPPED_MAX)):
+            position = bisect_left(numbers, (seconds + 1) << AUTHOR_BITS)
+            if position:
+                lowest = max(lowest, entries[2 * (position - 1)])
+            for later in range(position, min(len(numbers), position + LATE_SKIPPED_MAX)):
                 if not numbers[later] & LATE and numbers[later] >> AUTHOR_BITS > seconds:
                     return lowest, entries[2 * later] - 1
         return lowest, 0
@@ -261,7 +267,7 @@ class AuthorLog:
 
 
 def _parse_author(line: str) -> tuple[str, str, str]:
-    """Raises ValueError."""
+    """Parse a line of an authors file into (address, user, request). Raises ValueError."""
     address, user, request = parse_texts(line)
     return address, user, request
 

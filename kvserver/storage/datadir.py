@@ -1,4 +1,4 @@
-"""The data directory: its layout, its rights, its lock, its format number (spec/storage.md §1).
+"""The data directory: layout, permissions, lock and format number (spec/storage.md §1).
 
     <data-dir>/                 0700
       member/                   0700
@@ -15,7 +15,8 @@ it, so neither server starts on a directory that the other one is using.
 
 `snap/db` may also be etcd's own database. The server converts it at the start (app/convert.py).
 
-What root creates in the directory of another user, such as with `kvutl`, is given to that user.
+Files that root creates in another user's directory, e.g. with `kvutl`, get that user as their
+owner.
 
 Format numbers: 1 = everything above, the log and snapshot files in etcd's own formats, LMDB
 tables as in spec/storage.md §4.1. 2 = the database may contain a partial flush, which the start
@@ -95,7 +96,7 @@ class DataDir(NamedTuple):
 
 
 class DataDirLock:
-    """Held for the life of the process, or until `release`."""
+    """The lock on a data directory, held until `release` or the end of the process."""
 
     def __init__(self, fs: FileSystem, layout: DataDir, handle: int) -> None:
         self._fs = fs
@@ -103,14 +104,15 @@ class DataDirLock:
         self._handle = handle
 
     def release(self) -> None:
-        """Leave the directory usable for its owner, and one of etcd without Keydeck's files."""
+        """Release the lock. Before that, give files that root has created to the directory's owner,
+        and remove Keydeck's files if the directory is still etcd's."""
         fs, layout = self._fs, self._layout
         with suppress(OSError):
             if holds_etcd_database(fs, layout):
                 for name in {FORMAT_NAME, LOCK_NAME} & set(fs.listdir(layout.member)):
                     fs.unlink(os.path.join(layout.member, name))
             for path, _ in _paths_with_modes(fs, layout):
-                # From its own directory, because a link may have led to one of root's.
+                # Copy the owner of the parent directory: a symlink may lead to a directory of root.
                 directory = os.path.dirname(path)
                 if path not in (layout.root, layout.wal) or directory == layout.member:
                     fs.copy_owner(directory, path)
@@ -118,9 +120,9 @@ class DataDirLock:
 
 
 def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataDirLock:
-    """Make or check the directory, lock it, check its format, close it to others, clean up.
+    """Create or check the data directory, lock it, restrict its permissions and remove leftovers.
 
-    The log's own directory is not made here: `Wal.create` makes it whole. Raises `DataDirError`.
+    The WAL directory is created by `Wal.create`. Raises `DataDirError`.
     """
     with ExitStack() as stack:
         try:
@@ -142,8 +144,11 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
 @contextmanager
 def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
     """Keep etcd from opening its database, if the directory has one. Raises `DataDirLocked` if etcd
-    is running. It always holds the end of its log, but not the database during a defragmentation;
-    the log may be in a directory that the caller doesn't know."""
+    is running.
+
+    Both locks are checked: etcd doesn't lock the database during a defragmentation, and its WAL,
+    which is always locked, may be in a directory that the caller doesn't know.
+    """
     if not holds_etcd_database(fs, layout):
         yield
         return
@@ -278,7 +283,7 @@ def replacing_database(fs: FileSystem, layout: DataDir) -> Iterator[str]:
 
 
 def write_format(fs: FileSystem, layout: DataDir) -> None:
-    """Mark the directory as one of this Keydeck."""
+    """Write the current format number into the data directory, atomically."""
     path = os.path.join(layout.member, FORMAT_NAME)
     partial = path + ".tmp"
     write_file(fs, partial, f"{FORMAT}\n".encode())
@@ -323,7 +328,8 @@ def _paths_with_modes(fs: FileSystem, layout: DataDir) -> Iterator[tuple[str, in
 
 
 def remove_leftovers(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> list[str]:
-    """Delete what an interrupted defragmentation, receipt or creation left; returns the paths."""
+    """Delete the files of an interrupted defragmentation, snapshot transfer or WAL creation. Return
+    their paths."""
     removed = []
     for name in fs.listdir(layout.snap):
         if name.startswith(("db.tmp.", "tmp")):

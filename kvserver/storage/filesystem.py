@@ -30,11 +30,12 @@ NOT_SUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM)
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 LOST_AND_FOUND = "lost+found"
-"""A directory at a mount point that has only this entry is empty."""
+"""The directory that a new volume may contain. It is ignored in checks for an empty directory."""
 
 
 class FileSystem(Protocol):
-    """Synchronous calls; a handle is an int. Paths are absolute or relative to the process."""
+    """Blocking file operations. A handle is an int. Relative paths start at the working
+    directory."""
 
     def create(self, path: str) -> int:
         """Open a new file for reading and writing, mode 0600; FileExistsError if there is one."""
@@ -43,14 +44,13 @@ class FileSystem(Protocol):
         """Open an existing file for reading and writing."""
 
     def close(self, handle: int) -> None:
-        """Close; a lock held through the handle is gone with it."""
+        """Close a file, and release the lock that its handle holds."""
 
     def read_file(self, path: str, size_max: int = -1) -> bytes:
-        """The content, or its first `size_max` bytes."""
+        """Return a file's content, or its first `size_max` bytes."""
 
     def read(self, handle: int, size: int, offset: int) -> bytes:
-        """At most this number of bytes at an offset. There may be fewer, not only at the end of the
-        file."""
+        """Read up to `size` bytes at `offset`. A short result doesn't imply the end of the file."""
 
     def size(self, handle: int) -> int: ...
 
@@ -69,7 +69,8 @@ class FileSystem(Protocol):
         """Take the exclusive lock without waiting; False if another handle has it."""
 
     def share(self, handle: int) -> bool:
-        """Take the lock of a reader of a bbolt file; False if a writer has the file."""
+        """Take a shared lock, as readers of a bbolt file do. Return False if a writer has the
+        file."""
 
     def rename(self, source: str, target: str) -> None: ...
 
@@ -100,7 +101,7 @@ class FileSystem(Protocol):
 
 
 class RealFileSystem:
-    """The operating system's files. Safe to use from any thread."""
+    """The `FileSystem` of the operating system. Safe to use from any thread."""
 
     def __init__(self, *, syncs: bool = True, log: Logger = NULL_LOGGER) -> None:
         """`syncs=False` is --unsafe-no-fsync: every sync becomes a no-op."""
@@ -166,8 +167,8 @@ class RealFileSystem:
             os.ftruncate(handle, size)  # musl does not write the zeroes itself, as glibc does.
 
     def lock(self, handle: int) -> bool:
-        # Open-file-description locks, as etcd takes them: the two exclude each other, and a
-        # second handle in this very process is excluded too.
+        # Use open file description locks, as etcd does. They exclude etcd, and also a second handle
+        # in this process.
         request = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
         try:
             fcntl.fcntl(handle, fcntl.F_OFD_SETLK, request)
@@ -220,13 +221,14 @@ class RealFileSystem:
 
     def copy_owner(self, model: str, path: str) -> None:
         if os.geteuid() == 0 and os.lstat(path).st_uid == 0:
-            wanted = os.stat(model)
+            owner = os.stat(model)
             with suppress(PermissionError):  # root without CAP_CHOWN, as in containers
-                os.lchown(path, wanted.st_uid, wanted.st_gid)
+                os.lchown(path, owner.st_uid, owner.st_gid)
 
 
 def write_file(fs: FileSystem, path: str, content: bytes) -> None:
-    """Create or replace a file and sync its content. Neither atomic, nor is its name durable."""
+    """Create or replace a file and sync its content. This isn't atomic and doesn't sync the
+    directory."""
     with suppress(FileNotFoundError):
         fs.unlink(path)
     handle = fs.create(path)
@@ -238,8 +240,8 @@ def write_file(fs: FileSystem, path: str, content: bytes) -> None:
 
 
 def _write_synced(handle: int, data: bytes, offset: int) -> None:
-    """One call that writes and waits: the thread gives up the GIL once per batch, and small
-    batches take 121 us where pwrite + fdatasync takes the GIL twice."""
+    """Write and sync with one system call (121 us for a small batch). The thread releases the GIL
+    once, instead of twice with pwrite and fdatasync."""
     written = os.pwritev(handle, (data,), offset, os.RWF_DSYNC)
     while written < len(data):
         rest = memoryview(data)[written:]

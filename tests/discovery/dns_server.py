@@ -13,12 +13,12 @@ import dns.rrset
 
 
 class DnsServer:
-    """Answers SRV questions over UDP from a table; everything else does not exist."""
+    """Responds to SRV queries over UDP from a table. Other names get NXDOMAIN."""
 
     def __init__(self, records: dict[str, list[str]]) -> None:
-        """Records by name: "priority weight port target."."""
+        """`records` maps names to rows of the form `priority weight port target.`"""
         self._records = {f"{name}.": rows for name, rows in records.items()}
-        self.asked: list[str] = []
+        self.queries: list[str] = []
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind(("127.0.0.1", 0))
         self._thread = threading.Thread(target=self._serve)
@@ -47,13 +47,13 @@ class DnsServer:
                 return
             query = dns.message.from_wire(data)
             name = query.question[0].name.to_text()
-            self.asked.append(name)
-            answer = dns.message.make_response(query)
-            answer.flags |= dns.flags.AA
+            self.queries.append(name)
+            response = dns.message.make_response(query)
+            response.flags |= dns.flags.AA
             if name in self._records:
-                answer.answer.append(
+                response.answer.append(
                     dns.rrset.from_text(name, 60, "IN", "SRV", *self._records[name])
                 )
             else:
-                answer.set_rcode(dns.rcode.NXDOMAIN)
-            self._socket.sendto(answer.to_wire(), address)
+                response.set_rcode(dns.rcode.NXDOMAIN)
+            self._socket.sendto(response.to_wire(), address)

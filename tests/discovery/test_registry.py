@@ -32,7 +32,7 @@ from tests.support.servers import (
 pytestmark = pytest.mark.processes
 
 WAIT_SECONDS = 120.0
-"""Only an upper bound for a test that hangs."""
+"""A timeout that only ends a hanging test."""
 _tokens = itertools.count()
 
 
@@ -55,16 +55,16 @@ def token_of_size(server: ServerProcess, size: str) -> str:
     return token
 
 
-def told(message: str, **fields: object) -> None:
-    """There is no listener."""
+def discard_log(message: str, **fields: object) -> None:
+    """Discard a log message."""
 
 
 def discovered(
     server: ServerProcess, token: str, name: str, *urls: str
 ) -> Mapping[str, tuple[str, ...]]:
-    registry = Registry(server.client().config, token, WAIT_SECONDS, told)
+    registry = Registry(server.client().config, token, WAIT_SECONDS, discard_log)
     try:
-        return register_and_wait(registry, name, urls, token, told)
+        return register_and_wait(registry, name, urls, token, discard_log)
     finally:
         registry.close()
 
@@ -92,7 +92,7 @@ def test_first_three_members_form_the_cluster_and_the_fourth_is_rejected(
         if not isinstance(found, str)
     }
     assert [found for found in outcomes if isinstance(found, str)] == ["discovery: cluster is full"]
-    # Killed before it could found its cluster, a member asks again and finds its place.
+    # A member that was killed before it formed the cluster gets the same result again.
     name = sorted(clusters[0])[0]
     assert discovered(service, token, name, *clusters[0][name]) == clusters[0]
 
@@ -129,19 +129,17 @@ def test_invalid_registration_of_a_member_is_rejected(service: ServerProcess) ->
 
 
 @pytest.fixture
-def nobodys_port() -> Iterator[int]:
-    """The port is reserved, but has no listener."""
+def closed_port() -> Iterator[int]:
+    """Yield a port that is reserved but has no listener."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         yield taken.getsockname()[1]
 
 
-def test_unavailable_discovery_service_is_retried(
-    service: ServerProcess, nobodys_port: int
-) -> None:
+def test_unavailable_discovery_service_is_retried(service: ServerProcess, closed_port: int) -> None:
     token = token_of_size(service, "1")
     config = service.client().config
-    nobody = replace(config.endpoints[0], port=nobodys_port)
+    unreachable = replace(config.endpoints[0], port=closed_port)
     pauses: list[float] = []
 
     def pause(seconds: float) -> None:
@@ -150,8 +148,8 @@ def test_unavailable_discovery_service_is_retried(
             registry.close()
             registry._client = Client(config)
 
-    away = replace(config, endpoints=(nobody,), connect_seconds=0.2)
-    registry = Registry(away, token, WAIT_SECONDS, told, pause)
+    away = replace(config, endpoints=(unreachable,), connect_seconds=0.2)
+    registry = Registry(away, token, WAIT_SECONDS, discard_log, pause)
     try:
         assert registry.size() == 1
     finally:
@@ -163,11 +161,11 @@ def test_unavailable_discovery_service_is_retried(
 
 
 def test_discovery_works_with_tls_and_a_user(tmp_path: Path) -> None:
-    """Every way to be secure about the service, and the one not to be."""
+    """Discovery works with the TLS and user flags, and with verification disabled."""
     authority = Authority()
     member, client = authority.issue("member", "localhost"), authority.issue("own")
     cert, key = member.write(tmp_path, "member")
-    own_cert, own_key = client.write(tmp_path, "own")
+    client_cert, client_key = client.write(tmp_path, "own")
     ca = tmp_path / "ca.crt"
     ca.write_bytes(authority.certificate)
     tls = {
@@ -180,7 +178,7 @@ def test_discovery_works_with_tls_and_a_user(tmp_path: Path) -> None:
     with running_cluster(KEYDECK, tmp_path / "service", flags=flags, tls=tls) as [server]:
         token = token_of_size(server, "1")
         port = server.client_endpoint.port
-        files = {"discovery_cert": str(own_cert), "discovery_key": str(own_key)}
+        files = {"discovery_cert": str(client_cert), "discovery_key": str(client_key)}
         for more in (
             {"discovery_endpoints": (f"localhost:{port}",), "discovery_cacert": str(ca)},
             {
@@ -195,7 +193,7 @@ def test_discovery_works_with_tls_and_a_user(tmp_path: Path) -> None:
                 **files,
                 **more,
             )
-            registry = Registry(client_config(found), token, WAIT_SECONDS, told)
+            registry = Registry(client_config(found), token, WAIT_SECONDS, discard_log)
             assert registry.size() == 1
             registry.close()
     found = found._replace(discovery_user="u", discovery_password="secret")
@@ -214,23 +212,27 @@ def test_invalid_files_and_endpoints_are_rejected(tmp_path: Path) -> None:
         assert text in str(refusal.value)
 
 
-class Discovering(ServerProcess):
-    """A member that isn't part of the cluster."""
+class DiscoveryMember(ServerProcess):
+    """A member that is started without `--initial-cluster`."""
 
     def arguments(self) -> list[str]:
         return [a for a in super().arguments() if not a.startswith("--initial-cluster=")]
 
 
 @pytest.mark.parametrize("service", kinds()[:1], indirect=True)
-def test_members_found_a_cluster_through_another(service: ServerProcess, tmp_path: Path) -> None:
-    """From the command line to a running cluster; a restart doesn't use discovery."""
+def test_members_form_a_cluster_through_a_discovery_service(
+    service: ServerProcess, tmp_path: Path
+) -> None:
+    """The members find each other with the discovery flags. A restart doesn't use discovery."""
     token = token_of_size(service, "2")
     flags = (
         f"--discovery-endpoints={service.client_url}",
         f"--discovery-token={token}",
         "--initial-cluster-token=ignored",
     )
-    members = [Discovering(KEYDECK_COMMAND, tmp_path / name, name, flags) for name in ("a", "b")]
+    members = [
+        DiscoveryMember(KEYDECK_COMMAND, tmp_path / name, name, flags) for name in ("a", "b")
+    ]
     try:
         for member in members:
             member.spawn()
@@ -242,7 +244,7 @@ def test_members_found_a_cluster_through_another(service: ServerProcess, tmp_pat
         members[0].flags = ("--discovery-endpoints=http://127.0.0.1:1", "--discovery-token=x")
         members[0].spawn()
         members[0].wait_ready(WAIT_SECONDS)
-        late = Discovering(KEYDECK_COMMAND, tmp_path / "c", "c", flags)
+        late = DiscoveryMember(KEYDECK_COMMAND, tmp_path / "c", "c", flags)
         late.spawn()
         assert late.wait_exit(WAIT_SECONDS) == 1
         assert "discovery: cluster is full" in late.log()
@@ -256,7 +258,7 @@ def test_members_found_a_cluster_through_another(service: ServerProcess, tmp_pat
 def test_member_waiting_for_others_can_be_stopped(service: ServerProcess, tmp_path: Path) -> None:
     token = token_of_size(service, "2")
     flags = (f"--discovery-endpoints={service.client_url}", f"--discovery-token={token}")
-    member = Discovering(KEYDECK_COMMAND, tmp_path / "a", "a", flags)
+    member = DiscoveryMember(KEYDECK_COMMAND, tmp_path / "a", "a", flags)
     member.spawn()
     try:
         wait_until(lambda: "found peers" in member.log(100_000), WAIT_SECONDS, "it waits")

@@ -1,4 +1,4 @@
-"""Founding members from DNS (spec/cluster.md §8.1, case 28)."""
+"""Discovery of the initial members through DNS (spec/cluster.md §8.1, case 28)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ADDRESSES = {
 TWO = {"_etcd-server._tcp.example.com": ["1 0 2380 a.example.com.", "2 0 2380 b.example.com."]}
 
 
-def founded(
+def discovered_config(
     tmp_path: Path,
     records: Mapping[str, list[str]],
     advertised: str = "http://10.0.0.1:2380",
@@ -52,8 +52,8 @@ def founded(
         )
 
 
-def test_own_srv_record_gets_the_members_name(tmp_path: Path) -> None:
-    found = founded(tmp_path, TWO)
+def test_srv_record_of_this_member_gets_its_name(tmp_path: Path) -> None:
+    found = discovered_config(tmp_path, TWO)
     assert found.initial_cluster == {
         "me": ("http://a.example.com:2380",),
         "0": ("http://b.example.com:2380",),
@@ -61,21 +61,21 @@ def test_own_srv_record_gets_the_members_name(tmp_path: Path) -> None:
     assert found.initial_cluster_token == "etcd-cluster"
 
 
-def test_both_services_count_and_names_stay_apart(tmp_path: Path) -> None:
+def test_records_of_the_http_and_https_services_get_distinct_names(tmp_path: Path) -> None:
     records = {
         "_etcd-server-ssl._tcp.example.com": ["1 0 1 b.example.com."],
         "_etcd-server._tcp.example.com": ["1 0 2380 a.example.com.", "1 0 2 c.example.com."],
     }
-    assert founded(tmp_path, records).initial_cluster == {
+    assert discovered_config(tmp_path, records).initial_cluster == {
         "0": ("https://b.example.com:1",),
         "me": ("http://a.example.com:2380",),
         "1": ("http://c.example.com:2",),
     }
 
 
-def test_suffix_changes_the_service_name(tmp_path: Path) -> None:
+def test_discovery_srv_name_is_appended_to_the_service_name(tmp_path: Path) -> None:
     records = {"_etcd-server-prod._tcp.example.com": ["1 0 2380 a.example.com."]}
-    found = founded(tmp_path, records, discovery_srv_name="prod")
+    found = discovered_config(tmp_path, records, discovery_srv_name="prod")
     assert found.initial_cluster == {"me": ("http://a.example.com:2380",)}
 
 
@@ -100,7 +100,7 @@ def test_invalid_srv_records_are_rejected(
         cert, key = Authority().issue("m").write(tmp_path, "m")
         pair = {"peer_cert_file": str(cert), "peer_key_file": str(key)}
     with pytest.raises(FatalError) as refusal:
-        founded(tmp_path, records, advertised, **pair)
+        discovered_config(tmp_path, records, advertised, **pair)
     assert str(refusal.value).startswith(text)
 
 
@@ -109,15 +109,15 @@ def test_unresolvable_targets_are_skipped(tmp_path: Path) -> None:
     records = {
         "_etcd-server._tcp.example.com": ["1 0 2380 a.example.com.", "1 0 1 gone.example.com."]
     }
-    found = founded(tmp_path, records, lines=lines)
+    found = discovered_config(tmp_path, records, lines=lines)
     assert found.initial_cluster == {"me": ("http://a.example.com:2380",)}
     (warning,) = lines.find("failed to resolve a target of an SRV record")
     assert warning["target"] == "gone.example.com"
 
 
 def test_certificates_of_discovered_members_must_have_the_domain(tmp_path: Path) -> None:
-    """Without a private CA, certificates must be valid for the domain, which an attacker who spoofs
-    DNS can't show."""
+    """Without a private CA, certificates must be valid for the domain. An attacker who spoofs DNS
+    doesn't have such a certificate."""
     authority = Authority()
     cert, key = authority.issue("m", "127.0.0.1").write(tmp_path, "m")
     ca = tmp_path / "ca.crt"

@@ -46,5 +46,5 @@ def test_deeply_nested_store_image_is_refused() -> None:
         decode_legacy_image(DEEP)
 
 
-def test_version_with_thousands_of_digits_is_no_version() -> None:
+def test_version_with_thousands_of_digits_is_invalid() -> None:
     assert minor_version("3." + "9" * 5000 + ".0") is None

@@ -1,4 +1,4 @@
-"""Member and cluster ids against vectors of live clusters (spec/cluster.md §1)."""
+"""Compares member and cluster IDs with those of real etcd clusters (spec/cluster.md §1)."""
 
 import pytest
 
@@ -23,7 +23,7 @@ CLUSTERS = [
 
 
 @pytest.mark.parametrize(("urls", "token", "members", "cluster"), CLUSTERS)
-def test_ids_of_live_clusters(
+def test_member_and_cluster_ids_match_those_of_etcd(
     urls: list[str], token: str, members: list[str], cluster: str
 ) -> None:
     ids = [member_id([url], token) for url in urls]
@@ -42,12 +42,12 @@ def test_id_of_an_added_member_depends_on_the_time() -> None:
 
 
 def test_request_ids_keep_the_members_prefix_and_are_unique() -> None:
-    """spec/raft-wire.md §3, test case 9: 300 calls in one millisecond."""
+    """The 300 IDs overflow the 8-bit counter (spec/raft-wire.md §3, test case 9)."""
     ids = RequestIds(0x58D52BB3814A8973, 1_700_000_000_000)
-    made = [ids.next() for _ in range(300)]
-    assert len(set(made)) == 300
-    assert {number >> 48 for number in made} == {0x8973}
-    assert made[1] - made[0] == 1
+    generated = [ids.next() for _ in range(300)]
+    assert len(set(generated)) == 300
+    assert {number >> 48 for number in generated} == {0x8973}
+    assert generated[1] - generated[0] == 1
 
 
 def test_lease_ids_are_positive() -> None:

@@ -1,4 +1,4 @@
-"""The bytes that releases up to 3.5 propose (spec/raft-wire.md §5, live vectors of 3.5.1)."""
+"""Compares v2 requests with bytes recorded from etcd 3.5.1 (spec/raft-wire.md §5)."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ def test_legacy_requests_have_the_bytes_of_etcd() -> None:
     )
     version = put_version("3.5.0")
     version.ID = 0x8973A2079F2E9504
-    wanted = "0884aabaf9f9c0e8b9890112035055541a0a2f302f76657273696f6e2205332e352e30" + TAIL
-    assert version.SerializeToString().hex() == wanted
+    expected = "0884aabaf9f9c0e8b9890112035055541a0a2f302f76657273696f6e2205332e352e30" + TAIL
+    assert version.SerializeToString().hex() == expected

@@ -16,7 +16,7 @@ B = Member(0xB, ("http://b:2380",))
 L = Member(0xC, ("http://l:2380",), is_learner=True)
 
 
-def founded(*members: Member) -> Membership:
+def membership_of(*members: Member) -> Membership:
     membership = Membership(MemoryBackend())
     for member in members:
         membership.apply_change(ADD_LEARNER if member.is_learner else ADD_VOTER, member)
@@ -51,22 +51,22 @@ def test_membership_is_restored_from_the_backend() -> None:
         (UPDATE, Member(A.id, L.peer_urls), False, errors.PeerURLExist),
     ],
 )
-def test_invalid_changes(
+def test_invalid_membership_change_is_rejected(
     kind: int, member: Member, is_promote: bool, error: type[errors.RequestError]
 ) -> None:
     with pytest.raises(error):
-        founded(A, L).check_change(kind, member, is_promote=is_promote)
+        membership_of(A, L).check_change(kind, member, is_promote=is_promote)
 
 
 def test_removed_member_id_cannot_be_reused() -> None:
-    membership = founded(A, B)
+    membership = membership_of(A, B)
     membership.apply_change(REMOVE, B)
     with pytest.raises(errors.MemberNotFound):
         membership.check_change(ADD_VOTER, B)
 
 
-def test_promotion_and_update_keep_the_rest() -> None:
-    membership = founded(A, L)
+def test_promotion_and_update_keep_the_other_member_fields() -> None:
+    membership = membership_of(A, L)
     membership.set_attributes(L.id, "l", ["http://l:2379"])
     membership.apply_change(ADD_VOTER, Member(L.id), is_promote=True)
     membership.apply_change(UPDATE, Member(A.id, ("http://new:2380",)))
@@ -77,7 +77,7 @@ def test_promotion_and_update_keep_the_rest() -> None:
 
 
 def test_attributes_of_an_unknown_member_are_ignored() -> None:
-    assert not founded(A).set_attributes(0x99, "x", [])
+    assert not membership_of(A).set_attributes(0x99, "x", [])
 
 
 LIVE_CONTEXTS = [
@@ -88,20 +88,20 @@ LIVE_CONTEXTS = [
 
 
 @pytest.mark.parametrize("context", LIVE_CONTEXTS)
-def test_conf_contexts_round_trip_to_the_byte(context: bytes) -> None:
+def test_conf_change_context_of_etcd_is_re_encoded_identically(context: bytes) -> None:
     member, is_promote = decode_conf_context(context)
     urls = None if is_promote else member.peer_urls
     assert encode_conf_context(member, is_promote=is_promote, peer_urls=urls) == context
 
 
 def test_member_id_keeps_all_digits() -> None:
-    """spec/raft-wire.md test case 10."""
+    """A 64-bit ID must not be rounded like a float (spec/raft-wire.md test case 10)."""
     member, _ = decode_conf_context(b'{"ID":17044188138381922251,"PeerURLs":["http://a:1"]}')
     assert member.id == 17044188138381922251
 
 
 def test_html_characters_are_escaped_as_in_go() -> None:
-    """spec/raft-wire.md test case 11."""
+    """`<`, `>` and `&` become Unicode escapes (spec/raft-wire.md test case 11)."""
     member = Member(1, ("http://a:1/?x=1&y=<2>",))
     context = encode_conf_context(member)
     assert b"\\u0026y=\\u003c2\\u003e" in context
@@ -109,7 +109,7 @@ def test_html_characters_are_escaped_as_in_go() -> None:
 
 
 def test_legacy_image_contains_every_member() -> None:
-    membership = founded(A, L)
+    membership = membership_of(A, L)
     membership.apply_change(ADD_VOTER, B)
     membership.apply_change(REMOVE, B)
     membership.set_version("3.5.0")

@@ -1,4 +1,4 @@
-"""Strict reconfiguration checks (spec/cluster.md §3.6): the table, row by row."""
+"""Tests each row of the table of strict reconfiguration checks (spec/cluster.md §3.6)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_sole_member_can_always_add_members() -> None:
         (voters(5), {1, 2, 3}, errors.Unhealthy),
     ],
 )
-def test_adding_a_voter(
+def test_adding_a_voter_needs_a_started_and_connected_quorum(
     members: list[Member], connected: set[int], error: type[errors.RequestError] | None
 ) -> None:
     if error is None:
@@ -50,8 +50,8 @@ def test_adding_a_learner_only_checks_connections() -> None:
         check_add(voters(3), True, {1})
 
 
-def test_removing_a_voter() -> None:
-    """Removing a member may not cost the quorum (spec/cluster.md cases 15 to 17)."""
+def test_removing_a_voter_is_rejected_if_the_quorum_would_be_lost() -> None:
+    """A removal must not cause the loss of the quorum (spec/cluster.md cases 15 to 17)."""
     with pytest.raises(errors.MemberNotEnoughStarted):
         check_remove(voters(1), 1, 1, {1}, True)
     check_remove(voters(4), 4, 1, {1, 2, 3}, False)
@@ -66,7 +66,7 @@ def test_removing_a_voter() -> None:
     check_remove([*voters(3), learner], 9, 1, {1}, False)
 
 
-def test_promoting_a_learner() -> None:
+def test_promoting_a_learner_needs_enough_started_voters() -> None:
     check_promote(voters(1))
     check_promote(voters(3, unstarted=1))
     with pytest.raises(errors.MemberNotEnoughStarted):

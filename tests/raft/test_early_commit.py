@@ -37,8 +37,8 @@ def node(member: int, state: ConfState, **settings: bool) -> RawNode:
 
 
 class Pair:
-    """A leader whose appends `other` has received, and whose disk writes at once. The third member
-    doesn't answer, and messages wait until they are delivered."""
+    """A leader whose disk writes immediately, and an up-to-date follower `other`. The third member
+    doesn't respond. Messages are queued until `deliver` is called."""
 
     def __init__(
         self, voters: tuple[int, ...] = (LEADER, OTHER, THIRD), learners: tuple[int, ...] = ()
@@ -48,20 +48,20 @@ class Pair:
         self.sent: list[Message] = []
         self.applied: list[bytes] = []
         self.leader.campaign()
-        self.turn()
+        self.run_leader()
         for voter in voters[1:]:
             self.leader.step(Message(MessageType.VOTE_RESPONSE, LEADER, voter, self.leader.term))
-        self.turn()
+        self.run_leader()
         self.deliver(OTHER)
         self.write(self.other)
         self.deliver(LEADER)
         for voter in voters[2:]:
             self.acknowledge(voter)
-        self.turn()
+        self.run_leader()
         self.sent.clear()
 
-    def turn(self) -> None:
-        """The leader does everything."""
+    def run_leader(self) -> None:
+        """Process all Readys of the leader."""
         while self.leader.has_ready():
             ready = self.leader.ready()
             self.sent += ready.messages_now
@@ -74,9 +74,9 @@ class Pair:
     def write(self, node: RawNode) -> None:
         """Write everything to the node's disk and apply what is committed."""
         while node.has_ready():
-            self.written(node, node.ready())
+            self.finish_ready(node, node.ready())
 
-    def written(self, node: RawNode, ready: Ready) -> None:
+    def finish_ready(self, node: RawNode, ready: Ready) -> None:
         if ready.must_sync:
             node.persisted(ready.number)
         self.sent += ready.messages_now + ready.messages_after_persist
@@ -96,9 +96,10 @@ class Pair:
         self.leader.step(Message(kind, LEADER, member, self.leader.term, index=index))
 
     def put(self, data: bytes = b"x") -> int:
-        """The leader's disk has it, and it is on its way."""
+        """Propose an entry, write it to the leader's disk and queue its appends. Return its
+        index."""
         self.leader.propose([data])
-        self.turn()
+        self.run_leader()
         assert self.leader.committed < self.leader.last_index
         return self.leader.last_index
 
@@ -113,7 +114,7 @@ def pair() -> Pair:
     return Pair()
 
 
-def test_entry_on_both_disks_is_committed(pair: Pair) -> None:
+def test_early_commit_hint_commits_an_entry_once_the_follower_has_written_it(pair: Pair) -> None:
     index = pair.put()
     message = pair.early_commit_hint()
     assert message == Message(
@@ -123,16 +124,16 @@ def test_entry_on_both_disks_is_committed(pair: Pair) -> None:
     ready = pair.other.ready()
     pair.other.step(message)
     assert pair.other.committed == index - 1, "its own disk does not have it yet"
-    pair.written(pair.other, ready)
+    pair.finish_ready(pair.other, ready)
     assert pair.other.committed == index
     pair.write(pair.other)
     assert pair.applied == [b"x"]
-    assert pair.leader.committed == index - 1, "it has not heard of that"
+    assert pair.leader.committed == index - 1, "the response is not delivered yet"
     pair.deliver(LEADER)
     assert pair.leader.committed == index
 
 
-def test_entry_that_is_already_on_the_followers_disk_is_committed_at_once(pair: Pair) -> None:
+def test_early_commit_hint_for_a_written_entry_commits_it_at_once(pair: Pair) -> None:
     index = pair.put()
     pair.deliver(OTHER)
     pair.write(pair.other)
@@ -143,7 +144,7 @@ def test_entry_that_is_already_on_the_followers_disk_is_committed_at_once(pair: 
     assert pair.applied == [b"x"]
 
 
-def test_hint_does_not_cover_later_entries(pair: Pair) -> None:
+def test_early_commit_hint_does_not_commit_later_entries(pair: Pair) -> None:
     first = pair.put(b"1")
     message = pair.early_commit_hint()
     pair.put(b"2")
@@ -153,8 +154,8 @@ def test_hint_does_not_cover_later_entries(pair: Pair) -> None:
     assert pair.other.committed == first
 
 
-def test_follower_with_a_different_log_rejects_the_hint(pair: Pair) -> None:
-    """The entry was lost on its way."""
+def test_follower_with_a_different_log_rejects_an_early_commit_hint(pair: Pair) -> None:
+    """The logs differ because the append with the entry was lost."""
     index = pair.put()
     pair.sent.clear()
     pair.other.step(pair.early_commit_hint())
@@ -163,7 +164,7 @@ def test_follower_with_a_different_log_rejects_the_hint(pair: Pair) -> None:
     assert [message.reject for message in pair.sent] == [True]
 
 
-def test_hint_of_an_earlier_term_is_ignored(pair: Pair) -> None:
+def test_early_commit_hint_of_an_earlier_term_is_ignored(pair: Pair) -> None:
     pair.put()
     message = pair.early_commit_hint()
     pair.deliver(OTHER)
@@ -171,21 +172,21 @@ def test_hint_of_an_earlier_term_is_ignored(pair: Pair) -> None:
     pair.other.step(message)
     pair.other.step(Message(MessageType.HEARTBEAT, OTHER, THIRD, term=2))
     before = pair.other.committed
-    pair.written(pair.other, ready)
+    pair.finish_ready(pair.other, ready)
     assert pair.other.committed == before
     pair.other.step(message)
     pair.write(pair.other)
-    assert pair.other.committed == before, "that leader leads no more"
+    assert pair.other.committed == before, "the sender is no longer the leader"
 
 
-def test_reads_wait_for_hinted_entries(pair: Pair) -> None:
-    """The other member may have answered its client."""
+def test_read_index_includes_entries_of_an_early_commit_hint(pair: Pair) -> None:
+    """The follower may already have applied a hinted entry and responded to its client."""
     index = pair.put()
     assert pair.leader.observable_commit_index == index - 1
     pair.early_commit_hint()
     assert pair.leader.observable_commit_index == index
     pair.leader.read_index(b"r")
-    pair.turn()
+    pair.run_leader()
     (context,) = {m.context for m in pair.sent if m.type is MessageType.HEARTBEAT}
     kind = MessageType.HEARTBEAT_RESPONSE
     pair.leader.step(Message(kind, LEADER, THIRD, 1, context=context))
@@ -194,14 +195,14 @@ def test_reads_wait_for_hinted_entries(pair: Pair) -> None:
     assert pair.leader.committed == index - 1
 
 
-def test_new_term_starts_without_hints(pair: Pair) -> None:
+def test_new_term_resets_the_early_commit_index(pair: Pair) -> None:
     pair.put()
     pair.early_commit_hint()
     pair.leader.step(Message(MessageType.HEARTBEAT, LEADER, THIRD, term=2))
     assert pair.leader.observable_commit_index == pair.leader.committed
 
 
-def test_hint_is_not_repeated(pair: Pair) -> None:
+def test_early_commit_hint_is_sent_once_per_index(pair: Pair) -> None:
     pair.put()
     pair.early_commit_hint()
     assert pair.leader.early_commit_hint(OTHER) is None
@@ -209,13 +210,13 @@ def test_hint_is_not_repeated(pair: Pair) -> None:
     pair.early_commit_hint()
 
 
-def test_committed_index_is_not_hinted(pair: Pair) -> None:
+def test_committed_entry_gets_no_early_commit_hint(pair: Pair) -> None:
     pair.put()
     pair.acknowledge(THIRD)
     assert pair.leader.early_commit_hint(OTHER) is None
 
 
-def test_entries_that_are_not_on_the_leaders_disk_are_not_hinted(pair: Pair) -> None:
+def test_entry_that_the_leader_has_not_written_gets_no_early_commit_hint(pair: Pair) -> None:
     pair.leader.propose([b"x"])
     ready = pair.leader.ready()
     assert pair.leader.early_commit_hint(OTHER) is None
@@ -223,15 +224,15 @@ def test_entries_that_are_not_on_the_leaders_disk_are_not_hinted(pair: Pair) -> 
     pair.early_commit_hint()
 
 
-def test_unsent_entries_are_not_hinted(pair: Pair) -> None:
+def test_unreachable_follower_gets_no_early_commit_hint(pair: Pair) -> None:
     pair.put()
     pair.leader.report_unreachable(OTHER)
-    assert pair.leader.early_commit_hint(OTHER) is None, "who knows what it has"
+    assert pair.leader.early_commit_hint(OTHER) is None, "its log is unknown"
 
 
-def test_new_leader_sends_no_hints_until_its_first_entry_is_applied(pair: Pair) -> None:
-    """Entries of an earlier term may still be replaced, and may change who votes (thesis §3.6.2,
-    §4.1)."""
+def test_new_leader_sends_no_early_commit_hint_until_its_first_entry_is_applied(pair: Pair) -> None:
+    """Entries of an earlier term may still be replaced, and may change the voters
+    (thesis §3.6.2, §4.1)."""
     found = pair.put()
     leader = pair.leader
     leader.step(Message(MessageType.HEARTBEAT, LEADER, THIRD, term=2))
@@ -246,7 +247,7 @@ def test_new_leader_sends_no_hints_until_its_first_entry_is_applied(pair: Pair) 
     pair.write(leader)
     assert leader.early_commit_hint(OTHER) is None
     leader.step(Message(kind, LEADER, OTHER, term, index=leader.last_index))
-    pair.turn()
+    pair.run_leader()
     pair.put()
     pair.early_commit_hint()
 
@@ -261,38 +262,40 @@ def test_new_leader_sends_no_hints_until_its_first_entry_is_applied(pair: Pair) 
         ((1, 3), (2,), False),
     ],
 )
-def test_hints_are_only_sent_if_two_voters_are_a_majority(
+def test_early_commit_hints_are_only_sent_if_two_voters_are_a_majority(
     voters: tuple[int, ...], learners: tuple[int, ...], is_hinted: bool
 ) -> None:
     pair = Pair(voters, learners)
     pair.put()
     assert (pair.leader.early_commit_hint(OTHER) is not None) is is_hinted
-    assert pair.leader.early_commit_hint(9) is None, "a stranger"
+    assert pair.leader.early_commit_hint(9) is None, "not a member"
 
 
 @pytest.mark.parametrize("is_joint", [True, False])
-def test_no_hints_during_a_configuration_change(pair: Pair, is_joint: bool) -> None:
+def test_no_early_commit_hint_is_sent_during_a_configuration_change(
+    pair: Pair, is_joint: bool
+) -> None:
     single = ConfChangeSingle(ConfChangeType.ADD_NODE, 4)
     change = ConfChangeV2((single, ConfChangeSingle(ConfChangeType.REMOVE_NODE, THIRD)))
     pair.leader.propose_conf_change(
         change if is_joint else ConfChange(1, ConfChangeType.REMOVE_NODE, THIRD)
     )
-    pair.turn()
+    pair.run_leader()
     assert pair.leader.early_commit_hint(OTHER) is None
     if is_joint:
         pair.acknowledge(OTHER)
         pair.leader.apply_conf_change(change)
-        pair.turn()
+        pair.run_leader()
         pair.put()
         assert pair.leader.conf_state.voters_outgoing
         assert pair.leader.early_commit_hint(OTHER) is None
 
 
-def test_only_leaders_send_hints(pair: Pair) -> None:
+def test_follower_sends_no_early_commit_hint(pair: Pair) -> None:
     assert pair.other.early_commit_hint(LEADER) is None
 
 
-def test_hint_with_an_unknown_context_is_an_empty_append(pair: Pair) -> None:
+def test_empty_append_with_an_unknown_context_commits_nothing_early(pair: Pair) -> None:
     index = pair.put()
     pair.deliver(OTHER)
     pair.other.step(pair.early_commit_hint()._replace(context=b"unknown"))
@@ -301,7 +304,9 @@ def test_hint_with_an_unknown_context_is_an_empty_append(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("supports_early_commit", [True, False])
-def test_forwarded_proposal_announces_support_for_hints(supports_early_commit: bool) -> None:
+def test_forwarded_proposal_announces_support_for_early_commit_hints(
+    supports_early_commit: bool,
+) -> None:
     other = node(
         OTHER, ConfState((LEADER, OTHER, THIRD)), supports_early_commit=supports_early_commit
     )

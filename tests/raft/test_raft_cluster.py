@@ -1,6 +1,6 @@
 """Random schedules of whole clusters, checked event by event (spec/raft.md §14.3).
 
-A failing seed replays exactly: `run(seed)`. Seeds that once failed stay in REGRESSIONS.
+A failing seed replays exactly: `run(profile, seed)`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def run(profile: str, seed: int) -> Cluster:
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_safety_and_progress(profile: str) -> None:
+def test_raft_cluster_with_random_faults_stays_safe_and_makes_progress(profile: str) -> None:
     applied = served = elections = early_commit_hints = 0
     for seed in range(SEEDS):
         try:
@@ -75,14 +75,14 @@ def test_safety_and_progress(profile: str) -> None:
         served += cluster.checker.reads_served
         elections += len(cluster.checker.leaders)
         early_commit_hints += cluster.checker.early_commit_hints
-    # The runs must have done something for their silence to mean anything.
+    # Without enough activity, the absence of violations would prove nothing.
     assert applied > SEEDS * 5
     assert served > SEEDS // 3
     assert elections > SEEDS
     assert early_commit_hints > SEEDS * 2 or EARLY_COMMITS not in profile
 
 
-def test_seed_determines_the_run() -> None:
+def test_same_seed_gives_the_same_run() -> None:
     first, second = run("storms", 7), run("storms", 7)
     assert first.checker.chain == second.checker.chain
     assert first.checker.leaders == second.checker.leaders

@@ -1,4 +1,4 @@
-"""raftpb bytes (spec/raft-wire.md §1, §2, §4, test cases of §8)."""
+"""Tests of the raftpb encoding (spec/raft-wire.md §1, §2, §4, test cases of §8)."""
 
 from __future__ import annotations
 
@@ -102,15 +102,16 @@ IN = {
 
 
 @pytest.mark.parametrize("name", IN)
-def test_every_form_of_a_message_reads_alike(name: str) -> None:
-    """§8.1, §8.2: whichever release wrote it, and again from our short form."""
+def test_message_of_any_etcd_release_is_decoded(name: str) -> None:
+    """Each release's encoding and Keydeck's decode to the same message
+    (spec/raft-wire.md §8.1, §8.2)."""
     body, message = IN[name]
     assert codec.decode_message(bytes.fromhex(body)) == message
     assert codec.decode_message(codec.encode_message(message)) == message
 
 
 @pytest.mark.parametrize("name", ["vote 3.7", "append 3.7", "rejection 3.7", "read index 3.7"])
-def test_short_form_is_that_of_3_7(name: str) -> None:
+def test_message_is_encoded_like_etcd_3_7(name: str) -> None:
     body, message = IN[name]
     assert codec.encode_message(message).hex() == body
 
@@ -129,43 +130,45 @@ def decode_conf_state(body: bytes) -> ConfState:
     return codec.conf_state_value(raft_pb2.ConfState.FromString(body))
 
 
-def test_conf_state_packed_and_unpacked() -> None:
+def test_conf_state_is_decoded_from_packed_and_unpacked_fields() -> None:
     """Both encodings of repeated fields are accepted (spec/raft-wire.md §8.4)."""
     assert decode_conf_state(bytes.fromhex("0801080210032800")) == CONF_STATE
     assert decode_conf_state(bytes.fromhex("0a0201021201032800")) == CONF_STATE
     assert encode_conf_state(CONF_STATE).hex() == "0801080210032800"
 
 
-def test_conf_state_of_a_joint_configuration() -> None:
+def test_joint_conf_state_survives_a_round_trip() -> None:
     state = ConfState((1, 2), (3,), (1, 4), (4,), True)
     assert decode_conf_state(encode_conf_state(state)) == state
 
 
 def test_unknown_fields_are_skipped() -> None:
-    """§8.5: 13 and 14 come from 3.6, 99 from a release to come."""
+    """Fields 13 and 14 were added in etcd 3.6; 99 stands for a future one
+    (spec/raft-wire.md §8.5)."""
     body = bytes.fromhex("0808") + b"\x68\x05" + b"\x72\x02\x08\x04" + b"\x98\x06\x07"
     assert codec.decode_message(body) == Message(MessageType.HEARTBEAT)
 
 
-def test_unknown_message_type_is_ignored() -> None:
+def test_unknown_message_type_is_decoded_as_hup() -> None:
     assert codec.decode_message(b"\x08\x7f").type is MessageType.HUP
 
 
-def test_snapshot_vector() -> None:
+def test_snapshot_encoding_matches_the_test_vector() -> None:
     body = "0a0164120e0a08080108021003280010051802"
     assert codec.snapshot_message(SNAPSHOT).SerializeToString().hex() == body
     assert codec.snapshot_value(raft_pb2.Snapshot.FromString(bytes.fromhex(body))) == SNAPSHOT
 
 
-def test_entry_of_a_new_leader() -> None:
-    """§2: `10021804` from 3.7 on, with the type before."""
+def test_empty_entry_is_encoded_without_its_type() -> None:
+    """etcd 3.7 omits the entry type if it is zero; older releases write it
+    (spec/raft-wire.md §2)."""
     entry = Entry(4, 2, EntryType.NORMAL, b"")
     assert encode_entries([entry])[0].hex() == "10021804"
     assert codec.decode_entry(bytes.fromhex("080010021804")) == entry
 
 
-def test_bootstrap_entry() -> None:
-    """§4.1: a conf change of 3.7 in an entry of term 1."""
+def test_bootstrap_entry_encoding_matches_the_test_vector() -> None:
+    """The entry is a conf change of etcd 3.7 in term 1 (spec/raft-wire.md §4.1)."""
     context = b'{"id":6401070495345314163,"peerURLs":["http://127.0.0.1:4511"],"name":"m1"}'
     change = ConfChange(0, ConfChangeType.ADD_NODE, A, context)
     entry = Entry(1, 1, EntryType.CONF_CHANGE, codec.encode_conf_change(change))
@@ -176,8 +179,8 @@ def test_bootstrap_entry() -> None:
     assert codec.decode_conf_change(entry._replace(data=long)) == change
 
 
-def test_remove_node_vector() -> None:
-    """§4, last line."""
+def test_remove_node_encoding_matches_the_test_vector() -> None:
+    """The bytes are the last example in spec/raft-wire.md §4."""
     body = bytes.fromhex("0882aeb3d2fac0e8b9890110011884c0819b80fc8eb416")
     change = codec.decode_conf_change(Entry(1, 1, EntryType.CONF_CHANGE, body))
     assert isinstance(change, ConfChange)
@@ -185,7 +188,7 @@ def test_remove_node_vector() -> None:
     assert codec.encode_conf_change(change) == body
 
 
-def test_conf_change_v2() -> None:
+def test_conf_change_v2_survives_a_round_trip() -> None:
     change = ConfChangeV2(
         (
             ConfChangeSingle(ConfChangeType.ADD_NODE, 4),
@@ -197,7 +200,7 @@ def test_conf_change_v2() -> None:
     entry = Entry(1, 1, codec.conf_change_entry_type(change), codec.encode_conf_change(change))
     assert entry.type is EntryType.CONF_CHANGE_V2
     assert codec.decode_conf_change(entry) == change
-    # No changes leave a joint configuration, and take no bytes.
+    # The change that leaves a joint configuration is empty.
     leave = Entry(1, 1, EntryType.CONF_CHANGE_V2, b"")
     assert codec.decode_conf_change(leave) == ConfChangeV2()
     assert codec.encode_conf_change(ConfChangeV2()) == b""
@@ -223,8 +226,7 @@ def test_malformed_message_is_refused() -> None:
         codec.decode_conf_change(Entry(1, 1, EntryType.CONF_CHANGE, b"\x22\x05abc"))
 
 
-def test_encoded_entries_can_be_used_twice() -> None:
-    """Once for the write-ahead log, once for every follower."""
+def test_message_with_pre_encoded_entries_has_the_same_bytes() -> None:
     entries = encode_entries(APPEND.entries)
     assert codec.encode_message(APPEND, entries) == codec.encode_message(APPEND)
 

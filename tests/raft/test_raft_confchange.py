@@ -47,11 +47,13 @@ THREE = conf("1 2 3")
         (conf(), "add(1)", conf("1")),
     ],
 )
-def test_simple_change(before: Configuration, change: str, after: Configuration) -> None:
+def test_change_of_one_member_gives_the_expected_configuration(
+    before: Configuration, change: str, after: Configuration
+) -> None:
     assert changed(before, change) == after
 
 
-def test_simple_v2_change_equals_v1() -> None:
+def test_conf_change_v2_that_adds_one_voter_is_not_joint() -> None:
     v2 = parse_change("add(4)").as_v2()
     assert confchange.change(THREE, v2) == conf("1 2 3 4")
 
@@ -76,7 +78,7 @@ def test_simple_v2_change_equals_v1() -> None:
         (conf("1 2", "4"), "add(4)+add(5)", conf("1 2 4 5", outgoing="1 2", auto=True)),
     ],
 )
-def test_entering_a_joint_configuration(
+def test_multiple_or_explicit_changes_enter_a_joint_configuration(
     before: Configuration, change: str, after: Configuration
 ) -> None:
     assert changed(before, change) == after
@@ -86,7 +88,7 @@ def test_leaving_a_joint_configuration_demotes_the_planned_learners() -> None:
     assert changed(THREE, "learner(3)+add(4)", "leave") == conf("1 2 4", "3")
 
 
-def test_members_are_voters_of_both_halves_and_learners() -> None:
+def test_joint_configuration_includes_incoming_and_outgoing_voters_and_learners() -> None:
     joint = conf("1 2 4", "5", outgoing="1 2 3")
     assert joint.all_voters == {1, 2, 3, 4}
     assert joint.members == {1, 2, 3, 4, 5}
@@ -104,13 +106,15 @@ def test_members_are_voters_of_both_halves_and_learners() -> None:
         (conf(), "add(1)+add(2)", "without voters"),
     ],
 )
-def test_impossible_changes_are_fatal(before: Configuration, change: str, message: str) -> None:
+def test_invalid_configuration_change_is_fatal(
+    before: Configuration, change: str, message: str
+) -> None:
     with pytest.raises(InvariantViolation, match=message):
         changed(before, change)
 
 
-def test_two_voters_at_once_need_a_joint_configuration() -> None:
-    """Thesis §4.1: majorities of configurations two voters apart need not overlap."""
+def test_adding_two_voters_at_once_needs_a_joint_configuration() -> None:
+    """Majorities of configurations that differ by two voters may not overlap (thesis §4.1)."""
     both = parse_change("add(4)+add(5)").as_v2().changes
     with pytest.raises(InvariantViolation, match="one voter, not 2"):
         confchange._simple(THREE, both)
@@ -129,7 +133,7 @@ def test_conf_state_survives_a_round_trip(state: ConfState) -> None:
     assert confchange.restore(state).conf_state() == state
 
 
-def test_ids_are_stored_ascending() -> None:
+def test_conf_state_has_ids_in_ascending_order() -> None:
     assert confchange.restore(ConfState((9, 2, 5))).conf_state().voters == (2, 5, 9)
 
 
@@ -142,14 +146,14 @@ def test_ids_are_stored_ascending() -> None:
         ConfState((1, 2), (), (), (), True),
     ],
 )
-def test_contradictory_states_are_fatal(state: ConfState) -> None:
+def test_contradictory_conf_state_is_fatal(state: ConfState) -> None:
     with pytest.raises(InvariantViolation):
         confchange.restore(state)
 
 
 class TestTracker:
     def test_first_append_to_a_new_member_contains_the_last_entry(self) -> None:
-        """spec/raft.md §6.3, trap 7: next is the last index, not the one after."""
+        """A new member's `next` is the last index, not the one after it (spec/raft.md §6.3)."""
         tracker = ProgressTracker(8)
         tracker.adopt(THREE, last_index=7)
         assert tracker.progress[1].next == 7
@@ -177,7 +181,7 @@ class TestTracker:
         assert tracker.progress[2].next == 8
         assert tracker.progress[3].is_learner
 
-    def test_sole_voter(self) -> None:
+    def test_sole_voter_is_only_set_with_exactly_one_voter(self) -> None:
         tracker = ProgressTracker(8)
         tracker.adopt(conf("1", "2"), 1)
         assert tracker.sole_voter == 1
@@ -186,14 +190,14 @@ class TestTracker:
         tracker.adopt(conf("1", outgoing="1 2"), 1)
         assert tracker.sole_voter == 0
 
-    def test_only_the_first_vote_counts(self) -> None:
+    def test_only_the_first_vote_of_a_member_counts(self) -> None:
         tracker = ProgressTracker(8)
         tracker.adopt(THREE, 1)
         tracker.record_vote(2, False)
         tracker.record_vote(2, True)
         assert tracker.votes == {2: False}
 
-    def test_quorum_active_ignores_learners_and_forgets(self) -> None:
+    def test_quorum_check_ignores_learners_and_resets_activity(self) -> None:
         tracker = ProgressTracker(8)
         tracker.adopt(conf("1 2 3", "4 5"), 1)
         tracker.take_quorum_active(1)

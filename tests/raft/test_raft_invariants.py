@@ -1,4 +1,4 @@
-"""Assertions that stay on: each must fire when its fact is broken."""
+"""Tests that each production assertion fails when its invariant is violated."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def raft() -> Raft:
     return Raft(Config(1, random=min), storage, 1)
 
 
-def test_check_renders_its_values() -> None:
+def test_failed_check_formats_its_message() -> None:
     check(True, "never %d", "seen")
     with pytest.raises(FatalError, match="raft: 3 is not 4"):
         check(False, "%d is not %d", 3, 4)
@@ -39,7 +39,9 @@ def test_check_renders_its_values() -> None:
         (HardState(2, 1, 3), HardState(2, 0, 3)),
     ],
 )
-def test_hard_state_never_goes_back(before: HardState, after: HardState) -> None:
+def test_lower_term_lower_commit_or_changed_vote_is_a_violation(
+    before: HardState, after: HardState
+) -> None:
     with pytest.raises(InvariantViolation):
         check_hard_state(before, after)
 
@@ -52,7 +54,9 @@ def test_hard_state_never_goes_back(before: HardState, after: HardState) -> None
         (HardState(2, 1, 3), HardState(2, 1, 3)),
     ],
 )
-def test_hard_state_may_move_on(before: HardState, after: HardState) -> None:
+def test_higher_term_higher_commit_or_first_vote_is_valid(
+    before: HardState, after: HardState
+) -> None:
     check_hard_state(before, after)
 
 
@@ -60,7 +64,7 @@ def test_hard_state_may_move_on(before: HardState, after: HardState) -> None:
     ("cursor", "value"),
     [("applied", 2), ("applying", 3), ("committed", 4), ("persisted", 4), ("persisting", 4)],
 )
-def test_cursors_are_in_order(cursor: str, value: int) -> None:
+def test_log_cursors_out_of_order_are_a_violation(cursor: str, value: int) -> None:
     log = raft().log
     check_cursors(log)
     setattr(log, cursor, value)
@@ -88,11 +92,13 @@ def _candidate_that_voted_otherwise(broken: Raft) -> None:
 
 
 @pytest.mark.parametrize(
-    "spoil", [_leader_of_another, _candidate_that_follows, _candidate_that_voted_otherwise]
+    "corrupt", [_leader_of_another, _candidate_that_follows, _candidate_that_voted_otherwise]
 )
-def test_role_must_fit_leader_and_vote(spoil: Callable[[Raft], None]) -> None:
+def test_role_that_contradicts_leader_or_vote_is_a_violation(
+    corrupt: Callable[[Raft], None],
+) -> None:
     broken = raft()
     check_state(broken)
-    spoil(broken)
+    corrupt(broken)
     with pytest.raises(InvariantViolation):
         check_state(broken)

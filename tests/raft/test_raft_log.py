@@ -17,7 +17,7 @@ def entries(*terms: int, first: int = 1, data: bytes = b"") -> list[Entry]:
 
 
 def log(*terms: int, commit: int = 0, applied: int = 0, snapshot: int = 0) -> RaftLog:
-    """A log read from disk: terms of its entries, behind a snapshot of term 1 if there is one."""
+    """Return a log with entries of these terms, optionally after a snapshot of term 1."""
     storage = MemoryStorage(
         snapshot=Snapshot(snapshot, 1, CONF) if snapshot else None,
         hard_state=HardState(9, 0, max(commit, snapshot)),
@@ -32,7 +32,7 @@ def terms(log: RaftLog) -> list[int]:
 
 
 class TestStorage:
-    def test_term_at_the_edges(self) -> None:
+    def test_term_is_known_from_the_snapshot_index_to_the_last_entry(self) -> None:
         storage = log(2, 3, snapshot=5).storage
         assert [storage.term(index) for index in range(4, 9)] == [None, 1, 2, 3, None]
 
@@ -69,7 +69,7 @@ class TestStorage:
         with pytest.raises(InvariantViolation):
             storage.create_snapshot(9, CONF)
 
-    def test_gaps_are_refused(self) -> None:
+    def test_gap_between_entries_is_fatal(self) -> None:
         with pytest.raises(InvariantViolation):
             MemoryStorage(entries=entries(1, first=2))
         with pytest.raises(InvariantViolation):
@@ -82,7 +82,7 @@ class TestStorage:
 
 
 class TestRestart:
-    def test_everything_read_is_persisted(self) -> None:
+    def test_entries_read_from_disk_count_as_persisted(self) -> None:
         read = log(1, 1, 2, commit=2)
         assert (read.persisted, read.persisting, read.committed, read.applied) == (3, 3, 2, 0)
         assert read.take_unpersisted() == []
@@ -90,11 +90,11 @@ class TestRestart:
     def test_applied_entries_count_as_committed_after_a_restart(self) -> None:
         assert log(1, 1, 2, commit=1, applied=3).committed == 3
 
-    def test_snapshot_is_applied_after_installation(self) -> None:
+    def test_snapshot_counts_as_applied_after_a_restart(self) -> None:
         read = log(2, snapshot=5)
         assert (read.applied, read.committed, read.first_index) == (5, 5, 6)
 
-    def test_commit_index_after_the_log_is_fatal(self) -> None:
+    def test_commit_index_beyond_the_last_entry_is_fatal(self) -> None:
         with pytest.raises(InvariantViolation, match="lost entries"):
             log(1, commit=2)
 
@@ -115,7 +115,7 @@ class TestMerge:
     def test_merge_replaces_entries_from_the_first_difference_on(
         self, ours: list[int], prev: int, theirs: list[int], result: list[int]
     ) -> None:
-        """spec/raft.md §6.1.2: overlap changes nothing, a shorter append never truncates."""
+        """Matching entries are kept, and a shorter append never truncates (spec/raft.md §6.1.2)."""
         merged = log(*ours)
         assert merged.merge(prev, entries(*theirs, first=prev + 1)) == prev + len(theirs)
         assert terms(merged) == result
@@ -132,18 +132,18 @@ class TestMerge:
         assert not log(1, 2).matches(3, 2)
 
 
-class TestHints:
+class TestConflictSearch:
     @pytest.mark.parametrize(
         ("index", "term", "found"), [(9, 6, 9), (8, 3, 3), (8, 2, 1), (9, 0, 0), (5, 4, 5)]
     )
-    def test_last_index_with_at_most_this_term_is_found(
+    def test_conflict_search_finds_the_last_index_up_to_a_term(
         self, index: int, term: int, found: int
     ) -> None:
-        """S07's log."""
+        """The log is that of scenario S07 in spec/raft.md §11."""
         s07 = log(1, 3, 3, 4, 4, 5, 5, 5, 6)
         assert s07.last_index_with_term_up_to(index, term) == found
 
-    def test_stops_where_the_term_is_unknown(self) -> None:
+    def test_conflict_search_stops_at_compacted_entries(self) -> None:
         compacted = log(5, 5, snapshot=4)
         assert compacted.last_index_with_term_up_to(6, 0) == 3
 
@@ -161,19 +161,19 @@ class TestUpToDate:
 
 
 class TestSizes:
-    def test_at_least_one_entry_is_returned(self) -> None:
+    def test_size_limit_still_returns_one_entry(self) -> None:
         big = log()
         big.append(entries(1, 1, 1, data=bytes(100)))
         assert len(big.entries_from(1, bytes_max=1)) == 1
         assert len(big.entries_from(1, bytes_max=2 * (100 + ENTRY_OVERHEAD_BYTES))) == 2
         assert len(big.entries_from(2, bytes_max=10**6)) == 2
 
-    def test_entries_bytes(self) -> None:
+    def test_size_of_entries_includes_a_fixed_overhead(self) -> None:
         assert entries_bytes(entries(1, 1, data=b"abc")) == 2 * (3 + ENTRY_OVERHEAD_BYTES)
 
 
 class TestCommitAndApply:
-    def test_commit_index_must_rise_within_the_log(self) -> None:
+    def test_commit_index_never_decreases_or_exceeds_the_last_entry(self) -> None:
         committed = log(1, 1, commit=2)
         assert not committed.commit_to(1)
         assert committed.committed == 2
@@ -181,7 +181,7 @@ class TestCommitAndApply:
             committed.commit_to(3)
 
     def test_only_persisted_entries_are_returned_for_apply(self) -> None:
-        """spec/raft.md §2: applied is durable locally too."""
+        """An entry must be on the local disk before it is applied (spec/raft.md §2)."""
         applying = log()
         applying.append(entries(1, 1))
         applying.commit_to(2)
@@ -196,7 +196,7 @@ class TestCommitAndApply:
         applying = log(1, 1, 1, commit=3)
         assert [len(applying.take_committed(1)) for _ in range(4)] == [1, 1, 1, 0]
 
-    def test_applied_must_have_been_handed_out(self) -> None:
+    def test_applying_an_entry_that_was_not_returned_is_fatal(self) -> None:
         applying = log(1, 1, commit=2)
         with pytest.raises(InvariantViolation, match="handed out"):
             applying.applied_to(1)
@@ -205,7 +205,7 @@ class TestCommitAndApply:
         with pytest.raises(InvariantViolation, match="handed out"):
             applying.applied_to(1)
 
-    def test_unapplied_conf_change(self) -> None:
+    def test_conf_change_counts_as_unapplied_once_it_is_committed(self) -> None:
         waiting = log(1, 1, commit=1)
         waiting.append([Entry(3, 1, EntryType.CONF_CHANGE, b"")])
         assert not waiting.has_unapplied_conf_change()
@@ -213,7 +213,7 @@ class TestCommitAndApply:
         assert waiting.has_unapplied_conf_change()
 
 
-class TestHandovers:
+class TestPendingWrites:
     def test_several_writes_can_be_in_progress_and_finish_in_order(self) -> None:
         writing = log()
         for number in (1, 2, 3):
@@ -228,7 +228,7 @@ class TestHandovers:
         writing.persisted_up_to(3)
         assert (writing.persisted, writing.last_pending_write) == (3, 0)
 
-    def test_late_write_does_not_count_for_replaced_entries(self) -> None:
+    def test_write_that_finishes_after_a_truncation_does_not_persist_new_entries(self) -> None:
         replaced = log(1)
         replaced.append(entries(2, 2, first=2))
         replaced.take_unpersisted()
@@ -241,8 +241,10 @@ class TestHandovers:
         replaced.persisted_up_to(2)
         assert replaced.persisted == 2
 
-    def test_late_write_does_not_count_even_if_the_old_entry_returns(self) -> None:
-        """Written 2:2, replaced by 2:3, replaced by the same 2:2: the first write is not it."""
+    def test_write_that_finishes_after_a_truncation_does_not_persist_an_identical_entry(
+        self,
+    ) -> None:
+        """Entry 2 is written with term 2, then 3, then 2 again. Only the third write counts."""
         back = log(1)
         for number, term in ((1, 2), (2, 3), (3, 2)):
             back.merge(1, entries(term, first=2))
@@ -257,7 +259,7 @@ class TestHandovers:
 
 class TestRestore:
     def test_snapshot_replaces_the_log_and_waits_for_installation(self) -> None:
-        """spec/raft.md §6.4: until installed no apply."""
+        """No entry is applied until the snapshot is installed (spec/raft.md §6.4)."""
         restored = log(1, 1, 1, commit=2, applied=2)
         snapshot = Snapshot(9, 4, CONF)
         restored.restore(snapshot)
@@ -275,7 +277,9 @@ class TestRestore:
         restored.applied_to(9)
         assert restored.take_committed(10**6) == entries(4, first=10)
 
-    def test_earlier_write_does_not_count_for_a_snapshot(self) -> None:
+    def test_write_that_started_before_a_snapshot_does_not_advance_the_persisted_index(
+        self,
+    ) -> None:
         restored = log(1, commit=1, applied=1)
         restored.append(entries(1, 1, first=2))
         restored.take_unpersisted()
@@ -304,6 +308,6 @@ class TestRestore:
         restored.applied_to(9)
         assert (restored.applied, restored.pending_snapshot) == (9, None)
 
-    def test_old_snapshot_is_fatal(self) -> None:
+    def test_restoring_a_snapshot_at_the_commit_index_is_fatal(self) -> None:
         with pytest.raises(InvariantViolation, match="old"):
             log(1, 1, commit=2).restore(Snapshot(2, 1, CONF))

@@ -46,7 +46,8 @@ def applies_entries_that_are_not_on_disk(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def counts_replaced_entries_as_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write that was under way during a truncation counts for the entries written since."""
+    """Inject a bug: a write that started before a truncation marks the newer entries as
+    persisted."""
 
     def persisted_up_to(self: RaftLog, number: int) -> object:
         finished = None
@@ -59,7 +60,7 @@ def counts_replaced_entries_as_written(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sends_a_commit_index_that_a_follower_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A heartbeat may commit only entries that the follower has acknowledged."""
+    """Inject a bug: heartbeats commit entries that the follower hasn't acknowledged."""
 
     def broadcast(raft: Raft) -> None:
         for member in raft.tracker.progress:
@@ -81,10 +82,10 @@ def sends_a_commit_index_that_a_follower_does_not_have(monkeypatch: pytest.Monke
         (sends_a_commit_index_that_a_follower_does_not_have, 16),
     ],
 )
-def test_random_faults_show_planted_bug(
+def test_random_faults_expose_an_injected_bug(
     monkeypatch: pytest.MonkeyPatch, plant: Callable[[pytest.MonkeyPatch], None], seed: int
 ) -> None:
-    """`seed` is the first that shows the bug."""
+    """`seed` is the first seed that exposes the bug."""
     settings = {"faults": FAULTS, "pre_vote": False, "check_quorum": False}
     Cluster(seed, **settings).run(EVENTS)  # type: ignore[arg-type]
     plant(monkeypatch)
@@ -95,8 +96,8 @@ def test_random_faults_show_planted_bug(
 # -- bugs that random faults show too rarely: each has its own sequence of events
 
 
-def quiet(size: int, **settings: object) -> Cluster:
-    """A cluster in which only the test causes failures."""
+def faultless_cluster(size: int, **settings: object) -> Cluster:
+    """Return a cluster without random faults."""
     no_faults = Faults(drop=0, duplicate=0, reorder=0)
     cluster = Cluster(1, size, faults=no_faults, pre_vote=False, check_quorum=False, **settings)
     cluster.quiesce()
@@ -125,7 +126,7 @@ def run_until(cluster: Cluster, condition: Callable[[], bool]) -> None:
 
 
 def elect(cluster: Cluster, member: SimMember) -> None:
-    """Campaign until the member leads; it has sent nothing as leader yet."""
+    """Campaign until the member is the leader, and stop before it sends its first append."""
     depose(cluster, member)
     for _ in range(5):
         member.node.campaign()
@@ -148,7 +149,8 @@ def depose(cluster: Cluster, member: SimMember) -> None:
 
 
 def figure_3_8(cluster: Cluster) -> None:
-    """An entry of term 2 is on a majority under a leader of term 4, and is overwritten later.
+    """Run figure 3.8 of the thesis: an entry of an old term is on a majority, and is overwritten
+    later.
 
     1 leads term 2 and replicates entry 7 only to member 2. 5 leads term 3 and writes another entry
     7 only to its own log. 1 leads term 4 and replicates its entry 7 to member 3: it is on a
@@ -178,7 +180,7 @@ def figure_3_8(cluster: Cluster) -> None:
 
 def test_entry_of_an_old_term_on_a_majority_is_not_committed() -> None:
     """Only entries of the leader's own term are committed by counting (thesis §3.6.2)."""
-    cluster = quiet(5, append_bytes_max=1)
+    cluster = faultless_cluster(5, append_bytes_max=1)
     figure_3_8(cluster)
     assert cluster.members[5].applied >= 7
 
@@ -186,11 +188,12 @@ def test_entry_of_an_old_term_on_a_majority_is_not_committed() -> None:
 def test_checker_finds_committed_entry_of_an_old_term(monkeypatch: pytest.MonkeyPatch) -> None:
     raft_mutants.commits_an_entry_of_an_old_term(monkeypatch)
     with pytest.raises(SafetyViolation, match="lacks committed 7:2"):
-        figure_3_8(quiet(5, append_bytes_max=1))
+        figure_3_8(faultless_cluster(5, append_bytes_max=1))
 
 
 def two_campaigns_and_a_crash(cluster: Cluster) -> None:
-    """1 and 2 campaign in the same term; 3 votes for 1, restarts, and receives 2's request."""
+    """Let members 1 and 2 campaign in the same term. Member 3 votes for 1, restarts, and then
+    receives the request of 2."""
     one, two, three = cluster.members.values()
     one.node.campaign()
     two.node.campaign()
@@ -207,7 +210,7 @@ def two_campaigns_and_a_crash(cluster: Cluster) -> None:
 
 def test_member_does_not_vote_again_after_a_restart() -> None:
     """Term and vote are on disk before the vote is sent (thesis §3.8)."""
-    cluster = quiet(3)
+    cluster = faultless_cluster(3)
     two_campaigns_and_a_crash(cluster)
     assert not cluster.members[2].node.is_leader
 
@@ -221,11 +224,11 @@ def test_checker_finds_vote_lost_in_a_crash(monkeypatch: pytest.MonkeyPatch) -> 
 
     monkeypatch.setattr(SimMember, "start", without_vote)
     with pytest.raises(SafetyViolation, match="two leaders in term 2"):
-        two_campaigns_and_a_crash(quiet(3))
+        two_campaigns_and_a_crash(faultless_cluster(3))
 
 
 def leader_loses_its_write(cluster: Cluster) -> None:
-    """2 has an entry on disk, its leader 1 only in memory; 1 restarts and votes for 3."""
+    """Let leader 1 crash with an entry that only member 2 has on disk. Then elect member 3."""
     one, _, three = cluster.members.values()
     elect(cluster, one)
     cluster.quiesce()
@@ -250,7 +253,7 @@ def leader_loses_its_write(cluster: Cluster) -> None:
 def test_leader_can_lose_an_entry_that_it_has_not_written() -> None:
     """A leader sends entries while it writes them, and counts them when written (thesis
     §10.2.1)."""
-    leader_loses_its_write(quiet(3))
+    leader_loses_its_write(faultless_cluster(3))
 
 
 def test_checker_finds_entries_counted_before_they_are_on_the_leaders_disk(
@@ -264,11 +267,11 @@ def test_checker_finds_entries_counted_before_they_are_on_the_leaders_disk(
 
     monkeypatch.setattr(replication, "append_datas", counted)
     with pytest.raises(SafetyViolation, match="lacks committed"):
-        leader_loses_its_write(quiet(3))
+        leader_loses_its_write(faultless_cluster(3))
 
 
 def read_with_a_late_heartbeat_response(cluster: Cluster) -> None:
-    """A response to an earlier read reaches a leader that doesn't know that it was replaced.
+    """Deliver the response for an earlier read to a leader that doesn't know that it was replaced.
 
     2 confirms the first read, 3's response is late. Then 2 is elected and commits an entry.
     """
@@ -290,7 +293,7 @@ def read_with_a_late_heartbeat_response(cluster: Cluster) -> None:
 
 
 def read_in_a_minority(cluster: Cluster) -> None:
-    """A replaced leader reaches only one of four followers."""
+    """Request a read from a replaced leader that reaches only one of four followers."""
     one, _, three, _, _ = cluster.members.values()
     elect(cluster, one)
     cluster.quiesce()
@@ -309,16 +312,16 @@ def _number(number: int) -> bytes:
 def test_replaced_leader_serves_no_reads() -> None:
     """A leader answers a read only after a quorum has confirmed its leadership (thesis §6.4)."""
     for schedule, size in ((read_with_a_late_heartbeat_response, 3), (read_in_a_minority, 5)):
-        cluster = quiet(size)
+        cluster = faultless_cluster(size)
         schedule(cluster)
         assert cluster.members[1].node.is_leader
         assert cluster.checker.reads_served == (1 if size == 3 else 0)
 
 
-def test_checker_finds_reused_id_of_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_finds_a_reused_read_id(monkeypatch: pytest.MonkeyPatch) -> None:
     raft_mutants.reuses_the_id_of_a_read(monkeypatch)
     with pytest.raises(SafetyViolation, match="serves a read"):
-        read_with_a_late_heartbeat_response(quiet(3))
+        read_with_a_late_heartbeat_response(faultless_cluster(3))
 
 
 def test_checker_finds_read_without_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -328,11 +331,12 @@ def test_checker_finds_read_without_a_quorum(monkeypatch: pytest.MonkeyPatch) ->
 
     monkeypatch.setattr(ReadOnly, "take_confirmed", confirm)
     with pytest.raises(SafetyViolation, match="serves a read"):
-        read_in_a_minority(quiet(5))
+        read_in_a_minority(faultless_cluster(5))
 
 
 def isolate_with_learners(cluster: Cluster) -> None:
-    """A leader isolated with two learners proposes; the other two voters elect another leader."""
+    """Let a leader propose while it only reaches two learners, then let the other two voters elect
+    a new leader."""
     one, two, _, _, _ = cluster.members.values()
     elect(cluster, one)
     cluster.quiesce()
@@ -349,7 +353,7 @@ def isolate_with_learners(cluster: Cluster) -> None:
 
 
 def test_learners_do_not_count_for_a_commit() -> None:
-    cluster = quiet(5, voters=3)
+    cluster = faultless_cluster(5, voters=3)
     isolate_with_learners(cluster)
     assert cluster.members[4].node.last_index > cluster.members[4].node.committed
 
@@ -360,11 +364,12 @@ def test_checker_finds_commit_that_counts_learners(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(ProgressTracker, "committed_index", committed_index)
     with pytest.raises(SafetyViolation, match="lacks committed"):
-        isolate_with_learners(quiet(5, voters=3))
+        isolate_with_learners(faultless_cluster(5, voters=3))
 
 
 def two_changes_at_once(cluster: Cluster) -> None:
-    """1 adds 4 and 5 in one proposal and commits it with 2, which doesn't learn of the commit.
+    """Let leader 1 add voters 4 and 5 in one proposal. It commits with member 2, which doesn't
+    learn of the commit.
 
     Then 1, 4 and 5 continue without the others, and 2, which knows three voters, is elected by 3.
     """
@@ -389,7 +394,7 @@ def two_changes_at_once(cluster: Cluster) -> None:
 
 
 def test_second_conf_change_is_ignored_until_the_first_is_applied() -> None:
-    cluster = quiet(5, voters=3)
+    cluster = faultless_cluster(5, voters=3)
     two_changes_at_once(cluster)
     assert 5 not in cluster.members[1].conf_state.voters
 
@@ -397,12 +402,12 @@ def test_second_conf_change_is_ignored_until_the_first_is_applied() -> None:
 def test_checker_finds_two_conf_changes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     raft_mutants.accepts_two_conf_changes_at_once(monkeypatch)
     with pytest.raises(SafetyViolation, match="lacks committed"):
-        two_changes_at_once(quiet(5, voters=3))
+        two_changes_at_once(faultless_cluster(5, voters=3))
 
 
 def inherited_entry(cluster: Cluster) -> SimMember:
-    """An entry reaches 3, then its leader dies and 3 is elected. No client proposes anything
-    else."""
+    """Replicate an entry to member 3, crash the leader and elect member 3, with no further
+    proposals. Return member 3."""
     one, _, three = cluster.members.values()
     elect(cluster, one)
     cluster.quiesce()
@@ -421,7 +426,7 @@ def inherited_entry(cluster: Cluster) -> SimMember:
 
 def test_new_leader_commits_entries_of_its_predecessor() -> None:
     """Committing its first, empty entry commits all earlier ones (thesis §3.6.2, §6.4)."""
-    three = inherited_entry(quiet(3))
+    three = inherited_entry(faultless_cluster(3))
     assert three.applied == three.node.last_index
 
 
@@ -429,5 +434,5 @@ def test_leader_without_an_empty_entry_does_not_commit_older_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     raft_mutants.starts_a_term_without_an_empty_entry(monkeypatch)
-    three = inherited_entry(quiet(3))
+    three = inherited_entry(faultless_cluster(3))
     assert three.applied < three.node.last_index

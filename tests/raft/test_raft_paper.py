@@ -1,6 +1,6 @@
 """The claims of the Raft thesis, one test each (Ongaro 2014, chapters 3, 4, 6.4, 9.6, 10).
 
-Members are played by `raft_script`; a test gives commands and looks at what the last one did.
+Each test runs `raft_script` commands and checks the output of the last one.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ CAUGHT_UP = ("2 to 1: AppendResponse term 2 index 2", "3 to 1: AppendResponse te
 
 
 def after(*commands: str, member: str = PLAIN, id: int = 1) -> list[str]:
-    """The output of the last command, without the member's ID."""
+    """Run commands on a new member. Return the output of the last one, without the member's ID."""
     script = Script()
     script.command(f"new {id} {member}")
-    happened: list[str] = []
+    output: list[str] = []
     for command in commands:
-        happened = script.command(command)
-    return [line.removeprefix(f"{id}  ") for line in happened]
+        output = script.command(command)
+    return [line.removeprefix(f"{id}  ") for line in output]
 
 
 def leader(*commands: str, member: str = PLAIN) -> list[str]:
-    """The same for a leader of term 2 whose followers are up to date."""
+    """Like `after`, but the member is first elected in term 2 and its followers are up to date."""
     return after(*ELECT, *CAUGHT_UP, *commands, member=member)
 
 
@@ -47,9 +47,9 @@ class TestElections:
             "to 3: Vote term 2 last 1:1",
         ]
 
-    def test_candidate_requests_votes_after_its_own_is_on_disk(self) -> None:
-        """§3.8: others may elect it without its own vote. If it forgot its term in a crash it
-        could be elected in it again, with other entries (found by the simulator)."""
+    def test_candidate_requests_votes_after_its_vote_is_on_disk(self) -> None:
+        """A candidate can win without its own vote. If it lost its term in a crash, it could be
+        elected again in the same term, with other entries (thesis §3.8)."""
         storage = MemoryStorage(conf_state=ConfState((1, 2, 3)))
         node = RawNode(Config(1, random=lambda low, high: low, pre_vote=False), storage)
         node.campaign()
@@ -61,10 +61,12 @@ class TestElections:
         assert ready.after_persist == ready.number
 
     @pytest.mark.parametrize(
-        "word", ["Heartbeat term 1 commit 1", "Append term 1 prev 1:1 [] commit 1"]
+        "message", ["Heartbeat term 1 commit 1", "Append term 1 prev 1:1 [] commit 1"]
     )
-    def test_follower_with_a_leader_does_not_campaign(self, word: str) -> None:
-        assert after("1 tick 9", f"2 to 1: {word}", "1 tick 9", "1 state")[0].startswith("follower")
+    def test_follower_with_a_leader_does_not_campaign(self, message: str) -> None:
+        assert after("1 tick 9", f"2 to 1: {message}", "1 tick 9", "1 state")[0].startswith(
+            "follower"
+        )
 
     def test_granted_vote_resets_the_election_timeout(self) -> None:
         assert after("1 tick 9", "2 to 1: Vote term 2 last 1:1", "1 tick 9") == ["nothing"]
@@ -75,7 +77,7 @@ class TestElections:
             "to 3: Heartbeat term 2 commit 2",
         ]
 
-    def test_heartbeats_may_be_rarer_than_ticks(self) -> None:
+    def test_leader_sends_heartbeats_at_the_configured_interval(self) -> None:
         storage = MemoryStorage(conf_state=ConfState((1, 2)))
         node = RawNode(Config(1, random=min, heartbeat_ticks=3, pre_vote=False), storage)
         node.campaign()
@@ -99,15 +101,15 @@ class TestElections:
         assert after("1 timeout", *refused) == ["follower of term 2, leader 0"]
 
     @pytest.mark.parametrize(
-        "word",
+        "message",
         [
             "Heartbeat term 2 commit 1",
             "Append term 2 prev 1:1 [2:2] commit 1",
             "Snapshot term 2 snap 9:1 voters 1,2,3",
         ],
     )
-    def test_candidate_follows_the_leader_of_its_term(self, word: str) -> None:
-        assert after("1 timeout", f"2 to 1: {word}")[0] == "follower of term 2, leader 2"
+    def test_candidate_follows_the_leader_of_its_term(self, message: str) -> None:
+        assert after("1 timeout", f"2 to 1: {message}")[0] == "follower of term 2, leader 2"
 
     def test_candidate_without_responses_starts_another_election(self) -> None:
         assert after("1 timeout", "1 timeout")[:2] == [
@@ -127,7 +129,8 @@ class TestElections:
         assert after(first, "3 to 1: Vote term 3 last 1:1")[-1] == "to 3: VoteResponse term 3"
 
     def test_election_timeouts_are_random(self) -> None:
-        """§3.4: so that split votes are rare. Here from E to 2E-1 (spec/raft.md §1)."""
+        """Timeouts range from E to 2E-1 ticks, so that split votes are rare (thesis §3.4,
+        spec/raft.md §1)."""
         rng = random.Random(1)
         drawn: list[tuple[int, int, int]] = []
 
@@ -151,11 +154,11 @@ class TestElections:
 
 
 class TestTerms:
-    """§3.3: terms are a clock; the lower one gives way."""
+    """Messages of a higher or a lower term (thesis §3.3)."""
 
     @pytest.mark.parametrize("role", ["follower", "candidate", "leader"])
     @pytest.mark.parametrize(
-        ("word", "known"),
+        ("message", "leader_id"),
         [
             ("Append term 9 prev 1:1 [] commit 1", 2),
             ("Heartbeat term 9 commit 1", 2),
@@ -166,14 +169,14 @@ class TestTerms:
         ],
     )
     def test_message_of_a_later_term_makes_a_follower(
-        self, role: str, word: str, known: int
+        self, role: str, message: str, leader_id: int
     ) -> None:
         commands = {"follower": [], "candidate": ["1 timeout"], "leader": list(ELECT)}[role]
-        happened = after(*commands, f"2 to 1: {word}", "1 state")
-        assert happened[0].startswith(f"follower term 9 vote 0 leader {known}")
+        output = after(*commands, f"2 to 1: {message}", "1 state")
+        assert output[0].startswith(f"follower term 9 vote 0 leader {leader_id}")
 
     @pytest.mark.parametrize(
-        "word",
+        "message",
         [
             "Append term 1 prev 1:1 [2:1] commit 2",
             "Heartbeat term 1 commit 1",
@@ -183,11 +186,12 @@ class TestTerms:
             "TimeoutNow term 1",
         ],
     )
-    def test_message_of_an_earlier_term_is_ignored(self, word: str) -> None:
-        assert leader(f"2 to 1: {word}") == ["nothing"]
+    def test_message_of_an_earlier_term_is_ignored(self, message: str) -> None:
+        assert leader(f"2 to 1: {message}") == ["nothing"]
 
-    def test_leader_of_an_earlier_term_is_informed_if_necessary(self) -> None:
-        """§4.2.3: with the lease rule a leader with an old term could stay stuck."""
+    def test_leader_of_an_earlier_term_gets_a_response_with_the_current_term(self) -> None:
+        """Without a response, a stale leader that ignores vote requests could stay stuck
+        (thesis §4.2.3)."""
         assert after("2 to 1: Heartbeat term 1 commit 1", member="voters 1,2,3 term 4") == [
             "to 2: AppendResponse term 4"
         ]
@@ -196,7 +200,7 @@ class TestTerms:
 class TestReplication:
     """Log replication (thesis §3.5)."""
 
-    def test_proposals_are_sent_to_all_members_and_the_own_disk(self) -> None:
+    def test_proposal_is_sent_to_all_followers_and_written_to_disk(self) -> None:
         assert leader("1 propose a") == [
             "to 2: Append term 2 prev 2:2 [3:2=a] commit 2",
             "to 3: Append term 2 prev 2:2 [3:2=a] commit 2",
@@ -204,18 +208,18 @@ class TestReplication:
         ]
 
     def test_entry_is_committed_when_a_majority_has_it(self) -> None:
-        happened = leader("1 propose a", "3 to 1: AppendResponse term 2 index 3")
-        assert happened[-2:] == ["commit 3", "apply 3:2=a"]
+        output = leader("1 propose a", "3 to 1: AppendResponse term 2 index 3")
+        assert output[-2:] == ["commit 3", "apply 3:2=a"]
 
     def test_commit_includes_all_earlier_entries(self) -> None:
         old = "voters 1,2,3 log 1:1 2:1 3:1 commit 1 term 1 prevote off"
-        happened = after(*ELECT, "2 to 1: AppendResponse term 2 index 4", member=old)
-        assert happened[-2:] == ["commit 4", "apply 2:1 3:1 4:2"]
+        output = after(*ELECT, "2 to 1: AppendResponse term 2 index 4", member=old)
+        assert output[-2:] == ["commit 4", "apply 2:1 3:1 4:2"]
 
     def test_followers_learn_of_commits_and_apply_in_order(self) -> None:
         append = "2 to 1: Append term 1 prev 1:1 [2:1=a 3:1=b 4:1=c] commit 1"
-        told = after(append, "2 to 1: Append term 1 prev 4:1 [] commit 3")
-        assert told[:2] == ["commit 3", "apply 2:1=a 3:1=b"]
+        output = after(append, "2 to 1: Append term 1 prev 4:1 [] commit 3")
+        assert output[:2] == ["commit 3", "apply 2:1=a 3:1=b"]
 
     def test_append_must_match_the_previous_entry(self) -> None:
         assert after("2 to 1: Append term 1 prev 2:1 [3:1] commit 1") == [
@@ -223,13 +227,13 @@ class TestReplication:
             "to 2: AppendResponse term 1 reject 2 hint 1:1",
         ]
 
-    def test_conflicting_entries_give_way(self) -> None:
+    def test_conflicting_entries_are_replaced(self) -> None:
         ours = "voters 1,2,3 log 1:1 2:2 3:2 commit 1 term 2"
         assert after("2 to 1: Append term 3 prev 1:1 [2:3] commit 1", "1 log", member=ours) == [
             "log 1:1 2:3"
         ]
 
-    def test_agreeing_entries_stay(self) -> None:
+    def test_shorter_matching_append_keeps_later_entries(self) -> None:
         ours = "voters 1,2,3 log 1:1 2:2 3:2 commit 1 term 2"
         assert after("2 to 1: Append term 2 prev 1:1 [2:2] commit 1", "1 log", member=ours) == [
             "log 1:1 2:2 3:2"
@@ -248,7 +252,7 @@ class TestReplication:
         ids="abcdef",
     )
     def test_leader_repairs_differing_logs(self, log: str) -> None:
-        """Figure 3.6."""
+        """The logs are those of figure 3.6 of the thesis."""
         script = Script()
         ours = "1:1 2:1 3:1 4:4 5:4 6:5 7:5 8:6 9:6 10:6"
         script.command(f"new 1 voters 1,2,3 log {ours} commit 1 term 7 prevote off quorum off")
@@ -260,9 +264,9 @@ class TestReplication:
         script.command("deliver")
         assert script.command("2 log") == [f"2  log {ours} 11:8"]
 
-    def test_leader_never_changes_its_own_log(self) -> None:
-        """§3.5: a leader only appends, so an append of its own term can't come from another
-        leader."""
+    def test_leader_never_overwrites_its_log(self) -> None:
+        """A leader ignores appends of its own term, which can't come from another leader
+        (thesis §3.5)."""
         assert leader("1 propose a", "1 log") == ["log 1:1 2:2 3:2=a"]
         assert leader("1 propose a", "2 to 1: Append term 2 prev 1:1 [2:1] commit 1") == ["nothing"]
 
@@ -278,20 +282,21 @@ class TestSafety:
         self, last: str, is_granted: bool
     ) -> None:
         voter = "voters 1,2,3 log 1:1 2:2 3:2 commit 1 term 3"
-        answer = after(f"2 to 1: Vote term 4 last {last}", member=voter)[-1]
-        assert answer == "to 2: VoteResponse term 4" + ("" if is_granted else " reject")
+        response = after(f"2 to 1: Vote term 4 last {last}", member=voter)[-1]
+        assert response == "to 2: VoteResponse term 4" + ("" if is_granted else " reject")
 
-    def test_only_entries_of_the_current_term_are_committed_by_counting(self) -> None:
+    def test_entry_of_an_old_term_is_not_committed_by_counting_replicas(self) -> None:
         old = "voters 1,2,3 log 1:1 2:1 commit 1 term 1 prevote off"
-        happened = after(*ELECT, "2 to 1: AppendResponse term 2 index 2", member=old)
-        assert not [line for line in happened if line.startswith("commit")]
+        output = after(*ELECT, "2 to 1: AppendResponse term 2 index 2", member=old)
+        assert not [line for line in output if line.startswith("commit")]
 
     def test_new_leader_appends_an_empty_entry(self) -> None:
-        """§6.4 step 1: to learn which entries are committed."""
+        """Committing this entry shows the leader which older entries are committed (thesis §6.4,
+        step 1)."""
         assert after(*ELECT)[-1] == "disk 2:2"
 
     def test_restart_keeps_term_vote_and_log(self) -> None:
-        """Restart keeps term vote and log (thesis §3.8)."""
+        """Term, vote and log are persistent (thesis §3.8)."""
         script = Script()
         script.command(f"new 1 {PLAIN}")
         script.command("2 to 1: Vote term 4 last 1:1")
@@ -322,35 +327,38 @@ class TestTransfer:
 
 
 class TestMembership:
-    """Chapter 4"""
+    """Membership changes (thesis chapter 4)."""
 
     def test_only_one_configuration_change_is_pending(self) -> None:
         """Only one configuration change is pending (thesis §4.1)."""
         assert leader("1 conf add(4)", "1 conf add(5)")[-1] == "disk 4:2"
 
     def test_configuration_change_waits_until_earlier_entries_are_applied(self) -> None:
-        """A new leader cannot know of changes in entries that are not committed yet."""
+        """Uncommitted entries in a new leader's log may contain a configuration change."""
         old = "voters 1,2,3 log 1:1 2:1=add(4) commit 1 term 1 prevote off quorum off"
         assert after(*ELECT, "1 conf add(5)", member=old)[-1] == "disk 4:2"
         applied = (*ELECT, "2 to 1: AppendResponse term 2 index 3")
         assert after(*applied, "1 conf add(5)", member=old)[-1] == "disk 4:2=add(5)"
 
     def test_learner_does_not_count_for_the_quorum(self) -> None:
-        """§4.2.1: catching up before voting."""
+        """A learner catches up before it gets a vote (thesis §4.2.1)."""
         learner = "voters 1,2,3 learners 4 log 1:1 commit 1 term 1 prevote off"
-        happened = after(*ELECT, "4 to 1: AppendResponse term 2 index 2", member=learner)
-        assert not [line for line in happened if line.startswith("commit")]
+        output = after(*ELECT, "4 to 1: AppendResponse term 2 index 2", member=learner)
+        assert not [line for line in output if line.startswith("commit")]
 
     def test_removed_member_does_not_disturb_members_with_a_leader(self) -> None:
         """Removed member does not disturb members with a leader (thesis §4.2.3)."""
-        heard = "2 to 1: Heartbeat term 1 commit 1"
-        assert after(heard, "3 to 1: Vote term 5 last 9:9", member=THREE) == ["nothing"]
+        heartbeat = "2 to 1: Heartbeat term 1 commit 1"
+        assert after(heartbeat, "3 to 1: Vote term 5 last 9:9", member=THREE) == ["nothing"]
 
     def test_removed_member_disturbs_members_that_have_lost_their_leader(self) -> None:
-        lone = THREE.replace("voters 1,2,3", "voters 2,3 learners 1")
-        heard = "2 to 1: Heartbeat term 1 commit 1"
-        asked = "3 to 1: Vote term 5 last 9:9"
-        assert after(heard, "1 tick 10", asked, member=lone)[-1] == "to 3: VoteResponse term 5"
+        learner = THREE.replace("voters 1,2,3", "voters 2,3 learners 1")
+        heartbeat = "2 to 1: Heartbeat term 1 commit 1"
+        request = "3 to 1: Vote term 5 last 9:9"
+        assert (
+            after(heartbeat, "1 tick 10", request, member=learner)[-1]
+            == "to 3: VoteResponse term 5"
+        )
 
     def test_leader_without_a_majority_steps_down(self) -> None:
         """Leader without a majority steps down (thesis §6.2)."""
@@ -362,14 +370,14 @@ class TestMembership:
 class TestReads:
     """Linearizable reads (thesis §6.4)."""
 
-    def test_read_needs_a_majority_that_knows_the_leader(self) -> None:
+    def test_read_needs_heartbeat_responses_from_a_majority(self) -> None:
         assert leader("1 read r") == [
             "to 2: Heartbeat term 2 commit 2 ctx #1",
             "to 3: Heartbeat term 2 commit 2 ctx #1",
         ]
         assert leader("1 read r", "2 to 1: HeartbeatResponse term 2 ctx #1") == ["read r at 2"]
 
-    def test_read_index_is_the_commit_index_at_its_arrival(self) -> None:
+    def test_read_index_is_the_commit_index_at_the_time_of_the_request(self) -> None:
         later = ("1 propose a", "2 to 1: AppendResponse term 2 index 3")
         assert leader("1 read r", *later, "2 to 1: HeartbeatResponse term 2 ctx #1") == [
             "read r at 2"
@@ -382,10 +390,10 @@ class TestReads:
             "read s at 2",
         ]
 
-    def test_next_heartbeat_repeats_unconfirmed_reads(self) -> None:
+    def test_heartbeat_repeats_the_context_of_an_unconfirmed_read(self) -> None:
         assert leader("1 read r", "1 tick")[0].endswith("ctx #1")
 
-    def test_response_of_a_member_is_counted_once(self) -> None:
+    def test_repeated_heartbeat_response_counts_once_for_a_read(self) -> None:
         five = "voters 1,2,3,4,5 log 1:1 commit 1 term 1 prevote off quorum off"
         commands = (
             *ELECT,
@@ -400,28 +408,28 @@ class TestReads:
             "read r at 2"
         ]
 
-    def test_learners_confirm_nothing(self) -> None:
+    def test_heartbeat_responses_of_learners_do_not_confirm_a_read(self) -> None:
         learners = "voters 1,2,3 learners 4,5 log 1:1 commit 1 term 1 prevote off quorum off"
-        echo = (
+        responses = (
             "4 to 1: HeartbeatResponse term 2 ctx #1",
             "5 to 1: HeartbeatResponse term 2 ctx #1",
         )
-        happened = leader("1 read r", *echo, member=learners)
-        assert not [line for line in happened if line.startswith("read")]
+        output = leader("1 read r", *responses, member=learners)
+        assert not [line for line in output if line.startswith("read")]
 
     def test_reads_are_dropped_at_the_end_of_a_term(self) -> None:
-        """spec/raft.md §7: no member is informed, and a response of the old term confirms
-        nothing."""
+        """The requester isn't notified, and a response of the old term confirms nothing
+        (spec/raft.md §7)."""
         again = (
             "2 to 1: Heartbeat term 3 commit 2",
             "1 timeout",
             "2 to 1: VoteResponse term 4",
             "2 to 1: AppendResponse term 4 index 3",
         )
-        old_echo = "3 to 1: HeartbeatResponse term 2 ctx #1"
-        assert leader("1 read r", *again, old_echo) == ["nothing"]
-        happened = leader("1 read r", *again, "3 to 1: HeartbeatResponse term 4 ctx #1")
-        assert not [line for line in happened if line.startswith("read")]
+        old_response = "3 to 1: HeartbeatResponse term 2 ctx #1"
+        assert leader("1 read r", *again, old_response) == ["nothing"]
+        output = leader("1 read r", *again, "3 to 1: HeartbeatResponse term 4 ctx #1")
+        assert not [line for line in output if line.startswith("read")]
 
 
 class TestPreVote:
@@ -435,9 +443,9 @@ class TestPreVote:
         assert after(*many, "1 state", member=THREE)[0].startswith("pre-candidate term 1 vote 0")
 
     def test_pre_vote_is_not_recorded(self) -> None:
-        asked = ("2 to 1: PreVote term 2 last 1:1", "3 to 1: PreVote term 2 last 1:1")
-        assert after(*asked, member=THREE) == ["to 3: PreVoteResponse term 2"]
-        assert after(*asked, "1 state", member=THREE)[0].startswith("follower term 1 vote 0")
+        request = ("2 to 1: PreVote term 2 last 1:1", "3 to 1: PreVote term 2 last 1:1")
+        assert after(*request, member=THREE) == ["to 3: PreVoteResponse term 2"]
+        assert after(*request, "1 state", member=THREE)[0].startswith("follower term 1 vote 0")
 
     def test_pre_candidate_with_a_short_log_is_rejected(self) -> None:
         assert after("2 to 1: PreVote term 2 last 0:0", member=THREE) == [
@@ -445,18 +453,18 @@ class TestPreVote:
         ]
 
     def test_member_with_a_leader_grants_no_pre_vote(self) -> None:
-        heard = "2 to 1: Heartbeat term 1 commit 1"
-        assert after(heard, "3 to 1: PreVote term 2 last 1:1", member=THREE) == ["nothing"]
+        heartbeat = "2 to 1: Heartbeat term 1 commit 1"
+        assert after(heartbeat, "3 to 1: PreVote term 2 last 1:1", member=THREE) == ["nothing"]
 
     def test_pre_vote_of_an_earlier_campaign_is_ignored(self) -> None:
-        """A grant names the term it was asked for."""
+        """A granted pre-vote contains the requested term, which identifies the campaign."""
         older = "voters 1,2,3 log 1:1 commit 1 term 5"
         assert after("1 timeout", "2 to 1: PreVoteResponse term 5", member=older) == ["nothing"]
         assert after("1 timeout", "2 to 1: PreVoteResponse term 6", member=older)[0] == (
             "candidate of term 6, leader 0"
         )
 
-    def test_votes_of_the_other_kind_are_ignored(self) -> None:
+    def test_votes_and_pre_votes_do_not_count_for_each_other(self) -> None:
         won = ("1 timeout", "2 to 1: PreVoteResponse term 2")
         assert after(*won, "3 to 1: PreVoteResponse term 2", member=THREE) == ["nothing"]
         assert after("1 timeout", "3 to 1: VoteResponse term 1", member=THREE) == ["nothing"]
@@ -478,9 +486,9 @@ class TestDisk:
 
     def test_leader_applies_entries_after_its_own_disk_has_them(self) -> None:
         acks = ("2 to 1: AppendResponse term 2 index 3", "3 to 1: AppendResponse term 2 index 3")
-        happened = leader("1 disk holds", "1 propose a", *acks)
-        assert "to 3: Append term 2 prev 3:2 [] commit 3" in happened
-        assert not [line for line in happened if line.startswith("apply")]
+        output = leader("1 disk holds", "1 propose a", *acks)
+        assert "to 3: Append term 2 prev 3:2 [] commit 3" in output
+        assert not [line for line in output if line.startswith("apply")]
         assert leader("1 disk holds", "1 propose a", *acks, "1 disk works")[-1] == "apply 3:2=a"
 
     def test_follower_acknowledges_entries_after_its_disk_has_them(self) -> None:
@@ -501,10 +509,10 @@ class TestDisk:
             == 2
         )
 
-    def test_vote_waits_for_the_disk(self) -> None:
-        ask = "2 to 1: Vote term 2 last 1:1"
-        assert after("1 disk holds", ask) == ["nothing"]
-        assert after("1 disk holds", ask, "1 disk works")[-1] == "to 2: VoteResponse term 2"
+    def test_vote_response_is_sent_after_the_vote_is_on_disk(self) -> None:
+        request = "2 to 1: Vote term 2 last 1:1"
+        assert after("1 disk holds", request) == ["nothing"]
+        assert after("1 disk holds", request, "1 disk works")[-1] == "to 2: VoteResponse term 2"
 
     def test_appends_are_pipelined(self) -> None:
         """Appends are pipelined (thesis §10.2.2)."""

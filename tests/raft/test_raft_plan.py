@@ -1,4 +1,4 @@
-"""The order of duties (spec/raft.md §2, design D9)."""
+"""The order of the steps of a Ready (spec/raft.md §2)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_empty_ready_has_no_steps() -> None:
     assert plan_ready(NOTHING) == []
 
 
-def test_full_round() -> None:
+def test_ready_is_planned_as_send_append_apply_reads_and_responses() -> None:
     state, read = HardState(2, 0, 4), ReadState(4, b"r")
     ready = NOTHING._replace(
         hard_state=state,
@@ -78,7 +78,7 @@ def test_snapshot_is_saved_before_the_log_and_installed_after_it_is_on_disk() ->
     ]
 
 
-def test_answers_wait_for_an_earlier_write_too() -> None:
+def test_responses_wait_for_the_write_of_an_earlier_ready() -> None:
     ready = NOTHING._replace(messages_after_persist=[LATER], after_persist=6)
     assert plan_ready(ready) == [plan.SendAfterPersist([LATER], after_persist=6)]
 

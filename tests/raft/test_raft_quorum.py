@@ -29,7 +29,9 @@ from kvserver.raft.quorum import (
         ([], INFINITE_INDEX),
     ],
 )
-def test_majority_index(acknowledged: list[int], index: int) -> None:
+def test_majority_index_is_the_highest_index_on_a_majority(
+    acknowledged: list[int], index: int
+) -> None:
     assert majority_index(range(len(acknowledged)), lambda i: acknowledged[i]) == index
 
 
@@ -52,7 +54,7 @@ def test_majority_index_is_acknowledged_by_more_than_half(match: dict[int, int])
         ({8: True, 9: True}, VoteResult.PENDING),
     ],
 )
-def test_majority_vote_of_three(votes: dict[int, bool], result: VoteResult) -> None:
+def test_vote_of_three_is_decided_by_two(votes: dict[int, bool], result: VoteResult) -> None:
     assert majority_vote((1, 2, 3), votes) is result
 
 
@@ -61,11 +63,11 @@ def test_half_is_not_a_majority() -> None:
     assert majority_vote((1, 2, 3, 4), {1: False, 2: False}) is VoteResult.LOST
 
 
-def test_empty_set_of_voters_agrees() -> None:
+def test_vote_without_voters_is_won() -> None:
     assert majority_vote((), {}) is VoteResult.WON
 
 
-def test_joint_index_needs_both_halves() -> None:
+def test_joint_index_needs_a_majority_of_both_voter_sets() -> None:
     match = {1: 9, 2: 9, 3: 1, 4: 2, 5: 2}
     assert joint_index((1, 2, 3), (3, 4, 5), match.__getitem__) == 2
     assert joint_index((1, 2, 3), (), match.__getitem__) == 9
@@ -81,5 +83,7 @@ def test_joint_index_needs_both_halves() -> None:
         ({}, VoteResult.PENDING),
     ],
 )
-def test_joint_vote(votes: dict[int, bool], result: VoteResult) -> None:
+def test_joint_vote_needs_a_majority_of_both_voter_sets(
+    votes: dict[int, bool], result: VoteResult
+) -> None:
     assert joint_vote((1, 2, 3), (3, 4, 5), votes) is result

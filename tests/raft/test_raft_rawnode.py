@@ -1,4 +1,4 @@
-"""The interface: handing over, reporting back, proposals and reads (design D9, spec/raft.md)."""
+"""Tests of `RawNode`: Readys, restarts, proposals, reads and messages (spec/raft.md)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def node(*voters: int, **settings: object) -> RawNode:
 
 
 def work(member: RawNode) -> list[Ready]:
-    """Do everything at once, as an instant disk would."""
+    """Process all Readys as if the disk wrote immediately, and return them."""
     done = []
     while member.has_ready():
         ready = member.ready()
@@ -103,7 +103,7 @@ class TestReady:
         member.applied(2)
         assert not member.has_ready()
 
-    def test_nothing_is_returned_in_two_readys(self) -> None:
+    def test_entries_and_messages_are_returned_in_only_one_ready(self) -> None:
         member = leader_of_three()
         member.propose([b"a"])
         first = member.ready()
@@ -126,7 +126,7 @@ class TestReady:
         member.persisted(second.number)
         assert member.committed == 4
 
-    def test_persisted_covers_earlier_readys(self) -> None:
+    def test_reporting_a_ready_as_persisted_includes_earlier_ones(self) -> None:
         member = single_leader()
         member.propose([b"a"])
         member.ready()
@@ -152,7 +152,7 @@ class TestReady:
         assert ready.hard_state == HardState(1, 0, 2)
         assert not ready.must_sync
 
-    def test_answers_rest_on_the_newest_write(self) -> None:
+    def test_append_response_waits_for_the_newest_pending_write(self) -> None:
         member = node(1, 2, 3)
         member.step(append(normal(2, 1)))
         first = member.ready()
@@ -178,7 +178,7 @@ class TestReady:
             single_leader().applied(9)
 
     def test_old_vote_is_not_counted_after_a_new_campaign(self) -> None:
-        """Its own vote of term 2 reaches the disk when it campaigns in term 3 already."""
+        """The vote of term 2 reaches the disk while the member is already campaigning in term 3."""
         member = node(1, pre_vote=False)
         member.campaign()
         first = member.ready()
@@ -189,7 +189,7 @@ class TestReady:
         member.persisted(second.number)
         assert member.is_leader and member.term == 3
 
-    def test_state_properties(self) -> None:
+    def test_properties_show_the_state_of_a_new_leader(self) -> None:
         member = single_leader()
         assert (member.id, member.term, member.leader) == (1, 2, 1)
         assert (member.last_index, member.committed, member.applied_index) == (2, 2, 2)
@@ -266,7 +266,7 @@ class TestProposals:
         )
         assert message.entries == (normal(0, 0, b"a"), normal(0, 0, b"b"))
 
-    def test_appends_are_limited_in_bytes_but_never_to_nothing(self) -> None:
+    def test_append_is_limited_in_bytes_but_has_at_least_one_entry(self) -> None:
         member = leader_of_three(append_bytes_max=1)
         member.propose([b"a", b"b"])
         sent = [m for m in member.ready().messages_now if m.to == 2]
@@ -325,7 +325,7 @@ class TestReads:
         assert leader_of_three().read_index_now() is None
         assert node(1).read_index_now() is None
 
-    def test_remote_read_needs_exactly_one_context(self) -> None:
+    def test_read_index_message_without_a_context_is_ignored(self) -> None:
         member = leader_of_three()
         member.step(Message(MessageType.READ_INDEX, 1, 2))
         member.step(Message(MessageType.READ_INDEX_RESPONSE, 1, 2, 2, index=2))
@@ -343,7 +343,7 @@ class TestReads:
         member.apply_conf_change(parse_change("remove(3)"))
         assert member.ready().read_states == [ReadState(2, b"r")]
 
-    def test_echoes_of_other_lengths_or_numbers_confirm_nothing(self) -> None:
+    def test_heartbeat_response_with_an_invalid_context_confirms_no_read(self) -> None:
         member = leader_of_three()
         member.read_index(b"r")
         work(member)
@@ -354,7 +354,7 @@ class TestReads:
 
 class TestNetwork:
     def test_messages_without_a_term_are_dropped(self) -> None:
-        """Only proposals and reads travel without one (spec/raft-wire.md §1)."""
+        """Only proposals and read requests are sent without a term (spec/raft-wire.md §1)."""
         member = _following()
         member.step(append(normal(2, 1))._replace(term=0))
         member.step(Message(MessageType.HEARTBEAT))
@@ -374,7 +374,7 @@ class TestNetwork:
             MessageType.FORGET_LEADER,
         ],
     )
-    def test_local_types_are_dropped(self, kind: MessageType) -> None:
+    def test_local_message_types_from_the_network_are_dropped(self, kind: MessageType) -> None:
         member = leader_of_three()
         before = member.status()
         member.step(Message(kind, 1, 2, 9))
@@ -385,8 +385,11 @@ class TestNetwork:
     @pytest.mark.parametrize(
         "prepare", [lambda: node(1, 2, 3), _following, _campaigning, leader_of_three]
     )
-    def test_every_role_survives_every_message(self, prepare: object, kind: MessageType) -> None:
-        """Messages of its own term, from a member and from an unknown sender, without content."""
+    def test_every_role_handles_every_message_type_without_an_error(
+        self, prepare: object, kind: MessageType
+    ) -> None:
+        """The messages are empty, have the current term, and come from a member or an unknown
+        sender."""
         member = prepare()  # type: ignore[operator]
         term = member.term
         for sender in (2, 9):
@@ -404,13 +407,14 @@ class TestNetwork:
         assert not member.has_ready()
         assert member.last_index == 1
 
-    def test_leader_has_the_longest_committed_log(self) -> None:
+    def test_acknowledgement_beyond_the_leaders_log_is_ignored(self) -> None:
         member = leader_of_three()
         member.step(Message(MessageType.APPEND_RESPONSE, 1, 3, 2, index=99))
         assert member.status().progress[3].match == 0
 
-    def test_commit_index_after_the_log_is_fatal(self) -> None:
-        """It means that we lost entries that we had acknowledged (spec/raft.md §4)."""
+    def test_heartbeat_with_a_commit_index_beyond_the_log_is_fatal(self) -> None:
+        """Such a commit index means that this member has lost acknowledged entries
+        (spec/raft.md §4)."""
         with pytest.raises(InvariantViolation, match="lost entries"):
             _following().step(Message(MessageType.HEARTBEAT, 1, 2, 1, commit=5))
 
@@ -421,7 +425,7 @@ class TestNetwork:
         member.report_snapshot(2, is_success=True)
         assert not member.has_ready()
 
-    def test_old_leader_is_not_informed_without_check_quorum_and_pre_vote(self) -> None:
+    def test_stale_leader_gets_no_response_without_check_quorum_and_pre_vote(self) -> None:
         member = node(1, 2, 3, pre_vote=False, check_quorum=False)
         member.step(Message(MessageType.HEARTBEAT, 1, 2, 5))
         work(member)
@@ -430,14 +434,14 @@ class TestNetwork:
 
 
 class TestStatus:
-    def test_leader_shows_progress(self) -> None:
+    def test_status_of_a_leader_includes_the_progress_of_members(self) -> None:
         status = leader_of_three().status()
         assert status.role is Role.LEADER
         assert status.progress[2].match == 2
         assert status.progress[3].is_paused
         assert (status.first_index, status.last_index, status.persisted) == (1, 2, 2)
 
-    def test_followers_show_no_progress(self) -> None:
+    def test_status_of_a_follower_has_no_progress(self) -> None:
         status = node(1, 2, 3).status()
         assert (status.role, status.leader, status.progress) == (Role.FOLLOWER, 0, {})
 

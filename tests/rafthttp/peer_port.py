@@ -8,11 +8,12 @@ from kvserver.rafthttp.http_client import HttpClient, PeerResponse
 from kvserver.rafthttp.identity import Identity
 from tests.support.in_process import Member
 
-STRANGER = 0x1234
+UNKNOWN_ID = 0x1234
 
 
 class Port:
-    """The peer port of a member alone, and a stranger's headers that it would accept."""
+    """A client for the peer port of a single member. It sends valid headers of an unknown
+    member."""
 
     def __init__(self, member: Member) -> None:
         self.member = member
@@ -21,17 +22,17 @@ class Port:
         (known,) = member.server._core.state.membership.members()
         self.member_id = known.id
         self.cluster_id = member.server._recovered.cluster_id
-        self.headers = Identity(STRANGER, self.cluster_id, ("http://127.0.0.1:1",)).request_headers(
-            self.member_id
-        )
+        self.headers = Identity(
+            UNKNOWN_ID, self.cluster_id, ("http://127.0.0.1:1",)
+        ).request_headers(self.member_id)
 
-    async def ask(
+    async def status_and_text(
         self, method: str, path: str, body: bytes = b"", **changed: str | None
     ) -> tuple[int, str]:
-        answer = await self.full(method, path, body, **changed)
-        return answer.status, answer.body.decode()
+        response = await self.request(method, path, body, **changed)
+        return response.status, response.body.decode()
 
-    async def full(
+    async def request(
         self, method: str, path: str, body: bytes = b"", **changed: str | None
     ) -> PeerResponse:
         headers = dict(self.headers)

@@ -1,4 +1,4 @@
-"""--raft-read-timeout and --raft-write-timeout: links on which nothing moves are dropped."""
+"""--raft-read-timeout and --raft-write-timeout: connections without progress are closed."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from tests.support.in_process import Lines
 WAIT_SECONDS = 60.0
 
 
-async def test_silent_stream_is_closed() -> None:
+async def test_stream_without_incoming_data_is_closed_after_the_read_timeout() -> None:
     head = b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.6.0\r\nTransfer-Encoding: chunked\r\n\r\n"
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(head)
         await reader.read()
@@ -36,7 +36,7 @@ async def test_silent_stream_is_closed() -> None:
 
     loop = asyncio.get_running_loop()
     up, down, ended = loop.create_future(), loop.create_future(), asyncio.Event()
-    server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    server = await asyncio.start_server(respond, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     stream_reader = PeerStreamReader(
         loop=loop,
@@ -76,7 +76,7 @@ class Raft:
     def note_removed(self) -> None: ...
 
 
-async def test_stream_without_a_reader_is_closed() -> None:
+async def test_stream_that_the_peer_does_not_read_is_closed_after_the_write_timeout() -> None:
     loop, raft, log = asyncio.get_running_loop(), Raft(), Lines()
     context = PeerContext(
         loop,
@@ -105,27 +105,27 @@ async def test_stream_without_a_reader_is_closed() -> None:
         assert await raft.unreachable.get() == 3
 
 
-def test_deadline_has_a_minimum_of_five_seconds() -> None:
-    """spec/config.md §2.1: values under 5 s are raised to 5 s."""
+def test_stream_timeouts_are_at_least_five_seconds() -> None:
+    """Timeouts below 5 s are raised to 5 s (spec/config.md §2.1)."""
     assert io_deadlines(0.5, 0) == (PEER_IO_SECONDS_MIN, 4)
     reading, heartbeats = io_deadlines(60, 20)
     assert reading == 60
     assert (heartbeats - 1) * PEER_HEARTBEAT_SECONDS >= 20
 
 
-async def test_database_transfer_without_a_reader_is_cancelled() -> None:
-    """However much the kernels hold meanwhile: a network that swallows packets breaks nothing."""
-    taken = asyncio.Event()
+async def test_snapshot_upload_that_the_peer_does_not_read_times_out() -> None:
+    """The upload times out once the socket buffers are full, although the connection stays open."""
+    finished = asyncio.Event()
 
-    async def stand_still(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await taken.wait()
+    async def never_read(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await finished.wait()
         writer.close()
 
     async def endless() -> AsyncIterator[bytes]:
         while True:
             yield bytes(1 << 20)
 
-    server = await asyncio.start_server(stand_still, "127.0.0.1", 0, limit=4096)
+    server = await asyncio.start_server(never_read, "127.0.0.1", 0, limit=4096)
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     client = HttpClient(asyncio.get_running_loop())
     try:
@@ -133,7 +133,7 @@ async def test_database_transfer_without_a_reader_is_cancelled() -> None:
             with pytest.raises(PeerUnreachable):
                 await client.upload(url, "/raft/snapshot", {}, endless(), 60.0, stall_seconds=0.2)
     finally:
-        taken.set()
+        finished.set()
         client.stop()
         server.close()
         await server.wait_closed()

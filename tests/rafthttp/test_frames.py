@@ -48,8 +48,8 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize("size", range(1, 40))
-def test_messages_cut_anywhere_arrive_whole(size: int) -> None:
-    """Messages cut anywhere arrive whole (spec/peer.md case 2)."""
+def test_messages_split_at_any_byte_are_decoded(size: int) -> None:
+    """The reader accepts chunks of any size (spec/peer.md case 2)."""
     writer = MessageWriter(EntryCache())
     data = b"".join(
         [writer.encode(MESSAGES[0]), writer.heartbeat, *map(writer.encode, MESSAGES[1:])]
@@ -79,8 +79,8 @@ APPENDS = [
 TYPES = [2, 1, 1, 2, 1]
 
 
-def test_short_form_requires_consecutive_entries_of_one_term() -> None:
-    """Case 4, and rule: the first frame is a whole message."""
+def test_entries_frame_is_only_used_for_consecutive_entries_of_one_term() -> None:
+    """The first frame of a stream is always a complete message (spec/peer.md case 4)."""
     writer = AppendWriter(EntryCache())
     assert [writer.encode(message)[0] for message in APPENDS] == TYPES
     writer = AppendWriter(EntryCache())
@@ -91,8 +91,8 @@ def test_short_form_requires_consecutive_entries_of_one_term() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 30, 10_000])
-def test_appends_are_rebuilt_as_they_were(size: int) -> None:
-    """Appends are rebuilt as they were (spec/peer.md case 3)."""
+def test_appends_survive_a_round_trip_through_a_msgapp_stream(size: int) -> None:
+    """Both frame types decode to the original messages (spec/peer.md case 3)."""
     writer = AppendWriter(EntryCache())
     data = b"".join([writer.encode(m) + writer.heartbeat for m in APPENDS])
     reader = AppendReader(B, C)
@@ -101,8 +101,8 @@ def test_appends_are_rebuilt_as_they_were(size: int) -> None:
 
 
 @pytest.mark.parametrize("index", [5, 6])
-def test_append_with_additional_fields_uses_the_long_form(index: int) -> None:
-    """A frame that only continues has no room for it; the stream goes on behind it."""
+def test_append_with_a_context_is_sent_as_a_complete_message(index: int) -> None:
+    """An ENTRIES frame has no field for a context. Later appends are still decoded correctly."""
     writer, reader = AppendWriter(EntryCache()), AppendReader(B, C)
     messages = [
         append(4, 2, entries=(entry(5), entry(6))),
@@ -115,7 +115,7 @@ def test_append_with_additional_fields_uses_the_long_form(index: int) -> None:
 
 
 def test_stream_of_an_etcd_leader_is_decoded() -> None:
-    """Case 5: the example of §3.3 in the long form of release 3.5."""
+    """The bytes are the example of spec/peer.md §3.3, as etcd 3.5 encodes it (case 5)."""
     first = bytes.fromhex(
         "08031091e08de5d7bbfacad70118cb9fb989edd9c7c4ec012002280130033a060800100218044003500058006800"
     )

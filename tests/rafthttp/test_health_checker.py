@@ -1,4 +1,5 @@
-"""Round trips and clocks (spec/cluster.md §5, spec/observability.md §2.5)."""
+"""Probes of the round-trip time and the clock drift of peers (spec/cluster.md §5,
+spec/observability.md §2.5)."""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ class Clock:
 
 
 class Client:
-    """Answers after 3 ms with its own time, or not at all."""
+    """A fake HTTP client that returns the peer's time after 3 ms, or fails."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
@@ -84,7 +85,7 @@ async def test_probe_results_are_counted_and_logged(
     assert peer.stats.round_trip.sum == pytest.approx(0.003 * observed)
 
 
-def test_gos_form_of_a_time_is_read() -> None:
-    """A real member returns nanoseconds and its offset."""
+def test_timestamp_in_go_format_is_parsed() -> None:
+    """etcd's timestamps have nanoseconds and a UTC offset."""
     assert seconds_of("2023-11-14T23:13:20.123456789+01:00") == pytest.approx(1_700_000_000.123456)
     assert seconds_of("2023-11-14T22:13:20Z") == 1_700_000_000

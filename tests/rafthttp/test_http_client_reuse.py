@@ -1,4 +1,4 @@
-"""Short questions to other members share connections (spec/peer.md §3.4)."""
+"""Short requests to other members reuse connections (spec/peer.md §3.4)."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from kvserver.rafthttp import http_client
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 
 WAIT_SECONDS = 60.0
-"""Only an upper bound for a test that hangs."""
-ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+"""A timeout that only ends a hanging test."""
+RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 CLOSING = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok"
 
 
-class Other:
-    """The other member: answers each request with the next of `answers`, then with the last."""
+class FakeMember:
+    """A fake member that sends the given responses in order, and then repeats the last one."""
 
-    def __init__(self, *answers: bytes) -> None:
-        self.answers = list(answers)
+    def __init__(self, *responses: bytes) -> None:
+        self.responses = list(responses)
         self.connections: list[asyncio.StreamWriter] = []
         self.requests = 0
-        self.heard = asyncio.Event()
+        self.request_received = asyncio.Event()
         self.url = ""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -33,85 +33,85 @@ class Other:
             while True:
                 await reader.readuntil(b"\r\n\r\n")
                 self.requests += 1
-                self.heard.set()
-                answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
-                writer.write(answer)
+                self.request_received.set()
+                response = self.responses.pop(0) if len(self.responses) > 1 else self.responses[0]
+                writer.write(response)
                 await writer.drain()
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
 
 
 @asynccontextmanager
-async def asked(*answers: bytes) -> AsyncIterator[tuple[Other, HttpClient]]:
-    other = Other(*answers)
-    server = await asyncio.start_server(other.serve, "127.0.0.1", 0)
-    other.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+async def member_and_client(*responses: bytes) -> AsyncIterator[tuple[FakeMember, HttpClient]]:
+    member = FakeMember(*responses)
+    server = await asyncio.start_server(member.serve, "127.0.0.1", 0)
+    member.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     client = HttpClient(asyncio.get_running_loop())
     try:
-        yield other, client
+        yield member, client
     finally:
         client.stop()
-        for writer in other.connections:
+        for writer in member.connections:
             writer.close()
         server.close()
         await server.wait_closed()
 
 
-async def ask(client: HttpClient, url: str) -> str:
-    answer = await client.request(url, "POST", "/leases", timeout_seconds=WAIT_SECONDS)
-    return answer.text
+async def post(client: HttpClient, url: str) -> str:
+    response = await client.request(url, "POST", "/leases", timeout_seconds=WAIT_SECONDS)
+    return response.text
 
 
 async def test_consecutive_requests_share_a_connection() -> None:
-    async with asked(ANSWER) as (other, client):
-        assert [await ask(client, other.url) for _ in range(5)] == ["ok"] * 5
-        assert (len(other.connections), other.requests) == (1, 5)
-        await asyncio.gather(*(ask(client, other.url) for _ in range(3)))
-        assert len(other.connections) == 3, "at the same time they cannot"
-        await asyncio.gather(*(ask(client, other.url) for _ in range(3)))
-        assert len(other.connections) == 3
+    async with member_and_client(RESPONSE) as (member, client):
+        assert [await post(client, member.url) for _ in range(5)] == ["ok"] * 5
+        assert (len(member.connections), member.requests) == (1, 5)
+        await asyncio.gather(*(post(client, member.url) for _ in range(3)))
+        assert len(member.connections) == 3, "at the same time they cannot"
+        await asyncio.gather(*(post(client, member.url) for _ in range(3)))
+        assert len(member.connections) == 3
 
 
-@pytest.mark.parametrize("is_told", [True, False])
-async def test_closed_connection_is_not_reused(is_told: bool) -> None:
-    async with asked(CLOSING if is_told else ANSWER) as (other, client):
-        await ask(client, other.url)
-        other.connections[0].transport.abort()
-        assert await ask(client, other.url) == "ok"
-        assert len(other.connections) == 2
+@pytest.mark.parametrize("is_announced", [True, False])
+async def test_closed_connection_is_not_reused(is_announced: bool) -> None:
+    async with member_and_client(CLOSING if is_announced else RESPONSE) as (member, client):
+        await post(client, member.url)
+        member.connections[0].transport.abort()
+        assert await post(client, member.url) == "ok"
+        assert len(member.connections) == 2
 
 
 async def test_connection_closed_during_a_request_is_replaced() -> None:
-    """The other side's idle time was over at that very moment."""
-    async with asked(ANSWER) as (other, client):
-        await ask(client, other.url)
-        other.answers = [b"", ANSWER]
-        other.heard.clear()
-        asking = asyncio.ensure_future(ask(client, other.url))
+    """The server closes the idle connection just as the request arrives."""
+    async with member_and_client(RESPONSE) as (member, client):
+        await post(client, member.url)
+        member.responses = [b"", RESPONSE]
+        member.request_received.clear()
+        request = asyncio.ensure_future(post(client, member.url))
         async with asyncio.timeout(WAIT_SECONDS):
-            await other.heard.wait()
-        other.connections[0].transport.abort()
-        assert await asking == "ok"
-        assert (len(other.connections), other.requests) == (2, 3)
+            await member.request_received.wait()
+        member.connections[0].transport.abort()
+        assert await request == "ok"
+        assert (len(member.connections), member.requests) == (2, 3)
 
 
 async def test_idle_connection_is_closed_after_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_client, "PEER_IDLE_SECONDS_MAX", 0.01)
-    async with asked(ANSWER) as (other, client), asyncio.timeout(WAIT_SECONDS):
-        await ask(client, other.url)
+    async with member_and_client(RESPONSE) as (member, client), asyncio.timeout(WAIT_SECONDS):
+        await post(client, member.url)
         with suppress(ConnectionError):
-            await other.connections[0].wait_closed()
-        assert await ask(client, other.url) == "ok"
-        assert len(other.connections) == 2
+            await member.connections[0].wait_closed()
+        assert await post(client, member.url) == "ok"
+        assert len(member.connections) == 2
 
 
-async def test_missing_server_is_an_error() -> None:
-    async with asked(ANSWER) as (_, client):
+async def test_request_to_a_closed_port_fails_as_unreachable() -> None:
+    async with member_and_client(RESPONSE) as (_, client):
         with pytest.raises(PeerUnreachable):
-            await ask(client, "http://127.0.0.1:1")
+            await post(client, "http://127.0.0.1:1")
 
 
 async def test_unexpected_bytes_close_the_connection() -> None:
-    async with asked(ANSWER + b"HTTP/1.1 200 OK\r\n", ANSWER) as (other, client):
-        await ask(client, other.url)
-        assert await ask(client, other.url) == "ok"
+    async with member_and_client(RESPONSE + b"HTTP/1.1 200 OK\r\n", RESPONSE) as (member, client):
+        await post(client, member.url)
+        assert await post(client, member.url) == "ok"

@@ -14,28 +14,28 @@ from kvserver.membership import Member as ClusterMember
 from kvserver.membership.membership import ADD_LEARNER
 from kvserver.raft import Entry, EntryType, Message, MessageType
 from kvserver.rafthttp.http_client import request_head
-from tests.rafthttp.peer_port import STRANGER, Port
+from tests.rafthttp.peer_port import UNKNOWN_ID, Port
 from tests.support.in_process import running
 
 PATHS = {
-    "msgapp": f"/raft/stream/msgapp/{STRANGER:x}",
-    "message": f"/raft/stream/message/{STRANGER:x}",
+    "msgapp": f"/raft/stream/msgapp/{UNKNOWN_ID:x}",
+    "message": f"/raft/stream/message/{UNKNOWN_ID:x}",
 }
 SLACK_BYTES = 8 * APPEND_BYTES_MAX
-"""In addition to the queue: the append that fills it, the last encoded one, and data in the
-transport, which depends on the kernel's socket buffers."""
+"""The memory allowed in addition to the queue: the append that fills it, the last encoded one, and
+data in the transport, which depends on the kernel's socket buffers."""
 APPENDS = 3 * PEER_STREAM_BYTES_MAX // APPEND_BYTES_MAX
 
 
 @pytest.mark.parametrize("kind", PATHS)
-async def test_stopped_reader_causes_a_limited_queue(tmp_path: Path, kind: str) -> None:
+async def test_memory_for_a_peer_that_stops_reading_is_limited(tmp_path: Path, kind: str) -> None:
     async with running(tmp_path) as member:
         port = Port(member)
         network = member.server._core.network
-        stranger = ClusterMember(STRANGER, ("http://127.0.0.1:1",))
-        member.server._core.state.membership.apply_change(ADD_LEARNER, stranger)
+        unknown = ClusterMember(UNKNOWN_ID, ("http://127.0.0.1:1",))
+        member.server._core.state.membership.apply_change(ADD_LEARNER, unknown)
         network.reconcile()
-        peer = network.peer(STRANGER)
+        peer = network.peer(UNKNOWN_ID)
         assert peer is not None
         address = urlsplit(port.url)
         reader, writer = await asyncio.open_connection(address.hostname, address.port, limit=4096)
@@ -43,7 +43,7 @@ async def test_stopped_reader_causes_a_limited_queue(tmp_path: Path, kind: str) 
         assert (await reader.readline()).split()[1] == b"200"
         entry = Entry(8, 5, EntryType.NORMAL, bytes(APPEND_BYTES_MAX))
         append = Message(
-            MessageType.APPEND, STRANGER, port.member_id, 5, log_term=5, index=7, entries=(entry,)
+            MessageType.APPEND, UNKNOWN_ID, port.member_id, 5, log_term=5, index=7, entries=(entry,)
         )
         tracemalloc.start()
         try:

@@ -20,12 +20,12 @@ from kvserver.rafthttp.stats import PeerStats
 from tests.support.certificates import Authority
 
 SECONDS_MAX = 60.0
-"""Only ends a test that hangs."""
+"""A timeout that only ends a hanging test."""
 RESPONSE = b"HTTP/1.1 204 No Content\r\n\r\n"
 
 
 class DistantMember:
-    """Responds to requests when the test says so, as over a network with a long round trip."""
+    """A fake member whose responses the test sends, to simulate a long round trip."""
 
     def __init__(self) -> None:
         self.connections: list[asyncio.StreamWriter] = []
@@ -48,7 +48,7 @@ class DistantMember:
 
 
 class Certificates:
-    """The interface of `kvserver.tls` for outgoing connections."""
+    """A fake of the TLS settings for outgoing connections."""
 
     server_name = ""
 
@@ -122,7 +122,7 @@ async def test_messages_share_a_few_connections_and_are_sent_in_parallel(
 
 
 @pytest.mark.parametrize("kind", [MessageType.HEARTBEAT, MessageType.PROPOSE])
-async def test_message_on_connection_that_is_closed_is_repeated_unless_it_is_a_proposal(
+async def test_message_lost_with_its_connection_is_resent_unless_it_is_a_proposal(
     tmp_path: Path, kind: MessageType
 ) -> None:
     """A proposal that arrives twice would be applied twice."""

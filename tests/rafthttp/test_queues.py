@@ -44,24 +44,24 @@ def test_full_queue_drops_messages_and_reports_it() -> None:
 
 
 class Socket:
-    """Reads data after the body while it is told to."""
+    """A fake connection that accepts direct writes while `is_writable` is set."""
 
     def __init__(self) -> None:
-        self.takes = True
+        self.is_writable = True
         self.written = b""
 
     def __call__(self, piece: bytes) -> bool:
-        if self.takes:
+        if self.is_writable:
             self.written += piece
-        return self.takes
+        return self.is_writable
 
 
 def terms(data: bytes) -> list[int]:
     return [message.term for message in MessageReader().feed(data)]
 
 
-async def test_empty_queue_is_bypassed() -> None:
-    """And never past one that waits there: the order is the stream's state."""
+async def test_message_is_written_directly_if_the_queue_is_empty() -> None:
+    """A message never overtakes a queued one, because the stream's state depends on their order."""
     stream, socket = make_stream(Lost()), Socket()
     body = stream.body()
     assert stream.send(heartbeat(1)), "before the response has begun"
@@ -74,9 +74,9 @@ async def test_empty_queue_is_bypassed() -> None:
     assert terms(socket.written) == [3]
     assert socket.written.endswith(MessageWriter.heartbeat)
     assert stream.queued_bytes == 0
-    socket.takes = False
+    socket.is_writable = False
     assert stream.send(heartbeat(4))
-    socket.takes = True
+    socket.is_writable = True
     assert stream.send(heartbeat(5))
     assert terms(socket.written) == [3]
     assert terms(await anext(body)) == [4, 5]
@@ -92,7 +92,7 @@ def appended(size: int) -> Message:
 
 
 async def test_queue_is_limited_in_bytes() -> None:
-    """Maximum memory of the leader for a member that doesn't read."""
+    """The limit bounds the leader's memory for a member that doesn't read."""
     stream = make_stream(Lost())
     size = PEER_STREAM_BYTES_MAX // 8
     while stream.send(appended(size)):
@@ -112,7 +112,7 @@ async def test_queue_is_limited_in_bytes() -> None:
     assert stream.queued_bytes == 0
 
 
-async def test_messages_leave_together_and_in_order() -> None:
+async def test_queued_messages_are_sent_together_and_in_order() -> None:
     lost = Lost()
     stream = make_stream(lost)
     body = stream.body()
@@ -136,7 +136,7 @@ async def test_messages_leave_together_and_in_order() -> None:
     assert not stream.send(messages[0])
 
 
-def test_heartbeats_detect_a_connection_without_a_reader() -> None:
+def test_heartbeats_count_as_stuck_if_the_peer_does_not_read() -> None:
     stream = make_stream(Lost())
     stream.send_heartbeat()
     for number in range(1, 4):
@@ -145,7 +145,7 @@ def test_heartbeats_detect_a_connection_without_a_reader() -> None:
 
 
 async def test_slow_connection_is_not_closed() -> None:
-    """Its queue is never empty when a heartbeat looks, but something leaves in between."""
+    """The queue is never empty at a heartbeat, but makes progress between heartbeats."""
     stream = make_stream(Lost())
     body = stream.body()
     for _ in range(20):
@@ -159,7 +159,7 @@ async def test_slow_connection_is_not_closed() -> None:
     assert stream.stuck_heartbeats == 4
 
 
-def test_only_the_last_acknowledgement_leaves() -> None:
+def test_only_the_last_of_consecutive_acknowledgements_is_sent() -> None:
     def acknowledged(index: int, to: int = 1, *, reject: bool = False) -> Message:
         return Message(MessageType.APPEND_RESPONSE, to, 2, 5, index=index, reject=reject)
 
@@ -170,7 +170,7 @@ def test_only_the_last_acknowledgement_leaves() -> None:
 
 
 @pytest.mark.parametrize(
-    ("current", "versions", "wanted"),
+    ("current", "versions", "expected"),
     [
         (None, ["3.7.1", None], "3.0.0"),
         ("3.0.0", ["3.7.1", None], None),
@@ -182,12 +182,11 @@ def test_only_the_last_acknowledgement_leaves() -> None:
         (None, ["3.7.1", "nonsense"], "3.0.0"),
     ],
 )
-def test_cluster_version_is_the_lowest_and_never_falls(
-    current: str | None, versions: list[str | None], wanted: str | None
+def test_cluster_version_is_the_lowest_member_version_and_never_decreases(
+    current: str | None, versions: list[str | None], expected: str | None
 ) -> None:
-    """Cluster version is the lowest and never falls (spec/cluster.md §6.1; spec/peer.md case
-    21)."""
-    assert next_version(current, versions) == wanted
+    """The rule is that of spec/cluster.md §6.1 (spec/peer.md case 21)."""
+    assert next_version(current, versions) == expected
 
 
 @pytest.mark.parametrize(
@@ -226,7 +225,7 @@ def test_downgrade_ends_when_all_members_have_the_target_version(
         ("", False),
     ],
 )
-def test_peer_urls(url: str, is_good: bool) -> None:
+def test_peer_url_must_consist_of_scheme_host_and_port(url: str, is_good: bool) -> None:
     assert is_peer_url(url) is is_good
 
 

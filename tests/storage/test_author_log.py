@@ -1,4 +1,4 @@
-"""Who wrote each revision, on disk."""
+"""Tests of `AuthorLog`, which records who wrote each revision."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Time:
         self.due: list[Callable[[], None]] = []
 
     def pass_(self, seconds: float) -> None:
-        """Timers are called once per step."""
+        """Advance the time and run all pending timers."""
         self.now += seconds
         due, self.due = self.due, []
         for callback in due:
@@ -34,7 +34,7 @@ def peer(address: str) -> Remote | None:
 
 
 def opened(directory: Path, time: Time, entries: int = 1000, seconds_max: float = 0.0) -> AuthorLog:
-    """`entries`: the maximum number in one file."""
+    """Open an author log whose files hold up to `entries` entries each."""
     size = entries * ENTRY_BYTES * FILES
     return AuthorLog(
         str(directory),
@@ -74,7 +74,7 @@ def test_entry_that_is_applied_again_keeps_its_author(tmp_path: Path, time: Time
     assert author.address == "10.0.0.1:5"
 
 
-def test_oldest_file_is_deleted(tmp_path: Path, time: Time) -> None:
+def test_oldest_author_file_is_deleted_at_the_size_limit(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time, entries=10)
     for revision in range(2, 202):
         log.note(revision, peer(f"host-{revision % 3}"), "", 1)
@@ -86,7 +86,7 @@ def test_oldest_file_is_deleted(tmp_path: Path, time: Time) -> None:
     ]
 
 
-def test_revision_at_a_time(tmp_path: Path, time: Time) -> None:
+def test_revision_at_returns_the_revision_of_a_given_time(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time, entries=2)
     for revision in range(10, 16):
         time.pass_(60)
@@ -100,7 +100,7 @@ def test_revision_at_a_time(tmp_path: Path, time: Time) -> None:
     assert log.revision_at(2**63 - 1) == (15, 0)
 
 
-def test_revision_in_a_gap_or_before_a_late_record_is_not_exact(tmp_path: Path, time: Time) -> None:
+def test_revision_at_returns_a_range_for_a_gap_or_a_late_record(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time, entries=2)
     for revision, is_late in ((10, False), (20, False), (21, True), (22, False)):
         log.note(revision, peer(""), "ann", 1, is_late)
@@ -121,7 +121,7 @@ def test_damaged_end_of_a_file_is_ignored(tmp_path: Path, time: Time) -> None:
     assert opened(tmp_path, time).find([2])[0].address == "a"
 
 
-def test_nothing_is_kept_without_a_size(tmp_path: Path) -> None:
+def test_author_log_without_a_size_limit_is_disabled(tmp_path: Path) -> None:
     assert not AuthorLog(str(tmp_path / "none")).is_enabled
     assert not (tmp_path / "none").exists()
 

@@ -32,21 +32,22 @@ from kvserver.storage.backend.tables import (
 )
 
 SLICE_RECORDS = 1000
-MARKS = (CONSISTENT_INDEX, TERM, CONF_STATE)
+POSITION_KEYS = (CONSISTENT_INDEX, TERM, CONF_STATE)
 
 Change = tuple[str, bytes, bytes | None]
 Contents = dict[str, dict[bytes, bytes]]
 
 
 def _small(table: str) -> str:
-    """The table's own name; KeyError, as from the real backend, for the key table and unknowns."""
+    """Return the name of a small table. Raise KeyError for any other table, as the real backend
+    does."""
     if table not in SMALL_TABLES:
         raise KeyError(table)
     return table
 
 
 def _apply(contents: Contents, changes: list[Change]) -> int:
-    """Returns by how many bytes the contents have grown."""
+    """Apply changes to `contents`, and return the growth in bytes."""
     grown = 0
     for table, key, value in changes:
         rows = contents[table]
@@ -59,7 +60,7 @@ def _apply(contents: Contents, changes: list[Change]) -> int:
     return grown
 
 
-def _marks_of(contents: Contents) -> Marks:
+def _position_of(contents: Contents) -> Marks:
     meta = contents[META]
     return Marks(
         int.from_bytes(meta.get(CONSISTENT_INDEX, b"")),
@@ -69,7 +70,7 @@ def _marks_of(contents: Contents) -> Marks:
 
 
 class _FlushJob:
-    """Changes on their way into the durable contents."""
+    """Writes changes to the durable contents."""
 
     def __init__(self, durable: Contents, changes: list[Change]) -> None:
         self._durable = durable
@@ -100,11 +101,11 @@ class _IdleJob:
 
 
 class MemorySnapshot:
-    """A copy taken at the moment of opening."""
+    """A snapshot that holds a copy of all tables."""
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
-        self.marks = _marks_of(contents)
+        self.marks = _position_of(contents)
 
     def items(self, table: str) -> Iterator[list[Pair]]:
         pairs = sorted(self._contents[table].items())
@@ -116,7 +117,7 @@ class MemorySnapshot:
 
 
 class MemoryBackend:
-    """All tables in dictionaries; `_durable` is what the disk would hold."""
+    """A `Backend` that keeps its tables in dictionaries. `_durable` is the simulated disk."""
 
     def __init__(self, durable: Contents | None = None) -> None:
         self.reads_ahead = False
@@ -126,7 +127,7 @@ class MemoryBackend:
         self._last_key = self._sorted_keys[-1] if self._sorted_keys else b""
         self._removed: set[bytes] = set()
         self._changes: list[Change] = []
-        self._marks_changed = False
+        self._position_changed = False
         self._job: Job | None = None
         self._settled = 0
         self._pending = 0
@@ -138,18 +139,19 @@ class MemoryBackend:
 
     @property
     def durable(self) -> Contents:
-        """The content of the disk, as a copy from which another backend can be made."""
+        """The contents of the simulated disk, from which another backend can be created."""
         return self._durable
 
     def after_crash(self) -> MemoryBackend:
-        """The state that a new process would find: finished jobs count, others don't."""
+        """Return the backend that a restarted process would find. It only has the flushes that have
+        run."""
         return MemoryBackend({table: dict(rows) for table, rows in self._durable.items()})
 
     def set_reads_ahead(self, value: bool) -> None:
         self.reads_ahead = value
 
     def begin_read_ahead(self, upcoming: Upcoming) -> None:
-        """Everything is in memory."""
+        """Return no job, because all records are in memory."""
 
     def finish_read_ahead(self, job: ReadAheadJob) -> None:
         raise AssertionError("there are no such jobs")
@@ -217,15 +219,15 @@ class MemoryBackend:
         if conf_state:
             new[CONF_STATE] = conf_state
         self._now[META].update(new)
-        self._marks_changed = True
+        self._position_changed = True
 
     @property
     def marks(self) -> Marks:
-        return _marks_of(self._now)
+        return _position_of(self._now)
 
     @property
     def durable_index(self) -> int:
-        return _marks_of(self._durable).consistent_index if self._job is None else self._settled
+        return _position_of(self._durable).consistent_index if self._job is None else self._settled
 
     @property
     def pending_records(self) -> int:
@@ -236,16 +238,16 @@ class MemoryBackend:
         return self._active_bytes + self._flushing_bytes
 
     def begin_flush(self) -> Job | None:
-        if self._job is not None or not (self._changes or self._marks_changed):
+        if self._job is not None or not (self._changes or self._position_changed):
             return None
         self._settled = self.durable_index
         meta = self._now[META]
-        marks: list[Change] = [(META, key, meta[key]) for key in MARKS if key in meta]
-        self._job = _FlushJob(self._durable, [*self._changes, *marks])
+        position: list[Change] = [(META, key, meta[key]) for key in POSITION_KEYS if key in meta]
+        self._job = _FlushJob(self._durable, [*self._changes, *position])
         self._changes = []
         self._pending = 0
         self._flushing_bytes, self._active_bytes = self._active_bytes, 0
-        self._marks_changed = False
+        self._position_changed = False
         return self._job
 
     def finish_flush(self, job: Job) -> int:

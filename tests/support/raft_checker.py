@@ -1,8 +1,8 @@
 """Raft's safety properties, checked in a cluster of simulated members (thesis figure 3.2).
 
-The checker sees everything, as no member can: entries given to disks, commits, applies, leaders,
-reads. It keeps what it has seen over crashes. A violation is an AssertionError that says what
-happened; the seed that led there replays it.
+The checker observes the writes, commits, applies, roles and reads of all members, and keeps them
+across crashes. A violation is an AssertionError that says what happened; the seed that led there
+replays it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ class Checker:
         self.entries: dict[tuple[int, int], tuple[Entry, int]] = {}
         """Every entry ever written, by (index, term), and the term of the one before it."""
         self.committed: dict[int, tuple[int, int]] = {}
-        """Index to (term of the entry, lowest term in which a member knew it committed)."""
+        """By index: the entry's term, and the term of the first member that was seen to commit
+        it."""
         self.chain: dict[int, int] = {0: 0}
         """The state machine's state by applied index."""
         self.applied_max = 0
@@ -38,7 +39,8 @@ class Checker:
     # -- leaders and commits, after every event
 
     def observe(self, member: int, node: RawNode, seen_commit: int) -> int:
-        """Look at a member; seen_commit is its commit index when looked at last."""
+        """Check a member's leadership and new commits, and return its commit index. `seen_commit`
+        is the result of the previous call."""
         if node.is_leader and self.leaders.get(node.term) != member:
             other = self.leaders.setdefault(node.term, member)
             require(other == member, f"two leaders in term {node.term}: {other} and {member}")
@@ -55,7 +57,8 @@ class Checker:
         return node.committed
 
     def _check_completeness(self, member: int, node: RawNode) -> None:
-        """Leader completeness: what was committed in earlier terms is in a new leader's log."""
+        """Check leader completeness: a new leader's log contains all entries committed in earlier
+        terms."""
         for index, (term, known_in) in self.committed.items():
             if known_in < node.term and index >= node.storage.first_index:
                 require(
@@ -68,9 +71,9 @@ class Checker:
     def entries_written(
         self, member: int, entries: list[Entry], prev_term: int | None, leader_last: int | None
     ) -> None:
-        """Log matching: an entry's index and term determine it and all before it.
+        """Check log matching: an entry's index and term determine it and all earlier entries.
 
-        leader_last: the last index a leader had written before, which it may not overwrite.
+        `leader_last` is the last index that a leader has written before. It must not overwrite it.
         """
         if leader_last is not None:
             require(entries[0].index > leader_last, f"leader {member} overwrote its own log")
@@ -87,7 +90,7 @@ class Checker:
     # -- messages that depend on the disk
 
     def sent(self, member: int, message: Message, disk: HardState, disk_last: int) -> None:
-        """Votes and acknowledgements are sent only after the data they refer to is on disk."""
+        """Check that votes and acknowledgements are sent only after their data is on disk."""
         if message.type is MessageType.VOTE_RESPONSE and not message.reject:
             require(
                 disk.term > message.term or (disk.term == message.term and disk.vote == message.to),
@@ -108,7 +111,7 @@ class Checker:
     # -- the state machine
 
     def entry_applied(self, member: int, entry: Entry, state: int, disk_last: int) -> int:
-        """State machine safety: all members apply the same entry at the same index."""
+        """Check state machine safety: all members apply the same entry at the same index."""
         require(entry.index <= disk_last, f"{member} applied {entry.index}, not on its disk")
         after = link(state, entry)
         known = self.chain.setdefault(entry.index, after)
@@ -125,7 +128,7 @@ class Checker:
         self.read_floors[context] = self.applied_max
 
     def read_answered(self, member: int, read: ReadState) -> None:
-        """A read must see everything that any member had applied when it began."""
+        """Check that a read sees everything that any member had applied when the read began."""
         floor = self.read_floors[read.context]
         require(
             read.index >= floor,

@@ -45,11 +45,12 @@ class Faults:
     transfer: float = 0.3
     read: float = 3.0
     early_commit_hint: float = 0.0
-    """Also, a leader sends early commit hints to some followers after each write of its own."""
+    """The weight of early commit hints. If it isn't 0, a leader also sends hints after each disk
+    write."""
 
 
 class Cluster:
-    """Members 1..size, of which the first `voters` are voters initially."""
+    """A simulated cluster of members 1 to `size`, of which the first `voters` start as voters."""
 
     def __init__(
         self,
@@ -74,7 +75,7 @@ class Cluster:
         }
 
     def config(self, member: int) -> Config:
-        """Short timeouts, so that a run has many elections."""
+        """Return a member's settings, with short timeouts so that a run has many elections."""
         settings = {"election_ticks": 4, **self.settings}
         return Config(member, random=self.rng.randint, **settings)  # type: ignore[arg-type]
 
@@ -228,7 +229,8 @@ class Cluster:
     # -- after the faults
 
     def settle(self, rounds: int) -> None:
-        """Without faults: all members finish their work, all messages arrive; then a tick."""
+        """Stop all faults and run `rounds` ticks. Before each, finish all work and deliver all
+        messages."""
         self.faults = Faults(0, 0, 0, 0, 0, 0)
         self.cuts.clear()
         for member in self.members.values():
@@ -255,8 +257,8 @@ class Cluster:
                 self.deliver()
 
     def heal_and_check_progress(self) -> None:
-        """Liveness: within ten election timeouts all members have all entries, and accept new
-        ones."""
+        """Heal the cluster, and check that all members catch up within ten election timeouts and
+        apply a new entry."""
         self.settle(rounds=10 * 10)
         leaders = [m for m in self.leaders() if m.node.term == max(self.checker.leaders)]
         require(len(leaders) == 1, f"no leader after healing, terms {self.checker.leaders}")

@@ -46,7 +46,7 @@ class Image:
 
 @dataclass
 class Disk:
-    """A member's log on disk. Writes wait in a queue; a crash keeps only the first of them."""
+    """A member's log on disk. Writes wait in a queue; a crash keeps only a prefix of the queue."""
 
     image: Image
     hard_state: HardState = field(default_factory=HardState)
@@ -76,7 +76,8 @@ class Disk:
             self.entries[kept:] = entries
 
     def crash(self, rng: random.Random) -> None:
-        """Keep some of the unsynced writes; entries are written before the hard state."""
+        """Simulate a crash, which keeps a random prefix of the queued writes. Entries are written
+        before the hard state."""
         for _ in range(rng.randint(0, len(self.queue))):
             self.finish_one()
         if self.queue and isinstance(self.queue[0], plan.AppendEntries):
@@ -161,12 +162,12 @@ class SimMember:
     def _check_written(self, entries: list[Entry]) -> None:
         node = self.node
         led_term, led_last = self.led
-        is_same_reign = node.is_leader and led_term == node.term
+        is_same_leader_term = node.is_leader and led_term == node.term
         self.cluster.checker.entries_written(
             self.id,
             entries,
             node.term_at(entries[0].index - 1),
-            led_last if is_same_reign else None,
+            led_last if is_same_leader_term else None,
         )
         if node.is_leader:
             self.led = (node.term, node.last_index)
@@ -206,7 +207,7 @@ class SimMember:
                 cluster.send(message)
 
     def current_snapshot(self) -> Snapshot:
-        """A snapshot that is newer than the one raft has stored. The stored one may not contain a
+        """Return a snapshot of the applied state. The one that raft has stored may not contain a
         new member, which would then reject it (spec/raft.md §6.4)."""
         term = self.node.term_at(self.applied)
         assert term is not None
@@ -242,11 +243,11 @@ class SimMember:
             )
             self.applied = entry.index
             if entry.type is not EntryType.NORMAL:
-                self.conf_state = self.node.apply_conf_change(self._judged(entry))
+                self.conf_state = self.node.apply_conf_change(self._validated_change(entry))
         self.node.applied(self.applied)
 
-    def _judged(self, entry: Entry) -> ConfChange | ConfChangeV2:
-        """As the application does, replace a change that would leave no voter by an empty one."""
+    def _validated_change(self, entry: Entry) -> ConfChange | ConfChangeV2:
+        """Decode a conf change. Like the application, replace an invalid one with an empty one."""
         change = decode_conf_change(entry)
         try:
             confchange.change(confchange.restore(self.conf_state), change.as_v2())

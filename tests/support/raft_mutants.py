@@ -42,7 +42,8 @@ def votes_twice_in_a_term(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def commits_an_entry_of_an_old_term(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An entry of an earlier term is committed as soon as a majority has it (thesis §3.6.2)."""
+    """Inject a bug: an entry of an earlier term is committed as soon as a majority has it
+    (thesis §3.6.2)."""
 
     def commit_anything(raft: Raft) -> bool:
         return raft.log.commit_to(raft.tracker.committed_index())
@@ -61,7 +62,8 @@ def acknowledges_entries_that_are_not_on_disk(monkeypatch: pytest.MonkeyPatch) -
 
 
 def requests_votes_before_its_own_is_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a crash the member may vote for another candidate of the same term."""
+    """Inject a bug: vote requests are sent before the candidate's vote is on disk. After a crash,
+    it may vote for another candidate of the same term."""
     late = state._AFTER_PERSIST - {MessageType.VOTE}
     monkeypatch.setattr(state, "_AFTER_PERSIST", late)
 
@@ -79,12 +81,13 @@ def reuses_the_id_of_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def reads_before_a_commit_of_its_term(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new leader doesn't know yet which entries are committed (thesis §6.4)."""
+    """Inject a bug: a new leader serves reads before it knows which entries are committed
+    (thesis §6.4)."""
     monkeypatch.setattr(replication, "has_committed_in_term", lambda raft: True)
 
 
 def truncates_committed_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every append replaces the end of the log, even if it repeats older entries."""
+    """Inject a bug: every append replaces the end of the log, even if it repeats older entries."""
 
     def merge(self: RaftLog, prev_index: int, entries: tuple[Entry, ...]) -> int:
         self.storage.truncate_from(prev_index + 1)
@@ -98,12 +101,14 @@ def truncates_committed_entries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def accepts_two_conf_changes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Majorities of configurations that differ by two voters may not overlap (thesis §4.1)."""
+    """Inject a bug: two conf changes can be pending, so that majorities may not overlap
+    (thesis §4.1)."""
     monkeypatch.setattr(leader, "_may_change_configuration", lambda raft, entry: True)
 
 
 def reads_without_early_commits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reads ignore entries that a follower may have committed after an early commit hint."""
+    """Inject a bug: reads ignore entries that a follower may have committed after an early commit
+    hint."""
     request_read = replication.request_read
 
     def ignore(raft: Raft, from_: int, context: bytes) -> None:
@@ -115,7 +120,8 @@ def reads_without_early_commits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sends_early_commit_hints_without_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leader and one follower are a majority only in clusters of up to three voters."""
+    """Inject a bug: early commit hints are sent even if the leader and one follower are no
+    majority."""
 
     def hint_anything_on_disk(raft: Raft, to: int) -> Message | None:
         progress, index = raft.tracker.progress.get(to), raft.log.persisted

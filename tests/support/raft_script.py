@@ -65,9 +65,11 @@ from tests.support.raft_text import (
 class ScriptMember:
     """A RawNode with a disk controlled by the script; prints what it does."""
 
-    def __init__(self, config: Config, storage: MemoryStorage, applied: int, say: Say) -> None:
+    def __init__(
+        self, config: Config, storage: MemoryStorage, applied: int, report: Report
+    ) -> None:
         self.config = config
-        self.say = say
+        self.report = report
         self.node = RawNode(config, storage, applied)
         self.applied = self.node.applied_index
         self.applied_conf = self.node.conf_state
@@ -80,14 +82,14 @@ class ScriptMember:
         self.sent: list[Message] = []
 
     def restart(self) -> None:
-        """Start from the disk: delayed writes are lost, the state machine is not."""
+        """Restart from the disk. Delayed writes are lost, and the state machine is kept."""
         storage = MemoryStorage(
             snapshot=self.snapshot,
             hard_state=self.hard_state,
             entries=self.log,
             conf_state=self.applied_conf,
         )
-        self.__init__(self.config, storage, self.applied, self.say)  # type: ignore[misc]
+        self.__init__(self.config, storage, self.applied, self.report)  # type: ignore[misc]
 
     def drain(self) -> None:
         """Do all pending work."""
@@ -95,7 +97,7 @@ class ScriptMember:
             ready = self.node.ready()
             soft = ready.soft_state
             if soft is not None:
-                self.say(f"{soft.role.value} of term {self.node.term}, leader {soft.leader}")
+                self.report(f"{soft.role.value} of term {self.node.term}, leader {soft.leader}")
             for step in plan_ready(ready):
                 self.waiting.append(step)
             self.do_steps()
@@ -113,49 +115,49 @@ class ScriptMember:
 
     def do_send(self, step: steps.SendMessages | steps.SendAfterPersist) -> None:
         for message in step.messages:
-            self.say(f"to {message.to}: {show_message(message)}")
+            self.report(f"to {message.to}: {show_message(message)}")
             self.sent.append(message)
 
     def do_save_snapshot(self, step: steps.SaveSnapshot) -> None:
-        self.say(f"disk snapshot {step.snapshot.index}:{step.snapshot.term}")
+        self.report(f"disk snapshot {step.snapshot.index}:{step.snapshot.term}")
         self.snapshot, self.log = step.snapshot, []
 
     def do_append(self, step: steps.AppendEntries) -> None:
         state = step.hard_state
         if step.entries:
-            self.say(f"disk {show_entries(step.entries)}")
+            self.report(f"disk {show_entries(step.entries)}")
             kept = step.entries[0].index - self.snapshot.index - 1
             self.log[max(kept, 0) :] = step.entries
         if state is not None:
             before, self.hard_state = self.hard_state, state
             if (before.term, before.vote) != (state.term, state.vote):
-                self.say(f"disk term {state.term} vote {state.vote}")
+                self.report(f"disk term {state.term} vote {state.vote}")
             if before.commit != state.commit:
-                self.say(f"commit {state.commit}")
+                self.report(f"commit {state.commit}")
         if step.must_sync:
             self.persisted = step.number
             self.node.persisted(step.number)
 
     def do_apply(self, step: steps.ApplyEntries) -> None:
-        self.say(f"apply {show_entries(step.entries)}")
+        self.report(f"apply {show_entries(step.entries)}")
         for entry in step.entries:
             if entry.type is not EntryType.NORMAL:
                 self.applied_conf = self.node.apply_conf_change(decode_conf_change(entry))
-                self.say(show_configuration(self.applied_conf))
+                self.report(show_configuration(self.applied_conf))
         self.applied = step.entries[-1].index
         self.node.applied(self.applied)
 
     def do_reads(self, step: steps.NotifyReadStates) -> None:
         for read in step.read_states:
-            self.say(f"read {show_context(read.context)} at {read.index}")
+            self.report(f"read {show_context(read.context)} at {read.index}")
 
     def do_install(self, step: steps.InstallSnapshot) -> None:
-        self.say(f"install {step.snapshot.index}:{step.snapshot.term}")
+        self.report(f"install {step.snapshot.index}:{step.snapshot.term}")
         self.applied, self.applied_conf = step.snapshot.index, step.snapshot.conf_state
         self.node.applied(self.applied)
 
 
-Say = Callable[[str], None]
+Report = Callable[[str], None]
 _DO: dict[type, Callable[[ScriptMember, object], None]] = {
     steps.SendMessages: ScriptMember.do_send,  # type: ignore[dict-item]
     steps.SendAfterPersist: ScriptMember.do_send,  # type: ignore[dict-item]
@@ -176,7 +178,7 @@ class Script:
     def __init__(self) -> None:
         self.members: dict[int, ScriptMember] = {}
         self.crashed: dict[int, ScriptMember] = {}
-        self.flying: list[Message] = []
+        self.in_transit: list[Message] = []
         self.cuts: set[frozenset[int]] = set()
         self.output: list[str] = []
 
@@ -195,7 +197,7 @@ class Script:
         self._drain()
         return self.output or ["nothing"]
 
-    def _say(self, member: int) -> Say:
+    def _reporter(self, member: int) -> Report:
         return lambda text: self.output.append(f"{member}  {text}")
 
     def _drain(self) -> None:
@@ -206,14 +208,14 @@ class Script:
                     message.to in self.members
                     and frozenset((member_id, message.to)) not in self.cuts
                 ):
-                    self.flying.append(message)
+                    self.in_transit.append(message)
             member.sent = []
 
     def _step(self, to: int, message: Message) -> None:
         try:
             self.members[to].node.step(message)
         except ProposalDropped as error:
-            self._say(to)(f"dropped: {error}")
+            self._reporter(to)(f"dropped: {error}")
 
     # commands of the whole script
 
@@ -256,21 +258,22 @@ class Script:
             conf_state=conf,
         )
         self.members[member] = ScriptMember(
-            config, storage, number("applied", commit), self._say(member)
+            config, storage, number("applied", commit), self._reporter(member)
         )
 
     def _do_deliver(self, words: list[str]) -> None:
-        """Deliver in order of sending, including the messages that deliveries cause."""
+        """Deliver all messages in the order of sending, including those that the deliveries
+        cause."""
         self._drain()
-        while self.flying:
-            flying, self.flying = self.flying, []
-            for message in flying:
+        while self.in_transit:
+            in_transit, self.in_transit = self.in_transit, []
+            for message in in_transit:
                 if message.to in self.members:
                     self._step(message.to, message)
             self._drain()
 
     def _do_lose(self, words: list[str]) -> None:
-        self.flying = []
+        self.in_transit = []
 
     def _do_cut(self, words: list[str]) -> None:
         self.cuts.add(frozenset((int(words[0]), int(words[1]))))
@@ -291,7 +294,7 @@ class Script:
         try:
             getattr(self, f"_member_{verb}")(self.members[member], words)
         except ProposalDropped as error:
-            self._say(member)(f"dropped: {error}")
+            self._reporter(member)(f"dropped: {error}")
 
     def _member_tick(self, member: ScriptMember, words: list[str]) -> None:
         for _ in range(int(words[0]) if words else 1):
@@ -338,16 +341,16 @@ class Script:
     def _member_progress(self, member: ScriptMember, words: list[str]) -> None:
         for peer, progress in member.node.status().progress.items():
             paused = ", paused" if progress.is_paused else ""
-            self._say(member.config.id)(
+            self._reporter(member.config.id)(
                 f"{peer} {progress.state.value} match {progress.match} next {progress.next}{paused}"
             )
 
     def _member_log(self, member: ScriptMember, words: list[str]) -> None:
-        self._say(member.config.id)(f"log {show_entries(member.node.storage.entries)}")
+        self._reporter(member.config.id)(f"log {show_entries(member.node.storage.entries)}")
 
     def _member_state(self, member: ScriptMember, words: list[str]) -> None:
         status = member.node.status()
-        self._say(member.config.id)(
+        self._reporter(member.config.id)(
             f"{status.role.value} term {status.term} vote {status.vote} leader {status.leader} "
             f"commit {status.committed} applied {status.applied}"
         )
@@ -364,9 +367,9 @@ def _replayed(script: Script, lines: list[str]) -> Iterator[str]:
     for line in lines:
         if line.startswith("> "):
             yield line
-            happened = script.command(line[2:])
+            output = script.command(line[2:])
             if not line.startswith("> new "):
-                yield from happened
+                yield from output
             is_output = True
         elif not line or line.startswith("#"):
             is_output = False
@@ -378,8 +381,8 @@ def _replayed(script: Script, lines: list[str]) -> Iterator[str]:
 def main(paths: list[str]) -> None:
     """Write the actual effects into the scripts, to compare them with git."""
     for path in map(Path, paths):
-        happened = run_script(path.read_text())
-        path.write_text(happened)
+        output = run_script(path.read_text())
+        path.write_text(output)
 
 
 if __name__ == "__main__":

@@ -40,7 +40,8 @@ def parse_ids(text: str) -> tuple[int, ...]:
 
 
 def parse_change(text: str) -> ConfChange | ConfChangeV2:
-    """`add(4)`, or several joined by `+`, ending in `:explicit` for a joint change; or `leave`."""
+    """Parse a conf change: `add(4)`, several joined by `+` with an optional `:explicit`, or
+    `leave`."""
     if text == "leave":
         return ConfChangeV2()
     body, _, mode = text.partition(":")
@@ -82,7 +83,7 @@ def show_entries(entries: list[Entry] | tuple[Entry, ...]) -> str:
 
 
 def show_context(context: bytes) -> str:
-    """A leader's own numbers as #n, anything else as text."""
+    """Format a context: a leader's read number as #n, anything else as text."""
     if len(context) == 8 and not context[1:].strip(b"\0"):
         return f"#{context[0]}"
     return context.decode()
@@ -101,7 +102,7 @@ def show_configuration(state: ConfState) -> str:
 
 
 def show_message(message: Message) -> str:
-    """All fields that are not zero, so that an unexpected one is visible."""
+    """Format a message with all non-zero fields, so that an unexpected one is visible."""
     kind = message.type
     parts = [camel(kind)]
     if message.term:

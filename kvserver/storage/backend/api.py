@@ -2,8 +2,9 @@
 `LmdbBackend` implements it; tests and the simulator have a second implementation in memory.
 
 Threads: the loop owns a `Backend` and calls every method of it. Only `Job.run` runs in the flush
-thread, and it touches only what the job carries. A job goes: `begin_…` (loop) -> `run` (flush
-thread) -> `finish_…` (loop). One job at a time: while one is under way, `begin_…` returns None.
+thread, and it touches only what the job carries. The sequence for a job is `begin_…` (loop) ->
+`run` (flush thread) -> `finish_…` (loop). Only one job runs at a time: while one is in progress,
+`begin_…` returns None.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ pauses the event loop, because py-lmdb releases the GIL around every call, and n
 it takes a millisecond to get it back."""
 
 NO_PAUSE: Final[Pause] = nullcontext()
-"""For callers without an event loop: tests, tools, start and shutdown."""
+"""A `Pause` that does nothing, for tests, tools, startup and shutdown, which have no event loop."""
 
 
 class Marks(NamedTuple):
-    """Position of the state, written in the same transaction as the changes up to it."""
+    """The position in the raft log that the stored state corresponds to. It is written in the same
+    transaction as the changes up to it."""
 
     consistent_index: int = 0
     term: int = 0
@@ -64,7 +66,7 @@ class ReadAheadJob(Protocol):
     """Reads records in any thread, so that the event loop finds their pages in memory."""
 
     page_faults: int
-    """How many pages had to come from the disk."""
+    """The number of pages that the job had to read from the disk."""
 
     def run(self) -> None: ...
 
@@ -76,7 +78,7 @@ class Snapshot(Protocol):
     def marks(self) -> Marks: ...
 
     def items(self, table: str) -> Iterator[list[Pair]]:
-        """The whole table, ascending, in slices of about a thousand pairs or a megabyte."""
+        """Yield all rows of a table in ascending order, in slices of about 1,000 pairs or 1 MB."""
 
     def close(self) -> None: ...
 
@@ -90,8 +92,9 @@ class Backend(Protocol):
         """Add a record. Its key must be higher than all keys before it."""
 
     def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
-        """Add very many records in constant time. Their revision keys ascend, and the sequence
-        never changes. Scans and snapshots contain them; `get` need not find them."""
+        """Add a large batch of tombstones in constant time. Their revision keys must ascend, and
+        the sequence must never change. Scans and snapshots contain them; `get` may not find
+        them."""
 
     def get(self, revision_key: bytes) -> bytes | None: ...
 
@@ -104,15 +107,16 @@ class Backend(Protocol):
         record that reaches this total size is the last one."""
 
     def scan_all(self) -> Iterator[list[Pair]]:
-        """Every record, ascending, in pieces: for the rebuild of the index at start.
-        The backend must not change in between."""
+        """Yield all records in ascending order and in slices, to rebuild the index at startup. The
+        backend must not change during the iteration."""
 
     reads_ahead: bool
-    """Whether the database doesn't fit into memory: readers then announce what they read next, and
-    continue when `begin_read_ahead` returns None or its job has run."""
+    """Whether reads need read-ahead, because the database doesn't fit into memory. Readers then
+    call `begin_read_ahead`, and continue when it returns None or its job has run."""
 
     def set_reads_ahead(self, value: bool) -> None:
-        """With True again, pages of records that were read ahead may have left the memory."""
+        """Turn read-ahead on or off. Every call clears the list of records known to be in
+        memory."""
 
     def begin_read_ahead(self, upcoming: Upcoming) -> ReadAheadJob | None:
         """A job that reads these records; None if they are in memory."""
@@ -132,46 +136,47 @@ class Backend(Protocol):
     def get_from(self, table: str, key: bytes) -> bytes | None: ...
 
     def items(self, table: str) -> list[Pair]:
-        """The whole small table, ascending."""
+        """Return all rows of a small table in ascending order."""
 
     # Durability
 
     def commit_marks(self, consistent_index: int, term: int, conf_state: bytes) -> None:
-        """All changes so far are the effects of entries up to this index. An empty conf_state
-        doesn't change it. The flush writes the newest marks, so call it after each applied entry or
-        batch and never between the changes of one entry and a `begin_flush`."""
+        """Record that the changes so far are those of the entries up to `consistent_index`. An
+        empty `conf_state` keeps the previous one. A flush writes the newest position, so call this
+        after each applied entry or batch, before the next `begin_flush`."""
 
     @property
     def marks(self) -> Marks:
-        """The newest marks, durable or not."""
+        """The newest applied position, which may not be flushed yet."""
 
     @property
     def durable_index(self) -> int:
-        """The consistent index after a crash at this moment."""
+        """The consistent index that is on disk and would survive a crash."""
 
     @property
     def pending_records(self) -> int:
-        """Number of changes that the next flush would write; changes of the marks don't count."""
+        """Number of changes that the next flush would write; the applied position doesn't count."""
 
     @property
     def pending_bytes(self) -> int:
-        """Records that no flush has finished yet. A quota check may add them to `size_bytes`,
-        which moves only with a flush."""
+        """The size of the records that aren't flushed yet. A quota check may add it to
+        `size_bytes`, which only changes with a flush."""
 
     def begin_flush(self) -> Job | None:
         """Start a new active buffer, and return a job that writes the previous one. None if nothing
-        has changed, not even the marks, or if a job is in progress."""
+        has changed, not even the applied position, or if a job is in progress."""
 
     def finish_flush(self, job: Job) -> int:
-        """Called after `run`: reads see the written state. Returns the durable consistent index."""
+        """Finish a flush after its job has run, so that reads use the written state. Return the
+        durable consistent index."""
 
     def begin_defragment(self) -> Job | None:
         """A job that rewrites the file without its free pages. Flush first: buffered changes stay
         in the buffers. Until `finish_defragment`, `begin_flush` returns None."""
 
     def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
-        """Use the new file. The returned job closes the old one, and must also run in the flush
-        thread."""
+        """Switch to the defragmented file. Return the result, and a job for the flush thread that
+        closes the old file."""
 
     # Views and sizes
 
@@ -179,7 +184,8 @@ class Backend(Protocol):
 
     @property
     def size_bytes(self) -> int:
-        """Allocated: what the quota counts (spec/storage.md §4.4). A plain cached number."""
+        """The allocated size, which counts against the quota (spec/storage.md §4.4). It is
+        cached."""
 
     @property
     def size_in_use_bytes(self) -> int:
@@ -190,7 +196,8 @@ class Backend(Protocol):
 
 
 class FileBackend(Backend, Protocol):
-    """A backend in a file, as a member's start and the installing of snapshots see it."""
+    """A `Backend` that is stored in a file, with the operations for startup and snapshot
+    installation."""
 
     @property
     def removed_temporaries(self) -> tuple[str, ...]:

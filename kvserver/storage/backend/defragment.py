@@ -29,9 +29,11 @@ from kvserver.storage.backend.environment import (
 
 
 class DefragmentJob:
-    """Carries the environment to copy. Afterwards `replacement` is the new one, or `failure` says
-    why the old one stays: a disk too full for a copy, or one that refuses it, is no reason to stop
-    while nothing relies on the copy yet. From the rename on every error is fatal."""
+    """Makes a compact copy of an environment and renames it over the old file.
+
+    Afterwards, `replacement` is the new environment, or `failure` says why the old one is kept. A
+    failure to copy, e.g. on a full disk, doesn't stop the member. Any later error is fatal.
+    """
 
     def __init__(
         self,
@@ -56,7 +58,8 @@ class DefragmentJob:
             self.failure = str(error)
             return
         with lmdb_errors("the defragmentation failed"):
-            # A few dozen small calls: slow without a pause, but the loop never waits for a file.
+            # A few dozen small calls. They are slow without a pause, but the event loop must not
+            # wait for file I/O.
             replacement = Environment(self._temporary, self._map_size_bytes)
             with replacement.begin_read() as txn:
                 self.size_in_use_bytes = replacement.in_use_bytes(txn)
@@ -67,7 +70,8 @@ class DefragmentJob:
         self.replacement = replacement
 
     def _copy(self) -> None:
-        """Synced, or OSError."""
+        """Write a compact copy to the temporary file and sync it. Raises OSError or an LMDB
+        error."""
         descriptor = create_file(self._temporary)
         try:
             self.environment.lmdb.copyfd(descriptor, compact=True)

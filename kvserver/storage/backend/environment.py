@@ -38,16 +38,17 @@ RESTORE_HINT = (
 
 
 class Environment:
-    """One open file with its table handles. The loop owns it; the flush thread uses it inside the
-    one job that is under way."""
+    """An open LMDB file with its table handles. The event loop owns it; the flush thread only uses
+    it while it runs a job."""
 
     def __init__(self, path: str, map_size_bytes: int) -> None:
-        """Open or create. FatalError for a file that is not a whole LMDB file of ours."""
+        """Open or create the file. Raises FatalError if it is damaged or not a Keydeck database."""
         self.path = path
         self.snapshots = 0
         """Number of open snapshots, counted on the event loop."""
         self.is_retired = False
-        """Another environment has replaced this one, which is closed with its last snapshot."""
+        """Whether another environment has replaced this one. It then closes with its last
+        snapshot."""
         is_new = not os.path.exists(path)
         with lmdb_errors(f"cannot open the backend {path}"):
             self.lmdb = lmdb.open(
@@ -79,15 +80,19 @@ class Environment:
                 self._roll_back_partial_flush(txn)
 
     def _roll_back_partial_flush(self, txn: lmdb.Transaction[bytes]) -> None:
-        """Delete the marker, if there is one, and its records. The WAL still has their entries."""
+        """Delete the records of a partial flush and its marker, if there is one. The WAL still has
+        their entries."""
         marker, records = txn.pop(PARTIAL_FLUSH), txn.cursor(self.tables[KEY])
         while marker is not None and records.last() and records.key() >= marker:
             records.delete()
 
     def _extend_file(self) -> bool:
-        """Make the file as long as its last used page. LMDB need not write pages that a
-        transaction took and gave back, so a short file may be sound; but touching memory that is
-        mapped beyond the end of a file would kill the process."""
+        """Extend the file to its last used page. Return whether it was shorter.
+
+        A short file may be valid, because LMDB doesn't write pages that a transaction has allocated
+        and freed again. But accessing mapped memory beyond the end of a file would kill the
+        process.
+        """
         used_bytes = (self.lmdb.info()["last_pgno"] + 1) * self.lmdb.stat()["psize"]
         if os.path.getsize(self.path) >= used_bytes:
             return False
@@ -103,8 +108,8 @@ class Environment:
                     raise lmdb.CorruptedError(f"table {table} is cut off")
 
     def begin_read(self) -> lmdb.Transaction[bytes]:
-        """A read transaction whose `get` looks in the key table. Ended ones are pooled: a new one
-        costs about 10 us."""
+        """Begin a read transaction whose default table is the key table. Ended transactions are
+        pooled, because a new one costs about 10 us."""
         return self.lmdb.begin(db=self.tables[KEY])
 
     def in_use_bytes(self, txn: lmdb.Transaction[bytes]) -> int:
@@ -117,12 +122,14 @@ class Environment:
         return pages * self.page_bytes
 
     def allocated_bytes(self) -> int:
-        """Last used page x page size: what the quota counts (spec/storage.md §4.4)."""
+        """Return the size up to the last used page, which counts against the quota
+        (spec/storage.md §4.4)."""
         last_page: int = self.lmdb.info()["last_pgno"]
         return (last_page + 1) * self.page_bytes
 
     def release(self) -> None:
-        """A snapshot has been closed. The last one closes a retired environment."""
+        """Record that a snapshot was closed. Close a retired environment after its last
+        snapshot."""
         self.snapshots -= 1
         if self.is_retired and not self.snapshots:
             self.close()
@@ -133,7 +140,7 @@ class Environment:
 
 @contextmanager
 def lmdb_errors(context: str) -> Iterator[None]:
-    """Converts LMDB's errors to errors that tell what happened and what to do."""
+    """Convert LMDB's errors to a `FatalError` that explains what happened and what to do."""
     try:
         yield
     except lmdb.MapFullError as error:
@@ -164,9 +171,8 @@ def temporary_path(path: str, number: int) -> str:
 
 
 def create_file(path: str) -> int:
-    """A new, private, empty file, open for writing. Each write is synced, so that a copy of half a
-    gigabyte does not end in one sync that the log's own syncs have to queue behind (their p99 was
-    50 ms with, 15 ms without)."""
+    """Create an empty, private file for synchronous writes. Otherwise a large copy would end with
+    one long sync that delays the WAL's syncs (for 500 MB, their p99 was 50 ms instead of 15 ms)."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_DSYNC
     return os.open(path, flags, FILE_MODE)
 

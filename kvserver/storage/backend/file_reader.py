@@ -1,5 +1,5 @@
-"""Reads a backend file without writing to it, also while its member runs. It then has what was
-flushed last, which may be a few seconds old."""
+"""Reads a backend file without modifying it, even while its member runs. The reader sees the last
+flush, which may be a few seconds old."""
 
 from __future__ import annotations
 
@@ -39,19 +39,20 @@ class FileReader:
 
     @property
     def tables(self) -> list[str]:
-        """Those that are in the file, in the order of their names."""
+        """The names of the tables in the file, sorted."""
         return list(self._handles)
 
     def _cursor(self, table: str) -> lmdb.Cursor[bytes]:
         return self._txn.cursor(self._handles[table])
 
     def items(self, table: str) -> Iterator[list[Pair]]:
-        """The pairs in ascending order, piece by piece."""
+        """Yield the rows of a table in ascending order, in slices."""
         pieces = slices(self._pairs(table), PIECE_PAIRS)
         return full_names(pieces) if table in NAMED_TABLES else pieces
 
     def _pairs(self, table: str) -> Iterator[Pair]:
-        """LMDB ends an iteration at a zeroed page without an error."""
+        """Yield the rows of a table and check their number, because LMDB ends an iteration at a
+        zeroed page without an error."""
         count = 0
         for pair in self._cursor(table).iternext():
             count += 1
@@ -66,7 +67,7 @@ class FileReader:
         return self._cursor(table).get(key)
 
     def stat(self, table: str) -> Mapping[str, Any]:
-        """LMDB's own numbers: `entries`, `depth`, `branch_pages`, `leaf_pages` and
+        """Return LMDB's statistics of a table: `entries`, `depth`, `branch_pages`, `leaf_pages` and
         `overflow_pages`."""
         return self._txn.stat(self._handles[table])
 
@@ -77,7 +78,7 @@ class FileReader:
 
 @contextmanager
 def open_file(path: str) -> Iterator[FileReader]:
-    """Raises `FatalError` for a file that isn't a backend, or is damaged."""
+    """Open a backend file for reading. Raises `FatalError` if it is damaged or not a backend."""
     with lmdb_errors(f"cannot read {path}"):
         environment = lmdb.open(
             path,
@@ -89,7 +90,8 @@ def open_file(path: str) -> Iterator[FileReader]:
         )
         try:
             if os.path.getsize(path) < (used := _used_bytes(environment)):
-                # Reading beyond the end would kill the process. A sound file may be short too.
+                # Reading beyond the end would kill the process. A valid file may also be this
+                # short.
                 raise FatalError(
                     f"{path} ends before its last page. Copy it again, or extend it with "
                     f"`truncate -s {used} {path}`: missing data is then reported"

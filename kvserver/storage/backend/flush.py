@@ -1,4 +1,4 @@
-"""Writes one buffer and its marks in one LMDB transaction (spec/storage.md §4.2).
+"""Writes one buffer and its applied position in one LMDB transaction (spec/storage.md §4.2).
 
 Runs in the flush thread. py-lmdb releases the GIL around every call, and next to a busy event loop
 it takes about a millisecond to get it back. So the many small calls are made in slices during which
@@ -25,12 +25,12 @@ from kvserver.storage.backend.write_buffer import WriteBuffer, bounded_slices, s
 
 
 class FlushJob:
-    """Contains a frozen buffer, with the marks among its rows, and the environment to write to."""
+    """Writes a frozen buffer, whose rows include the applied position, to an environment."""
 
     def __init__(
         self, environment: Environment, buffer: WriteBuffer, reads_ahead: bool = False
     ) -> None:
-        """`reads_ahead`: pages of the records to remove may have to come from the disk."""
+        """With `reads_ahead`, the records to remove may have to be read from the disk first."""
         self.environment = environment
         self.reads_ahead = reads_ahead
         self.buffer = buffer
@@ -65,10 +65,10 @@ class FlushJob:
                     )
 
     def _write_changes(self, txn: lmdb.Transaction[bytes], pause: Pause) -> None:
-        """Removals and small tables; then the sizes, which need as many small calls."""
+        """Write the removals and the small tables, then compute the size in use."""
         tables = self.environment.tables
         for keys in slices(self.buffer.removed, FLUSH_SLICE_REMOVALS):
-            if self.reads_ahead:  # without holding the event loop up
+            if self.reads_ahead:  # load the pages without pausing the event loop
                 for key in keys:
                     txn.get(key, db=tables[KEY])
             with pause:

@@ -6,7 +6,7 @@ one flush behind, so it pins no more pages than one flush frees.
 
 The order of a flush: `begin_flush` freezes the active buffer (it stays readable) -> the job commits
 it in the flush thread -> `finish_flush` moves the read transaction past the commit and drops the
-buffer. At every moment each record is in at least one layer that reads look into.
+buffer. Each record is always in at least one layer that reads search.
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ from kvserver.storage.backend.write_buffer import (
 )
 
 BULK_RECORDS: Final = 100
-"""Records per piece of `scan_all`. So few stay in the processor's cache; with 10,000, building the
-index takes half as long again."""
+"""Records per slice of `scan_all`. A slice this small stays in the CPU cache; with 10,000, building
+the index takes 50 % longer."""
 
 
 class LmdbBackend:
-    """See `api.Backend` for the contract of each method."""
+    """The `Backend` that stores its tables in LMDB. The methods are documented in `api.Backend`."""
 
     def __init__(self, path: str, map_size_bytes: int) -> None:
-        """Open or create. `map_size_bytes` is the quota and headroom above it: address space, not
-        disk or memory."""
+        """Open or create the file. `map_size_bytes` is the quota plus headroom. It reserves address
+        space, not disk space or memory."""
         self._map_size_bytes = map_size_bytes
         self.removed_temporaries = tuple(remove_temporaries(path))
         self._flushing = WriteBuffer()  # empty while no flush is under way
@@ -73,7 +73,7 @@ class LmdbBackend:
         self._read_state()
 
     def _read_state(self) -> None:
-        """Read sizes, marks and the last revision from the file."""
+        """Read the sizes, the applied position and the last revision from the file."""
         with lmdb_errors(f"cannot read the backend {self._environment.path}"):
             cursor = self._reader.cursor()
             self._last_key = cursor.key() if cursor.last() else b""
@@ -89,7 +89,7 @@ class LmdbBackend:
     # Records
 
     def append(self, revision_key: bytes, record: bytes) -> None:
-        # Hot: once per put. The order is what makes every scan a concatenation, so it is checked.
+        # Hot path: once per put. Scans concatenate the layers, which requires ascending keys.
         if revision_key <= self._last_key:
             raise FatalError(f"revision {revision_key.hex()} was appended out of order")
         self._last_key = revision_key
@@ -280,8 +280,8 @@ class LmdbBackend:
         return CloseJob(None if old.snapshots else old)
 
     def _new_getter(self) -> Callable[[bytes], bytes | None]:
-        """Through one long-lived cursor: neighbouring records, which is what a Range asks for,
-        come a third faster than by `Transaction.get`."""
+        """Return the `get` method of a long-lived cursor. It reads adjacent records, as a Range
+        does, a third faster than `Transaction.get`."""
         get: Callable[[bytes], bytes | None] = self._reader.cursor().get
         return get
 
@@ -299,8 +299,8 @@ class LmdbBackend:
     def open_snapshot(self) -> Snapshot:
         with lmdb_errors("cannot read the backend"):
             txn = self._environment.begin_read()
-        # A flush may have committed and not be finished: its buffer is in what this transaction
-        # sees, and must not be laid over it a second time.
+        # If a flush has committed but isn't finished, this transaction already sees its buffer,
+        # which must not be added a second time.
         is_committed = txn.id() != self._reader.id()
         layers = [] if is_committed else [self._flushing]
         return LmdbSnapshot(self._environment, txn, [*layers, self._active.copy()], self._marks)

@@ -20,7 +20,7 @@ from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import AUTH_ROLES, AUTH_USERS
 
 STORED_KEY_BYTES_MAX: Final = 511
-"""LMDB's limit."""
+"""The maximum length of a key in LMDB."""
 DIGEST_BYTES: Final = hashlib.sha256().digest_size
 PREFIX_BYTES: Final = STORED_KEY_BYTES_MAX - DIGEST_BYTES
 NAMED_TABLES: Final = (AUTH_USERS, AUTH_ROLES)
@@ -33,7 +33,7 @@ def stored_key(name: bytes) -> bytes:
 
 
 def full_names(pieces: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
-    """The rows of a table whose keys are names, with the full names, in ascending order."""
+    """Restore the full names in the rows of a user or role table, and sort the rows by name."""
     same_prefix: list[Pair] = []
     """Rows whose stored keys begin with the same bytes. They are sorted when all of them have been
     read."""
@@ -57,7 +57,7 @@ def full_name(key: bytes, record: bytes) -> bytes:
     if len(key) < STORED_KEY_BYTES_MAX:
         return key
     try:
-        name = auth_pb2.User.FromString(record).name  # a role's is the same field
+        name = auth_pb2.User.FromString(record).name  # a role has its name in the same field
     except DecodeError:
         return key
     return name if stored_key(name) == key else key

@@ -1,4 +1,4 @@
-"""Reading records before the event loop does, so that it finds their pages in memory.
+"""Reads records in another thread, so that the event loop finds their pages in memory.
 
 LMDB maps its file into memory. A thread that touches a page which isn't there stops until the disk
 has delivered it.
@@ -25,7 +25,8 @@ def major_faults() -> int:
 
 
 class ReadAheadJob:
-    """Reads records in any thread and forgets them. The event loop creates and closes it."""
+    """Reads records in any thread to load their pages. The event loop creates and closes the
+    job."""
 
     def __init__(self, environment: Environment, upcoming: Upcoming) -> None:
         self.upcoming = upcoming

@@ -19,8 +19,9 @@ from kvserver.storage.backend.write_buffer import WriteBuffer, record_slices, ro
 
 
 class LmdbSnapshot:
-    """Layers, oldest first, none of which changes any more. The loop opens and closes it; its
-    items may be read in the flush thread, with a pause around each step of the iteration."""
+    """A read-only view of an LMDB transaction and of frozen write buffers, oldest first. The event
+    loop opens and closes it. The flush thread may read its items, with a pause around each step of
+    the iteration."""
 
     def __init__(
         self,
@@ -48,7 +49,7 @@ class LmdbSnapshot:
                 yield from full_names(pieces) if table in NAMED_TABLES else pieces
 
     def close(self) -> None:
-        """Can be called more than once."""
+        """Close the snapshot. Can be called more than once."""
         if not self._is_open:
             return
         self._is_open = False

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 KEY: Final = "key"
-"""Revision key (8-byte main, `_`, 8-byte sub, `t` for a tombstone) -> encoded mvccpb.KeyValue."""
+"""The table of MVCC records. It maps a revision key (8-byte main, `_`, 8-byte sub, `t` for a
+tombstone) to an encoded mvccpb.KeyValue."""
 META: Final = "meta"
 LEASE: Final = "lease"
 ALARM: Final = "alarm"

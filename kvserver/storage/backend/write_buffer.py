@@ -23,8 +23,8 @@ T = TypeVar("T")
 
 
 class WriteBuffer:
-    """One buffer. `records` and `record_bytes` are filled by the backend itself: a put is one
-    dictionary store there, without a call in between (0.1 us of a put's 10 us)."""
+    """The changes for one flush. The backend updates `records` and `record_bytes` directly, which
+    saves a call (0.1 us of a put's 10 us)."""
 
     __slots__ = ("_sorted_keys", "record_bytes", "records", "removed", "tables", "tombstones")
 
@@ -32,11 +32,13 @@ class WriteBuffer:
         self.records: dict[bytes, bytes] = {}
         self.record_bytes = 0
         self.tombstones: list[Sequence[Pair]] = []
-        """Further records: those of each deletion of very many keys."""
+        """The tombstones of large deletions, one sequence per deletion. They are not in
+        `records`."""
         self.removed: dict[bytes, None] = {}
         """Compacted keys that are in an older layer or in `tombstones`, in the order of removal."""
         self.tables: dict[str, dict[bytes, bytes | None]] = {table: {} for table in SMALL_TABLES}
-        """None is a deletion. The marks are rows of `meta` like any other."""
+        """The changed rows by table; None is a deletion. The applied position is stored in
+        `meta`."""
         self._sorted_keys: list[bytes] = []
 
     @property
@@ -45,17 +47,17 @@ class WriteBuffer:
 
     @property
     def pending_records(self) -> int:
-        """Changes, the marks not counted. Asked for after each applied entry, hence no generator
-        (it costs half as much again)."""
+        """The number of changes, without the applied position. It is read after each applied entry,
+        so it avoids a generator, which would take 50 % longer."""
         meta = self.tables[META]
-        marks = (CONSISTENT_INDEX in meta) + (TERM in meta) + (CONF_STATE in meta)
+        position_rows = (CONSISTENT_INDEX in meta) + (TERM in meta) + (CONF_STATE in meta)
         rows = sum(map(len, self.tables.values()))
         for run in self.tombstones:
             rows += len(run)
-        return len(self.records) + len(self.removed) + rows - marks
+        return len(self.records) + len(self.removed) + rows - position_rows
 
     def remove(self, revision_keys: Iterable[bytes]) -> None:
-        """Forget a record that never left this buffer; remember the others for the flush."""
+        """Remove records. Those in `records` are dropped; the others are deleted by the flush."""
         for key in revision_keys:
             record = self.records.pop(key, None)
             if record is None:
@@ -85,14 +87,15 @@ class WriteBuffer:
         return iter(merge(records, *self.tombstones) if self.tombstones else records)
 
     def sorted_keys(self) -> list[bytes]:
-        """The record keys. They were stored ascending, so the list only has to catch up."""
+        """Return the record keys in ascending order. They are inserted in that order, so the cached
+        list only needs to be extended."""
         known = self._sorted_keys
         if len(known) < len(self.records):
             known.extend(islice(self.records, len(known), None))
         return known
 
     def copy(self) -> WriteBuffer:
-        """The buffer as it stands, for a snapshot: the values are shared, they never change."""
+        """Return a shallow copy for a snapshot. The values are immutable and shared."""
         copy = WriteBuffer()
         copy.records = self.records.copy()
         copy.record_bytes = self.record_bytes
@@ -105,9 +108,9 @@ class WriteBuffer:
 def row_slices(
     stored: Iterator[Pair], layers: Sequence[WriteBuffer], table: str, size: int
 ) -> Iterator[list[Pair]]:
-    """The rows of a small table, merged from all layers, the oldest one first. In ascending order
-    and in parts of about `size` rows, because a table with a hundred thousand leases takes more
-    than one slice."""
+    """Yield the rows of a small table in ascending order, merging `stored` with `layers` (oldest
+    first). Slices have about `size` rows, because a table with 100,000 leases takes too long to
+    read at once."""
     changed: dict[bytes, bytes | None] = {}
     for layer in layers:
         changed.update(layer.tables[table])
@@ -130,8 +133,8 @@ def row_slices(
 def record_slices(
     stored: Iterator[Pair], layers: Sequence[WriteBuffer], size: int, bytes_max: int = 0
 ) -> Iterator[list[Pair]]:
-    """The records of all layers, the oldest one first, in ascending order and in parts of `size`
-    records. With `bytes_max` a piece ends with the record that reaches it."""
+    """Yield the records of `stored` and then of `layers` (oldest first) in ascending order, without
+    removed ones. A slice ends after `size` records, or with the record that reaches `bytes_max`."""
     removed: set[bytes] = set().union(*(layer.removed for layer in layers))
     for source in (stored, *(layer.pairs() for layer in layers)):
         pieces = bounded_slices(source, size, bytes_max) if bytes_max else slices(source, size)

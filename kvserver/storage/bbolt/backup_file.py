@@ -1,4 +1,4 @@
-"""Opens what can be restored: a snapshot, or the database of a member of etcd or Keydeck."""
+"""Opens a backup for a restore: a snapshot, or the database of an etcd or Keydeck member."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvserver.storage.bbolt.tables import BUCKETS, Contents, Tables, bucket_slic
 
 
 class _MemberDatabase:
-    """The contents that a snapshot of an LMDB file would have."""
+    """Presents a member's LMDB file as the contents of a snapshot."""
 
     def __init__(self, reader: FileReader) -> None:
         self._reader = reader
@@ -27,7 +27,8 @@ class _MemberDatabase:
 
 @contextmanager
 def open_backup(path: str, *, needs_digest: bool) -> Iterator[Contents]:
-    """Raises `ImageError` or `FatalError` for a damaged file. Only snapshots have a digest."""
+    """Open a snapshot or a member's database. Raises `ImageError` or `FatalError` if it is damaged.
+    Only snapshots have a digest."""
     if not is_lmdb_file(path):
         with open_snapshot_file(path) as file:
             if needs_digest:

@@ -1,7 +1,7 @@
 """A snapshot file: the image, followed by its SHA-256 (spec/bbolt.md F17).
 
-An image is made of pages, so a size of 32 modulo 512 says that the digest is there. A file copied
-from a data directory has none, and a tail of unused pages.
+An image is made of pages, so a size of 32 modulo 512 means that the file has a digest. A file
+copied from a data directory has none, and a tail of unused pages.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvserver.storage.bbolt.reader import Image
 DIGEST_BYTES = hashlib.sha256().digest_size
 NO_DIGEST = "snapshot missing hash but --skip-hash-check=false"
 DATABASE_NAME = "db"
-"""The file's name in the data directory of etcd, which locks it."""
+"""The name of the database file in etcd's data directory. A running etcd locks it."""
 
 
 class SnapshotFile:
@@ -34,7 +34,7 @@ class SnapshotFile:
         self.image = Image(descriptor, self._image_bytes)
 
     def verify_digest(self) -> None:
-        """ImageError, in etcd's words, unless the digest is there and right."""
+        """Raise ImageError with etcd's message if the digest is missing or wrong."""
         if not self.has_digest:
             raise ImageError(NO_DIGEST)
         found = hashlib.sha256()
@@ -48,7 +48,7 @@ class SnapshotFile:
             offset += len(data)
         expected = os.pread(self._descriptor, DIGEST_BYTES, self._image_bytes)
         if expected != found.digest():
-            # The numbers in brackets are how Go prints bytes; scripts look for the words before.
+            # Go prints bytes as numbers in brackets. Scripts match the text before them.
             raise ImageError(
                 f"expected sha256 {_numbers(expected)}, got {_numbers(found.digest())}"
             )
@@ -71,8 +71,8 @@ def open_snapshot_file(path: str) -> Iterator[SnapshotFile]:
 
 
 def _share(path: str, descriptor: int) -> None:
-    """Lock the file, because a running etcd has locked it, and reading it meanwhile would return
-    inconsistent pages."""
+    """Take a shared lock, or raise ImageError if a running etcd has locked the file. Reading it
+    then would return inconsistent pages."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:

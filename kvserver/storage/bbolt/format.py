@@ -1,4 +1,5 @@
-"""The bbolt file format, version 2: everything both directions share (spec/bbolt.md §1).
+"""The bbolt file format, version 2: definitions that the reader and the writer share
+(spec/bbolt.md §1). In this package, labels such as (F4) are rules of that page.
 
 All integers are little-endian. Page n stands at byte n x page size. A page has a header (id,
 flags, count, overflow); with overflow o it covers o + 1 page numbers. Pages 0 and 1 are metas: the
@@ -24,15 +25,16 @@ LEAF: Final = 0x02
 META: Final = 0x04
 
 HEADER: Final = Struct("<QHHI")
-"""id, flags, count, overflow (F2)."""
+"""A page header: id, flags, count, overflow (F2)."""
 BRANCH_ELEMENT: Final = Struct("<IIQ")
-"""pos, ksize, child (F8)."""
+"""An element of a branch page: pos, ksize, child (F8)."""
 LEAF_ELEMENT: Final = Struct("<IIII")
-"""flags, pos, ksize, vsize; pos counts from the element itself (F9)."""
+"""An element of a leaf page: flags, pos, ksize, vsize. pos is relative to the element (F9)."""
 BUCKET: Final = Struct("<QQ")
-"""root, sequence; root 0 = an inline page follows (F10)."""
+"""A bucket header: root, sequence. If root is 0, an inline page follows (F10)."""
 META_BODY: Final = Struct("<IIIIQQQQQ")
-"""magic, version, page size, flags, root, sequence, freelist, high water, txid (F4)."""
+"""The body of a meta page: magic, version, page size, flags, root, sequence, freelist, high water,
+txid (F4)."""
 CHECKSUM: Final = Struct("<Q")
 
 HEADER_BYTES: Final = HEADER.size
@@ -49,7 +51,7 @@ FIRST_TREE_PAGE: Final = 2
 ELEMENTS_MAX: Final = 0xFFFE
 KEY_BYTES_MAX: Final = 32768
 SNAPSHOT_TXIDS: Final = (2, 1)
-"""The newest meta of a snapshot stands in page 0, its predecessor in page 1 (F6)."""
+"""The txids of a snapshot's two meta pages. The newer one is page 0 (F6)."""
 
 
 class ImageError(KeydeckError):
@@ -67,7 +69,7 @@ class Meta(NamedTuple):
 
 
 def fnv1a(data: bytes) -> int:
-    """FNV-1a, 64 bits."""
+    """Return the 64-bit FNV-1a hash."""
     value = 0xCBF29CE484222325
     for byte in data:
         value = ((value ^ byte) * 0x100000001B3) & 0xFFFF_FFFF_FFFF_FFFF
@@ -75,7 +77,7 @@ def fnv1a(data: bytes) -> int:
 
 
 def encode_meta_page(number: int, meta: Meta) -> bytes:
-    """A whole meta page."""
+    """Encode a complete meta page."""
     body = META_BODY.pack(
         MAGIC,
         VERSION,

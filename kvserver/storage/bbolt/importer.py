@@ -52,8 +52,8 @@ PASSED_META = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
 
 
 class Bump(NamedTuple):
-    """Continue with revisions that are higher by `revisions`, and mark all earlier ones as
-    compacted (R5): clients that have seen newer revisions than the backup contains get a compaction
+    """A revision bump: raises the revision by `revisions`, and marks all earlier ones as compacted
+    (R5). Clients that have seen newer revisions than the backup contains then get a compaction
     error and read again."""
 
     revisions: int
@@ -62,10 +62,10 @@ class Bump(NamedTuple):
 class Importer:
     """Fills a new backend and flushes regularly, so that memory is only needed for one flush."""
 
-    def __init__(self, backend: Backend, also: Sequence[str] = ()) -> None:
-        """`also` names tables of the old cluster to keep."""
+    def __init__(self, backend: Backend, extra_tables: Sequence[str] = ()) -> None:
+        """`extra_tables` are tables of the old cluster that are imported too."""
         self._backend = backend
-        self._tables = (*PASSED_TABLES, *also)
+        self._tables = (*PASSED_TABLES, *extra_tables)
         self._last_main = 0
 
     def run(self, tables: Tables, bump: Bump | None) -> None:
@@ -80,7 +80,7 @@ class Importer:
             self._bump(bump)
 
     def small_table(self, name: bytes, slices: Iterable[list[Pair]]) -> None:
-        """Any bucket but the records'."""
+        """Import a bucket other than the key bucket."""
         table = name.decode(errors="replace")
         for rows in slices:
             if table in self._tables:
@@ -108,7 +108,8 @@ class Importer:
             self.flush()
 
     def record_slices(self, slices: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
-        """The records, a page at a time; between two of them the caller flushes when it is due."""
+        """Import the records of the key bucket, and yield each slice so that the caller can
+        flush."""
         append = self._backend.append
         parse = kv_pb2.KeyValue.FromString
         revision = b""
@@ -150,7 +151,7 @@ class Importer:
     def _cluster(self, rows: Iterable[Pair]) -> None:
         for key, value in rows:
             if key == CLUSTER_VERSION_KEY and not _is_valid_version(value):
-                continue  # the new cluster agrees on one of its own
+                continue  # the new cluster decides its version
             self._rows(CLUSTER, [(key, value)])
 
     def _bump(self, bump: Bump) -> None:
@@ -160,7 +161,7 @@ class Importer:
 
 
 def _check_row(table: str, key: bytes, value: bytes) -> None:
-    """Read a row as a starting member does. Raises ImageError."""
+    """Check that a starting member could decode a row. Raises ImageError."""
     try:
         if table in ROW_MESSAGES:
             ROW_MESSAGES[table].FromString(value)
@@ -181,8 +182,8 @@ def _check_row(table: str, key: bytes, value: bytes) -> None:
 
 
 def _is_valid_version(version: bytes) -> bool:
-    """Whether this is a version. A higher one than this program's is rejected, because its data may
-    have an unknown meaning (spec/bbolt.md §3.3)."""
+    """Whether this is a valid cluster version. Raises ImageError for a version above this
+    program's, because its data may have an unknown meaning (spec/bbolt.md §3.3)."""
     try:
         numbers = tuple(int(part) for part in version.decode().split("."))
     except ValueError:

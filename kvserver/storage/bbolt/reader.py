@@ -36,11 +36,12 @@ from kvserver.storage.bbolt.format import (
 )
 
 Element = tuple[int, bytes, bytes]
-"""flags, key, value."""
+"""An element of a leaf page: flags, key, value."""
 DEPTH_MAX = 32
-"""Levels of a tree, and of buckets in buckets: a billion records have four."""
+"""The maximum depth of a tree and of nested buckets. A billion records need four levels."""
 BUCKETS_MAX = 1000
-"""In the root; etcd has ten. Tools walk each by itself, and all could lead to the same pages."""
+"""The maximum number of top-level buckets; etcd has ten. Tools read each bucket separately, and in
+a malicious image all could refer to the same pages."""
 
 
 class PageMap:
@@ -60,7 +61,7 @@ class PageMap:
 
 
 class Image:
-    """An open image. The descriptor stays the caller's."""
+    """An open bbolt image. The caller closes the descriptor."""
 
     def __init__(
         self,
@@ -68,8 +69,8 @@ class Image:
         size_bytes: int,
         pread: Callable[[int, int, int], bytes] = os.pread,
     ) -> None:
-        """`size_bytes` is what belongs to the image: the digest behind it does not. `pread` is the
-        descriptor's filesystem's, where that is not the system's."""
+        """`size_bytes` is the size of the image without its digest. `pread` reads from the
+        descriptor; a simulated file system replaces it."""
         self._descriptor = descriptor
         self._pread = pread
         self.meta = self._newest_meta(size_bytes)
@@ -121,14 +122,15 @@ class Image:
         return data
 
     def page(self, number: int) -> tuple[bytes, int, int, int]:
-        """(page with its overflow, flags, count, span), the header checked."""
+        """Read a page and check its header. Return (bytes including overflow pages, flags, count,
+        number of pages)."""
         high_water = self.meta.high_water
         if not FIRST_TREE_PAGE <= number < high_water:
             raise ImageError(f"corrupt image, page {number}: there is no such page")
         page = self._read(number * self.page_bytes, self.page_bytes)
-        own, flags, count, overflow = HEADER.unpack_from(page)
-        if own != number:
-            raise ImageError(f"corrupt image, page {number}: it says it is page {own}")
+        page_id, flags, count, overflow = HEADER.unpack_from(page)
+        if page_id != number:
+            raise ImageError(f"corrupt image, page {number}: it says it is page {page_id}")
         if flags not in (BRANCH, LEAF):
             raise ImageError(f"corrupt image, page {number}: flags {flags:#x}")
         run_bytes = (overflow + 1) * self.page_bytes
@@ -169,7 +171,8 @@ def _page_sizes() -> Iterator[int]:
 
 
 class Bucket:
-    """A bucket: pairs, and buckets below it (etcd has those in the root only)."""
+    """A bucket with key-value pairs and nested buckets. In etcd, only the root has nested
+    buckets."""
 
     def __init__(
         self, image: Image, name: bytes, root: int, inline: bytes | None, depth: int = 0
@@ -194,7 +197,7 @@ class Bucket:
                     yield key, value
 
     def buckets(self, used: PageMap | None = None) -> list[Bucket]:
-        """The buckets below, in the order of their names."""
+        """Return the nested buckets, sorted by name."""
         return [
             self._child_bucket(key, value)
             for elements in self.elements(used)
@@ -214,7 +217,7 @@ class Bucket:
             bucket.check(used)
 
     def pages(self) -> Iterator[tuple[int, int, int]]:
-        """(flags, span, depth) of every page of the tree; none for an inline bucket."""
+        """Yield (flags, span, depth) for every page of the tree. An inline bucket has no pages."""
         if self.inline is None:
             for leaf, span, depth in self._walk(None, backwards=False):
                 yield BRANCH if leaf is None else LEAF, span, depth + 1
@@ -236,12 +239,12 @@ class Bucket:
             if flags == LEAF:
                 return leaf_elements(page, count, where, low, high)
             children = branch_elements(page, count, where, low, high)
-            place = bisect_right(children, key, key=itemgetter(0)) - 1
-            if place < 0:
+            position = bisect_right(children, key, key=itemgetter(0)) - 1
+            if position < 0:
                 return []
-            if place + 1 < len(children):
-                high = children[place + 1][0]
-            low, number = children[place]
+            if position + 1 < len(children):
+                high = children[position + 1][0]
+            low, number = children[position]
         raise ImageError(f"corrupt image, page {number}: the tree is too deep")
 
     # -- the tree
@@ -249,8 +252,7 @@ class Bucket:
     def elements(
         self, used: PageMap | None = None, *, backwards: bool = False
     ) -> Iterator[list[Element]]:
-        """The content of the leaves, one leaf at a time; keys ascend over all of them. `backwards`
-        begins with the last leaf."""
+        """Yield the elements of each leaf in key order. `backwards` starts with the last leaf."""
         if self.inline is not None:
             yield _inline_elements(self.name, self.inline)
             return
@@ -261,8 +263,8 @@ class Bucket:
     def _walk(
         self, used: PageMap | None, backwards: bool
     ) -> Iterator[tuple[list[Element] | None, int, int]]:
-        """(elements or None for a branch, span, depth) of every page. The walk ends, because it
-        reads no page twice."""
+        """Yield (elements, span, depth) for every page; elements is None for a branch. Reading a
+        page twice is an error, so cycles are detected."""
         image = self._image
         used = used or PageMap(image.meta.high_water)
         # (page, least key, first key beyond or None, depth)
@@ -300,7 +302,7 @@ def _inline_elements(name: bytes, page: bytes) -> list[Element]:
 def leaf_elements(
     page: bytes, count: int, where: str, low: bytes, high: bytes | None
 ) -> list[Element]:
-    """A leaf's elements, each inside the page and in its place in the order."""
+    """Parse the elements of a leaf page, and check their bounds and their order."""
     data_at = HEADER_BYTES + count * ELEMENT_BYTES
     if data_at > len(page):
         raise ImageError(f"corrupt image, {where}: {count} elements")
@@ -325,7 +327,7 @@ def leaf_elements(
 def branch_elements(
     page: bytes, count: int, where: str, low: bytes, high: bytes | None
 ) -> list[tuple[bytes, int]]:
-    """A branch's (key, child) pairs."""
+    """Parse a branch page into (key, child page) pairs, and check their bounds and their order."""
     data_at = HEADER_BYTES + count * ELEMENT_BYTES
     if not count or data_at > len(page):
         raise ImageError(f"corrupt image, {where}: {count} elements")
@@ -344,7 +346,8 @@ def branch_elements(
 
 
 def _check_order(keys: list[bytes], where: str, low: bytes, high: bytes | None) -> None:
-    """Strictly ascending, not empty, and within the bounds of the parent page (F12, F13)."""
+    """Check that keys are not empty, ascend strictly and are within the bounds of the parent page
+    (F12, F13)."""
     if not keys:
         return
     last = keys[0]

@@ -49,15 +49,15 @@ class RestoreRefused(KeydeckError):
 
 @dataclass(frozen=True, slots=True)
 class NewCluster:
-    """The cluster that begins with the snapshot, and which of its members this is."""
+    """The cluster to create from a snapshot. `name` is the member that is being restored."""
 
     name: str
     peer_urls: Mapping[str, tuple[str, ...]]
-    """By member name; `name` is one of them."""
+    """The peer URLs by member name, including `name`."""
     token: str
 
     def members(self) -> list[Member]:
-        """Ascending ids: the order of their conf changes (R4)."""
+        """Return the members sorted by ID, which is the order of their conf changes (R4)."""
         found = [Member(member_id(u, self.token), u, n) for n, u in self.peer_urls.items()]
         return sorted(found, key=lambda member: member.id)
 
@@ -78,8 +78,9 @@ def restore(
     open_backend: Callable[[str, int], FileBackend] = LmdbBackend,
     segment_bytes: int = WAL_SEGMENT_BYTES,
 ) -> None:
-    """Raises `RestoreRefused`, `ImageError` for a file that is no sound snapshot, or `OSError`;
-    then the target is as it was before. Only the simulator changes the last two arguments."""
+    """Restore a snapshot into the data directory `target`. Raises `RestoreRefused`, `ImageError`
+    for an invalid snapshot, or `OSError`; the target is then unchanged. Only the simulator passes
+    the last two arguments."""
     refuse_used_target(fs, target)
     with (
         open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents,
@@ -95,11 +96,11 @@ def restore(
 
 
 def refuse_used_target(fs: FileSystem, target: DataDir) -> None:
-    """Raises `RestoreRefused` with etcd's messages. An empty directory is allowed, because it may
-    be the mount point of a volume."""
+    """Raise `RestoreRefused` with etcd's message if the target is in use. An empty directory is
+    allowed, because it may be the mount point of a volume."""
     if not _is_free(fs, target.root):
         raise RestoreRefused(f'data-dir "{target.root}" not empty or could not be read')
-    if _has_own_log_directory(target) and not _is_free(fs, target.wal):
+    if _has_separate_wal_directory(target) and not _is_free(fs, target.wal):
         raise RestoreRefused(f'wal-dir "{target.wal}" not empty or could not be read')
 
 
@@ -107,11 +108,11 @@ def _is_free(fs: FileSystem, path: str) -> bool:
     return not fs.exists(path) or (fs.is_dir(path) and set(fs.listdir(path)) <= {LOST_AND_FOUND})
 
 
-def _has_own_log_directory(target: DataDir) -> bool:
-    return _log_from_member(target).split(os.sep)[0] == os.pardir
+def _has_separate_wal_directory(target: DataDir) -> bool:
+    return _relative_wal_path(target).split(os.sep)[0] == os.pardir
 
 
-def _log_from_member(target: DataDir) -> str:
+def _relative_wal_path(target: DataDir) -> str:
     return os.path.relpath(os.path.realpath(target.wal), os.path.realpath(target.member))
 
 
@@ -119,19 +120,21 @@ def _log_from_member(target: DataDir) -> str:
 def _staging(fs: FileSystem, target: DataDir) -> Iterator[DataDir]:
     """A temporary directory for the new files, which are moved into place at the end or deleted."""
     root = os.path.join(target.root, STAGING_NAME)
-    own_wal = target.wal if _has_own_log_directory(target) else ""
+    separate_wal = target.wal if _has_separate_wal_directory(target) else ""
     existed = {path: fs.exists(path) for path in (target.root, target.wal)}
-    staging = DataDir.at(root, own_wal or os.path.join(root, "member", _log_from_member(target)))
+    staging = DataDir.at(
+        root, separate_wal or os.path.join(root, "member", _relative_wal_path(target))
+    )
     try:
         yield staging
         fs.rename(staging.member, target.member)
     except BaseException:
         _remove(fs, root)
-        if own_wal and existed[own_wal]:  # it may be a mount point
-            for name in set(fs.listdir(own_wal)) - {LOST_AND_FOUND}:
-                fs.unlink(os.path.join(own_wal, name))
-        elif own_wal:
-            _remove(fs, own_wal)
+        if separate_wal and existed[separate_wal]:  # it may be a mount point
+            for name in set(fs.listdir(separate_wal)) - {LOST_AND_FOUND}:
+                fs.unlink(os.path.join(separate_wal, name))
+        elif separate_wal:
+            _remove(fs, separate_wal)
         if not existed[target.root]:
             _remove(fs, target.root)
         raise
@@ -151,7 +154,7 @@ def _fill_backend(
     bump: Bump | None,
     open_backend: Callable[[str, int], FileBackend],
 ) -> RaftSnapshot:
-    """The tables, durable; returns the raft snapshot that stands for them."""
+    """Import the tables into a new backend and flush it. Return the matching raft snapshot."""
     members = cluster.members()
     index = len(members)
     conf_state = ConfState(voters=tuple(member.id for member in members))
@@ -174,7 +177,7 @@ def _fill_backend(
 def _create_wal(
     fs: FileSystem, layout: DataDir, cluster: NewCluster, snapshot: RaftSnapshot, segment_bytes: int
 ) -> None:
-    """A log in which the members were added one by one, and the snapshot after them (R4)."""
+    """Create a WAL with one conf change per member, followed by the snapshot (R4)."""
     members = cluster.members()
     ids = [member.id for member in members]
     metadata = WalMetadata(cluster.local_id, cluster_id(ids))

@@ -23,12 +23,13 @@ from kvserver.storage.bbolt.tables import View, bucket_slices, storage_version
 from kvserver.storage.bbolt.writer import ImageWriter
 
 TEMPORARY_PREFIX = "tmp-snapshot-"
-"""The prefix if the filesystem needs a name; `datadir.remove_leftovers` deletes `tmp*`."""
+"""The prefix of the file's name, if the file system needs a name. `datadir.remove_leftovers`
+deletes `tmp*`."""
 
 
 STEP_RECORDS = 250
-"""Pages are built for so many records at a time, a third of a millisecond: a put passes through
-the loop three or four times, and each time it waits for a step."""
+"""Records per step, which takes a third of a millisecond. Steps are short because a put passes
+through the event loop three or four times, and may wait for a step each time."""
 
 
 class ClosableView(View, Protocol):
@@ -36,7 +37,7 @@ class ClosableView(View, Protocol):
 
 
 class ImageBuilder:
-    """Turns a view into pages. Owner: the loop. It closes the view as soon as it is read."""
+    """Builds the pages of an image from a view, and then closes the view. Owner: the event loop."""
 
     def __init__(self, view: ClosableView) -> None:
         self.version = storage_version(view)
@@ -84,7 +85,7 @@ class ImageBuilder:
 
 
 class SpoolFile:
-    """The image's file. Owner: one thread, the same for all calls."""
+    """The temporary file of an image. All calls must come from the same thread."""
 
     def __init__(self, directory: str) -> None:
         self._file = tempfile.TemporaryFile(  # noqa: SIM115  # closed by `close`
@@ -108,8 +109,8 @@ class SpoolFile:
         self._write_at(metas, 0)
 
     def _write_at(self, data: bytes, offset: int) -> None:
-        # Paced: hundreds of megabytes left to the kernel would be flushed all at once, in front of
-        # the log's own syncs.
+        # Sync each write. Otherwise the kernel would flush hundreds of megabytes at once and delay
+        # the WAL's syncs.
         descriptor = self._file.fileno()
         written = 0
         while written < len(data):
@@ -117,7 +118,7 @@ class SpoolFile:
         os.fdatasync(descriptor)
 
     def read(self, size: int) -> bytes:
-        """The next bytes, hashed as they go."""
+        """Read the next `size` bytes, and add them to the digest."""
         data = os.pread(self._file.fileno(), size, self._read_bytes)
         self._read_bytes += len(data)
         self._hash.update(data)

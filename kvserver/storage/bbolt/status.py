@@ -19,20 +19,20 @@ class Status:
     """Information about one image."""
 
     hash: int
-    """CRC-32C over bucket names, keys and values: of this member's file, not of the data alone
-    (compare those by HashKV)."""
+    """The CRC-32C of bucket names, keys and values. It can differ between members with the same
+    data; use HashKV to compare members."""
     revision: int
     """The revision of the last record; 0 if there is none."""
     total_keys: int
     """Keys that exist at that revision, as etcd counts them since 3.6."""
     total_bytes: int
-    """The image without its digest."""
+    """The size of the image without its digest."""
     version: str
-    """The storage version; "" from before 3.6."""
+    """The storage version; empty before etcd 3.6."""
 
 
 def image_status(image: Contents) -> Status:
-    """One pass over everything, which also proves that the image is sound (S3)."""
+    """Compute the status of an image. This reads and validates all of it (S3)."""
     checksum = revision = 0
     keys: set[bytes] = set()
     version = b""

@@ -17,10 +17,10 @@ Tables = Iterable[tuple[bytes, Iterator[list[Pair]]]]
 """Buckets by name, with their pairs slice by slice."""
 
 BUCKETS = tuple(sorted(TABLES))
-"""In the order of their names, which is the order in an image and in its hash."""
+"""The bucket names, sorted as in an image and in its hash."""
 CLUSTER_VERSION_KEY = b"clusterVersion"
 STORAGE_VERSION_FIRST = (3, 6)
-"""Older releases store none; one that is named here but unknown there would only be ignored."""
+"""The first release that stores a storage version. Older releases would ignore one."""
 
 
 class View(Protocol):
@@ -39,7 +39,7 @@ class Contents(Protocol):
 
 
 def storage_version(view: View) -> str:
-    """The version that the image announces; "" when the cluster has none yet."""
+    """Return the storage version for the image, or "" if the cluster has none."""
     for rows in view.items(CLUSTER):
         for key, value in rows:
             if key == CLUSTER_VERSION_KEY:

@@ -34,15 +34,15 @@ Child = tuple[bytes, int]
 """The first key of a page and the page's number."""
 
 LEAF_PAGES_MAX = 8
-"""A leaf may grow to so many pages while its last one would stay rather empty: two-kilobyte values
-take half the room (B4)."""
+"""The maximum number of pages in a leaf. A leaf grows while its last page would waste space, which
+halves the size of an image with 2 kB values (B4)."""
 WASTE_PARTS = 8
-"""A page counts as rather empty if more than this fraction of it is unused."""
+"""A page wastes space if more than 1/WASTE_PARTS of it is unused."""
 WRITTEN_PAGE_BYTES_MAX = 65536
 assert LEAF_PAGES_MAX * WRITTEN_PAGE_BYTES_MAX // (ELEMENT_BYTES + 1) <= ELEMENTS_MAX
 CHILDREN_MIN = 3
-"""A branch page is written with this many entries or more, less the last one, which begins the
-next page: so none is ever left with a single child (B5, F14)."""
+"""The minimum number of pending children before a branch page is written. The last of them starts
+the next page, so that no page has a single child (B5, F14)."""
 
 
 class Pages:
@@ -66,19 +66,19 @@ class Pages:
         return number
 
     def write_empty(self, count: int) -> None:
-        """Room for the metas."""
+        """Append zeroed pages as placeholders for the meta pages."""
         self._waiting.append(bytes(count * self.page_bytes))
         self.waiting_bytes += count * self.page_bytes
 
     def take(self) -> bytes:
-        """Everything finished and not taken yet."""
+        """Return the pages that were written since the last call."""
         waiting, self._waiting = self._waiting, []
         self.waiting_bytes = 0
         return b"".join(waiting)
 
 
 class BranchLevel:
-    """One level above the leaves, or above another level."""
+    """Writes the branch pages of one level of a tree."""
 
     def __init__(self, pages: Pages) -> None:
         self.has_written = False
@@ -87,7 +87,7 @@ class BranchLevel:
         self._bytes = HEADER_BYTES
 
     def add(self, child: Child) -> Child | None:
-        """Take a child; the page that had to be written for it, if any."""
+        """Add a child. If that completes a branch page, write the page and return it."""
         need = ELEMENT_BYTES + len(child[0])
         written = None
         if self._bytes + need > self._pages.page_bytes and len(self.pending) >= CHILDREN_MIN:
@@ -100,7 +100,7 @@ class BranchLevel:
         return written
 
     def write(self) -> Child:
-        """The pending children as one page."""
+        """Write the pending children as one branch page."""
         self.has_written = True
         count = len(self.pending)
         head = []
@@ -113,7 +113,7 @@ class BranchLevel:
 
 
 class TreeWriter:
-    """The tree of one bucket."""
+    """Writes the tree of one bucket."""
 
     def __init__(self, pages: Pages, element_flags: int = 0) -> None:
         self._pages = pages
@@ -121,12 +121,12 @@ class TreeWriter:
         self._levels: list[BranchLevel] = []
         self._leaf: list[Pair] = []
         self._leaf_bytes = HEADER_BYTES
-        self._room_bytes = pages.page_bytes
+        self._capacity_bytes = pages.page_bytes
         self._last_key = b""
 
     def add(self, pairs: Iterable[Pair]) -> None:
-        # Hot: once per record of the database, a microsecond each. Locals save a quarter.
-        used, room, last = self._leaf_bytes, self._room_bytes, self._last_key
+        # Hot path: 1 us for each record of the database. Local variables save a quarter of that.
+        used, capacity, last = self._leaf_bytes, self._capacity_bytes, self._last_key
         for pair in pairs:
             key, value = pair
             if key <= last or len(key) > KEY_BYTES_MAX:
@@ -134,13 +134,14 @@ class TreeWriter:
                 raise ValueError(f"key {key[:32].hex()} is out of order or too long for an image")
             last = key
             used += ELEMENT_BYTES + len(key) + len(value)
-            if used > room:
-                used, room = self._make_room(used, pair)
+            if used > capacity:
+                used, capacity = self._make_room(used, pair)
             self._leaf.append(pair)
-        self._leaf_bytes, self._room_bytes, self._last_key = used, room, last
+        self._leaf_bytes, self._capacity_bytes, self._last_key = used, capacity, last
 
     def _make_room(self, used: int, pair: Pair) -> tuple[int, int]:
-        """For a pair with which the leaf would take `used` bytes: more pages, or a new leaf."""
+        """Make room for `pair` by adding pages to the leaf or by starting a new leaf. `used` is the
+        leaf's size with the pair. Return its new size and capacity."""
         page = self._pages.page_bytes
         need = ELEMENT_BYTES + len(pair[0]) + len(pair[1])
         if self._leaf and not self._may_grow(used, used - need):
@@ -160,7 +161,7 @@ class TreeWriter:
         return leaf[0][0] if leaf else b"", number
 
     def _leaf_body(self) -> list[bytes]:
-        """The element array, then keys and values in its order without gaps (F9)."""
+        """Encode the leaf: the element array, then keys and values in the same order (F9)."""
         leaf = self._leaf
         flags = self._flags
         numbers: list[int] = []
@@ -204,7 +205,7 @@ class TreeWriter:
 
 
 class ImageWriter:
-    """A whole image. Buckets must come in the order of their names."""
+    """Writes a complete image. Buckets must be added in the order of their names."""
 
     def __init__(self, page_bytes: int = PAGE_BYTES) -> None:
         assert page_bytes <= WRITTEN_PAGE_BYTES_MAX
@@ -222,7 +223,8 @@ class ImageWriter:
         self._tree = TreeWriter(self._pages)
 
     def add(self, pairs: Iterable[Pair]) -> None:
-        """More of the bucket, ascending. ValueError for what an image cannot hold."""
+        """Add ascending pairs to the current bucket. Raises ValueError for a key that is out of
+        order or too long."""
         assert self._tree is not None, "no bucket is begun"
         self._tree.add(pairs)
 
@@ -235,7 +237,8 @@ class ImageWriter:
         self._root.add([(self._name, value)])
 
     def finish(self) -> bytes:
-        """The meta pages, which belong at the beginning of what `take` gave and will give."""
+        """Finish the image. Return the meta pages, which the caller writes at the start of the
+        file."""
         root = self._root.finish()
         pages = self._pages
         self.size_bytes = pages.next * pages.page_bytes

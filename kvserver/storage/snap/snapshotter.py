@@ -25,7 +25,7 @@ PARTIAL_PREFIX = "tmp"
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:
-    """A snapshot file by its name."""
+    """The parsed name of a snapshot file."""
 
     term: int
     index: int
@@ -45,7 +45,7 @@ def encode_file(snapshot: Snapshot) -> bytes:
 
 
 def decode_file(content: bytes) -> Snapshot:
-    """ValueError, saying reason, when the content is not a whole snapshot file."""
+    """Decode the content of a snapshot file. Raises ValueError if it is damaged."""
     try:
         message = record_pb2.SnapshotFile.FromString(content)
         if not message.data:
@@ -58,7 +58,8 @@ def decode_file(content: bytes) -> Snapshot:
 
 
 class Snapshotter:
-    """Owner: whichever thread saves (the flush thread); at start, the main thread."""
+    """Manages the snapshot files of a directory. Owner: the flush thread; at startup, the main
+    thread."""
 
     def __init__(self, fs: FileSystem, directory: str, log: Logger = NULL_LOGGER) -> None:
         self._fs = fs
@@ -84,7 +85,7 @@ class Snapshotter:
         return os.path.join(self._directory, snapshot_db_name(index))
 
     def files(self) -> list[SnapshotFile]:
-        """Newest first: by term, then index, which is the order of the names."""
+        """Return the snapshot files, newest first by term and then by index."""
         found = [_SNAP.fullmatch(name) for name in self._fs.listdir(self._directory)]
         files = [SnapshotFile(int(match[1], 16), int(match[2], 16)) for match in found if match]
         return sorted(files, key=lambda file: (file.term, file.index), reverse=True)

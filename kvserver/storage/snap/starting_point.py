@@ -19,7 +19,7 @@ from kvserver.storage.wal import (
 
 
 class StartingPoint(NamedTuple):
-    """The opened log, what it says after the snapshot, and the snapshot (None: from the start)."""
+    """The opened WAL, its contents after the snapshot, and the snapshot, if there is one."""
 
     wal: Wal
     contents: WalContents
@@ -37,8 +37,8 @@ def open_starting_point(
     """Open the log at the newest snapshot file that has its record in the log, at or below the
     last committed index (spec/storage.md §1); at (0, 0) if none has.
 
-    Raises `WalError`. A file without a record is passed over: the member was killed between
-    writing the two.
+    Raises `WalError`. A file without a record is skipped: the member was killed between writing the
+    two.
     """
 
     def opened(at: tuple[int, int]) -> tuple[Wal, WalContents]:

@@ -11,8 +11,7 @@ Directory
 
 Segment
     Preallocated to 64,000,000 zero bytes. Frames follow one another from offset 0; a frame whose
-    length is 0 ends the written part. Each segment begins with a crc record that carries the
-    chain's value over the border (0 in the first), then metadata; from the second on, then the
+    length is 0 ends the written part. Each segment begins with a crc record that has the previous segment's last CRC (0 in the first), then metadata; from the second on, then the
     hard state; in the first, then a snapshot record {0, 0}. After a write that reaches the
     segment's size comes the cut: truncate to the used length, sync; write the head of the
     prepared file, sync; rename it, sync the directory. So every segment but the last ends exactly
@@ -40,7 +39,7 @@ State after a crash, and how it is repaired
       follows is zeroed before anything is appended;
     - a torn record at the end of the last segment: the file ends inside it, or its protobuf or CRC
       is bad and one of the 512-byte sectors it covers is all zero. Cut off, once, and the file as
-      it was kept beside it;
+      it was kept next to it;
     - after a write that was not synced (a hard state in which only the commit moved): any of its
       sectors old or new, which is one of the above. The next synced write contains those bytes
       again, because syncing a range only covers that range;

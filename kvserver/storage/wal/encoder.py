@@ -1,4 +1,4 @@
-"""The loop's side of the log: what to write, where, and when a segment ends.
+"""Encodes WAL records on the event loop, and decides where they go and when a segment ends.
 
 The encoder owns the offsets, the CRC chain and the decision to cut; it never touches a file. Each
 call makes one `AppendBatch`, and batches are written in the order they were made. So a new batch
@@ -29,7 +29,7 @@ class Cut:
 
 
 class AppendBatch(NamedTuple):
-    """Bytes for one place of the current segment, and the cut that follows them, if any."""
+    """Bytes to write at an offset of the current segment, optionally followed by a `Cut`."""
 
     data: bytes
     offset: int
@@ -50,7 +50,7 @@ class Position(NamedTuple):
 
 
 class WalEncoder:
-    """Owner: the loop."""
+    """Turns entries, hard states and snapshot records into batches. Owner: the event loop."""
 
     def __init__(self, position: Position, segment_bytes: int) -> None:
         self._sequence = position.sequence
@@ -64,7 +64,7 @@ class WalEncoder:
     def encode(
         self, hard_state: HardState | None, entries: Sequence[Entry], must_sync: bool
     ) -> AppendBatch:
-        """Entries first, then the hard state, as one piece of bytes (spec/storage.md §2.3)."""
+        """Encode the entries, followed by the hard state, as one batch (spec/storage.md §2.3)."""
         out: list[bytes] = []
         if entries:
             self._crc = encode_entries(entries, self._crc, out)
@@ -83,8 +83,8 @@ class WalEncoder:
         return AppendBatch(data, offset, True, self._cut())
 
     def encode_snapshot(self, index: int, term: int, conf_state: ConfState | None) -> AppendBatch:
-        """The record of a snapshot whose file is durable. It is always synced and never starts a
-        new segment."""
+        """Encode the record of a snapshot whose file is durable. The batch is always synced and
+        never starts a new segment."""
         record = encode_snapshot_record(SnapshotRecord(index, term, conf_state))
         frame, self._crc = encode_record(RecordType.SNAPSHOT, record, self._crc)
         self._last_index = max(self._last_index, index)

@@ -17,7 +17,7 @@ RESTORE_ADVICE = (
 
 
 class WalError(FatalError):
-    """Root of the WAL's errors."""
+    """The base class of the WAL's errors."""
 
 
 class WalFileNotFound(WalError):
@@ -28,7 +28,7 @@ class WalFileNotFound(WalError):
 
 
 class WalExists(WalError):
-    """A log was to be created where there is one."""
+    """A log can't be created, because the directory already contains a log or other files."""
 
 
 class WalLocked(WalError):
@@ -49,11 +49,12 @@ class SnapshotNotFound(WalError):
 
 
 class SnapshotMismatch(WalError):
-    """The log has a snapshot record of that index and another term."""
+    """The log's snapshot record for the requested index has a different term."""
 
 
 class WalTorn(WalError):
-    """A record that a crash cut off at the end of the last segment; repaired once."""
+    """A crash has left an incomplete record at the end of the last segment. `Wal.read_all` repairs
+    it."""
 
     def __init__(self, path: str, offset: int) -> None:
         super().__init__(f"wal: unexpected EOF in {path!r} after position {offset}")

@@ -22,7 +22,7 @@ ENTRY_TYPES: Final = tuple(EntryType)
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRecord:
-    """The log's note that a snapshot of this index and term exists; conf_state from 3.5 on."""
+    """The WAL record of a saved snapshot. etcd writes `conf_state` since 3.5."""
 
     index: int
     term: int
@@ -42,7 +42,7 @@ def encode_metadata(metadata: WalMetadata) -> bytes:
 
 
 def decode_metadata(data: bytes) -> WalMetadata:
-    """Raises `WalError`."""
+    """Decode the data of a metadata record. Raises `WalError`."""
     try:
         message = legacy_pb2.Metadata.FromString(data)
     except DecodeError:

@@ -1,4 +1,4 @@
-"""Deleting segments that nothing needs any more (spec/storage.md §3, purge)."""
+"""Deletes WAL segments that are no longer needed (spec/storage.md §3, purge)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Reads the log: frames, the CRC chain, and the resulting entries and state.
 
-Two layers. `SegmentReader` turns one segment's bytes into records and judges damage
-(spec/storage.md §2.5): *torn* is what a crash can leave at the end of the last segment, anything
-else is corruption. `LogReader` folds the records into entries, hard state and snapshots
-(spec/storage.md §2.4). Neither opens a file.
+`SegmentReader` turns one segment's bytes into records and classifies damage (spec/storage.md §2.5):
+*torn* is what a crash can leave at the end of the last segment, anything else is corruption.
+`LogReader` folds the records into entries, hard state and snapshots (spec/storage.md §2.4). Neither
+opens a file.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ _decode_record = record_pb2.Record.FromString
 
 
 class SegmentReader:
-    """The records of one segment. `offset` is the end of the last good record, `crc` the chain."""
+    """Iterates over the records of one segment. `offset` is the end of the last valid record, and
+    `crc` the rolling CRC up to there."""
 
     def __init__(self, path: str, image: bytes, crc: int, *, is_last: bool) -> None:
         self.path = path
@@ -50,7 +51,7 @@ class SegmentReader:
         self._is_last = is_last
 
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
-        """(type, data) of each record whose CRC is right; ends at the unwritten part."""
+        """Yield (type, data) for each record and check its CRC. Stops at the unwritten part."""
         image, size = self._image, len(self._image)
         while (start := self.offset + FRAME_LENGTH_BYTES) <= size:
             (length,) = _LENGTH.unpack_from(image, self.offset)
@@ -83,25 +84,27 @@ class SegmentReader:
             raise self._damage_error("wal: unexpected EOF", self.offset, size, True)
 
     def _check_crc_record(self, crc: int) -> None:
-        """A crc record carries the chain over a border; the first one read starts it."""
+        """Check that a CRC record continues the previous segment's CRC. The first one that is read
+        initializes the rolling CRC."""
         if self.crc not in (0, crc):
             raise WalCorrupt("walpb: crc mismatch", self.path, self.offset)
         self.crc = crc
 
     def _length_error(self, start: int) -> WalError:
-        """A length beyond the end: the file was cut short, unless the record proves the length
-        wrong by being whole and having successors, which no crash can leave."""
-        what = "wal: max entry size limit exceeded"
+        """Return the error for a record length that exceeds the file. Normally the file was cut
+        short. But if the record is intact and others follow it, the length is corrupt: no crash can
+        cause that."""
+        reason = "wal: max entry size limit exceeded"
         end = intact_frame_end(self._image, start, self.crc)
         following = self._image[end : end + FRAME_LENGTH_BYTES] if end is not None else b""
         if following.strip(b"\0"):
-            return WalCorrupt(what, self.path, self.offset)
-        return self._damage_error(what, start, len(self._image), True)
+            return WalCorrupt(reason, self.path, self.offset)
+        return self._damage_error(reason, start, len(self._image), True)
 
-    def _damage_error(self, what: str, start: int, end: int, cut_off: bool = False) -> WalError:
+    def _damage_error(self, reason: str, start: int, end: int, cut_off: bool = False) -> WalError:
         if self._is_last and (cut_off or self._has_lost_sector(start, end)):
             return WalTorn(self.path, self.offset)
-        return WalCorrupt(what, self.path, self.offset)
+        return WalCorrupt(reason, self.path, self.offset)
 
     def _has_lost_sector(self, start: int, end: int) -> bool:
         """Whether a sector of the record never reached the disk.
@@ -162,51 +165,51 @@ class LogReader:
             index = self.last_index = message.Index
             position = index - self._at_index - 1
             if position < 0:
-                # Below the snapshot: most of a segment after a restart. Not made into a value,
-                # which halves the time of reading it.
+                # The entry is covered by the snapshot, like most entries after a restart. Not
+                # creating an `Entry` halves the time to read it.
                 return
             entry = entry_value(message, data)
         except (DecodeError, ValueError) as error:
             raise WalCorrupt(f"wal: bad entry ({error})", segment.path, segment.offset) from None
-        if not entry.term:  # the checksum covers a record's data, not its type: this is no entry
+        if not entry.term:  # the CRC doesn't cover the type, so this may be another record
             raise WalCorrupt(f"wal: entry {index} has no term", segment.path, segment.offset)
         entries = self.contents.entries
         if position == len(entries):
             entries.append(entry)
         elif position > len(entries):
             last = self._at_index + len(entries)
-            what = f"wal: slice bounds out of range: entry {index} follows {last}"
-            raise WalCorrupt(what, segment.path, segment.offset)
+            reason = f"wal: slice bounds out of range: entry {index} follows {last}"
+            raise WalCorrupt(reason, segment.path, segment.offset)
         else:
             # A new leader's entry replaces what an old one left, and everything after it.
             del entries[position:]
             entries.append(entry)
         if position and entries[position - 1].term > entry.term:
-            what = f"wal: the term goes back to {entry.term} at entry {index}"
-            raise WalCorrupt(what, segment.path, segment.offset)
+            reason = f"wal: the term goes back to {entry.term} at entry {index}"
+            raise WalCorrupt(reason, segment.path, segment.offset)
 
     def _other(self, kind: int, data: bytes, segment: SegmentReader) -> None:
         contents = self.contents
         try:
             if kind == RecordType.STATE:
                 state = decode_hard_state(data)
-                if state.term < contents.hard_state.term:  # an entry by its bytes, as above
-                    what = f"wal: the term goes back to {state.term}"
-                    raise WalCorrupt(what, segment.path, segment.offset)
+                if state.term < contents.hard_state.term:  # may be an entry with a damaged type
+                    reason = f"wal: the term goes back to {state.term}"
+                    raise WalCorrupt(reason, segment.path, segment.offset)
                 contents.hard_state = state
             elif kind == RecordType.SNAPSHOT:
                 self._snapshot(decode_snapshot_record(data))
             elif kind == RecordType.METADATA:
                 if self._has_metadata and data != contents.metadata:
-                    what = "wal: conflicting metadata found"
-                    raise WalCorrupt(what, segment.path, segment.offset)
+                    reason = "wal: conflicting metadata found"
+                    raise WalCorrupt(reason, segment.path, segment.offset)
                 contents.metadata, self._has_metadata = data, True
             elif kind != RecordType.CRC:
-                what = f"wal: unexpected record type {kind}"
-                raise WalCorrupt(what, segment.path, segment.offset)
+                reason = f"wal: unexpected record type {kind}"
+                raise WalCorrupt(reason, segment.path, segment.offset)
         except DecodeError:
-            what = f"wal: unreadable record of type {kind}"
-            raise WalCorrupt(what, segment.path, segment.offset) from None
+            reason = f"wal: unreadable record of type {kind}"
+            raise WalCorrupt(reason, segment.path, segment.offset) from None
 
     def _snapshot(self, record: SnapshotRecord) -> None:
         if record.index == self._at_index:

@@ -11,7 +11,7 @@ _ZEROS = bytes(_BLOCK_BYTES)
 
 
 def repair_tail(fs: FileSystem, path: str, handle: int, good_bytes: int) -> None:
-    """Cut a torn record off, keeping a copy of the file as it was (spec/storage.md §2.5)."""
+    """Truncate a torn record, and keep a copy of the original file (spec/storage.md §2.5)."""
     write_file(fs, path + ".broken", fs.read_file(path))
     fs.truncate(handle, good_bytes)
     fs.sync(handle)

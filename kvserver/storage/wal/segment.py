@@ -1,4 +1,5 @@
-"""Segments by name: `<sequence %016x>-<first index %016x>.wal` (spec/storage.md §2.2)."""
+"""Names, lists and creates WAL segments: `<sequence %016x>-<first index %016x>.wal`
+(spec/storage.md §2.2)."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ NEXT_NAMES = ("0.tmp", "1.tmp")
 
 
 class SegmentName(NamedTuple):
-    """`first_index` is the index of the first entry that may be in the file."""
+    """The parsed name of a segment file. `first_index` is the index of the first entry that may be
+    in the file."""
 
     sequence: int
     first_index: int
@@ -32,7 +34,7 @@ def parse_name(name: str) -> SegmentName | None:
 
 
 def list_segments(fs: FileSystem, directory: str) -> tuple[list[SegmentName], list[str]]:
-    """The segments in order, and the foreign names that are left alone."""
+    """Return the segments of a directory in order, and the names of unknown files in it."""
     found: list[SegmentName] = []
     foreign: list[str] = []
     for name in fs.listdir(directory):
@@ -46,8 +48,8 @@ def list_segments(fs: FileSystem, directory: str) -> tuple[list[SegmentName], li
 
 
 def create_segment(fs: FileSystem, path: str, segment_bytes: int) -> int:
-    """A new file, locked and preallocated. Without enough space the OSError names the file, and
-    the file is gone again."""
+    """Create, lock and preallocate a segment, and return its handle. If there isn't enough space,
+    delete the file and raise an OSError with its name."""
     handle = fs.create(path)
     try:
         if not fs.lock(handle):
@@ -64,12 +66,13 @@ def create_segment(fs: FileSystem, path: str, segment_bytes: int) -> int:
 
 
 def has_segments(fs: FileSystem, directory: str) -> bool:
-    """Whether there is a log; a directory without segments has none."""
+    """Whether a directory contains WAL segments."""
     return fs.is_dir(directory) and bool(list_segments(fs, directory)[0])
 
 
 def select_from(segments: Sequence[SegmentName], index: int, directory: str) -> list[SegmentName]:
-    """The segments to read for the entries after `index`: from the last that may hold it, on."""
+    """Return the segments to read for the entries after `index`: the last segment that may contain
+    `index`, and all later ones."""
     start = _last_at_or_below(segments, index)
     if start is None:
         raise WalFileNotFound(f"no segment in {directory!r} begins at or below index {index}")

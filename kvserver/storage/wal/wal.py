@@ -1,8 +1,8 @@
 """The log as the member uses it: create, open, read once, then append.
 
-Two owners: `encode` and `encode_snapshot` belong to the loop, `write`, `release_to`
-and `close` to the append thread. Only batches cross. `create`, `open` and `read_all` run before
-there are threads.
+The event loop calls `encode` and `encode_snapshot`; the WAL thread calls `write`, `release_to` and
+`close`. Only batches are passed between the two. `create`, `open` and `read_all` run before there
+are threads.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Wal:
         self._encoder: WalEncoder | None = None
         self._writer = SegmentWriter(fs, directory, locked, segment_bytes, log)
 
-    # -- beginning
+    # -- opening
 
     @classmethod
     def create(
@@ -117,7 +117,7 @@ class Wal:
         return cls(fs, directory, locked, segment_bytes, log, at)
 
     def read_all(self) -> WalContents:
-        """Everything after the snapshot the log was opened at. A torn tail is repaired once.
+        """Return everything after the snapshot that the log was opened at. A torn tail is repaired.
 
         Raises `WalError`: corruption, a missing snapshot record, a hole in the entries.
         """
@@ -166,17 +166,18 @@ class Wal:
     def encode(
         self, hard_state: HardState | None, entries: Sequence[Entry], must_sync: bool
     ) -> AppendBatch:
-        """The bytes of one Ready. Loop only; batches must be written in this order."""
+        """Encode the hard state and the entries of one Ready. Event loop only; batches must be
+        written in the order of these calls."""
         encoder = self._encoder or self._ready_encoder()
         return encoder.encode(hard_state, entries, must_sync)
 
     def encode_snapshot(self, index: int, term: int, conf_state: ConfState | None) -> AppendBatch:
-        """The record of a snapshot whose file is already durable. Loop only."""
+        """Encode the record of a snapshot whose file is already durable. Event loop only."""
         return self._ready_encoder().encode_snapshot(index, term, conf_state)
 
     @property
     def last_index(self) -> int:
-        """The last index encoded. Loop only."""
+        """The last encoded index. Event loop only."""
         return self._ready_encoder().last_index
 
     def _ready_encoder(self) -> WalEncoder:
@@ -184,19 +185,19 @@ class Wal:
             raise WalError("wal: not read yet, so it cannot be appended to")
         return self._encoder
 
-    # -- appending: the append thread
+    # -- appending: the WAL thread
 
     def write(self, batch: AppendBatch) -> None:
-        """Write one batch, durably if it must be. `WalWriteFailed` is final. The event loop may
-        call this too, while the thread has nothing to do."""
+        """Write one batch, and sync it if `must_sync` is set. After `WalWriteFailed`, all further
+        writes fail."""
         self._writer.write(batch)
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Encode and write at once, synced: for tools and tests, where there are no threads."""
+        """Encode, write and sync in the calling thread. For tools and tests."""
         self.write(self.encode(hard_state, entries, True))
 
     def save_snapshot(self, index: int, term: int, conf_state: ConfState | None) -> None:
-        """Encode and write a snapshot record at once, where there are no threads."""
+        """Encode and write a snapshot record in the calling thread."""
         self.write(self.encode_snapshot(index, term, conf_state))
 
     def release_to(self, index: int) -> int:

@@ -1,4 +1,4 @@
-"""The append thread's side of the log: the only code that writes segments.
+"""Writes batches to WAL segments, in the WAL thread. No other code appends to segments.
 
 Invariants:
 - Batches are written in the order they were encoded, each at its own offset.
@@ -24,7 +24,7 @@ from kvserver.storage.wal.segment import NEXT_NAMES, SegmentName, create_segment
 
 
 class SegmentWriter:
-    """Open, locked segments and the one prepared ahead. Owner: the append thread."""
+    """Holds the open, locked segments and the preallocated next one. Owner: the WAL thread."""
 
     def __init__(
         self,
@@ -47,7 +47,8 @@ class SegmentWriter:
         self._next_turn = 0
 
     def write(self, batch: AppendBatch) -> None:
-        """Write one batch, durably if it must be; then begin the next segment if it is time."""
+        """Write one batch and sync it if required. Start the next segment if the batch has a
+        `Cut`."""
         if self._has_failed:
             raise WalWriteFailed("wal: not written, because an earlier write or sync failed")
         try:
@@ -82,7 +83,7 @@ class SegmentWriter:
             self._unsynced = b""
 
     def _begin_segment(self, cut: Cut, used_bytes: int) -> None:
-        """Close the current segment at its used length and go on in the prepared one.
+        """Close the current segment at its used length and continue in the preallocated one.
 
         The name appears only when the head is durable, so a crash leaves either the old segment
         as the last, or the new one with a whole head.

@@ -46,7 +46,7 @@ def revision_key(main: int, sub: int = 0, tombstone: bool = False) -> bytes:
 
 
 def flush(backend: Backend) -> int:
-    """A whole flush on one thread; the durable index afterwards."""
+    """Flush in the calling thread, and return the durable index."""
     job = backend.begin_flush()
     assert job is not None
     job.run(NO_PAUSE)
@@ -54,7 +54,8 @@ def flush(backend: Backend) -> int:
 
 
 def fill(backend: Backend, first: int, last: int, size_bytes: int = 100) -> None:
-    """One record for each revision from first to last; the revision is the consistent index."""
+    """Append one record for each revision from `first` to `last`, and use the revision as
+    consistent index."""
     for main in range(first, last + 1):
         backend.append(revision_key(main), main.to_bytes(8) + bytes(size_bytes))
         backend.commit_marks(main, 1, b"")

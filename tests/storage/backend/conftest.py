@@ -1,4 +1,4 @@
-"""Both backends behind one face: every rule of `api.Backend` is tested on the fake and on LMDB."""
+"""Fixtures that run each test of `api.Backend` on `MemoryBackend` and on LMDB."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tests.storage.backend.backends import (
 
 @pytest.fixture(params=["memory", "lmdb"])
 def subject(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Subject]:
-    made = MemorySubject() if request.param == "memory" else LmdbSubject(tmp_path / "db")
-    yield made
-    made.backend.close()
+    subject = MemorySubject() if request.param == "memory" else LmdbSubject(tmp_path / "db")
+    yield subject
+    subject.backend.close()
 
 
 @pytest.fixture
 def open_lmdb(tmp_path: Path) -> Iterator[Callable[..., LmdbBackend]]:
-    """Opens backends at `tmp_path / "db"` and closes those that are left."""
+    """Yield a function that opens a backend at `tmp_path / "db"`. All are closed after the test."""
     opened: list[LmdbBackend] = []
 
     def open_one(map_size_bytes: int = MAP_SIZE_BYTES) -> LmdbBackend:

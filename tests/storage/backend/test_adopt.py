@@ -1,4 +1,4 @@
-"""Another complete file takes the backend's place (spec/peer.md §4.2, §9)."""
+"""Tests of `adopt`, which replaces a backend's file with another one (spec/peer.md §4.2, §9)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def flush(backend: LmdbBackend) -> None:
     backend.finish_flush(job)
 
 
-def test_everything_of_the_old_file_is_forgotten(tmp_path: Path) -> None:
+def test_adopting_a_file_drops_all_previous_data(tmp_path: Path) -> None:
     filled(tmp_path / "new", range(10, 20), 99).close()
     backend = filled(tmp_path / "db", range(2, 5), 7)
     backend.append(revision_key(5, 0), b"in the buffer")
@@ -57,7 +57,7 @@ def test_everything_of_the_old_file_is_forgotten(tmp_path: Path) -> None:
     again.close()
 
 
-def test_missing_database_file_is_not_created(tmp_path: Path) -> None:
+def test_adopting_a_missing_file_is_fatal_and_keeps_the_data(tmp_path: Path) -> None:
     backend = filled(tmp_path / "db", range(2, 5), 7)
     with pytest.raises(FatalError, match="is gone"):
         backend.adopt(str(tmp_path / "new"))

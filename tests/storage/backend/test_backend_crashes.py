@@ -1,7 +1,8 @@
-"""Kill -9 at and around every moment of a flush and of a defragmentation (spec/storage.md §5).
+"""Kills a process during flushes and defragmentations (spec/storage.md §5).
 
-After each death: the file opens, its consistent index is one that a flush really had, nothing that
-was reported durable is missing, and the contents are exactly the effects of the entries up to it.
+After each kill, the file must open with the consistent index of some flush, which is at least the
+last one reported as durable. Its contents must be exactly the effects of the entries up to that
+index.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Child:
         )
 
     def read(self, lines: int) -> None:
-        """Read this number of lines, or to the end."""
+        """Read up to `lines` lines of the child's output, and update `durable`."""
         assert self._process.stdout is not None
         for _ in range(lines):
             line = self._process.stdout.readline()
@@ -46,8 +47,8 @@ class Child:
     def kill(self) -> None:
         os.kill(self._process.pid, signal.SIGKILL)
 
-    def bury(self) -> None:
-        """Everything that it still said counts: it was said before it died."""
+    def wait_killed(self) -> None:
+        """Read the remaining output, and check that the process ended by SIGKILL."""
         self.read(10**6)
         assert self._process.wait(timeout=30) == -signal.SIGKILL
         assert self._process.stdout is not None
@@ -55,18 +56,18 @@ class Child:
 
 
 def check(path: Path, at_least: int) -> int:
-    """The invariants of a file after a death; its consistent index."""
+    """Check the invariants of a file after a crash, and return its consistent index."""
     backend = LmdbBackend(str(path), MAP_SIZE_BYTES)
     index = backend.durable_index
     assert index >= at_least
     assert index % ENTRIES_PER_FLUSH == 0
     records = [pair for piece in backend.scan_all() for pair in piece]
     expected = range(max(1, index - KEPT_RECORDS + 1), index + 1)
-    assert [record[:8] for _, record in records] == [each.to_bytes(8) for each in expected]
+    assert [record[:8] for _, record in records] == [number.to_bytes(8) for number in expected]
     assert backend.get_from("lease", b"last") == (index.to_bytes(8) if index else None)
     assert (os.stat(path).st_mode & 0o777) == 0o600
     backend.close()
-    assert sorted(each.name for each in path.parent.iterdir()) == ["db", "db-lock"]
+    assert sorted(file.name for file in path.parent.iterdir()) == ["db", "db-lock"]
     return index
 
 
@@ -79,16 +80,18 @@ def check(path: Path, at_least: int) -> int:
         ("defragBeforeRename", 35, True),
     ],
 )
-def test_death_at_a_failpoint(tmp_path: Path, failpoint: str, index: int, has_copy: bool) -> None:
+def test_backend_killed_at_a_failpoint_recovers_its_last_commit(
+    tmp_path: Path, failpoint: str, index: int, has_copy: bool
+) -> None:
     path = tmp_path / "db"
     child = Child(path, 1, failpoint)
-    child.bury()
-    assert any(".tmp." in each.name for each in tmp_path.iterdir()) == has_copy
+    child.wait_killed()
+    assert any(".tmp." in file.name for file in tmp_path.iterdir()) == has_copy
     assert check(path, child.durable) == index
 
 
-def test_death_at_any_moment_again_and_again(tmp_path: Path) -> None:
-    """Spec/storage.md §8 case 8, for the backend alone: each life goes on where the last ended."""
+def test_backend_killed_repeatedly_at_random_times_loses_no_durable_data(tmp_path: Path) -> None:
+    """Each process continues where the previous one was killed (spec/storage.md §8 case 8)."""
     path = tmp_path / "db"
     moments = random.Random(8)
     index = 0
@@ -96,17 +99,20 @@ def test_death_at_any_moment_again_and_again(tmp_path: Path) -> None:
         child = Child(path, index + 1)
         child.read(1 + moments.randrange(40))
         child.kill()
-        child.bury()
+        child.wait_killed()
         index = check(path, child.durable)
     assert index > 0
 
 
 @pytest.mark.parametrize("renamed", ["neither", "data", "both"])
-def test_death_between_the_renames(tmp_path: Path, renamed: str) -> None:
-    """The lock file follows the data file; with either half done the next start is sound."""
+def test_backend_killed_between_the_renames_of_a_defragmentation_recovers(
+    tmp_path: Path, renamed: str
+) -> None:
+    """The data file is renamed before the lock file. The backend opens after none, one or both
+    renames."""
     path = tmp_path / "db"
     child = Child(path, 1, "defragBeforeRename")
-    child.bury()
+    child.wait_killed()
     if renamed != "neither":
         os.rename(tmp_path / "db.tmp.1", path)
     if renamed == "both":

@@ -24,7 +24,7 @@ Open = Callable[..., LmdbBackend]
 
 @contextmanager
 def file_size_limit(size_bytes: int) -> Iterator[None]:
-    """A disk that is full: writes beyond this offset fail."""
+    """Simulate a full disk: writes beyond `size_bytes` fail."""
     old = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, old[1]))
     try:
@@ -43,7 +43,7 @@ def defragment(backend: LmdbBackend) -> Defragmented:
 
 
 def test_database_file_is_private(open_lmdb: Open, tmp_path: Path) -> None:
-    """spec/storage.md §1: db has mode 0600, regardless of the umask."""
+    """The database has mode 0600, regardless of the umask (spec/storage.md §1)."""
     old = os.umask(0)
     try:
         open_lmdb()
@@ -88,35 +88,34 @@ def opened_rows(path: Path) -> list[Pair] | None:
 
 
 def test_truncated_file_is_rejected_or_complete(open_lmdb: Open, tmp_path: Path) -> None:
-    """At every length: never served in part, and never dying of a signal at the first read. LMDB
-    need not write pages at the end that a transaction took and gave back, so that a short file
-    may be sound."""
+    """A file truncated at any page is never served in part and never crashes the process. It may
+    still be valid, because LMDB doesn't write pages that a transaction has freed again."""
     backend = open_lmdb()
     fill(backend, 1, 3000)
     flush(backend)
     backend.remove_revisions([revision_key(main) for main in range(1, 2900)])
     flush(backend)
-    for _ in range(3):  # roots into freed pages far from the end, records stay at the end
+    for _ in range(3):  # moves the roots to freed pages; the records stay at the end
         backend.put("lease", b"k", b"v")
         flush(backend)
     expected = [pair for piece in backend.scan_all() for pair in piece]
     backend.close()
-    whole = (tmp_path / "db").read_bytes()
-    verdicts = []
-    for pages in range(3, len(whole) // 4096 + 1):
+    content = (tmp_path / "db").read_bytes()
+    is_valid = []
+    for pages in range(3, len(content) // 4096 + 1):
         trial = tmp_path / "trial"
-        trial.write_bytes(whole[: pages * 4096])
+        trial.write_bytes(content[: pages * 4096])
         rows = opened_rows(trial)
         assert rows is None or rows == expected, pages
-        verdicts.append(rows is not None)
+        is_valid.append(rows is not None)
         if rows is not None:
-            assert trial.stat().st_size == len(whole)
-    first_whole = verdicts.index(True)
-    assert 0 < first_whole < len(verdicts) - 1
-    assert all(verdicts[first_whole:])
+            assert trial.stat().st_size == len(content)
+    first_valid = is_valid.index(True)
+    assert 0 < first_valid < len(is_valid) - 1
+    assert all(is_valid[first_valid:])
 
 
-def test_full_map_is_fatal_with_advice(open_lmdb: Open) -> None:
+def test_full_memory_map_is_fatal_and_suggests_a_higher_quota(open_lmdb: Open) -> None:
     backend = open_lmdb(map_size_bytes=1024 * 1024)
     fill(backend, 1, 20_000)
     job = backend.begin_flush()
@@ -145,7 +144,7 @@ def test_full_disk_is_fatal_and_keeps_the_last_flush(open_lmdb: Open, tmp_path: 
 
 
 def test_database_ahead_of_the_log_is_fatal(open_lmdb: Open, tmp_path: Path) -> None:
-    """LMDB would skip such a record in silence."""
+    """The flush must fail, because LMDB would silently skip a record that is out of order."""
     backend = open_lmdb()
     fill(backend, 5, 5)
     flush(backend)
@@ -159,8 +158,8 @@ def test_database_ahead_of_the_log_is_fatal(open_lmdb: Open, tmp_path: Path) -> 
 
 
 def test_sizes_follow_flush_removal_and_defragmentation(open_lmdb: Open, tmp_path: Path) -> None:
-    """spec/storage.md §4.4 and §8 case 19: a compaction reduces the space in use, a defragmentation
-    the file."""
+    """A compaction reduces the space in use, and a defragmentation the file size
+    (spec/storage.md §4.4, §8 case 19)."""
     backend = open_lmdb()
     fill(backend, 1, 20_000)
     assert backend.size_bytes < 100_000
@@ -184,8 +183,8 @@ def test_sizes_follow_flush_removal_and_defragmentation(open_lmdb: Open, tmp_pat
 
 
 def test_freed_pages_are_used_again(open_lmdb: Open) -> None:
-    """No read transaction stays behind: a store that is compacted as it is written stops
-    growing (spec/storage.md §4.2)."""
+    """A store that is compacted continuously stops growing, because no old read transaction stays
+    open (spec/storage.md §4.2)."""
     backend = open_lmdb()
     sizes = []
     for turn in range(60):
@@ -197,7 +196,7 @@ def test_freed_pages_are_used_again(open_lmdb: Open) -> None:
     assert sizes[-1] <= sizes[10] * 1.1
 
 
-def test_open_snapshot_keeps_pages(open_lmdb: Open) -> None:
+def test_open_snapshot_prevents_the_reuse_of_freed_pages(open_lmdb: Open) -> None:
     backend = open_lmdb()
     for main in range(1, 10):
         fill(backend, main, main)
@@ -217,7 +216,7 @@ def test_open_snapshot_keeps_pages(open_lmdb: Open) -> None:
 
 
 def test_old_file_is_closed_after_a_defragmentation(open_lmdb: Open, tmp_path: Path) -> None:
-    """At once, or when the last snapshot of it is closed: its space is the disk's again."""
+    """The old file is closed immediately or with its last snapshot, which frees its disk space."""
     backend = open_lmdb()
     fill(backend, 1, 10)
     flush(backend)
@@ -233,7 +232,7 @@ def test_old_file_is_closed_after_a_defragmentation(open_lmdb: Open, tmp_path: P
 
 
 def deleted_files(directory: Path) -> list[str]:
-    """Files of this directory that the process holds although they have no name any more."""
+    """Return the deleted files of a directory that this process still has open."""
     targets = []
     for descriptor in os.listdir("/proc/self/fd"):
         with suppress(FileNotFoundError):
@@ -259,7 +258,7 @@ def test_defragmentation_without_space_keeps_the_old_file(open_lmdb: Open, tmp_p
     assert not defragment(backend).failure
 
 
-def test_defragmentations_and_flushes_in_turn(open_lmdb: Open) -> None:
+def test_alternating_flushes_and_defragmentations_keep_all_records(open_lmdb: Open) -> None:
     backend = open_lmdb()
     for turn in range(5):
         fill(backend, turn * 10 + 1, turn * 10 + 10)

@@ -1,7 +1,7 @@
 """`LmdbBackend` against `MemoryBackend`: random changes, flushes, crashes, defragmentations.
 
-The two share no merging code. Every step is done to both, and both must answer alike: in the view
-of the moment, in what a crash leaves, in the snapshots that were opened on the way.
+The two share no merging code. Every step runs on both, and they must agree on the current state,
+the state after a crash and the contents of open snapshots.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def small_flush_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class BackendMachine(RuleBasedStateMachine):
-    """Two backends in step."""
+    """Runs the same random operations on both backends and compares them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -93,7 +93,7 @@ class BackendMachine(RuleBasedStateMachine):
             backend.delete(table, key)
 
     @rule(term=st.integers(0, 3), conf_state=st.sampled_from([b"", b"{}", b'{"voters":[1]}']))
-    def mark(self, term: int, conf_state: bytes) -> None:
+    def set_applied_position(self, term: int, conf_state: bytes) -> None:
         self.index += 1
         for backend in self.both():
             backend.commit_marks(self.index, term, conf_state)
@@ -108,7 +108,7 @@ class BackendMachine(RuleBasedStateMachine):
             for backend in self.both()
         )
         if first is None or second is None:
-            # Only the fake counts a record that came and went within one buffer as a change.
+            # Only the fake counts a record that was added and removed in one buffer as a change.
             assert first is None and (second is None or not self.lmdb.pending_records)
             if second is not None:
                 second.run(NO_PAUSE)
@@ -166,11 +166,13 @@ class BackendMachine(RuleBasedStateMachine):
     def read_snapshot(self) -> None:
         pair = self.snapshots.pop(0)
         for table in ("key", *SMALL_TABLES):
-            lmdb_rows, memory_rows = ([r for s in each.items(table) for r in s] for each in pair)
+            lmdb_rows, memory_rows = (
+                [r for s in snapshot.items(table) for r in s] for snapshot in pair
+            )
             assert lmdb_rows == memory_rows, table
         assert pair[0].marks == pair[1].marks
-        for each in pair:
-            each.close()
+        for snapshot in pair:
+            snapshot.close()
 
     @precondition(lambda self: self.live)
     @rule(data=st.data())

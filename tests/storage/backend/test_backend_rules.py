@@ -1,4 +1,4 @@
-"""The rules of `api.Backend`, on the fake and on LMDB alike."""
+"""Tests the contract of `api.Backend` on `MemoryBackend` and on LMDB."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ def mains(pairs: list[tuple[bytes, bytes]]) -> list[int]:
 
 
 def in_three_layers(backend: Backend) -> None:
-    """1-3 in the file, 4-6 frozen in a flush that has not ended, 7-9 in the active buffer."""
+    """Put revisions 1-3 into the file, 4-6 into an unfinished flush and 7-9 into the active
+    buffer."""
     fill(backend, 1, 3)
     flush(backend)
     fill(backend, 4, 6)
@@ -85,7 +86,7 @@ def test_scan_merges_all_layers_in_order(subject: Subject) -> None:
         (1, 10, 0, []),
     ],
 )
-def test_scan_is_half_open_and_limited(
+def test_scan_excludes_its_end_and_respects_the_limit(
     subject: Subject, first: int, last: int, limit: int, expected: list[int]
 ) -> None:
     in_three_layers(subject.backend)
@@ -93,8 +94,9 @@ def test_scan_is_half_open_and_limited(
     assert mains(pairs) == expected
 
 
-def test_tombstones_and_subs_keep_their_place(subject: Subject) -> None:
-    """Spec/storage.md §4.1: main, sub, then `t` decide the order."""
+def test_records_are_ordered_by_main_and_sub_revision(subject: Subject) -> None:
+    """Records are ordered by main revision, sub revision and tombstone marker
+    (spec/storage.md §4.1)."""
     keys = [revision_key(2), revision_key(2, 1), revision_key(2, 2, tombstone=True)]
     keys += [revision_key(3, 0, tombstone=True), revision_key(256)]
     for key in keys:
@@ -112,7 +114,7 @@ def test_scan_all_gives_every_record_once(subject: Subject) -> None:
     assert all(pieces)
 
 
-def test_removed_revisions_leave_every_layer(subject: Subject) -> None:
+def test_removed_revisions_disappear_from_every_layer(subject: Subject) -> None:
     in_three_layers(subject.backend)
     assert len(subject.backend.scan(*EVERYTHING)) == 9
     subject.backend.remove_revisions([revision_key(main) for main in (2, 5, 8)])
@@ -120,7 +122,7 @@ def test_removed_revisions_leave_every_layer(subject: Subject) -> None:
     assert mains(subject.backend.scan(revision_key(2), revision_key(9), 3)) == [3, 4, 6]
 
 
-def test_removed_revisions_stay_away_during_the_flush_that_carries_them(subject: Subject) -> None:
+def test_removed_revisions_stay_hidden_while_their_removal_is_flushed(subject: Subject) -> None:
     fill(subject.backend, 1, 3)
     flush(subject.backend)
     subject.backend.remove_revisions([revision_key(2)])
@@ -129,7 +131,7 @@ def test_removed_revisions_stay_away_during_the_flush_that_carries_them(subject:
     assert mains([pair for piece in subject.backend.scan_all() for pair in piece]) == [1, 3]
 
 
-def test_removed_revisions_stay_away_after_the_flush_and_a_crash(subject: Subject) -> None:
+def test_flushed_removal_of_revisions_survives_a_crash(subject: Subject) -> None:
     fill(subject.backend, 1, 6)
     flush(subject.backend)
     fill(subject.backend, 7, 9)
@@ -140,7 +142,7 @@ def test_removed_revisions_stay_away_after_the_flush_and_a_crash(subject: Subjec
     assert mains(subject.backend.scan(*EVERYTHING)) == [1, 3, 4, 6, 7, 9]
 
 
-def test_removal_in_a_lost_buffer_has_no_effect(subject: Subject) -> None:
+def test_unflushed_removal_is_lost_in_a_crash(subject: Subject) -> None:
     fill(subject.backend, 1, 3)
     flush(subject.backend)
     subject.backend.remove_revisions([revision_key(2)])
@@ -169,7 +171,7 @@ def test_small_tables_merge_their_layers(subject: Subject) -> None:
     ]
 
 
-def test_small_tables_are_apart_and_survive(subject: Subject) -> None:
+def test_small_tables_are_independent_and_survive_a_crash(subject: Subject) -> None:
     subject.backend.put("authUsers", b"k", b"user")
     subject.backend.put("authRoles", b"k", b"role")
     flush(subject.backend)
@@ -180,13 +182,15 @@ def test_small_tables_are_apart_and_survive(subject: Subject) -> None:
 
 
 @pytest.mark.parametrize("table", ["key", "unknown"])
-def test_only_small_tables_can_be_put(subject: Subject, table: str) -> None:
+def test_put_into_the_key_table_or_an_unknown_table_is_rejected(
+    subject: Subject, table: str
+) -> None:
     with pytest.raises(KeyError):
         subject.backend.put(table, b"k", b"v")
 
 
-def test_marks_are_rows_of_meta(subject: Subject) -> None:
-    """Spec/storage.md §4.1: consistent_index and term as 8 bytes, confState as JSON."""
+def test_applied_position_is_stored_in_the_meta_table(subject: Subject) -> None:
+    """consistent_index and term are stored as 8 bytes, confState as JSON (spec/storage.md §4.1)."""
     subject.backend.commit_marks(258, 3, b'{"voters":[1]}')
     flush(subject.backend)
     assert subject.backend.items("meta") == [
@@ -208,7 +212,8 @@ def test_empty_conf_state_keeps_the_old_one(subject: Subject) -> None:
 
 
 def test_applied_index_and_changes_are_one_transaction(subject: Subject) -> None:
-    """Spec/storage.md §7.6: a crash leaves the marks of the last whole flush with its effects."""
+    """A crash leaves the applied position and the changes of the last complete flush
+    (spec/storage.md §7.6)."""
     fill(subject.backend, 1, 5)
     assert flush(subject.backend) == 5
     fill(subject.backend, 6, 9)
@@ -234,7 +239,7 @@ def test_completed_flush_survives_a_crash_before_it_is_reported(subject: Subject
     assert job is not None
     fill(subject.backend, 6, 7)
     job.run(NO_PAUSE)
-    assert subject.backend.durable_index == 0  # until finish_flush, nobody may rely on it
+    assert subject.backend.durable_index == 0  # only advances with finish_flush
     assert mains(subject.backend.scan(*EVERYTHING)) == list(range(1, 8))
     subject.crash()
     assert subject.backend.durable_index == 5
@@ -278,7 +283,7 @@ def test_flush_without_changes_does_nothing(subject: Subject) -> None:
     assert subject.backend.begin_flush() is None
 
 
-def test_marks_alone_are_flushed_but_not_pending(subject: Subject) -> None:
+def test_applied_position_alone_is_flushed_but_not_counted_as_pending(subject: Subject) -> None:
     """Entries without effects advance the index too (spec/storage.md §4.3)."""
     subject.backend.commit_marks(7, 2, b"")
     assert subject.backend.pending_records == 0
@@ -287,7 +292,7 @@ def test_marks_alone_are_flushed_but_not_pending(subject: Subject) -> None:
     assert subject.backend.durable_index == 7
 
 
-def test_pending_counts_changes_and_bytes(subject: Subject) -> None:
+def test_unflushed_changes_are_counted_in_records_and_bytes(subject: Subject) -> None:
     backend = subject.backend
     fill(backend, 1, 3, size_bytes=92)
     assert (backend.pending_records, backend.pending_bytes) == (3, 300)
@@ -310,7 +315,7 @@ def test_bytes_are_pending_until_their_flush_is_finished(subject: Subject) -> No
     assert subject.backend.pending_bytes == 100
 
 
-def test_snapshot_does_not_change(subject: Subject) -> None:
+def test_snapshot_does_not_see_later_changes(subject: Subject) -> None:
     backend = subject.backend
     in_three_layers(backend)
     backend.put("lease", b"k", b"old")
@@ -365,7 +370,8 @@ def test_snapshot_survives_flushes_and_a_defragmentation(subject: Subject) -> No
 
 
 def test_defragmentation_changes_no_contents(subject: Subject) -> None:
-    """Spec/storage.md §8 case 19; writes made meanwhile stay and are flushed afterwards."""
+    """Writes during the defragmentation are kept and flushed afterwards (spec/storage.md §8 case
+    19)."""
     backend = subject.backend
     fill(backend, 1, 50)
     backend.put("alarm", b"k", b"v")
@@ -399,8 +405,8 @@ def named(name: bytes) -> bytes:
     return auth_pb2.User(name=name, password=b"p").SerializeToString()
 
 
-def test_long_names_are_names_like_any_other(subject: Subject) -> None:
-    """spec/bbolt.md §3.2.7: etcd takes up to 32768 bytes, LMDB 511. In every layer, in order."""
+def test_names_longer_than_an_lmdb_key_are_stored_and_sorted(subject: Subject) -> None:
+    """etcd allows names of 32768 bytes, LMDB keys of only 511 (spec/bbolt.md §3.2.7)."""
     backend = subject.backend
     longest = b"\xfe" * 32_768
     for number, name in enumerate([*NAMES, longest]):

@@ -1,4 +1,4 @@
-"""Images for tests: writing them, opening them from memory, and bending them."""
+"""Helpers that write, open and corrupt bbolt images for tests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def revision(main: int, sub: int = 0) -> bytes:
 
 
 def store_image(tables: Mapping[str, Iterable[Pair]]) -> bytes:
-    """An image with etcd's ten buckets; those not named are those of an empty store."""
+    """Return an image with etcd's ten buckets. Buckets not in `tables` are those of an empty
+    store."""
     every = {**{table: [] for table in BUCKETS}, **EMPTY_STORE, **tables}
     return write_image([(table.encode(), sorted(every[table])) for table in sorted(every)])
 
@@ -42,7 +43,7 @@ def opened(content: bytes) -> Iterator[Image]:
 
 
 def contents(content: bytes) -> dict[bytes, list[Pair]]:
-    """Everything in an image, which is checked on the way."""
+    """Validate an image, and return its pairs by bucket."""
     with opened(content) as image:
         image.check()
         return {

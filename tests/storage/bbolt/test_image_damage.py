@@ -1,4 +1,4 @@
-"""A damaged or hostile image is one clear error, never a crash and never a wrong answer
+"""A damaged or malicious image causes an `ImageError`, never a crash or a wrong result
 (spec/bbolt.md §6.9)."""
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from tests.support.bbolt_image import write_image
 
 RECORDS: list[Pair] = [(revision(main), b"z" * 300) for main in range(2, 2002)]
 TREE = write_image([(b"key", RECORDS)])
-"""Leaves, branch pages 126 and 170, above them 171, root leaf 172 (vector E)."""
+"""An image with leaves, branch pages 126 and 170, their parent 171 and the root leaf 172 (vector E
+of spec/bbolt.md §4)."""
 LEAF_PAGE, BRANCH_PAGE, TOP_PAGE, ROOT_PAGE = 2, 126, 171, 172
 ROOT_ONLY = write_image([(b"b", [(b"k1", b"v1"), (b"k2", b"value2")])])
 
@@ -41,20 +42,20 @@ def refusal(content: bytes) -> str:
 
 @pytest.mark.parametrize("page", [0, 1])
 def test_one_damaged_meta_page_is_tolerated(page: int) -> None:
-    """F5: also the first one, when the page size has to be found."""
+    """If page 0 is damaged, the reader has to detect the page size (spec/bbolt.md F5)."""
     for page_bytes in (1024, 4096, 65536):
         content = write_image([(b"b", RECORDS[:50])], page_bytes)
         assert contents(put(content, page * page_bytes + 20, b"\xff")) == {b"b": RECORDS[:50]}
 
 
 def test_valid_meta_page_with_the_higher_txid_is_used() -> None:
-    """F5, F6: whichever page it stands in."""
+    """The newer meta may be in either page (spec/bbolt.md F5, F6)."""
     stale = with_meta(with_meta(TREE, 1, txid=9), 0, root=ROOT_PAGE + 1)
     assert contents(stale) == {b"key": RECORDS}
 
 
 def test_files_that_are_not_images_are_rejected() -> None:
-    """bbolt's words, which operators search for (F5)."""
+    """The messages are bbolt's, because operators search for them (spec/bbolt.md F5)."""
     both = put(put(ROOT_ONLY, 16, b"\0"), 4096 + 16, b"\0")
     assert refusal(both) == "invalid database"
     assert refusal(put(put(ROOT_ONLY, 60, b"\1"), 4096 + 60, b"\1")) == "checksum error"
@@ -67,13 +68,13 @@ def test_files_that_are_not_images_are_rejected() -> None:
 
 
 def test_truncated_file_is_rejected_at_once() -> None:
-    """F16: etcd's tools fault there."""
+    """etcd's tools crash on such a file (spec/bbolt.md F16)."""
     assert "the file ends after" in refusal(TREE[:-1])
     assert "the file ends after" in refusal(with_meta(TREE, 0, high_water=10**6))
 
 
-def test_longer_file_is_accepted() -> None:
-    """F7: a file copied from a data directory grows in steps."""
+def test_image_with_trailing_bytes_is_accepted() -> None:
+    """A file from a data directory has unused space at its end (spec/bbolt.md F7)."""
     assert contents(TREE + bytes(999_936)) == {b"key": RECORDS}
 
 
@@ -105,7 +106,7 @@ def test_each_damage_is_reported_with_its_page(content: bytes, words: str) -> No
 
 
 def test_cycle_of_pages_is_detected() -> None:
-    """Without the map of used pages it is the bound on depth, or the order of the keys."""
+    """A branch page that is its own child is reported as used twice."""
     looped = put(TREE, TOP_PAGE * 4096 + 24, struct.pack("<Q", TOP_PAGE))
     with pytest.raises(ImageError, match=r"used twice"), opened(looped) as image:
         for bucket in image.buckets():
@@ -113,8 +114,8 @@ def test_cycle_of_pages_is_detected() -> None:
                 pass
 
 
-def test_two_buckets_that_share_a_tree_are_found() -> None:
-    """F15: and reading does not become quadratic."""
+def test_two_buckets_that_share_pages_are_rejected() -> None:
+    """Shared pages could make the time to read an image quadratic (spec/bbolt.md F15)."""
     content = write_image([(b"a", RECORDS[:40]), (b"b", RECORDS[:40])])
     with opened(content) as image:
         first, second = image.buckets()
@@ -132,7 +133,7 @@ def test_damaged_inline_bucket_is_rejected() -> None:
 
 
 def test_nested_bucket_is_read() -> None:
-    """No etcd makes one, but a reader must not stumble over it."""
+    """etcd creates no nested buckets, but the format allows them."""
     inner = BUCKET.pack(0, 0) + HEADER.pack(0, LEAF, 0, 0)
     content = bytearray(write_image([(b"outer", [(b"in", inner), (b"x", b"y" * 2000)])]))
     content[2 * 4096 + 16] = 1  # the first element of the leaf is a bucket
@@ -153,7 +154,7 @@ SMALL = store_image({"key": RECORDS[:40], "lease": [(b"l%d" % n, b"") for n in r
     st.integers(0, len(SMALL)),
     st.booleans(),
 )
-def test_any_damage_is_an_image_error_or_no_damage(
+def test_random_damage_raises_only_image_errors(
     changes: list[tuple[int, bytes]], length: int, is_cut: bool
 ) -> None:
     """Fuzzing: only ImageError is raised, and reads stay within the file."""
@@ -173,8 +174,9 @@ def test_any_damage_is_an_image_error_or_no_damage(
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_damaged_trees(data: st.DataObject) -> None:
-    """The same, aimed at the headers and element arrays of a high tree's pages."""
+def test_random_damage_of_page_headers_raises_only_image_errors(data: st.DataObject) -> None:
+    """Like the previous test, but the damage targets page headers and element arrays of a deep
+    tree."""
     content = TREE
     for _ in range(data.draw(st.integers(1, 3))):
         page = data.draw(st.sampled_from((0, 1, 2, 3, 125, 126, 127, 170, 171, 172)))
@@ -195,7 +197,7 @@ def test_random_bytes_are_rejected(noise: bytes, pages: int) -> None:
 
 
 def test_page_with_a_huge_size_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A sparse file costs nothing; memory is limited regardless of its content."""
+    """A sparse file can declare a huge page, so the reader limits the size to bound its memory."""
     content = write_image([(b"b", [(b"k", bytes(10_000))])])
     assert contents(content) == {b"b": [(b"k", bytes(10_000))]}
     monkeypatch.setattr(reader, "IMAGE_PAGE_RUN_BYTES_MAX", 8192)
@@ -203,7 +205,7 @@ def test_page_with_a_huge_size_is_not_read(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("child", [TOP_PAGE, BRANCH_PAGE])
-def test_branch_points_to_a_page_again_every_walk_ends(child: int) -> None:
+def test_iteration_over_a_page_that_is_referenced_twice_fails(child: int) -> None:
     second_child = TOP_PAGE * 4096 + HEADER.size + 16 + 8
     with opened(put(TREE, second_child, struct.pack("<Q", child))) as image:
         [bucket] = image.buckets()
@@ -212,12 +214,12 @@ def test_branch_points_to_a_page_again_every_walk_ends(child: int) -> None:
                 list(islice(walk, 10 * len(RECORDS)))
 
 
-def test_elements_overlap_image_is_rejected() -> None:
-    """Each of thousands of elements could otherwise be a copy of a very long value."""
+def test_image_with_overlapping_elements_is_rejected() -> None:
+    """Otherwise thousands of elements could each return a copy of one very long value."""
     first_value_bytes = LEAF_PAGE * 4096 + HEADER.size + 12
     assert "lies outside" in refusal(put(TREE, first_value_bytes, struct.pack("<I", 1000)))
 
 
-def test_very_many_buckets_image_is_rejected() -> None:
+def test_image_with_too_many_buckets_is_rejected() -> None:
     content = write_image([(b"%05d" % number, []) for number in range(reader.BUCKETS_MAX + 1)])
     assert "buckets" in refusal(content)

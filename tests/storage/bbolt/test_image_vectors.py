@@ -45,16 +45,17 @@ def test_writer_and_reader_agree_with_the_test_vector(name: str) -> None:
     assert contents(image) == dict(buckets)
 
 
-def test_empty_store_has_an_image() -> None:
-    """F, and what `snapshot status` says of it: 5 records in all buckets, as 3.5 counts (S2)."""
+def test_image_of_an_empty_store_matches_the_test_vector() -> None:
+    """The image and its status match vector F (spec/bbolt.md §4, S2)."""
     image = store_image({})
     assert hashlib.sha256(image).hexdigest() == EMPTY_STORE_SUM
     with opened(image) as found:
         assert image_status(found) == Status(3900436431, 0, 0, 12288, "3.6.0")
 
 
-def test_metas_as_a_hot_copy_has_them() -> None:
-    """A and F6: the newest meta page may be page 0; the checksum covers 56 bytes (F4)."""
+def test_meta_pages_match_those_of_an_etcd_snapshot() -> None:
+    """The newest meta is page 0, and its checksum covers 56 bytes (spec/bbolt.md vector A, F4,
+    F6)."""
     image = write_image([])
     assert image[:32] == bytes.fromhex(META_HEAD)
     assert image[0x40:0x50].hex() == "02000000000000004067af04a0b168e3"
@@ -62,8 +63,9 @@ def test_metas_as_a_hot_copy_has_them() -> None:
     assert (fnv1a(b"a"), fnv1a(b"foobar")) == (0xAF63DC4C8601EC8C, 0x85944171F73967E8)
 
 
-def test_inline_bucket_is_read() -> None:
-    """B: offsets count from the element itself (F9), the page inside has id 0 (F10)."""
+def test_inline_bucket_matches_the_test_vector() -> None:
+    """Offsets are relative to the element, and the inline page has ID 0 (spec/bbolt.md vector B,
+    F9, F10)."""
     image = write_image(B)
     assert image[0x2010:0x2020].hex() == "0100000010000000010000004c000000"
     assert image[0x2021:0x2061].hex() == (
@@ -73,7 +75,8 @@ def test_inline_bucket_is_read() -> None:
 
 
 def test_unused_pages_of_bbolt_are_ignored() -> None:
-    """G: an unreferenced freelist in page 2 and an old root in page 3."""
+    """The image has an unreferenced freelist in page 2 and an old root in page 3 (spec/bbolt.md
+    vector G)."""
     meta = bytes.fromhex("edda0ced0200000000100000000000000400000000000000") + bytes(8)
     meta += b"\xff" * 8 + (5).to_bytes(8, "little")
     pages = [

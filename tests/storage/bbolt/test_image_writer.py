@@ -25,7 +25,7 @@ PAGE_SIZES = (1024, 4096, 16384)
 
 @st.composite
 def buckets(draw: st.DrawFn) -> Buckets:
-    """Runs of alike records, so that trees get high without megabytes of test data."""
+    """Generate buckets with runs of similar records, which give deep trees with little data."""
     found: Buckets = {}
     for name in draw(st.sets(st.binary(min_size=1, max_size=6), max_size=4)):
         pairs: dict[bytes, bytes] = {}
@@ -42,7 +42,9 @@ def buckets(draw: st.DrawFn) -> Buckets:
 
 @settings(max_examples=60, deadline=None)
 @given(buckets(), st.sampled_from(PAGE_SIZES))
-def test_image_survives_a_round_trip_and_changes_by_etcd(tables: Buckets, page_bytes: int) -> None:
+def test_image_survives_a_round_trip_and_follows_the_rules_of_bbolt(
+    tables: Buckets, page_bytes: int
+) -> None:
     image = write_image(sorted(tables.items()), page_bytes)
     assert len(image) % page_bytes == 0
     assert contents(image) == tables
@@ -56,7 +58,8 @@ def test_image_survives_a_round_trip_and_changes_by_etcd(tables: Buckets, page_b
 
 
 def walk(image: Image, root: int) -> list[int]:
-    """All pages of a tree, each seen to keep what later changes rely on."""
+    """Check the branch pages of a tree against the rules that etcd relies on. Return all its page
+    numbers."""
     page, flags, count, span = image.page(root)
     used = list(range(root, root + span))
     if flags == BRANCH:
@@ -77,7 +80,7 @@ def first_key(image: Image, number: int) -> bytes:
 
 @pytest.mark.parametrize("children", range(1, 12))
 def test_branch_pages_have_at_least_two_children(children: int) -> None:
-    """B5 with a key so long that a branch page holds two."""
+    """The keys are so long that only two fit into a branch page (spec/bbolt.md B5)."""
     pairs = [(b"%02d" % n + bytes(1500), bytes(3000)) for n in range(children)]
     image = write_image([(b"b", pairs)])
     with opened(image) as found:
@@ -86,21 +89,21 @@ def test_branch_pages_have_at_least_two_children(children: int) -> None:
 
 
 def test_values_of_two_kilobytes_share_pages() -> None:
-    """B4: one of them to a page would take twice the room."""
+    """One value per page would take twice the space (spec/bbolt.md B4)."""
     pairs = [(revision(main), bytes(2048)) for main in range(1, 301)]
     image = write_image([(b"key", pairs)])
     assert len(image) < 1.15 * sum(len(key) + len(value) for key, value in pairs)
 
 
 def test_image_does_not_depend_on_the_size_of_the_slices() -> None:
-    """The same image whether it is fed at once or bit by bit, and pages come out as they fill."""
+    """Pairs added in small slices give the same image, and full pages can be taken immediately."""
     pairs = [(revision(main), bytes(main % 700)) for main in range(1, 3000)]
     writer = ImageWriter()
     writer.begin(b"key")
     taken = []
     for first in range(0, len(pairs), 7):
         writer.add(pairs[first : first + 7])
-        assert writer.waiting_bytes <= 64 * 1024  # memory does not follow the database
+        assert writer.waiting_bytes <= 64 * 1024  # independent of the database size
         taken.append(writer.take())
     writer.end()
     metas = writer.finish()
@@ -108,8 +111,8 @@ def test_image_does_not_depend_on_the_size_of_the_slices() -> None:
     assert metas + b"".join(taken)[len(metas) :] == write_image([(b"key", pairs)])
 
 
-def test_four_levels_in_little_memory(tmp_path: Path) -> None:
-    """Case 11, with pages of a kilobyte instead of a million records."""
+def test_tree_with_four_levels_is_written_with_little_memory(tmp_path: Path) -> None:
+    """Pages of 1 kB give four levels without a million records (spec/bbolt.md case 11)."""
     path = tmp_path / "image"
     writer = ImageWriter(1024)
     writer.begin(b"key")
@@ -142,6 +145,6 @@ def height(image: Image, number: int) -> int:
 
 @pytest.mark.parametrize("keys", [(b"b", b"a"), (b"a", b"a"), (b"",), (bytes(KEY_BYTES_MAX + 1),)])
 def test_invalid_pairs_are_rejected(keys: tuple[bytes, ...]) -> None:
-    """F12: strictly ascending, not empty, not too long."""
+    """Keys must ascend strictly and be neither empty nor too long (spec/bbolt.md F12)."""
     with pytest.raises(ValueError, match="out of order or too long"):
         write_image([(b"b", [(key, b"") for key in keys])])

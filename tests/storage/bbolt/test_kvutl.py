@@ -1,4 +1,4 @@
-"""`kvutl snapshot` as etcdutl has it (spec/tools.md §3; spec/bbolt.md §3)."""
+"""Tests that `kvutl snapshot` behaves like etcdutl (spec/tools.md §3; spec/bbolt.md §3)."""
 
 from __future__ import annotations
 
@@ -37,27 +37,27 @@ LEASES: list[Pair] = [((-1).to_bytes(8, signed=True), b"\x08\x01"), ((1).to_byte
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-def saved(place: Path, tables: Mapping[str, list[Pair]] | None = None) -> str:
+def saved(workdir: Path, tables: Mapping[str, list[Pair]] | None = None) -> str:
     """A snapshot file, as a client saves it."""
     image = store_image(tables or {})
-    return saved_image(place, image)
+    return saved_image(workdir, image)
 
 
-def saved_image(place: Path, image: bytes) -> str:
-    (place / "s.db").write_bytes(image + hashlib.sha256(image).digest())
+def saved_image(workdir: Path, image: bytes) -> str:
+    (workdir / "s.db").write_bytes(image + hashlib.sha256(image).digest())
     return "s.db"
 
 
 def refused(capsys: pytest.CaptureFixture[str], *words: str, code: int = 1) -> str:
     assert run(words) == code
-    told = capsys.readouterr()
-    assert told.out == ""
-    return told.err.removeprefix("Error: ").removesuffix("\n")
+    output = capsys.readouterr()
+    assert output.out == ""
+    return output.err.removeprefix("Error: ").removesuffix("\n")
 
 
 def restored_tables(root: str) -> dict[str, list[Row]]:
@@ -74,9 +74,11 @@ def restored_tables(root: str) -> dict[str, list[Row]]:
 # -- status
 
 
-def test_status_in_every_format(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Of vector F, with the numbers that etcd's tools print (S2)."""
-    file = saved(place)
+def test_snapshot_status_is_printed_in_every_output_format(
+    workdir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The numbers are those that etcd's tools print for vector F (spec/bbolt.md S2)."""
+    file = saved(workdir)
     shown = {}
     for name in ("simple", "json", "fields", "table"):
         assert run(["snapshot", "status", file, "-w", name]) == 0
@@ -99,13 +101,13 @@ def test_status_in_every_format(place: Path, capsys: pytest.CaptureFixture[str])
     assert capsys.readouterr().out == shown["json"]
 
 
-def test_status_needs_no_digest_and_does_not_look_at_it(
-    place: Path, capsys: pytest.CaptureFixture[str]
+def test_snapshot_status_ignores_the_digest(
+    workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Status needs no digest and does not look at it (spec/bbolt.md F17)."""
+    """A missing or wrong digest is no error for this command (spec/bbolt.md F17)."""
     image = store_image({"key": RECORDS})
     for content in (image, image + bytes(32)):
-        (place / "f").write_bytes(content)
+        (workdir / "f").write_bytes(content)
         assert run(["snapshot", "status", "f"]) == 0
         assert ", 4, 1, 12 kB, 3.6.0\n" in capsys.readouterr().out
 
@@ -113,46 +115,48 @@ def test_status_needs_no_digest_and_does_not_look_at_it(
 @pytest.mark.parametrize(
     "wal", ["r/member/wal/", "./r//member/wal", "{}/r/member/wal", "r/member/log", "r/log", "log/"]
 )
-def test_restore_any_spelling_of_the_log_directory_is_used(place: Path, wal: str) -> None:
-    wal = wal.format(place)
-    assert run(["--data-dir", "r", "snapshot", "--wal-dir", wal, "restore", saved(place)]) == 0
-    assert len(list(place.rglob("*.wal"))) == len(list((place / wal).glob("*.wal"))) == 1
-    for path in (place / "r/member/snap/db", *place.rglob("*.wal")):
+def test_restore_accepts_any_spelling_of_the_wal_directory(workdir: Path, wal: str) -> None:
+    wal = wal.format(workdir)
+    assert run(["--data-dir", "r", "snapshot", "--wal-dir", wal, "restore", saved(workdir)]) == 0
+    assert len(list(workdir.rglob("*.wal"))) == len(list((workdir / wal).glob("*.wal"))) == 1
+    for path in (workdir / "r/member/snap/db", *workdir.rglob("*.wal")):
         assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_compact_and_defrag_symbolic_link_is_not_followed(place: Path) -> None:
-    file = saved(place)
-    (place / "copy").symlink_to("target")
+def test_compact_and_defrag_do_not_follow_symbolic_links(workdir: Path) -> None:
+    file = saved(workdir)
+    (workdir / "copy").symlink_to("target")
     assert run(["compact", file, "-o", "copy"]) == 1
     assert run(["snapshot", "restore", file, "--data-dir=r"]) == 0
-    (place / "target").touch(exist_ok=False)
-    (place / "r/member/snap/db.tmp.0").symlink_to(place / "target")
+    (workdir / "target").touch(exist_ok=False)
+    (workdir / "r/member/snap/db.tmp.0").symlink_to(workdir / "target")
     assert run(["defrag", "--data-dir=r"]) == 0
-    assert (place / "target").read_bytes() == b""
+    assert (workdir / "target").read_bytes() == b""
 
 
-def test_bad_arguments(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_give_the_errors_of_etcdutl(
+    workdir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Texts and exit codes of etcdutl (spec/tools.md §1)."""
-    file = saved(place)
-    one = "requires exactly one argument"
-    assert refused(capsys, "snapshot", "status", code=128) == f"snapshot status {one}"
-    assert refused(capsys, "snapshot", "status", "a", "b", code=128) == f"snapshot status {one}"
-    assert refused(capsys, "snapshot", "restore", code=128) == f"snapshot restore {one}"
+    file = saved(workdir)
+    message = "requires exactly one argument"
+    assert refused(capsys, "snapshot", "status", code=128) == f"snapshot status {message}"
+    assert refused(capsys, "snapshot", "status", "a", "b", code=128) == f"snapshot status {message}"
+    assert refused(capsys, "snapshot", "restore", code=128) == f"snapshot restore {message}"
     status = ("snapshot", "status")
     assert refused(capsys, *status, file, "-w", "x", code=4) == "unsupported output format"
     words = (*status, file, "-w", "protobuf")
     assert refused(capsys, *words, code=4) == "protobuf not supported as output format"
     assert refused(capsys, *status, "none") == "stat none: no such file or directory"
-    (place / "text").write_text("hello " * 1000)
+    (workdir / "text").write_text("hello " * 1000)
     assert refused(capsys, *status, "text") == "invalid database"
     assert refused(capsys, *status, file, "--bogus").startswith("unknown flag: --bogus\n")
     assert refused(capsys, "snapshot", "restore", "none") == "open none: no such file or directory"
 
 
-def test_help_and_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_and_version_are_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["snapshot"]) == run([]) == run(["version"]) == 0
-    assert "restore" in (told := capsys.readouterr().out) and "kvutl version: " in told
+    assert "restore" in (output := capsys.readouterr().out) and "kvutl version: " in output
 
 
 @pytest.mark.parametrize(
@@ -160,7 +164,7 @@ def test_help_and_version(capsys: pytest.CaptureFixture[str]) -> None:
     [(0, "0 B"), (9, "9 B"), (10, "10 B"), (999, "999 B"), (1000, "1.0 kB"), (12288, "12 kB"),
      (20480, "20 kB"), (1_550_000, "1.6 MB"), (99_949, "100 kB"), (413_000_000, "413 MB")],
 )  # fmt: skip
-def test_sizes_for_people(size: int, text: str) -> None:
+def test_sizes_are_formatted_with_decimal_units(size: int, text: str) -> None:
     assert human_size(size) == text
 
 
@@ -173,9 +177,10 @@ def test_table_columns_fit_their_widest_cell() -> None:
 # -- restore
 
 
-def test_restore_creates_a_new_cluster_with_the_data(place: Path) -> None:
-    """R2, R4 and storage.md §4.6: keys, leases, auth and alarms byte for byte; membership, index,
-    term and configuration new; the log with one conf change, the snapshot at index 1."""
+def test_restore_creates_a_new_cluster_with_the_data(workdir: Path) -> None:
+    """Keys, leases, auth and alarms are copied unchanged. Membership, index, term and configuration
+    are new: the WAL has one conf change and a snapshot at index 1 (spec/bbolt.md R2, R4;
+    spec/storage.md §4.6)."""
     tables: dict[str, list[Pair]] = {
         "key": RECORDS,
         "lease": LEASES,
@@ -193,7 +198,7 @@ def test_restore_creates_a_new_cluster_with_the_data(place: Path) -> None:
             (b"term", (7).to_bytes(8)),
         ],
     }
-    assert run(["snapshot", "restore", saved(place, tables), "--data-dir", "d"]) == 0
+    assert run(["snapshot", "restore", saved(workdir, tables), "--data-dir", "d"]) == 0
     assert sorted(os.listdir("d")) == ["member"]
     found = restored_tables("d")
     for table_name in ("key", "alarm", "authUsers", "authRoles", "auth", "cluster"):
@@ -225,27 +230,27 @@ def test_restore_creates_a_new_cluster_with_the_data(place: Path) -> None:
 
 
 def test_restore_into_a_used_directory_is_rejected(
-    place: Path, capsys: pytest.CaptureFixture[str]
+    workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """spec/tools.md trap 11; an empty directory is fine: a volume is mounted there."""
-    file = saved(place)
-    (place / "d").mkdir()
+    """An empty directory is accepted, because it may be the mount point of a volume."""
+    file = saved(workdir)
+    (workdir / "d").mkdir()
     assert run(["snapshot", "restore", file, "--data-dir", "d"]) == 0
     capsys.readouterr()
     text = 'data-dir "d" not empty or could not be read'
     assert refused(capsys, "snapshot", "restore", file, "--data-dir", "d") == text
-    (place / "w").mkdir()
-    (place / "w" / "x").touch()
+    (workdir / "w").mkdir()
+    (workdir / "w" / "x").touch()
     words = ("snapshot", "restore", file, "--data-dir", "e", "--wal-dir", "w")
     assert refused(capsys, *words) == 'wal-dir "w" not empty or could not be read'
-    assert not (place / "e").exists()
+    assert not (workdir / "e").exists()
     assert run(["snapshot", "restore", file]) == 0
-    assert (place / "default.etcd" / "member").is_dir()
+    assert (workdir / "default.etcd" / "member").is_dir()
 
 
-def test_restore_can_use_a_separate_wal_directory(place: Path) -> None:
-    file = saved(place)
-    (place / "w").mkdir()
+def test_restore_can_use_a_separate_wal_directory(workdir: Path) -> None:
+    file = saved(workdir)
+    (workdir / "w").mkdir()
     for wal in ("w", "new/w"):
         data = f"data-{wal[0]}"
         words = ["snapshot", "restore", file, "--data-dir", data, "--wal-dir", wal]
@@ -255,46 +260,47 @@ def test_restore_can_use_a_separate_wal_directory(place: Path) -> None:
 
 
 @pytest.mark.parametrize("is_there", [False, True])
-def test_rejected_file_leaves_no_directory(
-    place: Path, capsys: pytest.CaptureFixture[str], is_there: bool
+def test_restore_of_an_invalid_snapshot_leaves_no_directory(
+    workdir: Path, capsys: pytest.CaptureFixture[str], is_there: bool
 ) -> None:
-    """One flipped byte (storage.md §8 case 20), no digest, a record that is none."""
-    content = bytearray((place / saved(place, {"key": RECORDS})).read_bytes())
+    """The files have a flipped byte (spec/storage.md §8 case 20), no digest, or an invalid
+    record."""
+    content = bytearray((workdir / saved(workdir, {"key": RECORDS})).read_bytes())
     content[9000] ^= 1
-    (place / "flipped").write_bytes(content)
-    (place / "raw").write_bytes(content[:-32])
+    (workdir / "flipped").write_bytes(content)
+    (workdir / "raw").write_bytes(content[:-32])
     bad_record = [*RECORDS, (revision(9), b"\xff\xff")]
-    os.rename(saved(place, {"key": bad_record}), "record")
+    os.rename(saved(workdir, {"key": bad_record}), "record")
     if is_there:
-        (place / "d").mkdir()
-        (place / "w").mkdir()
+        (workdir / "d").mkdir()
+        (workdir / "w").mkdir()
     words = ("--data-dir", "d", "--wal-dir", "w")
     restore = ("snapshot", "restore")
     assert refused(capsys, *restore, "flipped", *words).startswith("expected sha256 [")
     missing = "snapshot missing hash but --skip-hash-check=false"
     assert refused(capsys, *restore, "raw", *words) == missing
-    told = refused(capsys, *restore, "record", *words)
-    assert told == "the record of revision 9 is no KeyValue"
+    output = refused(capsys, *restore, "record", *words)
+    assert output == "the record of revision 9 is no KeyValue"
     for name in ("d", "w"):
         assert os.path.exists(name) is is_there
         assert not is_there or os.listdir(name) == []
 
 
-def test_restore_accepts_mount_points(place: Path) -> None:
+def test_restore_accepts_mount_points(workdir: Path) -> None:
     for directory in ("d", "w"):
         os.makedirs(f"{directory}/lost+found")
     inode = os.stat("w").st_ino
     arguments = ["--data-dir", "d", "--wal-dir", "w"]
-    broken = saved(place, {"key": [(b"no revision", b"")]})
+    broken = saved(workdir, {"key": [(b"no revision", b"")]})
     assert run(["snapshot", "restore", broken, *arguments]) == 1
     assert os.listdir("d") == os.listdir("w") == ["lost+found"]
-    assert run(["snapshot", "restore", saved(place), *arguments]) == 0
+    assert run(["snapshot", "restore", saved(workdir), *arguments]) == 0
     assert os.stat("w").st_ino == inode, "a mount point can't be replaced"
     assert len(os.listdir("w")) == 2
 
 
-def test_no_hash_check_on_request(place: Path) -> None:
-    (place / "raw").write_bytes(store_image({"key": RECORDS}) + bytes(4096))
+def test_skip_hash_check_restores_a_file_without_a_digest(workdir: Path) -> None:
+    (workdir / "raw").write_bytes(store_image({"key": RECORDS}) + bytes(4096))
     for number, switch in enumerate(("--skip-hash-check", "--skip-hash-check=true")):
         assert run(["snapshot", "restore", switch, "raw", "--data-dir", f"d{number}"]) == 0
     assert run(["snapshot", "restore", "raw", "--skip-hash-check=false"]) == 1
@@ -313,15 +319,15 @@ def test_no_hash_check_on_request(place: Path) -> None:
     ],
 )
 def test_data_that_a_server_could_not_read_is_rejected(
-    place: Path, capsys: pytest.CaptureFixture[str], tables: dict[str, list[Pair]], words: str
+    workdir: Path, capsys: pytest.CaptureFixture[str], tables: dict[str, list[Pair]], words: str
 ) -> None:
-    """spec/bbolt.md §3.3: etcd restores these and dies at the start."""
-    assert words in refused(capsys, "snapshot", "restore", saved(place, tables))
+    """etcd restores such snapshots and then crashes at startup (spec/bbolt.md §3.3)."""
+    assert words in refused(capsys, "snapshot", "restore", saved(workdir, tables))
 
 
 @pytest.mark.parametrize("missing", ["meta", "lease", "key", "members", "cluster", "auth"])
-def test_missing_bucket_counts_as_empty(place: Path, missing: str) -> None:
-    """spec/bbolt.md §3.3, §6.10; unknown buckets and odd members are passed over (§3.2)."""
+def test_missing_bucket_counts_as_empty(workdir: Path, missing: str) -> None:
+    """Unknown buckets and invalid members are ignored too (spec/bbolt.md §3.2, §3.3, §6.10)."""
     tables: dict[str, list[Pair]] = {
         "key": RECORDS,
         "lease": [],
@@ -333,24 +339,25 @@ def test_missing_bucket_counts_as_empty(place: Path, missing: str) -> None:
     }
     del tables[missing]
     image = write_image([(name.encode(), tables[name]) for name in sorted(tables)])
-    assert run(["snapshot", "restore", saved_image(place, image), "--data-dir", "d"]) == 0
+    assert run(["snapshot", "restore", saved_image(workdir, image), "--data-dir", "d"]) == 0
     assert restored_tables("d")["key"] == tables.get("key", [])
 
 
-def test_unusual_contents_are_accepted(place: Path) -> None:
-    """spec/bbolt.md §3.2: an empty record, a tombstone that comes first, a version that is none."""
+def test_restore_accepts_unusual_but_harmless_contents(workdir: Path) -> None:
+    """The snapshot has an empty record, a tombstone as first record and an invalid cluster version
+    (spec/bbolt.md §3.2)."""
     records: list[Pair] = [(revision(5) + b"t", key_value(b"x", b"", 0, 0)), (revision(1006), b"")]
     tables = {"key": records, "cluster": [(b"clusterVersion", b"junk")]}
-    assert run(["snapshot", "restore", saved(place, tables), "--data-dir", "d"]) == 0
+    assert run(["snapshot", "restore", saved(workdir, tables), "--data-dir", "d"]) == 0
     found = restored_tables("d")
     assert (found["key"], found["cluster"]) == (records, [])
 
 
-def test_bump_adds_a_revision_and_schedules_a_compaction(
-    place: Path, capsys: pytest.CaptureFixture[str]
+def test_bump_revision_adds_a_revision_and_schedules_a_compaction(
+    workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """R5; neither flag without the other."""
-    file = saved(place, {"key": RECORDS, "meta": [(b"finishedCompactRev", revision(2))]})
+    """--bump-revision and --mark-compacted require each other (spec/bbolt.md R5)."""
+    file = saved(workdir, {"key": RECORDS, "meta": [(b"finishedCompactRev", revision(2))]})
     restore = ("snapshot", "restore", file, "--data-dir", "d")
     assert "required" in refused(capsys, *restore, "--bump-revision", "9")
     assert "required" in refused(capsys, *restore, "--mark-compacted")
@@ -364,7 +371,7 @@ def test_bump_adds_a_revision_and_schedules_a_compaction(
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "output"),
     [
         (("--name", "n1"), 'couldn\'t find local name "n1" in the initial cluster configuration'),
         (("--initial-cluster", "default=foo"), "URL scheme must be"),
@@ -373,16 +380,16 @@ def test_bump_adds_a_revision_and_schedules_a_compaction(
         (("--initial-cluster", f"default={URL},b={URL}"), "the same URL twice"),
     ],
 )
-def test_invalid_clusters_are_rejected(
-    place: Path, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], told: str
+def test_restore_with_invalid_cluster_flags_is_rejected(
+    workdir: Path, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], output: str
 ) -> None:
-    assert told in refused(capsys, "snapshot", "restore", saved(place), *words)
-    assert os.listdir(place) == ["s.db"]
+    assert output in refused(capsys, "snapshot", "restore", saved(workdir), *words)
+    assert os.listdir(workdir) == ["s.db"]
 
 
-def test_interrupted_restore_leaves_no_usable_directory(place: Path) -> None:
+def test_interrupted_restore_leaves_no_usable_directory(workdir: Path) -> None:
     """After a kill there is only the staging directory, and a log that a server rejects."""
-    file = saved(place)
+    file = saved(workdir)
     assert run(["snapshot", "restore", file, "--data-dir", "d", "--wal-dir", "w"]) == 0
     os.mkdir("killed")
     os.mkdir(f"killed/{STAGING_NAME}")

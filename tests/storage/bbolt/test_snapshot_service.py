@@ -26,7 +26,7 @@ Stub = rpc_pb2_grpc.MaintenanceStub
 
 
 class Served:
-    """A service over a backend in memory that counts its open views."""
+    """A snapshot service over an in-memory backend. It counts the open views."""
 
     def __init__(self, directory: Path) -> None:
         self.backend = MemoryBackend()
@@ -65,8 +65,9 @@ class Served:
             self.service.stop()
 
 
-async def test_stream_is_an_image_in_chunks_and_its_digest(tmp_path: Path) -> None:
-    """N1-N5: full chunks but the last, what remains counted down, the version everywhere."""
+async def test_snapshot_stream_has_the_image_in_chunks_and_then_its_digest(tmp_path: Path) -> None:
+    """All chunks but the last are full, and each has the remaining size and the version
+    (spec/maintenance.md N1-N5)."""
     served = Served(tmp_path)
     served.fill(700, 1000)
     async with served.stub() as stub:
@@ -88,7 +89,7 @@ async def test_stream_is_an_image_in_chunks_and_its_digest(tmp_path: Path) -> No
 
 
 def test_messages_contain_the_remaining_size() -> None:
-    """spec/maintenance.md §11 case 21: 303104 bytes."""
+    """The image has 303104 bytes, as in spec/maintenance.md §11 case 21."""
     messages = SnapshotMessages(303_104, "")
     remaining = []
     while messages.remaining:
@@ -102,8 +103,8 @@ def test_messages_contain_the_remaining_size() -> None:
     assert (last.blob, last.remaining_bytes, last.version) == (b"d" * 32, 0, "")
 
 
-async def test_no_empty_chunk_ends_a_round_size(tmp_path: Path) -> None:
-    """N3: an image of exactly two chunks."""
+async def test_image_that_fills_its_last_chunk_gets_no_empty_chunk(tmp_path: Path) -> None:
+    """The image is exactly two chunks long (spec/maintenance.md N3)."""
     served = Served(tmp_path)
     served.fill(11, 4000)  # eleven leaves, a branch, a root and the metas fill 16 pages
     served.backend.put("auth", b"k", bytes(4000))
@@ -113,7 +114,7 @@ async def test_no_empty_chunk_ends_a_round_size(tmp_path: Path) -> None:
 
 
 async def test_writes_continue_while_an_image_is_built(tmp_path: Path) -> None:
-    """N6: they are answered and are not in it."""
+    """Concurrent writes make progress and are not in the image (spec/maintenance.md N6)."""
     served = Served(tmp_path)
     served.fill(20_000, 300)
     turns = 0
@@ -135,7 +136,7 @@ async def test_writes_continue_while_an_image_is_built(tmp_path: Path) -> None:
     assert len(contents(image)[b"key"]) == 20_000
 
 
-async def test_cancelled_snapshot_frees_everything(tmp_path: Path) -> None:
+async def test_cancelled_snapshot_releases_its_stream_and_view(tmp_path: Path) -> None:
     served = Served(tmp_path)
     served.fill(3000, 4000)
     async with served.stub() as stub:

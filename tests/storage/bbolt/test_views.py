@@ -1,4 +1,4 @@
-"""An image is built from a view of the backend, bit by bit: what it holds, and what it costs."""
+"""Tests the contents, step size and memory use of images that are built from a backend view."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ MAP_BYTES = 512 * 1024 * 1024
 
 @pytest.fixture
 def backend(tmp_path: Path) -> Iterator[LmdbBackend]:
-    made = LmdbBackend(str(tmp_path / "db"), MAP_BYTES)
-    yield made
-    made.close()
+    backend = LmdbBackend(str(tmp_path / "db"), MAP_BYTES)
+    yield backend
+    backend.close()
 
 
 def flush(backend: LmdbBackend) -> None:
@@ -51,9 +51,9 @@ def image_of(builder: ImageBuilder, seen: Callable[[], None] = lambda: None) -> 
     return builder.metas + b"".join(pages)[len(builder.metas) :]
 
 
-def test_all_layers_are_in_the_image_and_later_writes_are_not(backend: LmdbBackend) -> None:
-    """spec/bbolt.md trap 7, spec/maintenance.md N1, N6: LMDB, the buffer being flushed and the
-    active one, with the index that belongs to them."""
+def test_image_contains_buffered_writes_but_no_later_ones(backend: LmdbBackend) -> None:
+    """The image has the records in LMDB, in the buffer being flushed and in the active buffer, with
+    the matching consistent index (spec/maintenance.md N1, N6)."""
     backend.append(revision(2), b"stored")
     backend.put("auth", b"authRevision", b"1")
     backend.put("cluster", b"clusterVersion", b"3.6.0")
@@ -94,7 +94,8 @@ def test_all_layers_are_in_the_image_and_later_writes_are_not(backend: LmdbBacke
 def test_storage_version_follows_the_cluster_version(
     backend: LmdbBackend, cluster: str, storage: str
 ) -> None:
-    """spec/cluster.md §6.3: never above the cluster version, whatever was imported."""
+    """The storage version never exceeds the cluster version, even after an import
+    (spec/cluster.md §6.3)."""
     backend.put("cluster", b"clusterVersion", cluster.encode())
     backend.put("meta", b"storageVersion", b"3.9.0")
     builder = ImageBuilder(backend.open_snapshot())
@@ -103,7 +104,7 @@ def test_storage_version_follows_the_cluster_version(
 
 
 def test_image_is_built_in_small_steps_with_little_memory(backend: LmdbBackend) -> None:
-    """Thousands of leases are cut as records are; large values are not gathered by the thousand."""
+    """Steps are bounded in rows and in bytes, also for the lease table and for large values."""
     for main in range(2, 40):
         backend.append(revision(main), bytes(1_500_000))
     for main in range(40, 3000):
@@ -121,13 +122,13 @@ def test_image_is_built_in_small_steps_with_little_memory(backend: LmdbBackend) 
         nonlocal steps
         steps += 1
 
-    def step_and_look() -> bool:
+    def step_and_measure() -> bool:
         done = builder.step()
         held.append(builder.waiting_bytes)
         return done
 
     pages = []
-    while not step_and_look():
+    while not step_and_measure():
         seen()
         pages.append(builder.take())
     pages.append(builder.take())
@@ -141,7 +142,7 @@ def test_image_is_built_in_small_steps_with_little_memory(backend: LmdbBackend) 
 
 
 class CountedView:
-    """An empty backend, and how often it was let go of."""
+    """A view of an empty backend that counts how often it is closed."""
 
     closed = 0
 
@@ -153,7 +154,8 @@ class CountedView:
 
 
 def test_builder_closes_its_snapshot() -> None:
-    """At the end at once, or when the client has gone; and then it builds no more."""
+    """The view is closed when the image is complete or the builder is closed. No further steps
+    run."""
     done, left = CountedView(), CountedView()
     assert len(image_of(ImageBuilder(done))) == 3 * 4096
     assert done.closed == 1
@@ -172,7 +174,7 @@ CHANGES = st.dictionaries(KEYS, st.none() | st.binary(max_size=2), max_size=30)
 @given(
     st.dictionaries(KEYS, st.binary(max_size=2), max_size=40), CHANGES, CHANGES, st.integers(1, 9)
 )
-def test_rows_in_pieces_are_the_rows_at_once(
+def test_row_slices_merge_all_layers_in_order(
     stored: dict[bytes, bytes],
     older: dict[bytes, bytes | None],
     newer: dict[bytes, bytes | None],
@@ -190,7 +192,7 @@ def test_rows_in_pieces_are_the_rows_at_once(
 
 
 @given(st.lists(st.integers(0, 50)), st.integers(1, 5), st.integers(1, 60))
-def test_pieces_end_with_the_record_that_fills_them(
+def test_slice_ends_with_the_record_that_reaches_the_byte_limit(
     sizes: list[int], count: int, bytes_max: int
 ) -> None:
     pairs = [(number.to_bytes(4), bytes(size)) for number, size in enumerate(sizes)]
@@ -208,7 +210,7 @@ def test_temporary_file_is_unnamed_and_leaves_space_for_the_log(
     file.write(bytes(8192) + b"pages")
     file.complete(b"metas")
     names = os.listdir(tmp_path)
-    assert all(name.startswith("tmp") for name in names)  # what a start removes, if anything
+    assert all(name.startswith("tmp") for name in names)  # removed at the next start
     assert file.read(5) + file.read(100_000) == b"metas" + bytes(8187) + b"pages"
     monkeypatch.setattr(spool, "SNAPSHOT_DISK_RESERVE_BYTES", 1 << 62)
     with pytest.raises(OSError, match="too little space"):

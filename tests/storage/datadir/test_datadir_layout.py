@@ -1,4 +1,4 @@
-"""The data directory (spec/storage.md §1, §6, §8 cases 1, 13, 14; verification: lessons)."""
+"""Tests of the data directory (spec/storage.md §1, §6, §8 cases 1, 13, 14)."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def layout(tmp_path: Path) -> DataDir:
 
 
 @pytest.fixture
-def held(layout: DataDir) -> Iterator[DataDirLock]:
+def held_lock(layout: DataDir) -> Iterator[DataDirLock]:
     lock = prepare(FS, layout)
     yield lock
     lock.release()
 
 
-def again(layout: DataDir) -> str:
-    """Prepare again, release the lock, and return the log."""
+def prepare_and_release(layout: DataDir) -> str:
+    """Prepare the directory, release its lock, and return the log output."""
     lines = Lines()
     prepare(FS, layout, Logger((lines,))).release()
     return lines.text
@@ -72,7 +72,7 @@ def test_new_directory_is_private(layout: DataDir) -> None:
     assert layout.database.endswith("/member/snap/db")
 
 
-def test_wal_dir_replaces_the_logs_place(tmp_path: Path) -> None:
+def test_wal_dir_overrides_the_default_wal_location(tmp_path: Path) -> None:
     layout = DataDir.at(str(tmp_path / "d"), str(tmp_path / "fast" / "wal"))
     prepare(FS, layout).release()
     assert layout.wal == str(tmp_path / "fast" / "wal")
@@ -80,25 +80,25 @@ def test_wal_dir_replaces_the_logs_place(tmp_path: Path) -> None:
 
 
 def test_access_of_other_users_is_removed(layout: DataDir) -> None:
-    again(layout)
+    prepare_and_release(layout)
     database = Path(layout.database)
     database.write_bytes(bytes(64))
     os.mkdir(layout.wal)
     for path in (layout.root, layout.member, layout.snap, layout.wal):
         os.chmod(path, 0o755)
     database.chmod(0o644)
-    text = again(layout)
+    text = prepare_and_release(layout)
     assert "removed other users' access to the data" in text
     assert mode(layout.root) == mode(layout.wal) == mode(layout.snap) == 0o700
     assert mode(layout.database) == 0o600
 
 
 def test_data_that_the_group_can_read_stays_readable(layout: DataDir) -> None:
-    again(layout)
+    prepare_and_release(layout)
     Path(layout.database).touch()
     os.chmod(layout.database, 0o640)
     os.chmod(layout.root, 0o2750)
-    again(layout)
+    prepare_and_release(layout)
     assert mode(layout.root) == 0o750
     assert mode(layout.database) == 0o640
 
@@ -111,7 +111,7 @@ class FixedModes(RealFileSystem):
 
 
 def test_volume_that_rejects_chmod_causes_one_warning(layout: DataDir) -> None:
-    again(layout)
+    prepare_and_release(layout)
     os.chmod(layout.root, 0o2775)
     os.chmod(layout.member, 0o755)
     lines = Lines()
@@ -123,93 +123,95 @@ def test_volume_that_rejects_chmod_causes_one_warning(layout: DataDir) -> None:
     }
 
 
-def test_second_server_gets_the_pid_of_the_first(layout: DataDir, held: DataDirLock) -> None:
-    """Second server gets the pid of the first (spec/storage.md case 13)."""
+def test_locked_directory_is_rejected_with_the_pid_of_its_server(
+    layout: DataDir, held_lock: DataDirLock
+) -> None:
+    """The error names the process that holds the lock (spec/storage.md case 13)."""
     with pytest.raises(DataDirLocked, match=rf"in use by another server \(pid {os.getpid()}\)"):
         prepare(FS, layout)
 
 
-def test_lock_is_released_with_its_process(layout: DataDir, held: DataDirLock) -> None:
-    held.release()
+def test_released_lock_can_be_acquired_again(layout: DataDir, held_lock: DataDirLock) -> None:
+    held_lock.release()
     lock = prepare(FS, layout)
     with pytest.raises(DataDirLocked):
         prepare(FS, layout)
     lock.release()
-    # The fixture lets go once more: give it something to let go of.
-    held._handle = os.open(os.devnull, os.O_RDONLY)
+    # The fixture releases the lock again, so it needs a valid handle.
+    held_lock._handle = os.open(os.devnull, os.O_RDONLY)
 
 
-def test_leftovers_are_removed(layout: DataDir) -> None:
-    """Case 14, and a log that was only half made."""
-    again(layout)
+def test_temporary_files_are_removed_at_startup(layout: DataDir) -> None:
+    """Temporary files and an incomplete WAL are removed at startup (spec/storage.md §8 case 14)."""
+    prepare_and_release(layout)
     Path(layout.member, "keydeck.format.tmp").touch()
     for name in ("db.tmp.123", "tmp123", "0000000000000005.snap.db", "db"):
         Path(layout.snap, name).touch()
     Path(layout.wal + ".tmp").mkdir()
     Path(layout.wal + ".tmp", "0000000000000000-0000000000000000.wal").touch()
-    again(layout)
+    prepare_and_release(layout)
     assert sorted(os.listdir(layout.snap)) == ["0000000000000005.snap.db", "db"]
     assert not os.path.exists(layout.wal + ".tmp")
 
 
 def test_unknown_files_are_reported_and_kept(layout: DataDir) -> None:
-    again(layout)
+    prepare_and_release(layout)
     Path(layout.root, "notes.txt").mkdir()
-    text = again(layout)
+    text = prepare_and_release(layout)
     assert "found invalid file under data directory" in text
     assert "notes.txt" in text
     Path(layout.root, "proxy").mkdir()
     with pytest.raises(DataDirError, match="both member and proxy directories exist"):
-        again(layout)
+        prepare_and_release(layout)
 
 
 def test_etcds_database_is_left_for_the_conversion(layout: DataDir) -> None:
-    again(layout)
+    prepare_and_release(layout)
     os.unlink(os.path.join(layout.member, "keydeck.format"))
     page = bytes(16) + (0xED0CDAED).to_bytes(4, "little") + bytes(4076)
     Path(layout.database).write_bytes(page)
-    again(layout)
+    prepare_and_release(layout)
     assert holds_etcd_database(FS, layout)
     assert not os.path.exists(os.path.join(layout.member, "keydeck.format"))
     assert Path(layout.database).read_bytes() == page
 
 
 def test_data_without_a_format_number_is_refused(layout: DataDir) -> None:
-    again(layout)
+    prepare_and_release(layout)
     os.unlink(os.path.join(layout.member, "keydeck.format"))
     Path(layout.database).write_bytes(bytes(100))
     with pytest.raises(DataDirError, match="is missing beside it"):
-        again(layout)
+        prepare_and_release(layout)
     os.unlink(layout.database)
     os.mkdir(layout.wal)
     Path(layout.wal, "0000000000000000-0000000000000000.wal").touch()
     with pytest.raises(DataDirError, match="belongs to no Keydeck data directory"):
-        again(layout)
+        prepare_and_release(layout)
 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
     [(str(FORMAT + 1), "Start it with the newer Keydeck"), ("abc", "should hold a format number")],
 )
-def test_another_format_is_refused(layout: DataDir, text: str, reason: str) -> None:
-    again(layout)
+def test_newer_or_invalid_format_number_is_refused(layout: DataDir, text: str, reason: str) -> None:
+    prepare_and_release(layout)
     Path(layout.member, "keydeck.format").write_text(text)
     with pytest.raises(DataDirError, match=reason):
-        again(layout)
+        prepare_and_release(layout)
     Path(layout.member, "keydeck.format").write_text(f"{FORMAT}\n")
-    again(layout)
+    prepare_and_release(layout)
 
 
-def test_directory_that_cannot_be_created_is_explained(tmp_path: Path) -> None:
+def test_data_directory_that_cannot_be_created_gives_a_clear_error(tmp_path: Path) -> None:
     blocker = tmp_path / "file"
     blocker.touch()
     with pytest.raises(DataDirError, match="cannot access data directory"):
         prepare(FS, DataDir.at(str(blocker / "data")))
 
 
-def test_older_format_is_raised_so_that_older_versions_refuse_it(layout: DataDir) -> None:
-    again(layout)
+def test_older_format_number_is_updated_at_startup(layout: DataDir) -> None:
+    prepare_and_release(layout)
     path = Path(layout.member, "keydeck.format")
     path.write_text("1\n")
-    again(layout)
+    prepare_and_release(layout)
     assert path.read_text() == f"{FORMAT}\n"

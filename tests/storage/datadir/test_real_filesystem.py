@@ -34,10 +34,11 @@ def test_data_is_written_at_its_offset(path: str, sync: bool) -> None:
     assert FS.read_file(path, 2) == b"\0\0"
 
 
-def test_python_without_synced_writes_syncs_by_itself(
+def test_synced_write_falls_back_to_fdatasync_without_rwf_dsync(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such as conda-forge's, which is built for an old glibc."""
+    """Some Python builds lack `os.RWF_DSYNC`, e.g. conda-forge's, which is built for an old
+    glibc."""
     synced = []
     monkeypatch.delattr(os, "RWF_DSYNC")
     monkeypatch.setattr(os, "fdatasync", synced.append)
@@ -63,7 +64,7 @@ def test_short_write_is_completed(path: str, monkeypatch: pytest.MonkeyPatch) ->
     assert FS.read_file(path) == bytes(5) + b"0123456789"
 
 
-def test_new_files_are_private_and_new(path: str) -> None:
+def test_create_makes_a_private_file_and_rejects_an_existing_one(path: str) -> None:
     before = os.umask(0)
     try:
         FS.close(FS.create(path))
@@ -77,7 +78,7 @@ def test_new_files_are_private_and_new(path: str) -> None:
 
 
 @pytest.mark.processes
-def test_locks_exclude_handles_and_processes(path: str) -> None:
+def test_file_lock_excludes_other_handles_and_processes(path: str) -> None:
     first = FS.create(path)
     assert FS.lock(first)
     assert FS.lock(first), "again through the same handle"
@@ -94,7 +95,7 @@ def test_locks_exclude_handles_and_processes(path: str) -> None:
     FS.close(second)
 
 
-def test_names(tmp_path: Path) -> None:
+def test_files_and_directories_can_be_created_renamed_and_removed(tmp_path: Path) -> None:
     directory = str(tmp_path / "d")
     FS.make_dir(directory)
     assert FS.mode(directory) == 0o700
@@ -112,8 +113,10 @@ def test_names(tmp_path: Path) -> None:
     assert not FS.exists(directory)
 
 
-def test_without_syncs_nothing_is_synced(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """--unsafe-no-fsync."""
+def test_file_system_with_syncs_disabled_never_syncs(
+    path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`syncs=False` implements --unsafe-no-fsync."""
 
     def never(*_: object) -> None:
         raise AssertionError("synced")

@@ -53,7 +53,7 @@ def test_file_name_contains_term_and_index() -> None:
     assert list(files.newest_first()) == [snapshot(0x65, 2)]
 
 
-def test_newest_means_term_then_index() -> None:
+def test_snapshot_files_are_sorted_by_term_then_index() -> None:
     _, files = snapshotter()
     for index, term in ((300, 1), (20, 2), (100, 2)):
         files.save(snapshot(index, term))
@@ -81,7 +81,7 @@ def test_invalid_content_is_rejected_with_a_reason(content: bytes) -> None:
 
 
 @given(st.integers(0, 60), st.integers(1, 255))
-def test_every_flipped_byte_is_noticed(position: int, flip: int) -> None:
+def test_flipped_byte_in_a_snapshot_file_is_detected(position: int, flip: int) -> None:
     content = bytearray(encode_file(snapshot(7)))
     content[position % len(content)] ^= flip
     try:
@@ -91,7 +91,7 @@ def test_every_flipped_byte_is_noticed(position: int, flip: int) -> None:
     assert found == snapshot(7), "only what protobuf ignores may change"
 
 
-def test_saving_twice_is_harmless() -> None:
+def test_saving_a_snapshot_twice_leaves_one_file() -> None:
     _, files = snapshotter()
     files.save(snapshot(5))
     files.save(snapshot(5))
@@ -115,7 +115,7 @@ def test_purge_keeps_the_newest_files_of_each_kind() -> None:
     assert files.files() == [SnapshotFile(1, 7)]
 
 
-def test_databases_that_were_swapped_in_are_released() -> None:
+def test_received_databases_of_older_snapshots_are_deleted() -> None:
     fs, files = snapshotter()
     for index in (4, 5, 6):
         fs.close(fs.create(f"{SNAP}/{snapshot_db_name(index)}"))
@@ -124,7 +124,7 @@ def test_databases_that_were_swapped_in_are_released() -> None:
 
 
 def start(fs: SimFs, files: Snapshotter) -> tuple[int, int]:
-    """(index of the snapshot, number of entries after it) of a restart."""
+    """Simulate a restart. Return the snapshot's index and the number of entries after it."""
     point = open_starting_point(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES)
     point.wal.close()
     return (point.snapshot.index if point.snapshot else 0), len(point.contents.entries)
@@ -145,7 +145,7 @@ def test_restart_uses_an_older_snapshot_if_the_newest_is_missing() -> None:
 
 
 def test_snapshot_without_a_log_record_is_ignored() -> None:
-    """spec/storage.md §3: killed between the file and the record."""
+    """The member was killed between writing the file and its WAL record (spec/storage.md §3)."""
     fs, files = log_with_snapshots(10, last=25)
     files.save(snapshot(20))
     files.save(snapshot(24, term=7))
@@ -162,7 +162,7 @@ def test_uncommitted_snapshot_is_ignored() -> None:
     assert start(fs, files) == (10, 15)
 
 
-def test_corruption_is_not_passed_over() -> None:
+def test_corrupt_wal_fails_the_restart() -> None:
     fs, files = log_with_snapshots(10, 20, last=25)
     name = next(n for n in fs.listdir(DIRECTORY) if n.startswith("0000000000000000-"))
     handle = fs.open(f"{DIRECTORY}/{name}")

@@ -1,4 +1,4 @@
-"""Small logs for tests: made quickly, on a simulated disk, with segments of a few kilobytes."""
+"""Helpers that create small WALs on a simulated disk, with segments of a few kilobytes."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def written(count: int, size: int = 100) -> tuple[SimFs, list[Entry]]:
     fs = disk()
     wal = create(fs)
     all_entries = entries(1, count, size=size)
-    for each in all_entries:
-        wal.save(HardState(1, 11, each.index - 1), [each])
+    for log_entry in all_entries:
+        wal.save(HardState(1, 11, log_entry.index - 1), [log_entry])
     wal.close()
     return fs, all_entries
 
@@ -55,7 +55,7 @@ def segments(fs: SimFs) -> list[str]:
 
 
 def patch(fs: SimFs, name: str, offset: int, data: bytes) -> None:
-    """Change bytes on the medium."""
+    """Overwrite bytes of a segment on the simulated disk."""
     handle = fs.open(f"{DIRECTORY}/{name}")
     fs.write(handle, data, offset, sync=True)
     fs.close(handle)

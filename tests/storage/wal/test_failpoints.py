@@ -1,4 +1,4 @@
-"""Failpoints (verification: run-time contract)."""
+"""Tests of failpoints: terms, the environment variable and the HTTP endpoint."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_inactive_failpoints_do_nothing() -> None:
     assert failpoints.hit("raftBeforeSave") is None
 
 
-def test_return_gives_its_text_to_the_place() -> None:
+def test_failpoint_with_a_return_term_returns_its_text() -> None:
     failpoints.arm("beforeCommit", 'return("text")')
     assert failpoints.hit("beforeCommit") == "text"
     assert failpoints.hit("afterCommit") is None
@@ -35,7 +35,7 @@ def test_return_gives_its_text_to_the_place() -> None:
     assert failpoints.hit("beforeCommit") is None
 
 
-def test_only_the_first_hits_count() -> None:
+def test_failpoint_with_a_count_triggers_only_that_often() -> None:
     failpoints.arm("beforeCommit", '2*return("x")')
     assert [failpoints.hit("beforeCommit") for _ in range(3)] == ["x", "x", None]
 
@@ -44,7 +44,7 @@ def test_only_the_first_hits_count() -> None:
     ("term", "seconds"),
     [('sleep("1s")', 1.0), ('sleep("1m30s")', None), ("sleep(100)", 0.1), ('sleep("20ms")', 0.02)],
 )
-def test_sleep_has_the_given_duration(term: str, seconds: float | None) -> None:
+def test_sleep_failpoint_sleeps_for_the_given_duration(term: str, seconds: float | None) -> None:
     if seconds is None:
         with pytest.raises(ValueError, match="could not parse"):
             failpoints.arm("beforeCommit", term)
@@ -56,7 +56,7 @@ def test_sleep_has_the_given_duration(term: str, seconds: float | None) -> None:
 
 
 @pytest.mark.processes
-def test_panic_ends_the_process_without_a_word() -> None:
+def test_panic_failpoint_kills_the_process() -> None:
     script = (
         "from kvserver.platform import failpoints; failpoints.arm('raftAfterSave', 'panic');"
         "failpoints.hit('raftBeforeSave'); print('alive', flush=True);"
@@ -70,12 +70,12 @@ def test_panic_ends_the_process_without_a_word() -> None:
 
 
 @pytest.mark.parametrize("term", ["", "explode", 'sleep("soon")', "return(", "x*panic"])
-def test_invalid_terms_are_rejected(term: str) -> None:
+def test_invalid_failpoint_term_is_rejected(term: str) -> None:
     with pytest.raises(ValueError, match="could not parse"):
         failpoints.arm("beforeCommit", term)
 
 
-def test_variable_activates_several_failpoints() -> None:
+def test_environment_variable_arms_several_failpoints() -> None:
     failpoints.arm_from_variable('beforeCommit=return("a");afterCommit=return("b")')
     assert failpoints.hit("beforeCommit") == "a"
     assert failpoints.hit("afterCommit") == "b"
@@ -83,7 +83,7 @@ def test_variable_activates_several_failpoints() -> None:
         failpoints.arm_from_variable("nope=panic")
 
 
-def test_http_endpoint_answers() -> None:
+def test_http_endpoint_lists_arms_and_disarms_failpoints() -> None:
     assert failpoints.answer("PUT", "/beforeCommit", 'return("x")') == (204, "")
     status, text = failpoints.answer("GET", "/", "")
     assert status == 200

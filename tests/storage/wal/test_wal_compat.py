@@ -1,6 +1,6 @@
-"""Our log and etcd's are one format: each reads what the other wrote (design D11).
+"""Keydeck and etcd use the same WAL format: each reads what the other has written.
 
-Real servers, both releases. The encoder must also give byte for byte what etcd wrote.
+The tests run real etcd servers. The encoder must also reproduce etcd's bytes exactly.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ def call(server: ServerProcess, path: str, **body: object) -> dict[str, object]:
     try:
         connection.request("POST", f"/v3/kv/{path}", json.dumps(encoded))
         response = connection.getresponse()
-        answer: dict[str, object] = json.loads(response.read())
-        assert response.status == 200, answer
-        return answer
+        result: dict[str, object] = json.loads(response.read())
+        assert response.status == 200, result
+        return result
     finally:
         connection.close()
 
@@ -72,8 +72,8 @@ def put(server: ServerProcess, first: int, last: int) -> None:
 
 
 def stored(server: ServerProcess) -> list[object]:
-    answer = call(server, "range", key=b"key-", range_end=b"key.")
-    kvs = answer["kvs"]
+    result = call(server, "range", key=b"key-", range_end=b"key.")
+    kvs = result["kvs"]
     assert isinstance(kvs, list)
     return kvs
 
@@ -83,7 +83,7 @@ def wal_dir(server: ServerProcess) -> Path:
 
 
 def rebuilt(image: bytes) -> tuple[bytes, bytes]:
-    """(what etcd wrote, what our encoders make of the same values)."""
+    """Return the used bytes of an etcd segment, and the same records as encoded by Keydeck."""
     reader = SegmentReader("segment", image, 0, is_last=True)
     out: list[bytes] = []
     crc = 0
@@ -100,7 +100,7 @@ def rebuilt(image: bytes) -> tuple[bytes, bytes]:
     return image[: reader.offset], b"".join(out)
 
 
-def test_etcds_log_is_read_and_would_be_written_alike(
+def test_wal_of_etcd_is_read_and_re_encoded_identically(
     etcd: ServerProcess, release: EtcdRelease
 ) -> None:
     etcd.start()
@@ -133,9 +133,9 @@ def test_log_of_etcd_is_opened_at_its_newest_snapshot(etcd: ServerProcess) -> No
     assert start.contents.entries[0].index == start.snapshot.index + 1
 
 
-def test_etcd_starts_on_a_log_that_we_wrote(etcd: ServerProcess, tmp_path: Path) -> None:
-    """Many small segments of ours, no database: etcd must read them all, and go on in the last.
-    Then we read what it appended."""
+def test_etcd_starts_on_a_wal_written_by_keydeck(etcd: ServerProcess, tmp_path: Path) -> None:
+    """etcd must read many small segments without a database, and append to the last one. Keydeck
+    then reads the appended entries."""
     etcd.start()
     put(etcd, 1, KEYS)
     before = stored(etcd)
@@ -165,7 +165,7 @@ def test_etcd_starts_on_a_log_that_we_wrote(etcd: ServerProcess, tmp_path: Path)
     assert b"key-%05d" % (KEYS + 5) in entries[-1].data
 
 
-def test_etcd_and_we_exclude_each_other_from_a_log(etcd: ServerProcess) -> None:
+def test_etcd_cannot_open_a_wal_that_keydeck_has_locked(etcd: ServerProcess) -> None:
     etcd.start()
     put(etcd, 1, 1)
     etcd.kill()

@@ -1,8 +1,8 @@
 """Every crash point of the log (spec/storage.md §5).
 
-A workload runs on the simulated disk, and the power fails during its k-th changing call, for every
-k. Whatever the disk kept, the log must open, no acknowledged entry may be lost, nothing may be read
-that wasn't written, and appending must continue.
+A workload runs on the simulated disk, and the power fails during its k-th modifying file operation,
+for every k. Whatever the disk kept, the log must open, no acknowledged entry may be lost, nothing
+may be read that wasn't written, and appending must continue.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def workload(fs: SimFs, done: Acknowledged) -> None:
             conf_state = ConfState(voters=(11,))
             snapshotter.save(Snapshot(index, turn, conf_state, b"{}"))
             wal.save_snapshot(index, turn, conf_state)
-            done.state = HardState(turn, 11, index)  # the same sync vouches for it
+            done.state = HardState(turn, 11, index)  # durable through the same sync
             done.snapshot = index
             wal.release_to(index)
             purge_segments(fs, DIRECTORY, 1)
@@ -95,7 +95,7 @@ def recovered(fs: SimFs, done: Acknowledged) -> Wal | None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_every_crash_point_of_append_cut_and_snapshot(seed: int | str) -> None:
+def test_crash_at_any_point_loses_no_acknowledged_entry(seed: int | str) -> None:
     for crash_at in range(1, CALLS + 1):
         fs, done = disk(crash_at=crash_at), Acknowledged()
         with pytest.raises(Crash):
@@ -105,15 +105,15 @@ def test_every_crash_point_of_append_cut_and_snapshot(seed: int | str) -> None:
             after.make_dir(SNAP)
         wal = recovered(after, done)
         if wal is not None:
-            go_on(after, wal)
+            check_appending_continues(after, wal)
 
 
-def go_on(fs: SimFs, wal: Wal) -> None:
-    """A recovered log takes more, through another cut, and all of it is there afterwards."""
+def check_appending_continues(fs: SimFs, wal: Wal) -> None:
+    """Append to a recovered log until a new segment starts, and check that it can be read back."""
     first = wal.last_index + 1
     more = entries(first, first + 30, term=9)
-    for each in more:
-        wal.save(HardState(9, 11, each.index - 1), [each])
+    for log_entry in more:
+        wal.save(HardState(9, 11, log_entry.index - 1), [log_entry])
     wal.close()
     start = open_starting_point(fs, DIRECTORY, Snapshotter(fs, SNAP), segment_bytes=SEGMENT_BYTES)
     assert start.contents.entries[-len(more) :] == more
@@ -121,7 +121,7 @@ def go_on(fs: SimFs, wal: Wal) -> None:
 
 
 @pytest.mark.parametrize("seed", [5, 6])
-def test_crash_during_recovery_is_recovered(seed: int) -> None:
+def test_wal_recovers_from_a_crash_during_recovery(seed: int) -> None:
     for crash_at in range(20, CALLS + 1, 7):
         fs, done = disk(crash_at=crash_at), Acknowledged()
         with pytest.raises(Crash):
@@ -140,8 +140,8 @@ def test_crash_during_recovery_is_recovered(seed: int) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
-def test_error_in_any_call_loses_no_acknowledged_entry(number: int) -> None:
-    """The log stops, unless the call only prepared the next segment."""
+def test_io_error_at_any_point_loses_no_acknowledged_entry(number: int) -> None:
+    """A failed call stops the log, unless it only preallocated the next segment."""
     for fail_at in range(1, CALLS):
         fs, done = disk(fail_at=fail_at, fail_errno=number), Acknowledged()
         with contextlib.suppress(WalError, OSError):
@@ -153,7 +153,7 @@ def test_error_in_any_call_loses_no_acknowledged_entry(number: int) -> None:
 
 
 def test_full_disk_stops_the_log_without_losses() -> None:
-    """spec/storage.md §5, last row; §8 case 25."""
+    """Acknowledged entries survive a full disk (spec/storage.md §5, last row; §8 case 25)."""
     for capacity in range(1000, 2 * SEGMENT_BYTES, 500):
         fs, done = disk(capacity=capacity), Acknowledged()
         with pytest.raises((WalWriteFailed, OSError)):
@@ -182,7 +182,7 @@ def test_synced_write_makes_earlier_ones_durable() -> None:
 
 
 def test_simulated_disk_loses_unsynced_writes() -> None:
-    """The double must be as bad as it claims, or the test above proves nothing."""
+    """The previous test only proves something if the simulated disk really loses such writes."""
     fs = disk()
     handle = fs.create("/member/file")
     fs.sync_dir("/member")

@@ -1,4 +1,5 @@
-"""Which damages are repaired and which are rejected (spec/storage.md §2.5, §8 cases 4-7)."""
+"""Which kinds of WAL damage are repaired, and which are rejected (spec/storage.md §2.5, §8 cases
+4-7)."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ from tests.support.sim_fs import SECTOR, Crash, SimFs
 
 
 def frames(image: bytes) -> list[tuple[int, int]]:
-    """(start of the record, end of the frame) of every frame."""
+    """Return (start of the record, end of the frame) for every frame."""
     found, offset = [], 0
     while offset + FRAME_LENGTH_BYTES <= len(image):
         size, padding = split_length(int.from_bytes(image[offset : offset + 8], "little"))
@@ -37,7 +38,8 @@ def frames(image: bytes) -> list[tuple[int, int]]:
 
 
 def large_log() -> tuple[SimFs, str, list[tuple[int, int]]]:
-    """Three entries, each longer than two sectors, without a hard state behind the last."""
+    """Write a log of three large entries, with no hard state after the last. Return the disk, the
+    segment's name and its frames."""
     fs = disk()
     wal = create(fs)
     wal.save(HardState(1, 11, 0), entries(1, 2, size=700))
@@ -48,7 +50,7 @@ def large_log() -> tuple[SimFs, str, list[tuple[int, int]]]:
 
 
 def test_lost_sector_in_the_last_record_is_repaired() -> None:
-    """Case 4 (live)."""
+    """The torn record is dropped and a copy of the segment is kept (spec/storage.md §8 case 4)."""
     fs, name, found = large_log()
     start, _ = found[-1]
     sector = start // SECTOR + 1
@@ -64,7 +66,7 @@ def test_lost_sector_in_the_last_record_is_repaired() -> None:
 
 @pytest.mark.parametrize("keep", [1, 7, 8, 9, 600, 1499])
 def test_segment_that_ends_in_its_last_record_is_repaired(keep: int) -> None:
-    """Case 5 (live)."""
+    """The incomplete record is dropped (spec/storage.md §8 case 5)."""
     fs, name, found = large_log()
     handle = fs.open(f"{DIRECTORY}/{name}")
     fs.truncate(handle, found[-1][0] - FRAME_LENGTH_BYTES + keep)
@@ -75,8 +77,8 @@ def test_segment_that_ends_in_its_last_record_is_repaired(keep: int) -> None:
 
 
 def test_record_with_a_changed_type_is_rejected() -> None:
-    """The checksum does not cover it, and both read as the other (found by the simulator: an entry
-    of term 0 came out of a hard state)."""
+    """The CRC doesn't cover a record's type, and an entry and a hard state can be decoded as each
+    other."""
     state, entry = 3, 2
     for vote, kind, other, text in (
         (0, state, entry, "entry 1 has no term"),
@@ -96,8 +98,8 @@ def test_record_with_a_changed_type_is_rejected() -> None:
             open_at(fs).read_all()
 
 
-def test_changed_byte_is_rejected() -> None:
-    """Case 6 (live)."""
+def test_wal_record_with_a_changed_byte_is_rejected() -> None:
+    """A CRC mismatch without a lost sector is corruption (spec/storage.md §8 case 6)."""
     fs, name, found = large_log()
     where = found[-1][0] + 300
     before = content(fs, name)
@@ -110,14 +112,14 @@ def test_changed_byte_is_rejected() -> None:
 
 
 def test_impossible_length_in_the_last_record_is_repaired() -> None:
-    """Case 7, the newer rule."""
+    """The record counts as torn, as in newer etcd releases (spec/storage.md §8 case 7)."""
     fs, name, found = large_log()
     patch(fs, name, found[-1][0] - FRAME_LENGTH_BYTES, (2**50).to_bytes(8, "little"))
     assert open_at(fs).read_all().entries == entries(1, 2, size=700)
 
 
 def test_impossible_length_before_valid_records_is_rejected() -> None:
-    """No crash garbles a length and leaves its record and the next ones whole."""
+    """A crash can't damage a length and leave its record and the following ones intact."""
     fs, name, found = large_log()
     patch(fs, name, found[-2][0] - FRAME_LENGTH_BYTES, (2**50).to_bytes(8, "little"))
     with pytest.raises(WalCorrupt, match="max entry size limit exceeded"):
@@ -188,12 +190,12 @@ def test_old_sectors_do_not_reappear_after_a_repair(seed: int) -> None:
     assert after[2:] in ([], entries(3, 3, size=1400, term=2))
 
 
-def test_zeroes_at_the_end_of_a_record_are_valid() -> None:
-    """Of the sector a record ends in, what follows must be lost too (a disk loses whole ones)."""
+def test_corrupt_record_that_ends_in_zeros_is_not_treated_as_torn() -> None:
+    """Zeros at the end of a record are not a lost sector if other data follows in that sector."""
     fs = disk()
     wal = create(fs)
     size = 0
-    while True:  # find an entry size whose frame ends just behind a sector border, in zeroes
+    while True:  # find a size whose frame ends with zeros just after a sector boundary
         fs = disk()
         wal = create(fs)
         size += 1

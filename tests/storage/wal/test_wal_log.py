@@ -83,7 +83,7 @@ def test_several_batches_may_be_encoded_before_the_first_is_written() -> None:
 
 
 def test_full_segment_is_completed_and_a_new_one_started() -> None:
-    """spec/storage.md §2.2: names, used length, the chain carried over the border."""
+    """The full segment is truncated, and the next one continues its CRC (spec/storage.md §2.2)."""
     fs, all_entries = written(60)
     names = segments(fs)
     assert len(names) > 1
@@ -98,18 +98,18 @@ def test_full_segment_is_completed_and_a_new_one_started() -> None:
     assert METADATA in content(fs, names[1])[:80]
 
 
-def test_prepared_segments_alternate_their_names() -> None:
+def test_preallocated_segments_alternate_between_two_names() -> None:
     fs = disk()
     wal = create(fs)
     seen = set()
-    for each in entries(1, 120):
-        wal.save(None, [each])
+    for log_entry in entries(1, 120):
+        wal.save(None, [log_entry])
         seen.update(name for name in fs.listdir(DIRECTORY) if name.endswith(".tmp"))
     assert seen == {"0.tmp", "1.tmp"}
 
 
-def test_later_entry_replaces_earlier_ones() -> None:
-    """Later entry replaces earlier ones (spec/storage.md §2.4 rule 2)."""
+def test_entry_with_an_existing_index_replaces_the_end_of_the_log() -> None:
+    """An entry replaces all entries from its index on (spec/storage.md §2.4 rule 2)."""
     fs = disk()
     wal = create(fs)
     wal.save(HardState(1, 11, 0), entries(1, 5))
@@ -189,16 +189,16 @@ def test_unknown_files_are_kept() -> None:
     assert fs.exists(f"{DIRECTORY}/notes.txt")
 
 
-def test_segments_of_different_logs_conflict() -> None:
+def test_segment_of_another_log_is_rejected() -> None:
     fs, _ = written(60)
     other = disk()
     wal = Wal.create(other, DIRECTORY, b"\x08\x01\x10\x01", segment_bytes=SEGMENT_BYTES)
-    for each in entries(1, 60):
-        wal.save(HardState(1, 11, each.index - 1), [each])
+    for log_entry in entries(1, 60):
+        wal.save(HardState(1, 11, log_entry.index - 1), [log_entry])
     wal.close()
     name = segments(fs)[1]
     theirs = content(other, segments(other)[1])
-    # Their second segment, with the chain's start of ours, so that only the metadata differs.
+    # Replace the second segment with that of the other log.
     fs.directories[DIRECTORY].live.pop(name)
     handle = fs.create(f"{DIRECTORY}/{name}")
     fs.write(handle, theirs, 0, sync=True)
@@ -221,7 +221,7 @@ def test_creating_over_a_log_is_refused() -> None:
         create(fs)
 
 
-def test_creating_over_somebodys_files_is_refused() -> None:
+def test_creating_a_log_in_a_directory_with_other_files_is_refused() -> None:
     fs = disk()
     fs.make_dir(DIRECTORY)
     fs.close(fs.create(f"{DIRECTORY}/precious"))
@@ -262,7 +262,7 @@ def test_empty_hard_state_is_not_written() -> None:
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 def test_after_a_failed_write_nothing_is_written(number: int) -> None:
-    """spec/storage.md §2.3: never continue after a failed sync."""
+    """The log must never continue after a failed sync (spec/storage.md §2.3)."""
     fs = disk()
     wal = create(fs)
     wal.save(None, entries(1, 1))
@@ -276,7 +276,7 @@ def test_after_a_failed_write_nothing_is_written(number: int) -> None:
     wal.close()
 
 
-def test_log_without_space_for_the_next_segment_goes_on_until_the_cut() -> None:
+def test_log_without_space_for_the_next_segment_works_until_the_current_one_is_full() -> None:
     fs = disk(capacity=SEGMENT_BYTES + 1000)
     wal = create(fs)
     assert fs.listdir(DIRECTORY) == segments(fs), "half a segment would only take space"
@@ -286,7 +286,7 @@ def test_log_without_space_for_the_next_segment_goes_on_until_the_cut() -> None:
     assert index > 20, "the first segment is used up"
 
 
-def test_log_without_space_for_the_next_segment_tries_again_at_the_cut() -> None:
+def test_failed_preallocation_is_retried_when_the_segment_is_full() -> None:
     fs = disk(capacity=SEGMENT_BYTES + 1000)
     wal = create(fs)
     fs.capacity = None
@@ -297,7 +297,7 @@ def test_log_without_space_for_the_next_segment_tries_again_at_the_cut() -> None
     assert len(open_at(fs).read_all().entries) == 99
 
 
-def test_log_whose_last_segment_cannot_be_preallocated_again_opens() -> None:
+def test_log_opens_without_space_to_preallocate_its_last_segment() -> None:
     fs, all_entries = written(3)
     handle = fs.open(f"{DIRECTORY}/{segments(fs)[0]}")
     fs.truncate(handle, 2048)
@@ -309,11 +309,12 @@ def test_log_whose_last_segment_cannot_be_preallocated_again_opens() -> None:
 
 
 def test_release_keeps_the_segment_that_holds_the_index() -> None:
-    """spec/storage.md §2.2: entirely before it, and then purge may delete."""
+    """Only segments that end before the index are unlocked and can be purged
+    (spec/storage.md §2.2)."""
     fs = disk()
     wal = create(fs)
-    for each in entries(1, 200):
-        wal.save(HardState(1, 11, each.index - 1), [each])
+    for log_entry in entries(1, 200):
+        wal.save(HardState(1, 11, log_entry.index - 1), [log_entry])
     names = segments(fs)
     firsts = [int(name[17:33], 16) for name in names]
     assert purge_segments(fs, DIRECTORY, 1) == [], "locked segments are never deleted"
@@ -338,7 +339,7 @@ def test_closing_makes_unsynced_bytes_durable() -> None:
     assert open_at(fs.crash("none")).read_all().hard_state == HardState(1, 11, 2)
 
 
-def test_unsynced_states_are_synced_from_time_to_time() -> None:
+def test_unsynced_hard_states_are_synced_at_the_size_limit() -> None:
     fs = SimFs()
     fs.make_dir("/member")
     wal = Wal.create(fs, DIRECTORY, METADATA, segment_bytes=10_000_000)
@@ -347,8 +348,9 @@ def test_unsynced_states_are_synced_from_time_to_time() -> None:
     assert 2000 < open_at(fs.crash("none")).read_all().hard_state.commit < 2999
 
 
-def test_old_data_after_the_end_is_overwritten() -> None:
-    """spec/storage.md §2.4 rule 4: zeroed before anything is appended."""
+def test_stale_bytes_after_the_last_record_are_zeroed() -> None:
+    """Stale bytes after the last record are zeroed before any append (spec/storage.md §2.4 rule
+    4)."""
     fs, all_entries = written(3)
     name = segments(fs)[0]
     handle = fs.open(f"{DIRECTORY}/{name}")

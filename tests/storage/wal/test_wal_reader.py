@@ -1,4 +1,4 @@
-"""Records that add up to nothing (spec/storage.md §2.4 rule 3), made by hand."""
+"""Tests of `LogReader` with handcrafted records (spec/storage.md §2.4 rule 3)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def entry_bytes(index: int, term: int = 1, data: bytes | None = None) -> bytes:
     return message.SerializeToString()
 
 
-def test_empty_log_has_its_first_records() -> None:
+def test_log_without_entries_yields_its_metadata() -> None:
     contents = read(image(*HEAD, ROOT))
     assert contents.metadata == HEAD[1][1]
     assert contents.entries == []
@@ -48,8 +48,9 @@ def test_empty_log_has_its_first_records() -> None:
 @pytest.mark.parametrize(
     "data", [entry_bytes(1, data=b""), b"\x18\x01\x10\x01", b"\x10\x01\x18\x01\x78\x05"]
 )
-def test_every_form_of_an_entry_is_read(data: bytes) -> None:
-    """spec/raft-wire.md §2: long, short, any order, unknown fields."""
+def test_every_encoding_of_an_entry_is_read(data: bytes) -> None:
+    """An entry may have explicit zeros, any field order and unknown fields
+    (spec/raft-wire.md §2)."""
     (entry,) = read(image(*HEAD, ROOT, (RecordType.ENTRY, data))).entries
     assert (entry.index, entry.term, entry.type, entry.data) == (1, 1, EntryType.NORMAL, b"")
 
@@ -66,7 +67,9 @@ def test_every_form_of_an_entry_is_read(data: bytes) -> None:
         ((RecordType.ENTRY, entry_bytes(3)), "entry 3 follows 0"),
     ],
 )
-def test_records_with_a_right_crc_and_wrong_content(record: tuple[int, bytes], text: str) -> None:
+def test_record_with_a_valid_crc_and_invalid_content_is_rejected(
+    record: tuple[int, bytes], text: str
+) -> None:
     with pytest.raises(WalCorrupt, match=text) as refusal:
         read(image(*HEAD, ROOT, record))
     assert refusal.value.path == "segment-1"
@@ -82,7 +85,7 @@ def test_last_hard_state_is_used() -> None:
     assert read(image(*HEAD, ROOT, *states)).hard_state == HardState(3, 1, 3)
 
 
-def test_entries_below_the_snapshot_are_passed_over() -> None:
+def test_entries_covered_by_the_snapshot_are_skipped() -> None:
     records = [(RecordType.ENTRY, entry_bytes(index)) for index in (1, 2, 3, 4)]
     mark = (RecordType.SNAPSHOT, b"\x08\x02\x10\x01")
     contents = read(image(*HEAD, ROOT, *records, mark), at=(2, 1))
@@ -101,7 +104,7 @@ def test_crc_chain_continues_in_the_next_segment() -> None:
 
 
 def overlong(record: bytes, following: bytes) -> bytes:
-    """A log whose last records are: one with a length far too large, then `following`."""
+    """Return a log that ends with `record`, whose length is far too large, and `following`."""
     return image(*HEAD, ROOT) + (2**40).to_bytes(8, "little") + record + following
 
 
@@ -124,7 +127,7 @@ RIGHT = image(*HEAD, ROOT, (RecordType.ENTRY, entry_bytes(1)))[len(image(*HEAD, 
 def test_length_beyond_the_end_is_a_torn_record(
     record: bytes, following: bytes, error: str
 ) -> None:
-    """Torn, unless the record is whole by its own account and others follow it."""
+    """The exception is an intact record that is followed by others, which means corruption."""
     with pytest.raises(WalError, match=error):
         read(overlong(record, following))
 
