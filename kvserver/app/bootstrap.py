@@ -35,7 +35,7 @@ from kvserver.raft import (
     Snapshot,
 )
 from kvserver.raft.codec import encode_conf_change
-from kvserver.rafthttp.joining import Joined
+from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.filesystem import FileSystem
@@ -55,7 +55,7 @@ class NewCluster:
     peer_urls: tuple[str, ...]
     token: str
     cluster: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    join: Callable[[], Joined] | None = None
+    join: Callable[[], JoinedCluster] | None = None
     """Set for `--initial-cluster-state existing`: asks the others."""
     check: Callable[[int], None] | None = None
     """Rejects a member that has already been created elsewhere; called with its ID."""
@@ -114,7 +114,7 @@ def recover(
     if not is_new:
         point = open_starting_point(fs, wal_dir, snapshotter, segment_bytes=segment_bytes, log=log)
         return _reopen(fs, snap_dir, point, new_cluster, snapshotter, backend, log)
-    if backend.marks.consistent_index:
+    if backend.applied_position.consistent_index:
         raise FatalError(
             f"{backend_path!r} holds applied entries but {wal_dir!r} holds no log: the "
             f"write-ahead log is missing. Is --wal-dir right? If the log is lost: "
@@ -191,11 +191,11 @@ def _reopen(
     known = _finish_bootstrap(point, metadata.node_id, new_cluster)
     snapshot_index = point.snapshot.index if point.snapshot else 0
     received = os.path.join(snap_dir, snapshot_db_name(snapshot_index))
-    if backend.marks.consistent_index < snapshot_index and fs.exists(received):
+    if backend.applied_position.consistent_index < snapshot_index and fs.exists(received):
         # The process was killed after recording the leader's snapshot and before installing it.
         log.info("installing a received database", path=received)
         backend.adopt(received).run(NO_PAUSE)
-    applied = backend.marks.consistent_index
+    applied = backend.applied_position.consistent_index
     if applied < snapshot_index:
         raise FatalError(
             f"the backend (index {applied}) does not match with snapshot (index {snapshot_index}): "
@@ -270,8 +270,8 @@ def _finish_bootstrap(
 
 def _conf_state(backend: FileBackend, snapshot: Snapshot | None) -> ConfState:
     """The configuration at the applied index."""
-    if backend.marks.conf_state:
-        return ConfState(**decode_conf_state(backend.marks.conf_state))
+    if backend.applied_position.conf_state:
+        return ConfState(**decode_conf_state(backend.applied_position.conf_state))
     return snapshot.conf_state if snapshot else ConfState()
 
 

@@ -121,7 +121,7 @@ class ClusterMember:
 
     def _update_version(self, versions: Versions) -> None:
         self._forms.servers = versions
-        wanted = self._versions.wanted(versions.values())
+        wanted = self._versions.desired_version(versions.values())
         if wanted is not None:
             request = membership_pb2.ClusterVersionSetRequest(ver=wanted)
             self._propose(Kind.CLUSTER_VERSION_SET, request)
@@ -171,14 +171,14 @@ class ClusterMember:
             forms.servers = {}
             return
         end = self._loop.time() + VERSION_GRACE_SECONDS
-        versions = await self._versions.ask()
+        versions = await self._versions.fetch_versions()
         while (
             None in versions.values()
             and forms.cluster_version == UNDECIDED
             and self._loop.time() < end
         ):
             await asyncio.sleep(VERSION_ASK_SECONDS)
-            versions = await self._versions.ask()
+            versions = await self._versions.fetch_versions()
         forms.servers = versions
         if self._member.is_leader:
             self._update_version(versions)

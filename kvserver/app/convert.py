@@ -35,7 +35,7 @@ from kvserver.membership.membership import Tables
 from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState, Snapshot
 from kvserver.raft.codec import decode_conf_change
-from kvserver.storage.backend.api import Marks
+from kvserver.storage.backend.api import AppliedPosition
 from kvserver.storage.backend.environment import LOCK
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import (
@@ -106,14 +106,16 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
     has none yet."""
     with _conversion(fs, layout, log) as (point, new):
         with _open_backend(fs, layout.database) as backend:
-            index = backend.marks.consistent_index
+            index = backend.applied_position.consistent_index
         with _open_backend(fs, _source(fs, layout, point, index)) as backend:
             membership = Membership(backend)
             membership.restore()
             if not limits.drops_v2_keys:
                 refuse_v2_keys(membership)
             _export(fs, backend, new)
-            _save_snapshot(Snapshotter(fs, layout.snap), point, backend.marks, membership)
+            _save_snapshot(
+                Snapshotter(fs, layout.snap), point, backend.applied_position, membership
+            )
     for name in fs.listdir(layout.snap):
         if name.endswith(LOCK):
             fs.unlink(os.path.join(layout.snap, name))
@@ -213,7 +215,7 @@ class _Progress:
         if self._monotonic() >= self._next:
             self._next += PROGRESS_SECONDS
             self._log.info(
-                "converting", revisions=self.revisions, percent=round(100 * used.share())
+                "converting", revisions=self.revisions, percent=round(100 * used.fraction_read())
             )
 
 
@@ -222,7 +224,9 @@ def _import(
 ) -> None:
     meta = _meta(image)
     has_member_table = STORAGE_VERSION in meta  # since 3.6
-    importer = Importer(backend, also=(MEMBERS, MEMBERS_REMOVED) if has_member_table else ())
+    importer = Importer(
+        backend, extra_tables=(MEMBERS, MEMBERS_REMOVED) if has_member_table else ()
+    )
     used = PageMap(image.meta.high_water)
     for name, slices in image.tables(used):
         if name != KEY.encode():
@@ -238,7 +242,7 @@ def _import(
     membership.remove_v2_keys("", is_recursive=True)
     term = int.from_bytes(meta.get(TERM, b"")) or _term_at(point, index)  # written since 3.5
     # Not the recorded confState: after a restore, it names the voters of the saved cluster.
-    backend.commit_marks(index, term, encode_conf_state(_conf_state(membership, point)))
+    backend.set_applied_position(index, term, encode_conf_state(_conf_state(membership, point)))
     importer.flush()
 
 
@@ -274,7 +278,7 @@ def _apply(entry: Entry, membership: Membership) -> None:
 def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -> None:
     """A member above its quota stops the writes of the whole cluster. LMDB needs more room than
     bbolt for values of one to a few pages."""
-    applied = backend.marks.consistent_index
+    applied = backend.applied_position.consistent_index
     unapplied = sum(len(entry.data) for entry in point.contents.entries if entry.index > applied)
     size = backend.size_bytes + unapplied
     if quota_bytes >= 0 and size > QUOTA_SHARE_MAX * quota_bytes:
@@ -311,14 +315,20 @@ def _open_backend(fs: FileSystem, path: str) -> closing[LmdbBackend]:
 
 
 def _save_snapshot(
-    snapshotter: Snapshotter, point: StartingPoint, marks: Marks, membership: Membership
+    snapshotter: Snapshotter,
+    point: StartingPoint,
+    position: AppliedPosition,
+    membership: Membership,
 ) -> None:
     """Take a raft snapshot at the applied index. etcd decodes all entries after its snapshot, even
     applied ones, and may fail at those of earlier cluster versions (spec/raft-wire.md §5)."""
-    index = marks.consistent_index
+    index = position.consistent_index
     if index <= (point.snapshot.index if point.snapshot else 0):
         return
-    conf_state, found = ConfState(**decode_conf_state(marks.conf_state)), point.contents.hard_state
+    conf_state, found = (
+        ConfState(**decode_conf_state(position.conf_state)),
+        point.contents.hard_state,
+    )
     snapshot = Snapshot(index, _term_at(point, index), conf_state, encode_legacy_image(membership))
     snapshotter.save(snapshot)
     point.wal.save(HardState(found.term, found.vote, max(found.commit, index)), [])

@@ -1,4 +1,4 @@
-"""The failpoint endpoint of tests: HTTP around `failpoints.answer`."""
+"""The failpoint endpoint of tests: HTTP around `failpoints.handle_request`."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ from kvserver.transport import HttpRequest, HttpResponse
 
 
 async def answer_failpoints(request: HttpRequest) -> HttpResponse:
-    status, text = failpoints.answer(request.method, request.path, request.body.decode())
+    status, text = failpoints.handle_request(request.method, request.path, request.body.decode())
     return HttpResponse(status, {"Content-Type": "text/plain; charset=utf-8"}, text.encode())

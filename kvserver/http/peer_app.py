@@ -18,7 +18,7 @@ from kvserver.membership.member import Member
 from kvserver.platform import failpoints
 from kvserver.platform.json_object import JsonObject
 from kvserver.proto import lease_pb2, rpc_pb2
-from kvserver.rafthttp.identity import Identity, RefusedPeer
+from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.server import RaftHttp
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.peers.peer_hashes import hash_here
@@ -173,7 +173,7 @@ class PeerApp:
         if "x-etcd-cluster-id" in request.headers:
             try:
                 self._identity.check_cluster(request.headers)
-            except RefusedPeer as refusal:
+            except PeerRequestRejected as refusal:
                 return text_response(refusal.status, refusal.text)
         try:
             revision = JsonObject.parse(request.body).number("revision")

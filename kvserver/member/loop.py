@@ -319,7 +319,7 @@ class MemberLoop:
         self._network.reconcile()
         if self.membership.is_removed(self.member_id):
             # Not at once: the leader's own removal has to reach the other members first.
-            self.loop.call_later(REMOVED_STOP_SECONDS, self.inbox.note_removed)
+            self.loop.call_later(REMOVED_STOP_SECONDS, self.inbox.report_removed)
 
     @property
     def applied_index(self) -> int:

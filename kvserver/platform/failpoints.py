@@ -221,10 +221,7 @@ def handle_request(method: str, path: str, body: str) -> tuple[int, str]:
     """Handle a request to the failpoint endpoint. Return the HTTP status and the body."""
     name = path.strip("/")
     if method == "GET" and not name:
-        lines = [
-            f"{failpoint}={_armed[failpoint].text if failpoint in _armed else ''}\n"
-            for failpoint in NAMES
-        ]
+        lines = [f"{point}={_armed[point].text if point in _armed else ''}\n" for point in NAMES]
         return 200, "".join(lines)
     if name.endswith("/count"):
         return _count_response(name.removesuffix("/count"))

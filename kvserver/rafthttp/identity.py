@@ -14,7 +14,7 @@ NO_VERSION = "2.0.0"
 """The version that is assumed if the header is missing."""
 
 
-class RefusedPeer(Exception):
+class PeerRequestRejected(Exception):
     """Rejects a request of another member with an HTTP status and a text."""
 
     def __init__(self, status: int, text: str) -> None:
@@ -52,15 +52,15 @@ class Identity(NamedTuple):
 
     def check(self, headers: Mapping[str, str]) -> None:
         """Check the version and the cluster ID of a request (spec/peer.md §2). Raises
-        `RefusedPeer`."""
+        `PeerRequestRejected`."""
         peer_version = minor_version(headers.get("x-server-version", NO_VERSION))
         peer_version_min = minor_version(headers.get("x-min-cluster-version", NO_VERSION))
         if peer_version is None or peer_version_min is None:
-            raise RefusedPeer(412, "incompatible version")
+            raise PeerRequestRejected(412, "incompatible version")
         if peer_version < (3, 0) or peer_version_min > OWN_MINOR:
-            raise RefusedPeer(412, "incompatible version")
+            raise PeerRequestRejected(412, "incompatible version")
         self.check_cluster(headers)
 
     def check_cluster(self, headers: Mapping[str, str]) -> None:
         if headers.get("x-etcd-cluster-id") != format_id(self.cluster_id):
-            raise RefusedPeer(412, "cluster ID mismatch")
+            raise PeerRequestRejected(412, "cluster ID mismatch")

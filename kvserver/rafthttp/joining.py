@@ -26,7 +26,7 @@ NOT_FETCHED = (
 )
 
 
-class Joined(NamedTuple):
+class JoinedCluster(NamedTuple):
     """The cluster that this member becomes part of."""
 
     member_id: int
@@ -82,7 +82,7 @@ def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: ClientTls
 
 def join(
     name: str, cluster: Mapping[str, Sequence[str]], tls: ClientTls | None, learners_max: int
-) -> Joined:
+) -> JoinedCluster:
     """Look up this member in an existing cluster, and check that it is compatible with the cluster
     (spec/cluster.md §2.2)."""
     for url in (url for other, urls in cluster.items() if other != name for url in urls):
@@ -142,7 +142,7 @@ def match_members(
     cluster_id: int,
     members: tuple[Member, ...],
     resolve: Resolve = resolve_host,
-) -> Joined:
+) -> JoinedCluster:
     """Find the member `name` among the `members` of an existing cluster. Raises `FatalError` unless
     each of them is listed in `cluster`, with the same URLs or with URLs that resolve to the same
     addresses."""
@@ -176,4 +176,4 @@ def match_members(
         if listed_name == name:
             local_id = member.id
     assert local_id, "as many names as members, and every member has one"
-    return Joined(local_id, cluster_id, members)
+    return JoinedCluster(local_id, cluster_id, members)

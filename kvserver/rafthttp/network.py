@@ -24,7 +24,7 @@ from kvserver.raft import Message, MessageType
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import HttpClient
-from kvserver.rafthttp.identity import Identity, RefusedPeer
+from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.peer import Peer, PeerContext, RaftHandler
 from kvserver.rafthttp.peer_urls import PeerUrls, is_peer_url
 from kvserver.rafthttp.pipeline import Pipeline
@@ -152,21 +152,21 @@ class PeerNetwork:
     # -- receiving
 
     def peer_for_stream(self, peer_id: int, urls: str) -> Peer:
-        """Return the peer that is requesting a stream. Raises `RefusedPeer`."""
+        """Return the peer that is requesting a stream. Raises `PeerRequestRejected`."""
         if self._membership.is_removed(peer_id):
-            raise RefusedPeer(410, "removed member")
+            raise PeerRequestRejected(410, "removed member")
         peer = self._peers.get(peer_id)
         if peer is None or self._is_stopped:
-            self.note_remote(peer_id, urls)
-            raise RefusedPeer(404, "error sender not found")
+            self.add_remote(peer_id, urls)
+            raise PeerRequestRejected(404, "error sender not found")
         return peer
 
     def check_sender(self, peer_id: int) -> None:
         """Reject a removed member with status 403, which makes that member stop permanently."""
         if self._membership.is_removed(peer_id):
-            raise RefusedPeer(403, "cannot process message from removed member")
+            raise PeerRequestRejected(403, "cannot process message from removed member")
 
-    def note_remote(self, peer_id: int, urls: str) -> None:
+    def add_remote(self, peer_id: int, urls: str) -> None:
         known = (*self._peers, *self._remotes, self.identity.member_id)
         if self._is_stopped or peer_id in known or len(self._remotes) >= REMOTES_MAX:
             return
@@ -180,7 +180,7 @@ class PeerNetwork:
             urls=PeerUrls(listed),
             on_up=lambda: None,
             on_failed=lambda reason: None,
-            on_removed=self._raft.note_removed,
+            on_removed=self._raft.report_removed,
             stats=PeerStats(),
         )
 

@@ -36,7 +36,7 @@ class RaftHandler(Protocol):
 
     def report_snapshot(self, member: int, is_success: bool) -> None: ...
 
-    def note_removed(self) -> None:
+    def report_removed(self) -> None:
         """Report that, according to another member, this member was removed from the cluster."""
 
 
@@ -80,7 +80,7 @@ class Peer:
             urls=urls,
             on_up=self.up,
             on_failed=self._lose_messages,
-            on_removed=context.raft.note_removed,
+            on_removed=context.raft.report_removed,
             stats=stats,
         )
         self._readers = [
@@ -95,7 +95,7 @@ class Peer:
                 receive=context.raft.receive,
                 on_up=self.up,
                 on_down=self.down,
-                on_removed=context.raft.note_removed,
+                on_removed=context.raft.report_removed,
                 stats=stats,
             )
             for kind in KINDS

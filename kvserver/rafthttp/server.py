@@ -8,7 +8,7 @@ from kvserver.observability.logs import timestamp
 from kvserver.platform.clock import Clock
 from kvserver.raft.codec import decode_message
 from kvserver.raft.errors import MalformedMessage
-from kvserver.rafthttp.identity import RefusedPeer
+from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.peer import KINDS
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
@@ -44,7 +44,7 @@ class RaftHttp:
                 return await self._snapshot(request)
             if path.startswith(STREAM_ROOT):
                 return self._stream(request)
-        except RefusedPeer as refusal:
+        except PeerRequestRejected as refusal:
             headers = {
                 **TEXT_HEADERS,
                 "X-Etcd-Cluster-ID": format_id(self._network.identity.cluster_id),
@@ -62,19 +62,19 @@ class RaftHttp:
     def _stream(self, request: HttpRequest) -> HttpResponse:
         network = self._network
         if request.method != "GET":
-            raise RefusedPeer(405, "Method Not Allowed")
+            raise PeerRequestRejected(405, "Method Not Allowed")
         headers = request.headers
         network.identity.check(headers)
         kind, _, sender = request.path[len(STREAM_ROOT) :].rpartition("/")
         if kind not in KINDS:
-            raise RefusedPeer(404, "invalid path")
+            raise PeerRequestRejected(404, "invalid path")
         try:
             peer_id = int(sender, 16)
         except ValueError:
-            raise RefusedPeer(404, "invalid from") from None
+            raise PeerRequestRejected(404, "invalid from") from None
         peer = network.peer_for_stream(peer_id, headers.get("x-peerurls", ""))
         if headers.get("x-raft-to") != format_id(network.identity.member_id):
-            raise RefusedPeer(412, "to field mismatch")
+            raise PeerRequestRejected(412, "to field mismatch")
         stream = peer.attach_stream(kind)
         headers = network.identity.response_headers()
         return HttpResponse(200, headers, stream.body(), stream.write_with)
@@ -82,15 +82,15 @@ class RaftHttp:
     def _message(self, request: HttpRequest) -> HttpResponse:
         network = self._network
         if request.method != "POST":
-            raise RefusedPeer(405, "Method Not Allowed")
+            raise PeerRequestRejected(405, "Method Not Allowed")
         network.identity.check(request.headers)
         try:
             message = decode_message(request.body)
         except MalformedMessage:
-            raise RefusedPeer(400, "error unmarshalling raft message") from None
+            raise PeerRequestRejected(400, "error unmarshalling raft message") from None
         network.check_sender(message.from_)
         if message.to and message.to != network.identity.member_id:
-            raise RefusedPeer(500, "error processing raft message")
+            raise PeerRequestRejected(500, "error processing raft message")
         network.note_remote(message.from_, request.headers.get("x-peerurls", ""))
         network.receive(message, len(request.body))
         return self._no_content()
@@ -101,9 +101,9 @@ class RaftHttp:
 
     async def _snapshot(self, request: HttpRequest) -> HttpResponse:
         if request.method != "POST":
-            raise RefusedPeer(405, "Method Not Allowed")
+            raise PeerRequestRejected(405, "Method Not Allowed")
         self._network.identity.check(request.headers)
         try:
             return await self._snapshots.receive(request)
         except KeydeckError as error:
-            raise RefusedPeer(500, f"failed to save KV snapshot ({error})") from None
+            raise PeerRequestRejected(500, f"failed to save KV snapshot ({error})") from None

@@ -11,7 +11,7 @@ from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
 from kvserver.raft.errors import MalformedMessage
 from kvserver.rafthttp.frames import LENGTH
-from kvserver.rafthttp.identity import RefusedPeer
+from kvserver.rafthttp.identity import PeerRequestRejected
 
 
 def encode_envelope(message: Message) -> bytes:
@@ -21,7 +21,7 @@ def encode_envelope(message: Message) -> bytes:
 
 async def read_envelope(chunks: AsyncIterator[bytes]) -> tuple[Message, bytes]:
     """Read the envelope. Return its message and the bytes of the image that were read with it.
-    Raises `RefusedPeer`."""
+    Raises `PeerRequestRejected`."""
     buffered = b""
     envelope_bytes = LENGTH.size
     async for chunk in chunks:
@@ -29,15 +29,15 @@ async def read_envelope(chunks: AsyncIterator[bytes]) -> tuple[Message, bytes]:
         if len(buffered) >= LENGTH.size:
             envelope_bytes = LENGTH.size + LENGTH.unpack_from(buffered)[0]
             if envelope_bytes > SNAPSHOT_ENVELOPE_BYTES_MAX:
-                raise RefusedPeer(400, "failed to decode raft message (it is too long)")
+                raise PeerRequestRejected(400, "failed to decode raft message (it is too long)")
         if len(buffered) >= LENGTH.size and len(buffered) >= envelope_bytes:
             break
     else:
-        raise RefusedPeer(400, "failed to decode raft message (unexpected EOF)")
+        raise PeerRequestRejected(400, "failed to decode raft message (unexpected EOF)")
     try:
         message = decode_message(buffered[LENGTH.size : envelope_bytes])
     except MalformedMessage as error:
-        raise RefusedPeer(400, f"failed to decode raft message ({error})") from None
+        raise PeerRequestRejected(400, f"failed to decode raft message ({error})") from None
     if message.type is not MessageType.SNAPSHOT or message.snapshot is None:
-        raise RefusedPeer(400, "wrong raft message type")
+        raise PeerRequestRejected(400, "wrong raft message type")
     return message, buffered[envelope_bytes:]

@@ -27,7 +27,7 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import Snapshot
-from kvserver.rafthttp.identity import RefusedPeer
+from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
 from kvserver.rafthttp.snapshot_message import read_envelope
@@ -94,15 +94,16 @@ class SnapshotReceiver:
         self._thread.shutdown(wait=False)
 
     async def receive(self, request: HttpRequest) -> HttpResponse:
-        """Receive and store a snapshot, then pass its message to raft. Raises `RefusedPeer`, or
-        another error that becomes status 500. The leader then sends another snapshot."""
+        """Receive and store a snapshot, then pass its message to raft. Raises
+        `PeerRequestRejected`, or another error that becomes status 500. The leader then sends
+        another snapshot."""
         assert request.chunks is not None
         body = TimeoutReader(request.chunks, self._limits.stall_seconds)
         message, first = await read_envelope(body)
         network = self._network
         network.check_sender(message.from_)
         if message.to and message.to != network.identity.member_id:
-            raise RefusedPeer(500, "failed to process raft message")
+            raise PeerRequestRejected(500, "failed to process raft message")
         snapshot = message.snapshot
         assert snapshot is not None
         stats, started = network.stats_of(message.from_).received, self._loop.time()
@@ -180,7 +181,7 @@ class SnapshotReceiver:
                     await self._queue.next_turn()
         store_legacy_membership(backend, members)  # up to 3.5, the image's table may be outdated
         conf_state = encode_conf_state(snapshot.conf_state)
-        backend.commit_marks(snapshot.index, snapshot.term, conf_state)
+        backend.set_applied_position(snapshot.index, snapshot.term, conf_state)
         await self._flush(backend)
         return builder
 

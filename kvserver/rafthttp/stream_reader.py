@@ -31,7 +31,7 @@ class MemberRemoved(KeydeckError):
     """The other member has responded that this one was removed from the cluster."""
 
 
-class RefusedStream(KeydeckError):
+class StreamRejected(KeydeckError):
     """The other member has responded without opening a stream."""
 
 
@@ -99,7 +99,7 @@ class PeerStreamReader:
             if response.status == 410:
                 raise MemberRemoved("the member has been permanently removed from the cluster")
             if response.status != 200:
-                raise RefusedStream(f"{response.status} {response.text}")
+                raise StreamRejected(f"{response.status} {response.text}")
         finally:
             connection.close()
 
@@ -119,7 +119,7 @@ class PeerStreamReader:
         if status != 200:
             return None
         if minor_version(headers.get("x-server-version", "")) is None:
-            raise RefusedStream("the response has no version header")
+            raise StreamRejected("the response has no version header")
         self._on_up()
         reader: AppendReader | MessageReader
         if self._kind == "msgapp":

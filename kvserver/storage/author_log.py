@@ -114,7 +114,9 @@ class AuthorLog:
 
     # Writing
 
-    def note(self, revision: int, remote: Any, user: str, kind: int, is_late: bool = False) -> None:
+    def record(
+        self, revision: int, remote: Any, user: str, kind: int, is_late: bool = False
+    ) -> None:
         """Record the author of a revision (hot path). `remote` is None if the client is unknown. An
         existing record is kept, because after a crash the entry is applied again without its
         client."""

@@ -154,7 +154,7 @@ def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
         return
     handle = fs.open(layout.database)
     try:
-        if not fs.share(handle) or _is_log_locked(fs, layout):
+        if not fs.lock_shared(handle) or _is_log_locked(fs, layout):
             raise DataDirLocked(
                 f"the data directory {layout.root!r} is in use by another server: stop it first"
             )

@@ -68,7 +68,7 @@ class FileSystem(Protocol):
     def lock(self, handle: int) -> bool:
         """Take the exclusive lock without waiting; False if another handle has it."""
 
-    def share(self, handle: int) -> bool:
+    def lock_shared(self, handle: int) -> bool:
         """Take a shared lock, as readers of a bbolt file do. Return False if a writer has the
         file."""
 
@@ -180,7 +180,7 @@ class RealFileSystem:
             return _flock(handle, fcntl.LOCK_EX)  # as etcd does on kernels before 3.15
         return True
 
-    def share(self, handle: int) -> bool:
+    def lock_shared(self, handle: int) -> bool:
         return _flock(handle, fcntl.LOCK_SH)
 
     def rename(self, source: str, target: str) -> None:

@@ -24,7 +24,7 @@ def _disarmed() -> Iterator[None]:
 
 async def reached(name: str) -> None:
     async with asyncio.timeout(WAIT_SECONDS_MAX):
-        while failpoints.answer("GET", f"/{name}/count", "") != (200, "1"):  # noqa: ASYNC110
+        while failpoints.handle_request("GET", f"/{name}/count", "") != (200, "1"):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 

@@ -75,7 +75,7 @@ async def test_blocked_raft_loop_or_disk_is_live_but_not_ready(
             failpoints.arm(failpoint, '1*sleep("1h")')
         try:
             put = member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
-            while failpoints.answer("GET", f"{failpoint}/count", "")[1] == "0":
+            while failpoints.handle_request("GET", f"{failpoint}/count", "")[1] == "0":
                 await member.get("/livez")
             paths = "/health", "/readyz", "/health?serializable=true", "/livez"
             health, ready, *others = await asyncio.gather(*map(member.get, paths))

@@ -255,14 +255,16 @@ async def test_hash_of_the_backend_changes_with_its_contents(tmp_path: Path) -> 
 
 
 async def test_defragmentation_waits_for_a_flush_without_changes(tmp_path: Path) -> None:
-    """A flush of marks alone may be under way when everything is durable already."""
+    """A flush of only the applied position may be under way when everything is durable already."""
     async with running(tmp_path) as member:
         storage = member.server._core.storage
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
         durable = asyncio.Event()
         storage.when_durable(durable.set)
         await durable.wait()
-        storage.backend.commit_marks(storage.backend.marks.consistent_index, 2, b"")
+        storage.backend.set_applied_position(
+            storage.backend.applied_position.consistent_index, 2, b""
+        )
         storage.flush_now()
         await member.maintenance.Defragment(rpc_pb2.DefragmentRequest())
         assert member.log.find("finished defragment")

@@ -17,7 +17,7 @@ from kvserver.app.bootstrap import NewCluster
 from kvserver.errors import FatalError
 from kvserver.membership import Member, cluster_id
 from kvserver.rafthttp.joining import (
-    Joined,
+    JoinedCluster,
     fetch_members,
     join,
     match_members,
@@ -69,7 +69,7 @@ MEMBERS = (
 
 def test_new_member_finds_itself_by_its_peer_urls() -> None:
     cluster = {"a": ("http://a:1",), "b": ("http://b:2", "http://b:1")}
-    assert match_members("b", cluster, 9, MEMBERS) == Joined(2, 9, MEMBERS)
+    assert match_members("b", cluster, 9, MEMBERS) == JoinedCluster(2, 9, MEMBERS)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_joining_member_finds_itself_by_the_addresses_of_its_urls() -> None:
     addresses = {"a": "10.0.0.1", "alias": "10.0.0.1", "b": "10.0.0.2"}
     cluster = {"a": ("http://alias:1",), "b": ("http://b:2", "http://10.0.0.2:1")}
     joined = match_members("b", cluster, 9, MEMBERS, lambda host: addresses[host])
-    assert joined == Joined(2, 9, MEMBERS)
+    assert joined == JoinedCluster(2, 9, MEMBERS)
 
 
 @contextmanager

@@ -48,13 +48,13 @@ def opened(directory: Path, time: Time, entries: int = 1000, seconds_max: float 
 
 def test_authors_are_found_also_after_a_restart(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time)
-    log.note(2, peer("10.0.0.1:5"), "ann", 1)
-    log.note(5, peer("10.0.0.2:5"), "", 2)
+    log.record(2, peer("10.0.0.1:5"), "ann", 1)
+    log.record(5, peer("10.0.0.2:5"), "", 2)
     time.pass_(10)
-    log.note(6, peer("10.0.0.1:5"), "ann", 1)
+    log.record(6, peer("10.0.0.1:5"), "ann", 1)
     log.flush()
     again = opened(tmp_path, time)
-    again.note(7, peer("10.0.0.3:5"), "", 1)
+    again.record(7, peer("10.0.0.3:5"), "", 1)
     again.flush()
     assert again.find([7, 3, 2, 6]) == [
         Author(2, 1_000_000, "10.0.0.1:5", "ann", "Put"),
@@ -65,10 +65,10 @@ def test_authors_are_found_also_after_a_restart(tmp_path: Path, time: Time) -> N
 
 def test_entry_that_is_applied_again_keeps_its_author(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time)
-    log.note(2, peer("10.0.0.1:5"), "ann", 1)
+    log.record(2, peer("10.0.0.1:5"), "ann", 1)
     log.flush()
     again = opened(tmp_path, time)
-    again.note(2, peer(""), "ann", 1)
+    again.record(2, peer(""), "ann", 1)
     again.flush()
     (author,) = again.find([2])
     assert author.address == "10.0.0.1:5"
@@ -77,7 +77,7 @@ def test_entry_that_is_applied_again_keeps_its_author(tmp_path: Path, time: Time
 def test_oldest_author_file_is_deleted_at_the_size_limit(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time, entries=10)
     for revision in range(2, 202):
-        log.note(revision, peer(f"host-{revision % 3}"), "", 1)
+        log.record(revision, peer(f"host-{revision % 3}"), "", 1)
         time.pass_(1)
     kept = [author.revision for author in log.find(range(2, 202))]
     assert kept[-1] == 201 and 60 < len(kept) <= 10 * FILES
@@ -90,7 +90,7 @@ def test_revision_at_returns_the_revision_of_a_given_time(tmp_path: Path, time: 
     log = opened(tmp_path, time, entries=2)
     for revision in range(10, 16):
         time.pass_(60)
-        log.note(revision, peer(""), "", 1)
+        log.record(revision, peer(""), "", 1)
     log.flush()
     assert log.revision_at(1_000_000) == (0, 9)
     assert log.revision_at(1_000_060) == (10, 10)
@@ -103,7 +103,7 @@ def test_revision_at_returns_the_revision_of_a_given_time(tmp_path: Path, time: 
 def test_revision_at_returns_a_range_for_a_gap_or_a_late_record(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time, entries=2)
     for revision, is_late in ((10, False), (20, False), (21, True), (22, False)):
-        log.note(revision, peer(""), "ann", 1, is_late)
+        log.record(revision, peer(""), "ann", 1, is_late)
         time.pass_(60)
     assert log.revision_at(1_000_030) == (10, 19)
     assert log.revision_at(1_000_090) == (20, 21)
@@ -113,7 +113,7 @@ def test_revision_at_returns_a_range_for_a_gap_or_a_late_record(tmp_path: Path, 
 
 def test_damaged_end_of_a_file_is_ignored(tmp_path: Path, time: Time) -> None:
     log = opened(tmp_path, time)
-    log.note(2, peer("a"), "", 1)
+    log.record(2, peer("a"), "", 1)
     log.flush()
     (file,) = tmp_path.glob("*.log")
     with file.open("ab") as end:
@@ -131,7 +131,7 @@ def test_damaged_list_of_authors_means_unknown_authors(
     tmp_path: Path, time: Time, line: str
 ) -> None:
     log = opened(tmp_path, time)
-    log.note(2, peer("10.0.0.1:1"), "alice", 1)
+    log.record(2, peer("10.0.0.1:1"), "alice", 1)
     log.flush()
     (names,) = tmp_path.glob("*.json")
     names.write_text(line + "\n")

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from kvserver.errors import FatalError
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import (
+    AppliedPosition,
     Defragmented,
     Job,
-    Marks,
     Pair,
     Pause,
     ReadAheadJob,
@@ -60,9 +60,9 @@ def _apply(contents: Contents, changes: list[Change]) -> int:
     return grown
 
 
-def _position_of(contents: Contents) -> Marks:
+def _position_of(contents: Contents) -> AppliedPosition:
     meta = contents[META]
-    return Marks(
+    return AppliedPosition(
         int.from_bytes(meta.get(CONSISTENT_INDEX, b"")),
         int.from_bytes(meta.get(TERM, b"")),
         meta.get(CONF_STATE, b""),
@@ -105,7 +105,7 @@ class MemorySnapshot:
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
-        self.marks = _position_of(contents)
+        self.applied_position = _position_of(contents)
 
     def items(self, table: str) -> Iterator[list[Pair]]:
         pairs = sorted(self._contents[table].items())
@@ -214,7 +214,7 @@ class MemoryBackend:
     def items(self, table: str) -> list[Pair]:
         return sorted(self._now[_small(table)].items())
 
-    def commit_marks(self, consistent_index: int, term: int, conf_state: bytes) -> None:
+    def set_applied_position(self, consistent_index: int, term: int, conf_state: bytes) -> None:
         new = {CONSISTENT_INDEX: consistent_index.to_bytes(8), TERM: term.to_bytes(8)}
         if conf_state:
             new[CONF_STATE] = conf_state
@@ -222,7 +222,7 @@ class MemoryBackend:
         self._position_changed = True
 
     @property
-    def marks(self) -> Marks:
+    def applied_position(self) -> AppliedPosition:
         return _position_of(self._now)
 
     @property

@@ -4,7 +4,7 @@ A line that starts with `> ` is a command. The lines up to the next blank line a
 in order, as this module prints them. Lines that start with `#` are comments. `run_script` runs a
 script and returns it with the actual effects; a test compares the two texts.
 
-Members created by `new` exist. Messages to other members are printed and lost, so that a single
+Only `new` creates members. Messages to other members are printed and lost, so that a single
 member can be tested. Messages between existing members wait until `deliver`.
 
 Commands (n, m are member IDs):

@@ -322,7 +322,7 @@ class SimFs:
         if used + count > self.capacity:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def share(self, handle: int) -> bool:
+    def lock_shared(self, handle: int) -> bool:
         return True
 
     def copy_owner(self, model: str, path: str) -> None:

@@ -200,7 +200,7 @@ class ApplyLoop:
             # A leader has applied its first, empty entry before all others of its term.
             is_leading = self._node.is_leader and self._node.term == self.applied_term
             is_late = proposal is None and not is_leading
-            self._authors.note(self._store.revision, remote, identity.username, kind, is_late)
+            self._authors.record(self._store.revision, remote, identity.username, kind, is_late)
         if is_short and failure is None:
             times.batch_kind = kind
             times.batch.append((request, proposal))

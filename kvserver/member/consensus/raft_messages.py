@@ -76,7 +76,7 @@ class RaftInbox:
             self._node.report_snapshot(member, is_success)
             self._wakeup.request()
 
-    def note_removed(self) -> None:
+    def report_removed(self) -> None:
         """This member has been removed: it stops and never comes back (spec/cluster.md §3.2)."""
         if not self.removed.done():
             self._log.error("the member has been permanently removed from the cluster")

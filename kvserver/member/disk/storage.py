@@ -90,7 +90,7 @@ class MemberStorage:
         self.stats = StorageStats()
         self.read_ahead = ReadAhead(runtime.loop, disk.backend)
         self.received_index = ReceivedIndex()
-        self.applied_index = disk.backend.marks.consistent_index
+        self.applied_index = disk.backend.applied_position.consistent_index
         """Everything up to here is in the backend or its buffer."""
         self.appends_under_way = 0
         self.is_defragmenting = False
@@ -171,7 +171,7 @@ class MemberStorage:
         """Everything up to `index` is in the backend's buffer: schedule its flush."""
         failpoints.hit("beforeWritebackBuf")
         self.applied_index = index
-        self.backend.commit_marks(index, term, self._conf_state_bytes)
+        self.backend.set_applied_position(index, term, self._conf_state_bytes)
         pending_bytes = self.backend.pending_bytes
         self._is_backlogged = pending_bytes > UNFLUSHED_BYTES_MAX
         if pending_bytes >= FLUSH_BYTES_MAX or self.backend.pending_records >= self._flush_records:

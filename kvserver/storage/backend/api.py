@@ -25,7 +25,7 @@ NO_PAUSE: Final[Pause] = nullcontext()
 """A `Pause` that does nothing, for tests, tools, startup and shutdown, which have no event loop."""
 
 
-class Marks(NamedTuple):
+class AppliedPosition(NamedTuple):
     """The position in the raft log that the stored state corresponds to. It is written in the same
     transaction as the changes up to it."""
 
@@ -75,7 +75,7 @@ class Snapshot(Protocol):
     """A read-only view of one moment. Close it soon, because it keeps pages from being reused."""
 
     @property
-    def marks(self) -> Marks: ...
+    def applied_position(self) -> AppliedPosition: ...
 
     def items(self, table: str) -> Iterator[list[Pair]]:
         """Yield all rows of a table in ascending order, in slices of about 1,000 pairs or 1 MB."""
@@ -140,13 +140,13 @@ class Backend(Protocol):
 
     # Durability
 
-    def commit_marks(self, consistent_index: int, term: int, conf_state: bytes) -> None:
+    def set_applied_position(self, consistent_index: int, term: int, conf_state: bytes) -> None:
         """Record that the changes so far are those of the entries up to `consistent_index`. An
         empty `conf_state` keeps the previous one. A flush writes the newest position, so call this
         after each applied entry or batch, before the next `begin_flush`."""
 
     @property
-    def marks(self) -> Marks:
+    def applied_position(self) -> AppliedPosition:
         """The newest applied position, which may not be flushed yet."""
 
     @property

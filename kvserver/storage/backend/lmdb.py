@@ -19,9 +19,9 @@ from typing import Final
 from kvserver.errors import FatalError
 from kvserver.storage.backend import api
 from kvserver.storage.backend.api import (
+    AppliedPosition,
     Defragmented,
     Job,
-    Marks,
     Pair,
     Snapshot,
     Span,
@@ -79,12 +79,12 @@ class LmdbBackend:
             self._last_key = cursor.key() if cursor.last() else b""
             self._size_in_use_bytes = self._environment.in_use_bytes(self._reader)
             self._size_bytes = self._environment.allocated_bytes()
-            self._marks = Marks(
+            self._applied_position = AppliedPosition(
                 int.from_bytes(self.get_from(META, CONSISTENT_INDEX) or b""),
                 int.from_bytes(self.get_from(META, TERM) or b""),
                 self.get_from(META, CONF_STATE) or b"",
             )
-        self._durable_index = self._marks.consistent_index
+        self._durable_index = self._applied_position.consistent_index
 
     # Records
 
@@ -200,18 +200,20 @@ class LmdbBackend:
 
     # Durability
 
-    def commit_marks(self, consistent_index: int, term: int, conf_state: bytes) -> None:
-        old = self._marks
+    def set_applied_position(self, consistent_index: int, term: int, conf_state: bytes) -> None:
+        old = self._applied_position
         rows = self._active.tables[META]
         rows[CONSISTENT_INDEX] = consistent_index.to_bytes(8)
         rows[TERM] = term.to_bytes(8)
         if conf_state:
             rows[CONF_STATE] = conf_state
-        self._marks = Marks(consistent_index, term, conf_state or old.conf_state)
+        self._applied_position = AppliedPosition(
+            consistent_index, term, conf_state or old.conf_state
+        )
 
     @property
-    def marks(self) -> Marks:
-        return self._marks
+    def applied_position(self) -> AppliedPosition:
+        return self._applied_position
 
     @property
     def durable_index(self) -> int:
@@ -303,7 +305,9 @@ class LmdbBackend:
         # which must not be added a second time.
         is_committed = txn.id() != self._reader.id()
         layers = [] if is_committed else [self._flushing]
-        return LmdbSnapshot(self._environment, txn, [*layers, self._active.copy()], self._marks)
+        return LmdbSnapshot(
+            self._environment, txn, [*layers, self._active.copy()], self._applied_position
+        )
 
     @property
     def size_bytes(self) -> int:

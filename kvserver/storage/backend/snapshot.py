@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 import lmdb
 
 from kvserver.limits import FLUSH_SLICE_BYTES, FLUSH_SLICE_RECORDS
-from kvserver.storage.backend.api import Marks, Pair
+from kvserver.storage.backend.api import AppliedPosition, Pair
 from kvserver.storage.backend.environment import Environment, lmdb_errors
 from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
 from kvserver.storage.backend.tables import KEY
@@ -28,9 +28,9 @@ class LmdbSnapshot:
         environment: Environment,
         txn: lmdb.Transaction[bytes],
         layers: Sequence[WriteBuffer],
-        marks: Marks,
+        applied_position: AppliedPosition,
     ) -> None:
-        self.marks = marks
+        self.applied_position = applied_position
         self._environment = environment
         self._layers = layers
         self._txn = txn

@@ -64,13 +64,13 @@ def open_snapshot_file(path: str) -> Iterator[SnapshotFile]:
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if os.path.basename(path) == DATABASE_NAME:
-            _share(path, descriptor)
+            _lock_shared(path, descriptor)
         yield SnapshotFile(path, descriptor)
     finally:
         os.close(descriptor)
 
 
-def _share(path: str, descriptor: int) -> None:
+def _lock_shared(path: str, descriptor: int) -> None:
     """Take a shared lock, or raise ImageError if a running etcd has locked the file. Reading it
     then would return inconsistent pages."""
     try:

@@ -55,7 +55,7 @@ class PageMap:
             raise ImageError(f"corrupt image, page {number}: used twice")
         self._used[number : number + span] = b"\1" * span
 
-    def share(self) -> float:
+    def fraction_read(self) -> float:
         """The share of all pages that has been read so far."""
         return self._used.count(1) / len(self._used)
 

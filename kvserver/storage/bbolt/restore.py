@@ -165,7 +165,7 @@ def _fill_backend(
         importer.run(contents.tables(), bump)
         for member in members:
             backend.put(MEMBERS, format_id(member.id).encode(), encode_member(member))
-        backend.commit_marks(index, FIRST_TERM, encode_conf_state(conf_state))
+        backend.set_applied_position(index, FIRST_TERM, encode_conf_state(conf_state))
         importer.flush()
         membership = Membership(backend)
         membership.restore()

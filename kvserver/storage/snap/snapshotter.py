@@ -58,8 +58,7 @@ def decode_file(content: bytes) -> Snapshot:
 
 
 class Snapshotter:
-    """Manages the snapshot files of a directory. Owner: the flush thread; at startup, the main
-    thread."""
+    """Manages the snapshot files of a directory. Owner: the thread that saves a snapshot."""
 
     def __init__(self, fs: FileSystem, directory: str, log: Logger = NULL_LOGGER) -> None:
         self._fs = fs

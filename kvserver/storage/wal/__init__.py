@@ -11,11 +11,11 @@ Directory
 
 Segment
     Preallocated to 64,000,000 zero bytes. Frames follow one another from offset 0; a frame whose
-    length is 0 ends the written part. Each segment begins with a crc record that has the previous segment's last CRC (0 in the first), then metadata; from the second on, then the
-    hard state; in the first, then a snapshot record {0, 0}. After a write that reaches the
-    segment's size comes the cut: truncate to the used length, sync; write the head of the
-    prepared file, sync; rename it, sync the directory. So every segment but the last ends exactly
-    at its last record.
+    length is 0 ends the written part. Each segment begins with a crc record that has the previous
+    segment's last CRC (0 in the first), then metadata; from the second on, then the hard state; in
+    the first, then a snapshot record {0, 0}. After a write that reaches the segment's size comes
+    the cut: truncate to the used length, sync; write the head of the prepared file, sync; rename
+    it, sync the directory. So every segment but the last ends exactly at its last record.
 
 Frame
     8-byte little-endian length · record · 0-7 zero bytes to a multiple of 8. The low 56 bits of

@@ -178,7 +178,7 @@ async def test_backend_is_flushed_and_defragmented_next_to_a_busy_loop(
     backend = LmdbBackend(str(tmp_path / "db"), 64 * 1024 * 1024)
     for main in range(1, 3501):
         backend.append(main.to_bytes(8) + b"_" + bytes(8), b"record")
-        backend.commit_marks(main, 1, b"")
+        backend.set_applied_position(main, 1, b"")
     finished = asyncio.Event()
     results: list[object] = []
 

@@ -58,4 +58,4 @@ def fill(backend: Backend, first: int, last: int, size_bytes: int = 100) -> None
     consistent index."""
     for main in range(first, last + 1):
         backend.append(revision_key(main), main.to_bytes(8) + bytes(size_bytes))
-        backend.commit_marks(main, 1, b"")
+        backend.set_applied_position(main, 1, b"")

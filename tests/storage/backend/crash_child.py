@@ -26,7 +26,7 @@ def apply_entry(backend: LmdbBackend, index: int) -> None:
     backend.put("lease", b"last", index.to_bytes(8))
     if index > KEPT_RECORDS:
         backend.remove_revisions([revision_key(index - KEPT_RECORDS)])
-    backend.commit_marks(index, 1, b"{}")
+    backend.set_applied_position(index, 1, b"{}")
 
 
 def defragment(backend: LmdbBackend) -> None:

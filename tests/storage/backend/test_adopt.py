@@ -18,7 +18,7 @@ def filled(path: Path, mains: range, index: int) -> LmdbBackend:
     for main in mains:
         backend.append(revision_key(main, 0), b"r%d" % main)
     backend.put("lease", b"l%d" % index, b"x")
-    backend.commit_marks(index, 3, b"{}")
+    backend.set_applied_position(index, 3, b"{}")
     flush(backend)
     return backend
 
@@ -37,7 +37,7 @@ def test_adopting_a_file_drops_all_previous_data(tmp_path: Path) -> None:
     backend.put("lease", b"buffered", b"x")
     view = backend.open_snapshot()
     backend.adopt(str(tmp_path / "new")).run(NO_PAUSE)
-    assert backend.marks.consistent_index == backend.durable_index == 99
+    assert backend.applied_position.consistent_index == backend.durable_index == 99
     assert backend.get(revision_key(2, 0)) is None
     assert backend.get(revision_key(5, 0)) is None
     assert backend.get_many([revision_key(10, 0)]) == [b"r10"]
@@ -47,12 +47,12 @@ def test_adopting_a_file_drops_all_previous_data(tmp_path: Path) -> None:
     assert old[-1] == (revision_key(5, 0), b"in the buffer"), "an open view stands still"
     view.close()
     backend.append(revision_key(20, 0), b"r20")
-    backend.commit_marks(100, 3, b"{}")
+    backend.set_applied_position(100, 3, b"{}")
     flush(backend)
     backend.close()
     assert not (tmp_path / "new").exists()
     again = LmdbBackend(str(tmp_path / "db"), BACKEND_MAP_BYTES_MIN)
-    assert again.marks.consistent_index == 100
+    assert again.applied_position.consistent_index == 100
     assert again.get(revision_key(20, 0)) == b"r20"
     again.close()
 

@@ -96,7 +96,7 @@ class BackendMachine(RuleBasedStateMachine):
     def set_applied_position(self, term: int, conf_state: bytes) -> None:
         self.index += 1
         for backend in self.both():
-            backend.commit_marks(self.index, term, conf_state)
+            backend.set_applied_position(self.index, term, conf_state)
 
     # Jobs
 
@@ -152,7 +152,7 @@ class BackendMachine(RuleBasedStateMachine):
         self.memory = self.memory.after_crash()
         self.jobs, self.has_run = None, False
         self.live = [key for key, _ in self.memory.scan(b"", b"\xff", 10**9)]
-        self.index = self.memory.marks.consistent_index
+        self.index = self.memory.applied_position.consistent_index
 
     # Views
 
@@ -170,7 +170,7 @@ class BackendMachine(RuleBasedStateMachine):
                 [r for s in snapshot.items(table) for r in s] for snapshot in pair
             )
             assert lmdb_rows == memory_rows, table
-        assert pair[0].marks == pair[1].marks
+        assert pair[0].applied_position == pair[1].applied_position
         for snapshot in pair:
             snapshot.close()
 
@@ -194,7 +194,7 @@ class BackendMachine(RuleBasedStateMachine):
 
     @invariant()
     def views_are_equal(self) -> None:
-        assert self.lmdb.marks == self.memory.marks
+        assert self.lmdb.applied_position == self.memory.applied_position
         assert self.lmdb.durable_index == self.memory.durable_index
         for table in ("lease", "meta"):
             assert self.lmdb.items(table) == self.memory.items(table)

@@ -6,7 +6,7 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.proto import auth_pb2
-from kvserver.storage.backend.api import NO_PAUSE, Backend, Defragmented, Marks
+from kvserver.storage.backend.api import NO_PAUSE, AppliedPosition, Backend, Defragmented
 from tests.storage.backend.backends import Subject, fill, flush, revision_key
 
 EVERYTHING = (b"", b"\xff", 10**9)
@@ -191,7 +191,7 @@ def test_put_into_the_key_table_or_an_unknown_table_is_rejected(
 
 def test_applied_position_is_stored_in_the_meta_table(subject: Subject) -> None:
     """consistent_index and term are stored as 8 bytes, confState as JSON (spec/storage.md §4.1)."""
-    subject.backend.commit_marks(258, 3, b'{"voters":[1]}')
+    subject.backend.set_applied_position(258, 3, b'{"voters":[1]}')
     flush(subject.backend)
     assert subject.backend.items("meta") == [
         (b"confState", b'{"voters":[1]}'),
@@ -201,14 +201,14 @@ def test_applied_position_is_stored_in_the_meta_table(subject: Subject) -> None:
 
 
 def test_empty_conf_state_keeps_the_old_one(subject: Subject) -> None:
-    subject.backend.commit_marks(1, 1, b"{}")
-    subject.backend.commit_marks(2, 2, b"")
-    assert subject.backend.marks == Marks(2, 2, b"{}")
+    subject.backend.set_applied_position(1, 1, b"{}")
+    subject.backend.set_applied_position(2, 2, b"")
+    assert subject.backend.applied_position == AppliedPosition(2, 2, b"{}")
     flush(subject.backend)
-    subject.backend.commit_marks(3, 2, b"")
+    subject.backend.set_applied_position(3, 2, b"")
     flush(subject.backend)
     subject.crash()
-    assert subject.backend.marks == Marks(3, 2, b"{}")
+    assert subject.backend.applied_position == AppliedPosition(3, 2, b"{}")
 
 
 def test_applied_index_and_changes_are_one_transaction(subject: Subject) -> None:
@@ -219,7 +219,7 @@ def test_applied_index_and_changes_are_one_transaction(subject: Subject) -> None
     fill(subject.backend, 6, 9)
     subject.backend.put("lease", b"k", b"v")
     subject.crash()
-    assert subject.backend.marks.consistent_index == subject.backend.durable_index == 5
+    assert subject.backend.applied_position.consistent_index == subject.backend.durable_index == 5
     assert mains(subject.backend.scan(*EVERYTHING)) == [1, 2, 3, 4, 5]
     assert subject.backend.items("lease") == []
 
@@ -230,7 +230,7 @@ def test_flush_that_never_ran_is_lost(subject: Subject) -> None:
     assert subject.backend.durable_index == 0
     subject.crash()
     assert subject.backend.scan(*EVERYTHING) == []
-    assert subject.backend.marks == Marks()
+    assert subject.backend.applied_position == AppliedPosition()
 
 
 def test_completed_flush_survives_a_crash_before_it_is_reported(subject: Subject) -> None:
@@ -285,7 +285,7 @@ def test_flush_without_changes_does_nothing(subject: Subject) -> None:
 
 def test_applied_position_alone_is_flushed_but_not_counted_as_pending(subject: Subject) -> None:
     """Entries without effects advance the index too (spec/storage.md §4.3)."""
-    subject.backend.commit_marks(7, 2, b"")
+    subject.backend.set_applied_position(7, 2, b"")
     assert subject.backend.pending_records == 0
     assert flush(subject.backend) == 7
     subject.crash()
@@ -327,7 +327,7 @@ def test_snapshot_does_not_see_later_changes(subject: Subject) -> None:
     records = [pair for piece in snapshot.items("key") for pair in piece]
     assert mains(records) == [1, 3, 4, 5, 6, 7, 9]
     assert [pair for piece in snapshot.items("lease") for pair in piece] == [(b"k", b"old")]
-    assert snapshot.marks.consistent_index == 9
+    assert snapshot.applied_position.consistent_index == 9
     meta = dict(pair for piece in snapshot.items("meta") for pair in piece)
     assert meta[b"consistent_index"] == (9).to_bytes(8)
     snapshot.close()

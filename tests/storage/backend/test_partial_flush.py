@@ -24,7 +24,7 @@ def write_crashed_database(path: str, last_revision: int) -> None:
     """Write revisions 2 to `last_revision`, then the first transaction of a partial flush."""
     with closing(LmdbBackend(path, MAP_SIZE_BYTES)) as backend:
         fill(backend, 2, last_revision)
-        backend.commit_marks(last_revision, 1, b"")
+        backend.set_applied_position(last_revision, 1, b"")
         flush(backend)
     with lmdb.open(path, subdir=False, max_dbs=1) as file, file.begin(write=True) as txn:
         txn.cursor(file.open_db(b"key", txn=txn)).putmulti(PARTIAL, append=True)

@@ -32,7 +32,7 @@ from tests.support.memory_backend import MemoryBackend
     ],
 )
 def test_unreadable_row_is_refused(table: str, key: bytes, value: bytes) -> None:
-    importer = Importer(MemoryBackend(), also=(MEMBERS, MEMBERS_REMOVED))
+    importer = Importer(MemoryBackend(), extra_tables=(MEMBERS, MEMBERS_REMOVED))
     with (
         opened(store_image({table: [(key, value)]})) as image,
         pytest.raises(ImageError, match=f"{table} holds an unreadable record"),

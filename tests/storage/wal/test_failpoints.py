@@ -84,22 +84,22 @@ def test_environment_variable_arms_several_failpoints() -> None:
 
 
 def test_http_endpoint_lists_arms_and_disarms_failpoints() -> None:
-    assert failpoints.answer("PUT", "/beforeCommit", 'return("x")') == (204, "")
-    status, text = failpoints.answer("GET", "/", "")
+    assert failpoints.handle_request("PUT", "/beforeCommit", 'return("x")') == (204, "")
+    status, text = failpoints.handle_request("GET", "/", "")
     assert status == 200
     assert 'beforeCommit=return("x")\n' in text
     assert "raftBeforeSave=\n" in text
     assert len(text.splitlines()) == len(failpoints.NAMES)
     failpoints.hit("beforeCommit")
-    assert failpoints.answer("GET", "/beforeCommit/count", "") == (200, "1")
-    assert failpoints.answer("GET", "/beforeCommit", "") == (200, 'return("x")\n')
-    assert failpoints.answer("DELETE", "/beforeCommit", "") == (204, "")
-    assert failpoints.answer("DELETE", "/beforeCommit", "")[0] == 404
-    assert failpoints.answer("GET", "/beforeCommit", "")[0] == 404
-    assert failpoints.answer("GET", "/beforeCommit/count", "")[0] == 404
-    assert failpoints.answer("PUT", "/beforeCommit", "explode")[0] == 400
-    assert failpoints.answer("PUT", "/nope", "panic")[0] == 404
-    assert failpoints.answer("POST", "/beforeCommit", "panic")[0] == 405
+    assert failpoints.handle_request("GET", "/beforeCommit/count", "") == (200, "1")
+    assert failpoints.handle_request("GET", "/beforeCommit", "") == (200, 'return("x")\n')
+    assert failpoints.handle_request("DELETE", "/beforeCommit", "") == (204, "")
+    assert failpoints.handle_request("DELETE", "/beforeCommit", "")[0] == 404
+    assert failpoints.handle_request("GET", "/beforeCommit", "")[0] == 404
+    assert failpoints.handle_request("GET", "/beforeCommit/count", "")[0] == 404
+    assert failpoints.handle_request("PUT", "/beforeCommit", "explode")[0] == 400
+    assert failpoints.handle_request("PUT", "/nope", "panic")[0] == 404
+    assert failpoints.handle_request("POST", "/beforeCommit", "panic")[0] == 405
 
 
 def test_failpoints_of_the_log_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,15 +77,17 @@ class Disk:
     def _number_in(self, path: str) -> int:
         return int.from_bytes(self.fs.read_file(path))
 
-    def received_marks(self, index: int) -> tuple[int, int] | None:
+    def received_position(self, index: int) -> tuple[int, int] | None:
         """Index and term of a received database that would survive a crash now in the worst case;
         None if the file would be lost."""
         name = snapshot_db_name(index)
         for directory in self.fs.directories.values():
             inode = directory.disk.get(name)
             if inode is not None and directory.live.get(name) is inode:
-                marks = MemoryBackend(self._databases[int.from_bytes(inode.disk)]).marks
-                return marks.consistent_index, marks.term
+                position = MemoryBackend(
+                    self._databases[int.from_bytes(inode.disk)]
+                ).applied_position
+                return position.consistent_index, position.term
         return None
 
     def contents_of(self, path: str) -> Contents:

@@ -120,8 +120,8 @@ class WatchedBackend:
         if table == LEASE:
             self._invariants.lease_deleted(int.from_bytes(key, signed=True))
 
-    def commit_marks(self, consistent_index: int, term: int, conf_state: bytes) -> None:
-        self._backend.commit_marks(consistent_index, term, conf_state)
+    def set_applied_position(self, consistent_index: int, term: int, conf_state: bytes) -> None:
+        self._backend.set_applied_position(consistent_index, term, conf_state)
         if self._events:
             self._end_revision()
         self._invariants.applied(self._process, consistent_index)

@@ -27,7 +27,7 @@ from kvserver.membership import Membership
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft import Message, Ready, plan
 from kvserver.rafthttp.identity import Identity
-from kvserver.rafthttp.joining import Joined
+from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.rafthttp.transfer import TransferLimits
 from kvserver.rpc.access import Access
 from kvserver.rpc.concurrency.election import ElectionService
@@ -303,7 +303,7 @@ class Process:
         urls = (machine.url,)
         return NewCluster(machine.name, urls, TOKEN, cluster, join=self._join if joins else None)
 
-    def _join(self) -> Joined:
+    def _join(self) -> JoinedCluster:
         """Cluster data for a new member, from the first member that responds (spec/cluster.md
         §2.2)."""
         for name in sorted(self.fabric.processes):
@@ -313,7 +313,7 @@ class Process:
             members = other.core.state.membership.known_members(other.member_id)
             for member in members:
                 if self.machine.url in member.peer_urls:
-                    return Joined(member.id, other.core.recovered.cluster_id, tuple(members))
+                    return JoinedCluster(member.id, other.core.recovered.cluster_id, tuple(members))
         raise NoMemberToJoin("no member knows this one")
 
     def _make_network(
@@ -382,7 +382,7 @@ class Process:
         return bool(self.core.cluster.published.done())
 
     def receive(self, sender: int, messages: Iterable[Message]) -> None:
-        self.network.note_remote(sender)
+        self.network.add_remote(sender)
         self.core.member.inbox.receive(list(messages))
 
     def serve_http(self, request: HttpRequest, reply: Callable[[HttpResponse], None]) -> None:

@@ -18,7 +18,7 @@ from kvserver.membership import Membership
 from kvserver.raft import Message, MessageType
 from kvserver.raft.codec import decode_message, encode_message
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse, PeerUnreachable
-from kvserver.rafthttp.identity import Identity, RefusedPeer
+from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.network import without_stale_acknowledgements
 from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.peer_urls import PeerUrls
@@ -147,7 +147,7 @@ class Fabric:
                 self.world.call_later(
                     self._message_delay(link),
                     source.loop,
-                    source.core.member.inbox.note_removed,
+                    source.core.member.inbox.report_removed,
                 )
             return
         if self.encodes:
@@ -259,7 +259,7 @@ class SimNetwork:
                 self._peers[number] = SimPeer(number, urls, self._process)
         self._remotes -= set(wanted)
 
-    def note_remote(self, member: int, urls: str = "") -> None:
+    def add_remote(self, member: int, urls: str = "") -> None:
         if member not in self._peers:
             self._remotes.add(member)
 
@@ -270,7 +270,7 @@ class SimNetwork:
 
     def check_sender(self, number: int) -> None:
         if self._membership.is_removed(number):
-            raise RefusedPeer(403, "cannot process message from removed member")
+            raise PeerRequestRejected(403, "cannot process message from removed member")
 
     def receive(self, message: Message, size_bytes: int = 0) -> None:
         """Take a message that arrived with a database; all others use `Fabric.send_raft`."""

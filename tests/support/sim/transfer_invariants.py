@@ -64,13 +64,13 @@ class TransferInvariants:
             self._world.fail(f"{process.name} takes the database of a removed member")
         snapshot = message.snapshot
         assert snapshot is not None
-        marks = process.machine.disk.received_marks(snapshot.index)
+        position = process.machine.disk.received_position(snapshot.index)
         # A snapshot that isn't newer than the log may have been deleted already.
         is_newer = snapshot.index > process.core.member.node.committed
-        if is_newer and marks != (snapshot.index, snapshot.term):
+        if is_newer and position != (snapshot.index, snapshot.term):
             self._world.fail(
                 f"{process.name} is told of snapshot {snapshot.index}:{snapshot.term}, "
-                f"and its disk has {marks}"
+                f"and its disk has {position}"
             )
         sender = process.fabric.processes.get(process.fabric.names.get(message.from_, ""))
         if sender is not None:
