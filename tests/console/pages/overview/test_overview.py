@@ -167,7 +167,7 @@ DATA_PAGES = (
 
 
 @pytest.fixture
-def silence(patience, monkeypatch) -> None:
+def silence(long_timeouts, monkeypatch) -> None:
     """A stopped member is detected as quickly as in production."""
     monkeypatch.setattr(reading, "STATUS_SECONDS", STATUS_SECONDS)
     monkeypatch.setattr(lens, "COMPARISON_SECONDS_MAX", COMPARISON_SECONDS_MAX)
@@ -307,7 +307,13 @@ def test_operations_pages_of_an_unreachable_cluster_are_explained(dead_cluster: 
         text = plain(answer.text)
         says = any(
             w in text
-            for w in ("does not respond", "does not answer", "No member", "not responding")
+            for w in (
+                "does not respond",
+                "does not answer",
+                "No member",
+                "No voting member",
+                "not responding",
+            )
         )
         says = says or "not met: There is a leader" in text
         says_elsewhere = name in {"over_time", "sizes"}  # the console's own memory
