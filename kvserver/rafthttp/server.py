@@ -91,7 +91,7 @@ class RaftHttp:
         network.check_sender(message.from_)
         if message.to and message.to != network.identity.member_id:
             raise PeerRequestRejected(500, "error processing raft message")
-        network.note_remote(message.from_, request.headers.get("x-peerurls", ""))
+        network.add_remote(message.from_, request.headers.get("x-peerurls", ""))
         network.receive(message, len(request.body))
         return self._no_content()
 
