@@ -118,8 +118,13 @@ def test_console_on_old_data_directory_keeps_accounts_connections_and_audit(
             text: str = browser.open(console.base + path, body).read().decode()
             return text
 
-        token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page("/login"))[0]
-        page("/login", csrfmiddlewaretoken=token, username="admin", password=PASSWORD)
+        def submit(path: str, **form: str) -> None:
+            token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page(path))[0]
+            page(path, csrfmiddlewaretoken=token, **form)
+
+        submit("/login", username="admin", password=PASSWORD)
+        # The admin still has to replace the first password.
+        submit("/password", current=PASSWORD, new=f"new {PASSWORD}", again=f"new {PASSWORD}")
         keys = [kv_pb2.KeyValue.FromString(bytes.fromhex(each)).key for each in expected["keys"]]
         listed = page("/c/local/keys?prefix=")
         assert all(key.decode() in listed for key in keys)
