@@ -59,8 +59,8 @@ MODULES = {
     "transport/http1": "paced_input",
     "transport/http2": """
         connection continued_block control_frames frame_writer frames grpc_call hpack_decoder
-        hpack_encoder huffman keepalive request_head request_reader stream stream_table
-        streaming_call unary_call
+        hpack_encoder http_exchange huffman keepalive request_head request_reader stream
+        stream_table streaming_call unary_call
     """,
     "watch": """
         deletion_sender delivery encoded_events history_batch hub interval_tree long_revision stream
