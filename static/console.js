@@ -1,14 +1,14 @@
-// What htmx does not do for the console. Everything here is a comfort: without it every action
-// still works as a plain link or form.
+// Behaviour that all pages share and that htmx doesn't provide. It is optional: without it, every
+// action still works as a plain link or form.
 "use strict";
 
 (() => {
   const all = (selector, root = document) => [...root.querySelectorAll(selector)];
-  const typing = (element) =>
+  const isTextInput = (element) =>
     element instanceof HTMLElement &&
     (element.isContentEditable || element.shadowRoot || /^(INPUT|TEXTAREA|SELECT)$/.test(element.tagName));
 
-  // --- things that only make sense with scripts show themselves -------------------------------
+  // --- show the controls that need JavaScript ----------------------------------------------------
   function reveal(root) {
     all("[data-copy], [data-copy-text], [data-dismiss], [data-live], [data-scripted]", root).forEach((element) => {
       element.hidden = false;
@@ -55,12 +55,12 @@
     const dialog = document.getElementById("dialog");
     if (event.detail.target !== dialog || !dialog.children.length) return;
     if (!dialog.open) dialog.showModal();
-    // The safe way out has the focus: a stray Enter deletes nothing.
+    // Focus Cancel, so that an accidental Enter deletes nothing.
     const cancel = dialog.querySelector("[data-close]");
     if (cancel) cancel.focus();
   });
 
-  // A fragment that answers with an error page shows that page, not a fragment of it.
+  // If the request for a fragment fails, replace the main content with the error page.
   document.addEventListener("htmx:beforeSwap", (event) => {
     const detail = event.detail;
     if (detail.xhr.status < 400) return;
@@ -73,41 +73,41 @@
 
   document.addEventListener("htmx:load", (event) => reveal(event.detail.elt));
 
-  // --- a live region that is swapped keeps the focus and what is unfolded -----------------------
-  // htmx itself keeps the focus in a swap of its own if the element has an id, and not in what comes
-  // over a socket. What has none is known by what it is, where it leads and what it says.
-  const STOPS = "a[href], button, summary, [tabindex]";
+  // Keep the focus and the open <details> when a live region is swapped. htmx restores the focus
+  // only for elements with an id, and not after WebSocket messages. An element without an id is
+  // identified by its tag, link target and label.
+  const FOCUSABLE = "a[href], button, summary, [tabindex]";
   const signature = (element) =>
     [element.tagName, element.getAttribute("href"), element.ariaLabel ?? element.textContent].join("\n");
-  let held = null;
-  function hold() {
+  let savedState = null;
+  function saveState() {
     const focused = document.activeElement;
-    held = {
-      find: focused && focused !== document.body && finder(focused),
-      open: all("main details[open][id]").map((each) => each.id),
+    savedState = {
+      find: focused && focused !== document.body && makeLocator(focused),
+      open: all("main details[open][id]").map((element) => element.id),
     };
   }
-  function finder(focused) {
+  function makeLocator(focused) {
     if (focused.id) return () => document.getElementById(focused.id);
     const wanted = signature(focused);
-    const around = focused.parentElement?.closest("[id]")?.id;
+    const containerId = focused.parentElement?.closest("[id]")?.id;
     return () => {
-      const stops = all(STOPS, document.getElementById(around) ?? document);
-      return stops.find((each) => signature(each) === wanted);
+      const candidates = all(FOCUSABLE, document.getElementById(containerId) ?? document);
+      return candidates.find((element) => signature(element) === wanted);
     };
   }
-  function restore() {
-    if (!held) return;
-    held.open.forEach((id) => {
+  function restoreState() {
+    if (!savedState) return;
+    savedState.open.forEach((id) => {
       const details = document.getElementById(id);
       if (details) details.open = true;
     });
-    const was = held.find;
-    held = null;
-    if (was && document.activeElement === document.body) was()?.focus({ preventScroll: true });
+    const locate = savedState.find;
+    savedState = null;
+    if (locate && document.activeElement === document.body) locate()?.focus({ preventScroll: true });
   }
-  for (const before of ["htmx:beforeSwap", "htmx:wsBeforeMessage"]) document.addEventListener(before, hold);
-  for (const after of ["htmx:afterSwap", "htmx:wsAfterMessage"]) document.addEventListener(after, restore);
+  for (const before of ["htmx:beforeSwap", "htmx:wsBeforeMessage"]) document.addEventListener(before, saveState);
+  for (const after of ["htmx:afterSwap", "htmx:wsAfterMessage"]) document.addEventListener(after, restoreState);
 
   // --- theme: changed in place, so that nothing typed on the page is lost -----------------------
   document.addEventListener("submit", async (event) => {
@@ -123,17 +123,18 @@
     });
     form.closest("details").open = false;
     const body = new URLSearchParams(new FormData(form, event.submitter));
-    // It is sent though the page is left at once; lost, the next page has the theme of before.
+    // `keepalive` completes the request even if the user leaves the page at once. If it fails, the
+    // next page has the previous theme.
     await fetch(form.action, { method: "POST", body, redirect: "manual", keepalive: true }).catch(() => {});
   });
 
   // --- countdowns ------------------------------------------------------------------------------
   function duration(seconds) {
-    const two = (number) => String(number).padStart(2, "0");
+    const pad = (number) => String(number).padStart(2, "0");
     if (seconds < 60) return `${seconds}\u00a0s`;
-    if (seconds < 3600) return `${Math.floor(seconds / 60)}:${two(seconds % 60)}`;
+    if (seconds < 3600) return `${Math.floor(seconds / 60)}:${pad(seconds % 60)}`;
     if (seconds < 86400) {
-      return `${Math.floor(seconds / 3600)}\u00a0h ${two(Math.floor((seconds % 3600) / 60))}\u00a0min`;
+      return `${Math.floor(seconds / 3600)}\u00a0h ${pad(Math.floor((seconds % 3600) / 60))}\u00a0min`;
     }
     return `${Math.floor(seconds / 86400)}\u00a0d ${Math.floor((seconds % 86400) / 3600)}\u00a0h`;
   }
@@ -144,60 +145,60 @@
     });
   }, 1000);
 
-  // --- live regions: socket first, poll when there is none -------------------------------------
+  // --- live regions: use the WebSocket, and poll while it is closed ------------------------------
   const POLL_MS = 5000;
   let pollTimer = null;
 
-  function live(element, state, words) {
+  function setLiveState(element, state, label) {
     const chip = document.querySelector(element.dataset.liveSource);
     if (!chip) return;
     chip.dataset.live = state;
-    chip.querySelector(".live-text").textContent = words;
+    chip.querySelector(".live-text").textContent = label;
   }
   function poll(element) {
     if (pollTimer) return;
-    live(element, "poll", "every 5 s");
+    setLiveState(element, "poll", "every 5 s");
     pollTimer = setInterval(() => {
       if (!document.hidden) htmx.trigger(element.dataset.livePoll, "poll");
     }, POLL_MS);
   }
-  // A page that drives its socket itself has no `data-live-source`.
+  // A page that manages its socket itself has no `data-live-source`.
   document.addEventListener("htmx:wsOpen", (event) => {
     if (!event.target.matches("[data-live-source]")) return;
     clearInterval(pollTimer);
     pollTimer = null;
-    live(event.target, "on", "live");
+    setLiveState(event.target, "on", "live");
   });
   document.addEventListener("htmx:wsClose", (event) => {
     if (!event.target.matches("[data-live-source]")) return;
     const code = event.detail.event.code;
     if (code === 4401) location.reload();
-    else if (code === 4403) live(event.target, "off", "stopped: not allowed");
+    else if (code === 4403) setLiveState(event.target, "off", "stopped: not allowed");
     else poll(event.target);
-    // The extension connects again by itself after network failures only.
+    // The htmx extension reconnects automatically only after network failures.
     if (code >= 4500) setTimeout(event.detail.socketWrapper.reconnect, POLL_MS);
   });
 
   // --- keyboard ----------------------------------------------------------------------------------
-  let going = -Infinity;
+  let goPressedAt = -Infinity;
   document.addEventListener("keydown", (event) => {
     if (event.key === "Escape") {
       const open = document.querySelector("details.menu[open]");
       if (open) {
         open.open = false;
         open.querySelector("summary").focus();
-      } else if (typing(event.target)) event.target.blur();
+      } else if (isTextInput(event.target)) event.target.blur();
       return;
     }
     if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && event.target.matches?.("textarea")) {
       event.target.form?.querySelector(".btn.primary")?.click();
       return;
     }
-    if (event.ctrlKey || event.metaKey || event.altKey || typing(event.target)) return;
+    if (event.ctrlKey || event.metaKey || event.altKey || isTextInput(event.target)) return;
     if (document.querySelector("dialog[open]")) return;
-    // By when a key was pressed: a page that was busy hears both late.
-    if (event.timeStamp - going < 1200) {
-      going = -Infinity;
+    // Compare event timestamps, because a busy page receives both key events late.
+    if (event.timeStamp - goPressedAt < 1200) {
+      goPressedAt = -Infinity;
       const entry = document.querySelector(`[data-go="${CSS.escape(event.key)}"]`);
       if (entry) {
         event.preventDefault();
@@ -206,19 +207,19 @@
       return;
     }
     if (event.key === "g") {
-      going = event.timeStamp;
+      goPressedAt = event.timeStamp;
       return;
     }
-    // What the page is about comes before its frame.
+    // A shortcut in the main content takes precedence over one in the header or sidebar.
     const hotkey = `[data-hotkey="${CSS.escape(event.key)}"]`;
     const target = document.querySelector(`main ${hotkey}`) ?? document.querySelector(hotkey);
     if (!target) return;
     event.preventDefault();
-    if (typing(target)) target.select();
+    if (isTextInput(target)) target.select();
     else target.click();
   });
 
-  // A page is read from its beginning, although the focus may be on a button at its end.
+  // Start at the top of the page, even if a button at its end has the focus.
   addEventListener("load", () => requestAnimationFrame(() => {
     if (document.activeElement?.autofocus && !location.hash) scrollTo(0, 0);
   }));

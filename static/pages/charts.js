@@ -1,8 +1,8 @@
-// The values of a chart under the pointer. Without this file its table has them.
+// Shows a tooltip with the chart's values at the pointer. The chart's table has the same values.
 "use strict";
 
 (() => {
-  const WIDTH = 600;  // of the plot, in the drawing's units
+  const WIDTH = 600;  // of the plot area, in SVG units
   document.addEventListener("pointermove", (event) => {
     const plot = event.target.closest?.(".plot");
     for (const other of document.querySelectorAll(".chart .tip")) {

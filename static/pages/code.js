@@ -1,5 +1,5 @@
-// Turns the field of a value into a code editor. The text field stays what the form sends; without
-// this file it is the editor.
+// Replaces the textarea of a value with a code editor. The form still submits the textarea, which
+// is also the fallback without JavaScript.
 "use strict";
 
 (() => {
@@ -12,12 +12,12 @@
     syntaxHighlighting, tags, toml, yaml,
   } = CodeMirror;
   const CHECKED_LENGTH_MAX = 500_000;
-  const ENDINGS = { json: "json", yaml: "yaml", yml: "yaml", toml: "toml" };
+  const FORMAT_BY_EXTENSION = { json: "json", yaml: "yaml", yml: "yaml", toml: "toml" };
   const LANGUAGES = { json, yaml, toml: () => StreamLanguage.define(toml) };
 
-  // A new key's name can still change; its value is then checked by the new ending.
+  // The name of a new key can still change, so its extension is read again for every check.
   const key = document.getElementById("key");
-  const format = () => field.dataset.code || (ENDINGS[key?.value.split(".").at(-1).toLowerCase()] ?? "");
+  const format = () => field.dataset.code || (FORMAT_BY_EXTENSION[key?.value.split(".").at(-1).toLowerCase()] ?? "");
 
   const colours = HighlightStyle.define([
     { tag: [tags.propertyName, tags.definition(tags.propertyName)], color: "var(--accent)" },
@@ -52,9 +52,9 @@
     body.set("format", name);
     body.set("value", view.state.doc.toString());
     const headers = { "X-CSRFToken": field.form.elements.csrfmiddlewaretoken.value };
-    const answer = await fetch(field.dataset.check, { method: "POST", body, headers }).catch(() => null);
-    if (!answer?.ok) return [];  // it is checked again before it is saved
-    const problem = await answer.json();
+    const response = await fetch(field.dataset.check, { method: "POST", body, headers }).catch(() => null);
+    if (!response?.ok) return [];  // it is checked again before it is saved
+    const problem = await response.json();
     if (!problem.message) return [];
     const line = view.state.doc.line(Math.min(problem.line, view.state.doc.lines));
     const from = Math.min(line.from + problem.column - 1, line.to);
@@ -62,7 +62,7 @@
     return [{ from, to: Math.min(from + 1, line.to), severity: "error", message }];
   }
 
-  function send() {
+  function submit() {
     field.form.querySelector(".btn.primary").click();
     return true;
   }
@@ -70,9 +70,9 @@
   const language = LANGUAGES[format()] ?? (/^\s*[[{]/.test(field.value) ? json : null);
   const host = document.createElement("div");
   host.className = "code";
-  // As high as the value, within the limits of the style sheet; it can be dragged.
+  // Fit the height to the value, within the stylesheet's limits. The user can resize it.
   host.style.height = `${(field.value.split("\n").length + 2) * 20}px`;
-  // In a shadow tree the editor's styles are allowed by the Content-Security-Policy.
+  // The Content-Security-Policy allows the editor's styles only in a shadow tree.
   const root = host.attachShadow({ mode: "open" });
   field.after(host);
   const view = new EditorView({
@@ -85,7 +85,7 @@
         highlightActiveLine(), highlightSelectionMatches(), indentOnInput(), bracketMatching(), search({ top: true }),
         EditorView.lineWrapping, theme, syntaxHighlighting(colours), linter(problems, { delay: 500 }),
         EditorView.contentAttributes.of({ "aria-label": "Value", spellcheck: "false" }),
-        keymap.of([{ key: "Mod-Enter", run: send }, ...defaultKeymap, ...historyKeymap, ...searchKeymap, ...foldKeymap]),
+        keymap.of([{ key: "Mod-Enter", run: submit }, ...defaultKeymap, ...historyKeymap, ...searchKeymap, ...foldKeymap]),
         ...(language ? [language()] : []),
         EditorView.updateListener.of((update) => {
           if (!update.docChanged) return;
@@ -115,7 +115,8 @@
     view.focus();
   });
 
-  // JSON with line breaks. Only white space changes: parsing would round large numbers.
+  // Return `text` as indented JSON, or null if it is invalid. Only white space changes, because
+  // parsing and serializing would round large numbers.
   function indented(text) {
     try {
       JSON.parse(text);

@@ -1,5 +1,5 @@
-// Keeps what is being edited, in this tab: it survives leaving the page and an expired session until
-// it is saved. Without this the form works the same, and the browser keeps nothing.
+// Keeps an unsaved value as a draft in sessionStorage, so that it survives leaving the page and an
+// expired session. The form also works without this script.
 "use strict";
 
 (() => {
@@ -10,11 +10,11 @@
       sessionStorage.setItem(storageKey(name), JSON.stringify(draft));
       return true;
     } catch {
-      return false;  // too large for the browser
+      return false;  // the storage quota is exceeded
     }
   };
 
-  // A key that is newer than the draft that was sent: it has been saved.
+  // Delete a submitted draft once the key has a newer revision: the draft has been saved.
   const shown = document.querySelector("[data-saved]");
   for (const name of shown ? [shown.dataset.saved, `${shown.dataset.cluster}:new`] : []) {
     const draft = read(name);
@@ -35,36 +35,37 @@
   const { value, base } = form.elements;
   const original = value.value;
   const isNew = !base;
-  let isKept = true;
+  let isStored = true;
   let isLeaving = false;
 
   const draft = read(name);
   if (draft && draft.value !== original && "fresh" in form.dataset) {
     value.value = draft.value;
-    // Saving compares with the revision that the edit began from, so nothing newer is overwritten.
+    // Restore the revision that the edit started from, so that saving can't overwrite a newer
+    // value.
     if (base) base.value = draft.base;
     const note = form.querySelector("[data-restored]");
     note.hidden = false;
     note.querySelector("button").addEventListener("click", () => {
-      forget();
+      discardDraft();
       location.reload();
     });
   }
 
-  function forget() {
+  function discardDraft() {
     sessionStorage.removeItem(storageKey(name));
     isLeaving = true;
   }
   value.addEventListener("input", () => {
-    isKept = write(name, { value: value.value, base: base?.value ?? 0 });
+    isStored = write(name, { value: value.value, base: base?.value ?? 0 });
   });
-  form.querySelector("[data-discard]")?.addEventListener("click", forget);
+  form.querySelector("[data-discard]")?.addEventListener("click", discardDraft);
   form.addEventListener("submit", () => {
     isLeaving = true;
     const current = read(name);
     if (isNew && current) write(name, { ...current, isSent: true });
   });
   addEventListener("beforeunload", (event) => {
-    if (!isLeaving && !isKept) event.preventDefault();
+    if (!isLeaving && !isStored) event.preventDefault();
   });
 })();

@@ -1,5 +1,5 @@
-// The tree of the key browser: branches open in place, and the keyboard is that of the ARIA tree
-// pattern. Without this every row is a plain link to a page that shows the same.
+// The tree of the key browser. Branches expand in place, and the keyboard follows the ARIA tree
+// pattern. Without this script, every row is a plain link to a page with the same content.
 "use strict";
 
 (() => {
@@ -10,41 +10,41 @@
   const parent = (item) =>
     item.parentElement.parentElement.closest("li")?.querySelector(":scope > [role=treeitem]");
 
-  // --- one stop for Tab ---------------------------------------------------------------------------
-  function stopAt(item) {
-    items().forEach((each) => { each.tabIndex = each === item ? 0 : -1; });
+  // --- the tree is a single tab stop -------------------------------------------------------------
+  function setTabStop(item) {
+    items().forEach((node) => { node.tabIndex = node === item ? 0 : -1; });
   }
-  function enter() {
+  function resetTabStop() {
     if (!tree()) return;
-    stopAt(tree().querySelector("[aria-current]") ?? items()[0]);
+    setTabStop(tree().querySelector("[aria-current]") ?? items()[0]);
   }
   function focus(item) {
     if (!item) return;
-    stopAt(item);
+    setTabStop(item);
     item.focus();
   }
 
   // --- branches -----------------------------------------------------------------------------------
-  async function rowsOf(item, level) {
+  async function fetchRows(item, level) {
     const url = new URL(item.href);
     url.pathname += "/tree";
     url.searchParams.set("level", level);
-    const answer = await fetch(url, { headers: { "HX-Request": "true" } });
-    if (answer.status === 401) location.reload();
-    if (!answer.ok) throw new Error(answer.status);
-    return answer.text();
+    const response = await fetch(url, { headers: { "HX-Request": "true" } });
+    if (response.status === 401) location.reload();
+    if (!response.ok) throw new Error(response.status);
+    return response.text();
   }
   async function open(item) {
     if (item.getAttribute("aria-expanded") !== "false") return;
     let rows = group(item);
-    if (item.matches(".busy")) return;  // asked for already
+    if (item.matches(".busy")) return;  // already requested
     if (!rows) {
       rows = document.createElement("ul");
       rows.setAttribute("role", "group");
       rows.id = item.dataset.group;
       item.classList.add("busy");
       try {
-        rows.innerHTML = await rowsOf(item, Number(item.ariaLevel) + 1);
+        rows.innerHTML = await fetchRows(item, Number(item.ariaLevel) + 1);
       } catch {
         location.assign(item.href);
         return;
@@ -56,27 +56,27 @@
     }
     rows.hidden = false;
     item.setAttribute("aria-expanded", "true");
-    stopAt(document.activeElement?.matches("[role=treeitem]") ? document.activeElement : item);
+    setTabStop(document.activeElement?.matches("[role=treeitem]") ? document.activeElement : item);
   }
   function close(item) {
     if (item.getAttribute("aria-expanded") !== "true") return;
     const rows = group(item);
-    const had = rows?.contains(document.activeElement);
+    const hadFocus = rows?.contains(document.activeElement);
     if (rows) rows.hidden = true;
     item.setAttribute("aria-expanded", "false");
-    if (had) focus(item);
+    if (hadFocus) focus(item);
   }
-  async function more(item) {
+  async function loadMore(item) {
     const row = item.parentElement;
-    const holder = document.createElement("ul");
+    const container = document.createElement("ul");
     try {
-      holder.innerHTML = await rowsOf(item, item.ariaLevel);
+      container.innerHTML = await fetchRows(item, item.ariaLevel);
     } catch {
       location.assign(item.href);
       return;
     }
-    const first = holder.querySelector("[role=treeitem]");
-    row.replaceWith(...holder.children);
+    const first = container.querySelector("[role=treeitem]");
+    row.replaceWith(...container.children);
     htmx.process(tree());
     focus(first);
   }
@@ -85,26 +85,26 @@
     if (event.ctrlKey || event.metaKey || event.shiftKey || event.button) return;
     const item = event.target.closest("#tree [role=treeitem]");
     if (!item) return;
-    stopAt(item);
+    setTabStop(item);
     if (item.hasAttribute("data-more")) {
       event.preventDefault();
-      more(item);
+      loadMore(item);
     } else if (event.target.closest(".tw") && item.hasAttribute("aria-expanded")) {
-      // The triangle opens and closes; the name also goes there.
+      // A click on the triangle only toggles the branch. A click on the name also navigates.
       event.preventDefault();
       event.stopImmediatePropagation();
       if (item.ariaExpanded === "true") close(item);
       else open(item);
     } else if (item.hasAttribute("hx-get")) {
       open(item);
-      choose(item);
+      markCurrent(item);
     }
   }, true);
 
-  function choose(item) {
-    tree().querySelectorAll(".current").forEach((each) => {
-      each.classList.remove("current");
-      each.removeAttribute("aria-current");
+  function markCurrent(item) {
+    tree().querySelectorAll(".current").forEach((node) => {
+      node.classList.remove("current");
+      node.removeAttribute("aria-current");
     });
     item.classList.add("current");
     item.setAttribute("aria-current", "true");
@@ -118,9 +118,9 @@
     typedAt = Date.now();
     const all = items();
     const from = all.indexOf(item) + (typed.length > 1 ? 0 : 1);
-    const ring = [...all.slice(from), ...all.slice(0, from)];
-    const name = (each) => (each.querySelector(".nm") ?? each).textContent.toLowerCase();
-    focus(ring.find((each) => name(each).replace(/^\W/, "").startsWith(typed) || name(each).startsWith(typed)));
+    const candidates = [...all.slice(from), ...all.slice(0, from)];
+    const name = (node) => (node.querySelector(".nm") ?? node).textContent.toLowerCase();
+    focus(candidates.find((node) => name(node).replace(/^\W/, "").startsWith(typed) || name(node).startsWith(typed)));
   }
   const KEYS = {
     ArrowDown: (item, all) => focus(all[all.indexOf(item) + 1]),
@@ -137,17 +137,17 @@
     },
     "*": (item) => {
       const level = item.parentElement.parentElement;
-      level.querySelectorAll(":scope > li > [aria-expanded=false]").forEach((each) => open(each));
+      level.querySelectorAll(":scope > li > [aria-expanded=false]").forEach((node) => open(node));
     },
     " ": (item) => item.click(),
   };
   document.addEventListener("keydown", (event) => {
     const item = event.target.closest?.("#tree [role=treeitem]");
     if (!item || event.ctrlKey || event.metaKey || event.altKey) return;
-    const act = KEYS[event.key];
-    if (act) {
+    const handler = KEYS[event.key];
+    if (handler) {
       typed = "";
-      act(item, items());
+      handler(item, items());
     }
     else if (event.key.length === 1 && event.key !== "/" && event.key !== "?") typeAhead(item, event.key.toLowerCase());
     else return;
@@ -155,16 +155,16 @@
     event.stopPropagation();
   }, true);
 
-  // --- what the pane shows after a click in the tree ------------------------------------------------
+  // --- update the pane after a click in the tree -------------------------------------------------
   document.addEventListener("htmx:afterSettle", (event) => {
-    if (event.detail.target?.id === "tree" || event.target.id === "tree") enter();
+    if (event.detail.target?.id === "tree" || event.target.id === "tree") resetTabStop();
     if (event.target.id !== "pane") return;
     const browser = document.querySelector(".browser");
-    const cause = event.detail.requestConfig?.elt;
-    if (!cause?.matches("[role=treeitem]")) return;
-    browser.dataset.show = cause.hasAttribute("aria-expanded") ? "tree" : "pane";
-    // Whoever opened a key wants to read it and use its letters.
-    if (!cause.hasAttribute("aria-expanded") && document.activeElement === cause) {
+    const trigger = event.detail.requestConfig?.elt;
+    if (!trigger?.matches("[role=treeitem]")) return;
+    browser.dataset.show = trigger.hasAttribute("aria-expanded") ? "tree" : "pane";
+    // Move the focus to the opened key, so that its keyboard shortcuts work.
+    if (!trigger.hasAttribute("aria-expanded") && document.activeElement === trigger) {
       const title = document.querySelector("#pane h1");
       title.tabIndex = -1;
       title.focus({ preventScroll: browser.dataset.show !== "pane" });
@@ -192,7 +192,7 @@
   document.addEventListener("htmx:afterSettle", countSelected);
   addEventListener("pageshow", countSelected);
 
-  // --- a search that goes on by itself, until the end or until somebody stops it ---------------------
+  // --- continue a search until it ends or the user stops it --------------------------------------
   let running = false;
   async function runScan(button) {
     running = true;
@@ -200,19 +200,19 @@
     const area = document.getElementById("scan");
     const rows = document.getElementById("scan-rows");
     while (running && area.isConnected && area.dataset.next) {
-      const answer = await fetch(area.dataset.next);
-      const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-      const fresh = page.getElementById("scan");
-      if (!answer.ok || !fresh) {
+      const response = await fetch(area.dataset.next);
+      const page = new DOMParser().parseFromString(await response.text(), "text/html");
+      const nextArea = page.getElementById("scan");
+      if (!response.ok || !nextArea) {
         location.assign(area.dataset.next);
         return;
       }
       const found = page.querySelectorAll("#scan-rows tr:not(.none)");
       if (found.length) rows.querySelector(".none")?.remove();
       rows.append(...found);
-      area.dataset.next = fresh.dataset.next;
-      area.querySelector(".scan-line").replaceWith(fresh.querySelector(".scan-line"));
-      area.querySelector("progress").value = fresh.querySelector("progress").value;
+      area.dataset.next = nextArea.dataset.next;
+      area.querySelector(".scan-line").replaceWith(nextArea.querySelector(".scan-line"));
+      area.querySelector("progress").value = nextArea.querySelector("progress").value;
       const next = area.querySelector("a[rel=next]");
       if (area.dataset.next) next.href = area.dataset.next;
       else next.remove();
@@ -231,5 +231,5 @@
     else runScan(button);
   });
 
-  enter();
+  resetTabStop();
 })();

@@ -1,31 +1,31 @@
-// The palette (Ctrl K) and the sheet of keys (?). The palette follows the ARIA combobox pattern:
-// the focus stays in the field, the option that Enter takes is its active descendant.
+// The command palette (Ctrl K) and the list of keyboard shortcuts (?). The palette follows the ARIA
+// combobox pattern: the focus stays in the input, and Enter opens its active descendant.
 "use strict";
 
 (() => {
   const palette = document.getElementById("palette");
-  const sheet = document.getElementById("shortcuts");
-  if (!palette || !sheet) return;
+  const shortcutsDialog = document.getElementById("shortcuts");
+  if (!palette || !shortcutsDialog) return;
   const input = document.getElementById("palette-input");
   const list = document.getElementById("palette-list");
   const options = () => [...list.querySelectorAll('a[role="option"]')];
   const active = () => list.querySelector('[aria-selected="true"]');
-  let moved = false;
-  let entered = false;
+  let hasMovedSelection = false;
+  let isEnterPending = false;
 
   // --- palette ---------------------------------------------------------------------------------
   function open() {
     if (document.querySelector("dialog[open]")) return;
     palette.showModal();
     input.value = "";
-    moved = entered = false;
+    hasMovedSelection = isEnterPending = false;
     htmx.trigger(input, "palette");
   }
 
-  function choose(option) {
-    options().forEach((each, number) => {
-      each.id = `go-${number}`;
-      each.setAttribute("aria-selected", String(each === option));
+  function select(option) {
+    options().forEach((node, number) => {
+      node.id = `go-${number}`;
+      node.setAttribute("aria-selected", String(node === option));
     });
     if (!option) {
       input.removeAttribute("aria-activedescendant");
@@ -35,21 +35,21 @@
     option.scrollIntoView({ block: "nearest" });
   }
 
-  // What is listed was found for what is typed, not for the beginning of it.
-  const isAnswer = () => list.querySelector("[data-of]")?.dataset.of === input.value;
-  const isBusy = () => !isAnswer() || (!active() && list.querySelector('[aria-busy="true"]'));
+  // Whether the results belong to the current input, and not to an earlier one.
+  const isUpToDate = () => list.querySelector("[data-of]")?.dataset.of === input.value;
+  const isBusy = () => !isUpToDate() || (!active() && list.querySelector('[aria-busy="true"]'));
 
   new MutationObserver(() => {
-    // What somebody has moved to stays when keys arrive below it.
-    choose((moved && active()) || options()[0]);
+    // Keep the user's selection when more results arrive.
+    select((hasMovedSelection && active()) || options()[0]);
     const count = options().length;
     document.getElementById("palette-status").textContent =
       `${count} place${count === 1 ? "" : "s"}`;
-    if (!entered || isBusy()) return;
-    entered = false;
+    if (!isEnterPending || isBusy()) return;
+    isEnterPending = false;
     active()?.click();
   }).observe(list, { childList: true, subtree: true });
-  input.addEventListener("input", () => { moved = entered = false; });
+  input.addEventListener("input", () => { hasMovedSelection = isEnterPending = false; });
   input.addEventListener("keydown", (event) => {
     const all = options();
     const at = all.indexOf(active());
@@ -61,37 +61,38 @@
     }[event.key];
     if (to !== undefined && all.length) {
       event.preventDefault();
-      moved = true;
-      choose(all[to]);
-    } else if (event.key === "Enter" && isBusy() && !entered) {
+      hasMovedSelection = true;
+      select(all[to]);
+    } else if (event.key === "Enter" && isBusy() && !isEnterPending) {
       event.preventDefault();
-      // Who types faster than is answered gets what was typed. A second Enter sends the form.
-      entered = true;
+      // The results haven't arrived yet: open the first one when they do. A second Enter submits
+      // the form.
+      isEnterPending = true;
     } else if (event.key === "Enter" && active()) {
       event.preventDefault();
       active().click();
     }
   });
 
-  // --- the sheet: what this page really has ------------------------------------------------------
-  function words(element) {
+  // --- the list of shortcuts, built from the elements of this page -------------------------------
+  function labelOf(element) {
     const labelled = element.getAttribute("aria-label") || element.dataset.hotkeyLabel;
     if (labelled) return labelled;
     if (element.labels && element.labels.length) return element.labels[0].textContent.trim();
     const copy = element.cloneNode(true);
-    copy.querySelectorAll("kbd, svg").forEach((each) => each.remove());
+    copy.querySelectorAll("kbd, svg").forEach((node) => node.remove());
     return copy.textContent.replace(/…$/, "").trim();
   }
-  function described() {
+  function shortcutGroups() {
     const usable = (element) => !element.disabled && !element.closest("[hidden]");
-    const inMain = (element) => Number(!element.closest("main"));
-    const here = [...document.querySelectorAll("[data-hotkey]")]
+    const outsideMain = (element) => Number(!element.closest("main"));
+    const elements = [...document.querySelectorAll("[data-hotkey]")]
       .filter(usable)
-      .sort((a, b) => inMain(a) - inMain(b));
+      .sort((a, b) => outsideMain(a) - outsideMain(b));
     const seen = new Set();
-    const keys = here
+    const keys = elements
       .filter((element) => !seen.has(element.dataset.hotkey) && seen.add(element.dataset.hotkey))
-      .map((element) => [[element.dataset.hotkey], words(element)]);
+      .map((element) => [[element.dataset.hotkey], labelOf(element)]);
     document.querySelectorAll("[data-keys]").forEach((element) => {
       element.dataset.keys.split(";").forEach((line) => {
         const [key, label] = line.split("=");
@@ -100,7 +101,7 @@
     });
     const go = [...document.querySelectorAll("[data-go]")].map((element) => [
       ["g", element.dataset.go],
-      words(element),
+      labelOf(element),
     ]);
     return [
       ["On this page", keys],
@@ -112,11 +113,11 @@
       ]],
     ];
   }
-  function showSheet() {
+  function showShortcuts() {
     if (document.querySelector("dialog[open]")) return;
     const box = document.getElementById("shortcuts-list");
     box.replaceChildren();
-    for (const [title, lines] of described()) {
+    for (const [title, lines] of shortcutGroups()) {
       if (!lines.length) continue;
       const head = document.createElement("h3");
       head.textContent = title;
@@ -127,19 +128,19 @@
         const description = document.createElement("dd");
         description.textContent = label;
         keys.forEach((key) => {
-          const cap = document.createElement("kbd");
-          cap.textContent = key;
-          term.append(cap, " ");
+          const kbd = document.createElement("kbd");
+          kbd.textContent = key;
+          term.append(kbd, " ");
         });
         row.append(term, description);
         table.append(row);
       }
       box.append(head, table);
     }
-    sheet.showModal();
+    shortcutsDialog.showModal();
   }
 
-  const typing = (element) =>
+  const isTextInput = (element) =>
     element instanceof HTMLElement &&
     (element.isContentEditable || element.shadowRoot || /^(INPUT|TEXTAREA|SELECT)$/.test(element.tagName));
   document.addEventListener("keydown", (event) => {
@@ -147,9 +148,9 @@
       event.preventDefault();
       if (palette.open) palette.close();
       else open();
-    } else if (event.key === "?" && !typing(event.target)) {
+    } else if (event.key === "?" && !isTextInput(event.target)) {
       event.preventDefault();
-      showSheet();
+      showShortcuts();
     }
   });
   document.addEventListener("click", (event) => {
@@ -159,8 +160,8 @@
       event.preventDefault();
       open();
     }
-    if (target.closest("[data-open-shortcuts]")) showSheet();
-    // A click beside a dialog closes it.
-    if (target === palette || target === sheet) target.close();
+    if (target.closest("[data-open-shortcuts]")) showShortcuts();
+    // A click outside a dialog closes it.
+    if (target === palette || target === shortcutsDialog) target.close();
   });
 })();

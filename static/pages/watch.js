@@ -1,14 +1,14 @@
-// The watch's socket. The browser says what it has seen, so that its own reconnects leave no hole
-// and a range that is added does not wipe the list; it acknowledges each frame, so that it is
-// never sent more than it can show.
+// The WebSocket of the watch page. The browser sends its position when it connects, so that a
+// reconnect misses no events and adding a range doesn't clear the list. It acknowledges each frame,
+// so that the server never sends more than it can display.
 "use strict";
 
 (() => {
   const ROWS_MAX = 300;
   const RETRY_MS = 2000;
   const RETRY_FULL_MS = 10_000;
-  const SAY_MS = 10_000;
-  // Codes after which the extension comes back by itself.
+  const ANNOUNCE_MS = 10_000;
+  // Close codes after which the htmx extension reconnects automatically.
   const RETRIED = [1006, 1011, 1012, 1013];
   const STOPPED = {
     4400: "stopped: no such range",
@@ -21,58 +21,58 @@
   };
   let isFull = false;
   let socket = null;
-  let had = null;
+  let lastPosition = null;
 
   htmx.config.wsReconnectDelay = (attempts) => Math.min(250 * 2 ** attempts, 8000) * (0.5 + Math.random() / 2);
 
   const all = (selector) => [...document.querySelectorAll(selector)];
-  const of = (event) => event.target instanceof Element && event.target.matches("[data-watch]");
+  const isWatchEvent = (event) => event.target instanceof Element && event.target.matches("[data-watch]");
   const counts = () => document.getElementById("watch-counts");
   const rows = () => document.getElementById("watch-rows");
   const isPaused = () => all('[data-watch-pause][aria-pressed="true"]').length > 0;
 
-  function chip(state, words) {
+  function showStatus(state, label) {
     const chips = document.getElementById("watch-chips");
     const [first, ...others] = chips.children;
     others.forEach((other) => other.remove());
     first.className = "chip live-chip";
     first.dataset.live = state;
-    first.querySelector(".live-text").textContent = words;
+    first.querySelector(".live-text").textContent = label;
   }
 
   document.addEventListener("htmx:wsOpen", (event) => {
-    if (!of(event)) return;
+    if (!isWatchEvent(event)) return;
     socket = event.detail.socketWrapper;
-    if (!isFull) chip("poll", "connecting");
+    if (!isFull) showStatus("poll", "connecting");
     all("[data-without-script]").forEach((element) => { element.hidden = true; });
-    socket.send(JSON.stringify({ page: counts().dataset.position, had, pause: isPaused() }));
+    socket.send(JSON.stringify({ page: counts().dataset.position, had: lastPosition, pause: isPaused() }));
   });
   document.addEventListener("htmx:wsClose", (event) => {
-    if (!of(event) || !event.target.isConnected) return;
+    if (!isWatchEvent(event) || !event.target.isConnected) return;
     const code = event.detail.event.code;
     if (STOPPED[code]) {
-      chip("off", STOPPED[code]);
+      showStatus("off", STOPPED[code]);
       return;
     }
     isFull = code in FULL;
     if (isFull) {
-      chip("poll", FULL[code]);
+      showStatus("poll", FULL[code]);
       setTimeout(event.detail.socketWrapper.reconnect, RETRY_FULL_MS);
       return;
     }
-    const from = JSON.parse(had || counts().dataset.position).at.map(([, , revision]) => BigInt(revision));
-    chip("poll", `resuming from ${from.reduce((a, b) => (a < b ? a : b))}`);
+    const from = JSON.parse(lastPosition || counts().dataset.position).at.map(([, , revision]) => BigInt(revision));
+    showStatus("poll", `resuming from ${from.reduce((a, b) => (a < b ? a : b))}`);
     if (!RETRIED.includes(code)) setTimeout(event.detail.socketWrapper.reconnect, RETRY_MS);
   });
   document.addEventListener("htmx:wsAfterMessage", (event) => {
-    if (!of(event)) return;
+    if (!isWatchEvent(event)) return;
     isFull = false;
-    had = counts().dataset.position;
+    lastPosition = counts().dataset.position;
     while (rows().children.length > ROWS_MAX) rows().lastElementChild.remove();
     event.detail.socketWrapper.send('{"ack": 1}');
   });
 
-  // What was wrong with a new range is said beside the list, which stays.
+  // Show the error for an invalid new range above the list, and keep the list.
   document.addEventListener("htmx:beforeSwap", (event) => {
     const detail = event.detail;
     if (detail.xhr.status !== 400 || !detail.requestConfig.elt.closest("#watch-head")) return;
@@ -91,13 +91,13 @@
     if (socket) socket.send(JSON.stringify({ pause: paused }));
   });
 
-  // Rows are not read out one by one: a summary is, when there is something to tell.
+  // For screen readers, announce the number of new events instead of every row.
   let announced = 0n;
   setInterval(() => {
-    if (!had) return;
-    const seen = JSON.parse(had).counted.reduce((sum, each) => sum + BigInt(each), 0n);
+    if (!lastPosition) return;
+    const seen = JSON.parse(lastPosition).counted.reduce((sum, count) => sum + BigInt(count), 0n);
     const status = document.getElementById("watch-status");
     if (status && seen > announced) status.textContent = `${seen - announced} new events`;
     announced = seen;
-  }, SAY_MS);
+  }, ANNOUNCE_MS);
 })();
