@@ -72,15 +72,15 @@ class Pairs:
         self._data = data
         security = Security.with_tls(data) if options.tls else NO_SECURITY
         self._security = replace(security, wants_auth=options.auth)
-        self._made = 0
+        self._pair_count = 0
 
     @contextlib.contextmanager
     def running(self) -> Iterator[tuple[Target, Target]]:
-        self._made += 1
+        self._pair_count += 1
         security = self._security
-        before = self._data / f"{self._made}-reference"
+        before = self._data / f"{self._pair_count}-reference"
         reference = etcd_target(self._reference, before, security=security)
-        at = self._data / f"{self._made}-subject"
+        at = self._data / f"{self._pair_count}-subject"
         if self._subject is None:
             subject = keydeck_target(at, security)
         else:
@@ -96,7 +96,7 @@ class Pairs:
 
 
 def run_measure(measure: Measure, run: Run, pair: tuple[Target, Target], samples: Samples) -> None:
-    """Run all rounds of one measure; the order of the targets alternates."""
+    """Run all rounds of one benchmark, alternating the order of the two targets."""
     rounds = 1 if measure.fresh else run.scale.rounds
     for number in range(rounds):
         sides = (0, 1) if number % 2 == 0 else (1, 0)
@@ -123,11 +123,12 @@ def note_loop_lag(measure: str, pair: tuple[Target, Target], samples: Samples) -
 
 
 def note_calls(samples: Samples) -> None:
-    """Run in a process of its own, so that profiling doesn't slow the load generator down."""
+    """Count function calls per request in a separate process, so that profiling doesn't slow the
+    load."""
     print("Python calls per request", file=sys.stderr, flush=True)
     command = [sys.executable, "-m", "bench.calls"]
-    told = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
-    samples.notes += [f"- {line}" for line in told.stdout.splitlines()]
+    process = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
+    samples.notes += [f"- {line}" for line in process.stdout.splitlines()]
 
 
 def clusters(options: argparse.Namespace, scale: Scale, data: Path) -> int:

@@ -22,14 +22,14 @@ from tests.support.in_process import running
 
 SOURCE = str(Path(kvserver.__file__).parent)
 WARM_UP_SECONDS = 0.5
-"""More than a heartbeat interval: the member has noticed by then that there are reads."""
+"""The warm-up time. It exceeds a heartbeat interval, so that the member has noticed the reads."""
 SECONDS = 2.0
 Functions = Counter[CodeType]
 Request = Callable[[], Awaitable[object]]
 
 
 class CallCounter:
-    """A profile function for all threads; counts only between `start` and `stop`."""
+    """A profiler hook for all threads that counts function calls between `start` and `stop`."""
 
     def __init__(self) -> None:
         self._functions: Functions | None = None
@@ -51,7 +51,7 @@ class CallCounter:
 
 
 async def count_calls() -> dict[str, Functions]:
-    """Functions entered per request, by the request's name."""
+    """Return the functions that each kind of request calls, by the name of the request."""
     counter = CallCounter()
     threading.setprofile(counter)
     sys.setprofile(counter)
@@ -73,8 +73,8 @@ async def count_calls() -> dict[str, Functions]:
 async def fewest_calls(
     counter: CallCounter, requests: Mapping[str, Request]
 ) -> dict[str, Functions]:
-    """Timers run during some of the requests and only add calls, so the fewest are the request's
-    own."""
+    """Repeat a request and return the run with the fewest calls. Timers add calls to the other
+    runs."""
     fewest: dict[str, Functions] = {}
     began = time.monotonic()
     while time.monotonic() - began < SECONDS:

@@ -1,4 +1,4 @@
-"""A connection for calls of several methods whose responses decide what is sent next.
+"""A minimal gRPC client for benchmarks in which the next call depends on a response.
 
 grpcio would need more processor time for each call than the servers that are measured.
 """
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from google.protobuf.message import Message
 from hpack import Encoder
 
-from bench.connection import Address, Connection, ReplyFailed, leaves_table
+from bench.connection import Address, Connection, ReplyFailed, keeps_table_unchanged
 from bench.frames import DATA, END_HEADERS, END_STREAM, FRAME, HEADERS, MESSAGE, frame, headers_of
 from bench.load import STALL_SECONDS_MAX
 from bench.streams import WATCH, message
@@ -36,7 +36,8 @@ class _Call:
 
 
 class Channel(Connection):
-    """For small requests, a few at a time: the server's flow-control windows aren't checked."""
+    """A gRPC connection for a few small requests at a time. It ignores the server's flow
+    control."""
 
     def __init__(self, address: Address) -> None:
         super().__init__(*address[:3])
@@ -71,7 +72,7 @@ class Channel(Connection):
         if block is None:
             host, port, _, token = self._address
             block = self._encoder.encode(headers_of(path, f"{host}:{port}", token))
-            if leaves_table(block):
+            if keeps_table_unchanged(block):
                 self._blocks[path] = block
             else:
                 self._blocks.clear()
@@ -121,7 +122,7 @@ def run_for(channels: Sequence[Channel], seconds: float) -> None:
 
 
 def _dispatch_once(channels: Sequence[Channel], end: float) -> bool:
-    """False if the time `end` has passed."""
+    """Wait for responses once and dispatch them. Returns False if the time `end` has passed."""
     seconds = end - time.perf_counter()
     if seconds > 0:
         for channel in select.select(channels, (), (), seconds)[0]:

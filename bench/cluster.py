@@ -25,11 +25,12 @@ from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wa
 
 LEADER_SECONDS_MAX = 120.0
 CONCURRENCIES = ((1, 64), (8, 8), (100, 10))
-"""Connections, and outstanding calls on each. Single calls are a separate measure."""
+"""Pairs of connection count and outstanding calls per connection. Sequential calls are measured
+separately."""
 
 
 class ClusterTarget:
-    """Members of one cluster."""
+    """The members of one cluster that is benchmarked."""
 
     def __init__(self, label: str, servers: Sequence[ServerProcess]) -> None:
         self.label = label
@@ -51,11 +52,11 @@ class ClusterTarget:
 
         def agreed() -> bool:
             found.clear()
-            told = [m.maintenance.Status(rpc.StatusRequest(), timeout=30) for m in self.members]
-            leaders = {status.leader for status in told}
+            statuses = [m.maintenance.Status(rpc.StatusRequest(), timeout=30) for m in self.members]
+            leaders = {status.leader for status in statuses}
             found.extend(
                 member
-                for member, status in zip(self.members, told, strict=True)
+                for member, status in zip(self.members, statuses, strict=True)
                 if {status.header.member_id} == leaders
             )
             return len(found) == 1
@@ -73,14 +74,14 @@ class ClusterTarget:
 
 
 class CpuTime:
-    """Processor time of leader and followers since its creation."""
+    """Measures the CPU time that the leader and the followers use after this object is created."""
 
     def __init__(self, target: ClusterTarget) -> None:
         self._target = target
         self._before = [member.cpu().total for member in target.members]
 
     def per_call(self, calls: int) -> tuple[float, float]:
-        """Seconds per call of the leader, and of a follower on average."""
+        """Return the CPU seconds per call of the leader, and of an average follower."""
         target = self._target
         leader, followers = 0.0, 0.0
         for member, before in zip(target.members, self._before, strict=True):
@@ -141,14 +142,14 @@ def _many(connections: int, streams: int) -> Callable[[Run, ClusterTarget], Samp
 
 
 def _watch_at_follower(run: Run, target: ClusterTarget) -> Sample:
-    """Fewer than 100 puts per second at the leader, and a watcher at a follower."""
+    """Measure the event delay of a watcher on a follower, with fewer than 100 puts per second."""
     with connected([target.leader, target.followers[-1]]) as channels:
         delays = watch_delays(run.scale.watch_puts, channels)
     return Sample({"watch delay p50, follower": percentile(delays, 0.5)})
 
 
 def _lock_at_followers(run: Run, target: ClusterTarget) -> Sample:
-    """20 clients of the followers compete for one lock."""
+    """Measure lock handovers while 20 clients of the followers compete for one lock."""
     members = target.followers * (20 // len(target.followers))
     return Sample({"lock handovers, followers": lock_handovers(run.scale.ranges, members)})
 
@@ -175,7 +176,7 @@ MEASURES = (
 def running(
     reference: EtcdRelease, subject: EtcdRelease | None, count: int, data: Path
 ) -> Iterator[tuple[ClusterTarget, ClusterTarget]]:
-    """Two clusters with `count` members each."""
+    """Run an etcd cluster and a Keydeck cluster with `count` members each."""
 
     def member(number: int, release: EtcdRelease | None, kind: str) -> ServerProcess:
         ports = {"client_port": free_port(), "peer_port": free_port(), "name": f"m{number}"}

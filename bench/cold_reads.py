@@ -34,13 +34,13 @@ SECONDS = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Of the control group that each member runs in."""
+    """The resource limits of the control group that each member runs in."""
 
     memory_mb: int
     reads_per_second: int
 
     def command(self, name: str, command: list[str], data: Path) -> list[str]:
-        """`command`, started in a new control group."""
+        """Wrap `command` so that it runs in a new control group with these limits."""
         status = os.stat(data)
         device = f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}"
         groups = {kind: GROUPS / kind / f"keydeck-bench-{name}" for kind in ("memory", "blkio")}
@@ -54,7 +54,7 @@ class Limits:
 
 
 def one_by_one(target: Target, path: str, bodies: list[bytes], seconds: float) -> list[float]:
-    """Latencies of one call after the other."""
+    """Send calls one at a time for `seconds` and return their latencies."""
     end = time.monotonic() + seconds
     with ConnectionGroup(target.address, path, 1) as group:
         group.prepare(bodies)
@@ -62,23 +62,23 @@ def one_by_one(target: Target, path: str, bodies: list[bytes], seconds: float) -
 
 
 def cold_reads(target: Target, keys: int, parallel: int) -> float:
-    """Reads per second."""
+    """Read random keys and return the number of reads per second."""
     rng = random.Random(1)
     began, count = time.monotonic(), 0
     with ConnectionGroup(target.address, requests.RANGE, 1) as group:
         while time.monotonic() < began + SECONDS:
-            asked = [
+            bodies = [
                 rpc.RangeRequest(key=requests.key(rng.randrange(keys), PREFIX)).SerializeToString()
                 for _ in range(10 * parallel)
             ]
-            group.prepare(asked)
+            group.prepare(bodies)
             group.run(parallel)
-            count += len(asked)
+            count += len(bodies)
     return count / (time.monotonic() - began)
 
 
 def measure(target: Target) -> dict[str, list[float]]:
-    """Latencies by kind of call."""
+    """Measure and return the latencies of each kind of call."""
     put = rpc.PutRequest(key=HOT, value=b"x").SerializeToString()
     get = rpc.RangeRequest(key=HOT).SerializeToString()
     work = {"put": (requests.PUT, [put] * 50_000), "get": (requests.RANGE, [get] * 200_000)}
@@ -135,7 +135,7 @@ def main(argv: list[str]) -> int:
 
 
 def run(target: Target, keys: int, parallel: int) -> None:
-    """Prints a row for each kind of call."""
+    """Measure one target and print a row for each kind of call."""
 
     def read() -> None:
         rate = cold_reads(target, keys, parallel)

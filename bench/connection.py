@@ -36,7 +36,7 @@ from bench.frames import (
 
 RECEIVE_BYTES = 1 << 18
 RENEW_BYTES = 1 << 30
-"""The connection's flow-control window is enlarged after this many received bytes."""
+"""The number of received bytes after which the connection's flow-control window is enlarged."""
 
 
 class ReplyFailed(Exception):
@@ -53,7 +53,8 @@ class Address(NamedTuple):
 
 
 class Connection:
-    """Owner: the generator's only thread."""
+    """An HTTP/2 connection that sends pre-encoded calls and counts responses. Owner: the
+    generator's only thread."""
 
     __slots__ = (
         "_decoder",
@@ -168,11 +169,11 @@ class Connection:
             self._unrenewed = 0
 
     def read(self) -> bytes:
-        """Available data; empty if it was only part of the TLS protocol."""
+        """Read the available data. The result is empty if only TLS protocol messages arrived."""
         secured = self._secured
         try:
             data = self.socket.recv(RECEIVE_BYTES)
-            # The socket isn't readable again for a record that OpenSSL has buffered already.
+            # `select` doesn't report a record that OpenSSL has already buffered.
             while secured is not None and secured.pending():
                 data += secured.recv(RECEIVE_BYTES)
         except ssl.SSLWantReadError:
@@ -185,7 +186,7 @@ class Connection:
         fields = self._decode(block, flags)
         if fields.get(":status") != "200":
             raise ReplyFailed(f"HTTP status {fields.get(':status')}")
-        if leaves_table(block):
+        if keeps_table_unchanged(block):
             self._known_headers.add(block)
 
     def _check_trailers(self, block: bytes, flags: int) -> None:
@@ -194,13 +195,13 @@ class Connection:
             raise ReplyFailed(
                 f"grpc-status {fields.get('grpc-status')}: {fields.get('grpc-message')}"
             )
-        if leaves_table(block):
+        if keeps_table_unchanged(block):
             self._known_trailers.add(block)
 
     def _decode(self, block: bytes, flags: int) -> dict[str, str]:
         if flags & 0x28 or not flags & END_HEADERS:
             raise ReplyFailed("padded, prioritised or continued header frames are not supported")
-        if not leaves_table(block):
+        if not keeps_table_unchanged(block):
             self._known_headers.clear()
             self._known_trailers.clear()
         return {str(name): str(value) for name, value in self._decoder.decode(block)}
@@ -219,8 +220,8 @@ class Connection:
             raise ReplyFailed(f"frame type {kind} on stream {stream_id}: {payload[:100]!r}")
 
 
-def leaves_table(block: bytes) -> bool:
-    """Whether no field of the block changes the HPACK dynamic table (RFC 7541 §6)."""
+def keeps_table_unchanged(block: bytes) -> bool:
+    """Whether the header block leaves the HPACK dynamic table unchanged (RFC 7541 §6)."""
     position = 0
     while position < len(block):
         first = block[position]
@@ -238,7 +239,7 @@ def leaves_table(block: bytes) -> bool:
 
 
 def _integer(block: bytes, position: int, prefix_bits: int) -> tuple[int, int]:
-    """A prefixed integer (RFC 7541 §5.1) and the position after it."""
+    """Decode an HPACK integer (RFC 7541 §5.1). Returns it and the position after it."""
     limit = (1 << prefix_bits) - 1
     value = block[position] & limit
     position += 1

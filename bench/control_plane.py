@@ -1,5 +1,5 @@
-"""Measures of what a Kubernetes control plane does: lists of large objects, many watchers of
-prefixes, and many leases."""
+"""Benchmarks that resemble a Kubernetes control plane: lists of large objects, many prefix
+watchers, and many leases."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kvserver.proto import rpc_pb2 as rpc
 OBJECTS = 10_000
 OBJECT_BYTES = 10_000
 OBJECTS_PER_PAGE = 500
-"""As the API server's own lists."""
+"""The page size that the API server uses for its lists."""
 RANGE_STREAM = "/etcdserverpb.KV/RangeStream"
 GRANT = "/etcdserverpb.Lease/LeaseGrant"
 
@@ -39,7 +39,7 @@ PREFIXES = 100
 WATCHERS_PER_PREFIX = 10
 WRITES_PER_SECOND = 1000
 STAMP = re.compile(rb"<@(\d{20})@>")
-"""Nanoseconds of the monotonic clock when a value was written."""
+"""Matches the timestamp in a value: the monotonic time of the write, in nanoseconds."""
 
 LEASES = 100_000
 
@@ -61,7 +61,7 @@ def list_objects(run: Run, target: Target) -> Sample:
         for first in keys[::OBJECTS_PER_PAGE]
     ]
     seconds = {}
-    for name, path, asked in (
+    for name, path, list_requests in (
         ("list of 10,000 objects, pages", requests.RANGE, pages),
         (
             "list of 10,000 objects, stream",
@@ -70,7 +70,7 @@ def list_objects(run: Run, target: Target) -> Sample:
         ),
     ):
         with ConnectionGroup(target.address, path, 1) as group:
-            group.prepare([request.SerializeToString() for request in asked])
+            group.prepare([request.SerializeToString() for request in list_requests])
             result = group.run(1)
         if result.data_bytes < OBJECTS * OBJECT_BYTES:
             raise WrongResult(f"{target.label}: {name}: {result.data_bytes} bytes")
@@ -97,14 +97,14 @@ class _Watchers:
             )
 
     def wait_created(self) -> None:
-        """Until every watcher has been confirmed."""
+        """Wait until the server has confirmed every watcher."""
         data = b""
         self.connection.socket.settimeout(30)
         while data.count(b"\x18\x01") < PREFIXES:
             data += self.connection.read()
 
     def delays(self) -> list[float]:
-        """Read once; the seconds since each received value was written."""
+        """Read once, and return the seconds since each received value was written."""
         data = self._tail + self.connection.read()
         now = time.monotonic_ns()
         self._unrenewed += len(data)
@@ -119,8 +119,8 @@ class _Watchers:
 
 
 def many_watchers(run: Run, target: Target) -> Sample:
-    """1000 watchers on 100 prefixes while 1000 values per second are written: the delay from the
-    moment a value is sent until a watcher has it."""
+    """Measure the delay from a put to its event, with 1000 watchers on 100 prefixes and 1000 puts
+    per second."""
     count = run.scale.watched_seconds * WRITES_PER_SECOND
     watching = [_Watchers(target.address) for _ in range(WATCHERS_PER_PREFIX)]
     writer = Connection(*target.address[:3])

@@ -1,4 +1,4 @@
-"""Measures of how long clients wait: for watch events, for locks, and during long operations."""
+"""Benchmarks of how long clients wait: for watch events, for locks, and during long operations."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ AFTER_OPERATION_SECONDS = 4.0
 
 @contextmanager
 def connected(members: Sequence[Target]) -> Iterator[list[Channel]]:
-    """A channel to each of the members."""
+    """Open a channel to each member until the block ends."""
     with ExitStack() as stack:
         yield [stack.enter_context(closing(Channel(member.address))) for member in members]
 
 
 def watch_delays(count: int, channels: Sequence[Channel]) -> list[float]:
-    """Seconds from each of `count` puts on the first channel to its event on the second one."""
+    """Send `count` puts on the first channel, and return the delay of each event on the second."""
     writer, watcher = channels[:2]
     responses: list[bytes] = []
     create = rpc.WatchCreateRequest(key=WATCHED_KEY)
@@ -54,8 +54,8 @@ def watch_delays(count: int, channels: Sequence[Channel]) -> list[float]:
 
 
 def watch_during_large_responses(run: Run, target: Target) -> Sample:
-    """The delay of watch events while 10 connections read responses of 5 MB. The watcher uses a
-    separate connection, then one of theirs."""
+    """Measure the delay of watch events while 10 connections read responses of 5 MB. The watcher
+    first uses a separate connection, then shares one with a reader."""
     request = write_large(target, 500)
 
     def read(channel: Channel) -> None:
@@ -72,8 +72,8 @@ def watch_during_large_responses(run: Run, target: Target) -> Sample:
 
 
 def lock_handovers(count: int, members: Sequence[Target]) -> float:
-    """Handovers per second of one lock. Each of `members` gets a client that locks and unlocks
-    without a pause, about `count` times in total."""
+    """Measure how often per second one lock changes its holder. One client per member locks and
+    unlocks without a pause, about `count` times in total."""
     grant = rpc.LeaseGrantRequest(TTL=600)
     leases = [member.lease.LeaseGrant(grant, timeout=30).ID for member in members]
     rounds = count // len(members)
@@ -104,8 +104,8 @@ def lock_handovers(count: int, members: Sequence[Target]) -> float:
 
 
 def long_operations(run: Run, target: Target) -> Sample:
-    """The duration of operations on very many keys, and the slowest get and put meanwhile.
-    Those without an operation show the outliers of the machine and its disk."""
+    """Measure operations on very many keys, and the slowest get and put during each. The "no
+    operation" rows show the outliers that the machine and its disk cause."""
     lease = target.lease.LeaseGrant(rpc.LeaseGrantRequest(TTL=600), timeout=30).ID
     with ConnectionGroup(target.address, requests.PUT, 100) as group:
         for prefix, lease_id in ((b"/bench/d/r/", 0), (b"/bench/d/l/", lease)):
@@ -134,7 +134,8 @@ def long_operations(run: Run, target: Target) -> Sample:
 
 
 def _timed(target: Target, name: str, operation: Callable[[], object]) -> dict[str, float]:
-    """Gets and puts continue after the response, because a server may leave work for later."""
+    """Time an operation and the slowest concurrent get and put. Gets and puts continue after its
+    response, because a server may defer work."""
     calls = {
         "get": (requests.RANGE, rpc.RangeRequest(key=WATCHED_KEY)),
         "put": (requests.PUT, rpc.PutRequest(key=WATCHED_KEY)),

@@ -15,7 +15,7 @@ from hpack import Encoder
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME = struct.Struct(">HBBBI")
-"""Length (upper 16 and lower 8 bits), type, flags, stream ID."""
+"""HTTP/2 frame header: length (upper 16 and lower 8 bits), type, flags, stream ID."""
 MESSAGE = struct.Struct(">BI")
 """gRPC message header: compressed flag, length."""
 
@@ -31,7 +31,8 @@ def frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
 
 
 def client_opening() -> bytes:
-    """Preface, settings and the largest receive window, so that the generator limits no server."""
+    """Return the client preface and settings, with the largest receive window so that flow control
+    never limits the server."""
     settings = struct.pack(">HIHI", 0x2, 0, 0x4, WINDOW_MAX)
     return (
         PREFACE
@@ -41,7 +42,7 @@ def client_opening() -> bytes:
 
 
 def headers_of(path: str, authority: str, token: str = "") -> list[tuple[str, str]]:
-    """The headers of a client, with `token` if it has logged in."""
+    """Return the request headers of a gRPC call, including the auth token if there is one."""
     signed_in = [("token", token)] if token else []
     return [
         (":method", "POST"),

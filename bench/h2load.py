@@ -1,7 +1,7 @@
-"""h2load (from Debian's `nghttp2-client`), used to repeat a single request if it is installed.
+"""Runs h2load (from Debian's `nghttp2-client`), if it is installed, to repeat a single request.
 
-It needs a third of the Python generator's processor time per call, which on two cores would be
-missing to a server with threads. It doesn't check the gRPC status, so the received bytes are
+It needs a third of the Python generator's processor time per call, which on two cores leaves
+more for a server with threads. It doesn't check the gRPC status, so the received bytes are
 counted: every response must be as long as one that was checked.
 """
 
@@ -26,10 +26,10 @@ _UNIT_SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 
 
 class H2loadFailed(AssertionError):
-    """Calls failed, or the report can't be read."""
+    """Some calls failed, or h2load's report can't be parsed."""
 
 
-def is_there() -> bool:
+def is_installed() -> bool:
     return shutil.which("h2load") is not None
 
 

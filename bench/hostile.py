@@ -1,7 +1,7 @@
 """`python -m bench.hostile`: how long an ordinary client waits while a hostile one is at work.
 
-Each attack of `hostile_clients` meets one member and the leader of three, of Keydeck and, with
-`--etcd PATH`, of etcd. An ordinary client writes and reads meanwhile; the longest of its waits and
+Each attack of `hostile_clients` targets a single member and the leader of three: Keydeck and, with
+`--etcd PATH`, etcd. An ordinary client writes and reads meanwhile; the longest of its waits and
 the elections are reported. Exit status 1: Keydeck's wait was more than five times etcd's, or its
 leader changed.
 """
@@ -29,11 +29,12 @@ from tests.support.ports import free_port
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server
 
 WAIT_SECONDS_MAX = 30.0
-"""For one call of the ordinary client; then the attack counts as a freeze."""
+"""Timeout of one call of the ordinary client. If it expires, the attack counts as a freeze."""
 PAUSE_SECONDS = 0.005
 FACTOR_MAX = 5.0
 WAIT_SECONDS_GOOD = 0.1
-"""A wait below this is no failure, whatever etcd's was: two cores are shared by all processes."""
+"""A wait below this limit always passes, regardless of etcd's result: all processes share two
+cores."""
 KEYS = 20_000
 
 
@@ -60,7 +61,7 @@ def cluster(release: EtcdRelease | None, count: int, data: Path) -> ClusterTarge
 
 
 def load(leader: Target) -> None:
-    """Keys for reads of everything."""
+    """Write the keys that the attacks with large ranges read."""
     for body in requests.put_bodies(0, KEYS // 100):
         put = rpc.PutRequest.FromString(body)
         ops = [
@@ -75,7 +76,7 @@ def term(leader: Target) -> int:
 
 
 def longest_wait(leader: Target, attacker: subprocess.Popen[bytes]) -> float:
-    """Of a client that writes and reads a key until the attacker has ended."""
+    """Write and read a key until the attacker exits, and return the longest wait in seconds."""
     longest = 0.0
     while attacker.poll() is None:
         for call in (
@@ -147,7 +148,7 @@ def main(argv: list[str]) -> int:
 
 
 def report(outcomes: dict[tuple[str, int], list[Outcome]]) -> int:
-    """Prints the table; how the process ends."""
+    """Print the table of results and return the exit status."""
     print("| attack | members | Keydeck: longest wait, elections | etcd |  |")
     print("|---|---|---|---|---|")
     is_bad = False

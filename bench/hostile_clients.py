@@ -1,7 +1,7 @@
-"""Hostile clients: each sends what is cheap to send and may be expensive to serve.
+"""Hostile clients, whose requests are cheap to send and may be expensive to serve.
 
-`python -m bench.hostile_clients NAME PORT SECONDS` runs one of them in a process of its own. What
-it sends is bounded in time. No answer is checked: whether others are served is what counts.
+`python -m bench.hostile_clients NAME PORT SECONDS` runs one of them for a limited time. Responses
+are not checked: the benchmark only measures whether other clients are still served.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ LARGE_RANGE = rpc.RangeRequest(key=b"\0", range_end=b"\0").SerializeToString()
 
 
 class Attack:
-    """Connections to one member, until `seconds` are over."""
+    """The connections of one attack on one member. The attack ends after `seconds`."""
 
     def __init__(self, port: int, seconds: float) -> None:
         self._port = port
@@ -55,7 +55,7 @@ class Attack:
         return connection
 
     def send(self, data: bytes, connections: Iterable[socket.socket]) -> None:
-        """Sends `data` on each connection, reading and dropping answers meanwhile."""
+        """Send `data` on each connection, and discard the responses meanwhile."""
         pending_persist = dict.fromkeys(connections, memoryview(data))
         while pending_persist and not self.is_over:
             readable, writable, _ = select.select(pending_persist, pending_persist, [], 0.1)
@@ -72,7 +72,7 @@ class Attack:
                     del pending_persist[connection]
 
     def read(self, connections: Iterable[socket.socket]) -> None:
-        """Reads and drops answers until the end."""
+        """Read and discard responses until the attack ends."""
         left = list(connections)
         while left and not self.is_over:
             for connection in select.select(left, [], [], 0.1)[0]:
@@ -86,7 +86,8 @@ def calls(path: str, body: bytes, count: int) -> bytes:
 
 
 def blocked_calls(attack: Attack) -> None:
-    """Calls whose answers have no window, then window updates that open none of them."""
+    """Start calls whose responses flow control blocks, then send window updates that unblock
+    none."""
     opening = PREFACE + frame(SETTINGS, 0, 0, struct.pack(">HI", 4, 0))
     connection = attack.connect(opening)
     attack.send(calls(AUTH_STATUS, b"", 20_000), [connection])
@@ -95,28 +96,28 @@ def blocked_calls(attack: Attack) -> None:
 
 
 def pipelined_gets(attack: Attack) -> None:
-    """Reads without a pause on one connection."""
+    """Send gets without a pause on one connection."""
     connection = attack.connect(client_opening())
     attack.send(calls(requests.RANGE, b"\n\1a", 300_000), [connection])
     attack.read([connection])
 
 
 def pipelined_puts(attack: Attack) -> None:
-    """Writes without a pause on eight connections."""
+    """Send puts without a pause on eight connections."""
     connections = [attack.connect(client_opening()) for _ in range(8)]
     attack.send(calls(requests.PUT, requests.put_bodies(0, 1)[0], 20_000), connections)
     attack.read(connections)
 
 
 def large_ranges(attack: Attack) -> None:
-    """Reads of every key, many at a time."""
+    """Send many concurrent ranges over all keys."""
     connections = [attack.connect(client_opening()) for _ in range(4)]
     attack.send(calls(requests.RANGE, LARGE_RANGE, 1000), connections)
     attack.read(connections)
 
 
 def watches(attack: Attack) -> None:
-    """Very many streams with a watch each on one connection, which then ends."""
+    """Open very many watch streams on one connection, then close it."""
     body = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"a")).SerializeToString()
     opened = calls(WATCH, body, 60_000)
     connection = attack.connect(client_opening())
@@ -126,7 +127,7 @@ def watches(attack: Attack) -> None:
 
 
 def watch_requests(attack: Attack) -> None:
-    """Very many watches of the past on one stream."""
+    """Create very many watches with an old start revision on one stream."""
     create = rpc.WatchCreateRequest(key=b"a", range_end=b"b", start_revision=1)
     body = rpc.WatchRequest(create_request=create).SerializeToString()
     message = struct.pack(">BI", 0, len(body)) + body
@@ -144,25 +145,26 @@ def _post(path: str, body: bytes, *headers: str) -> bytes:
 
 
 def _repeat(attack: Attack, data: bytes, connections: int) -> None:
-    """One request after the other on each connection; each is sent again when it is out."""
+    """Send `data` repeatedly on each of several connections until the attack ends."""
     opened = [attack.connect() for _ in range(connections)]
     while not attack.is_over:
         attack.send(data, opened)
 
 
 def json_compares(attack: Attack) -> None:
-    """JSON of 2.7 MB with 900 000 empty comparisons."""
+    """Send JSON transactions of 2.7 MB with 900 000 empty comparisons."""
     _repeat(attack, _post("/v3/kv/txn", b'{"compare":[' + b"{}," * 900_000 + b"{}]}"), 4)
 
 
 def json_watches(attack: Attack) -> None:
-    """Requests for watches without a pause, in JSON on one stream."""
+    """Send JSON watch requests without a pause on one stream."""
     body = json.dumps({"create_request": {"key": "YQ=="}}).encode() * 50_000
     _repeat(attack, _post("/v3/watch", body), 1)
 
 
 def nested_txns(attack: Attack) -> None:
-    """Transactions of 1.4 MB, most of it in nested ones, which are refused in the end."""
+    """Send transactions of 1.4 MB that consist mostly of nested transactions and are finally
+    rejected."""
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"p%d" % n)) for n in range(40)]
     deleted = [rpc.DeleteRangeRequest(key=b"d%d" % n) for n in range(40)]
     deletes = [rpc.RequestOp(request_delete_range=request) for request in deleted]
@@ -181,17 +183,17 @@ def nested_txns(attack: Attack) -> None:
 
 
 def pipelined_http(attack: Attack) -> None:
-    """Small HTTP/1.1 requests without a pause."""
+    """Send small HTTP/1.1 requests without a pause."""
     _repeat(attack, b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n" * 10_000, 4)
 
 
 def repeated_fields(attack: Attack) -> None:
-    """HTTP/1.1 heads full of one field."""
+    """Send HTTP/1.1 requests that repeat one header field very many times."""
     _repeat(attack, b"GET /version HTTP/1.1\r\nHost: x\r\n" + b"a:b\r\n" * 6000 + b"\r\n", 4)
 
 
 def websocket_pings(attack: Attack) -> None:
-    """The shortest frames there are on a WebSocket."""
+    """Send the shortest possible WebSocket frames without a pause."""
     head = ["GET /v3/watch HTTP/1.1", "Host: x", "Connection: Upgrade", "Upgrade: websocket"]
     head += ["Sec-WebSocket-Version: 13", "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==", "", ""]
     opened = [attack.connect("\r\n".join(head).encode()) for _ in range(4)]
@@ -200,7 +202,7 @@ def websocket_pings(attack: Attack) -> None:
 
 
 def keep_alives(attack: Attack) -> None:
-    """Renewals of a lease that is not there, on one stream."""
+    """Send keep-alives for a lease that doesn't exist, on one stream."""
     body = rpc.LeaseKeepAliveRequest(ID=1).SerializeToString()
     message = struct.pack(">BI", 0, len(body)) + body
     opening = bytearray(calls(KEEP_ALIVE, body, 1))

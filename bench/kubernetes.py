@@ -1,4 +1,5 @@
-"""`python -m bench.kubernetes`: how fast a kube-apiserver creates objects over Keydeck and etcd.
+"""`python -m bench.kubernetes`: compares how fast kube-apiserver creates objects on Keydeck and
+etcd.
 
 The same API server, flags and objects for both, one after the other. The API server needs most of
 the processor time, so the storage's own time per object says more than the rate.
@@ -32,7 +33,7 @@ PAGE = 500
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """Of one storage."""
+    """The results for one storage server, Keydeck or etcd."""
 
     creates_per_second: float
     p50_ms: float
@@ -42,7 +43,7 @@ class Outcome:
 
 
 def create_many(client: Client, worker: int, count: int) -> list[float]:
-    """Create ConfigMaps; the seconds that each took."""
+    """Create ConfigMaps and return the seconds that each took."""
     took = []
     for number in range(count):
         found = ConfigMap.from_dict(
@@ -59,11 +60,11 @@ def create_many(client: Client, worker: int, count: int) -> list[float]:
 
 def measure(binaries: Path, directory: Path, storage: ServerProcess, count: int) -> Outcome:
     with running(storage), api_server(binaries, directory, [storage]) as plane:
-        create_many(plane.client, CLIENTS, 50)  # connections and caches
-        each = count // CLIENTS
+        create_many(plane.client, CLIENTS, 50)  # warm up connections and caches
+        per_client = count // CLIENTS
         cpu_before, began = storage.cpu_seconds(), time.perf_counter()
         with ThreadPoolExecutor(CLIENTS) as pool:
-            jobs = [pool.submit(create_many, plane.client, n, each) for n in range(CLIENTS)]
+            jobs = [pool.submit(create_many, plane.client, n, per_client) for n in range(CLIENTS)]
             took = sorted(seconds for job in jobs for seconds in job.result())
         seconds = time.perf_counter() - began
         cpu = storage.cpu_seconds() - cpu_before

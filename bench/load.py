@@ -17,7 +17,7 @@ Bodies = Callable[[int], bytes]
 
 @dataclass(slots=True)
 class Result:
-    """The result of a run. `generator_share`: this process's use of a CPU."""
+    """The result of a run. `generator_share` is the fraction of a CPU that the generator used."""
 
     calls: int
     seconds: float
@@ -54,7 +54,8 @@ class ConnectionGroup:
         self.close()
 
     def prepare(self, bodies: Sequence[bytes]) -> None:
-        """Encode the calls and distribute them to the connections, which isn't measured."""
+        """Encode the calls and distribute them to the connections. This is not part of the
+        measurement."""
         share = len(self.connections)
         for number, (connection, blocks) in enumerate(
             zip(self.connections, self._blocks, strict=True)
@@ -113,6 +114,6 @@ class ConnectionGroup:
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The value that this share of the values is below."""
+    """Return a percentile of the values. `share` is a fraction, such as 0.99."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * share))]

@@ -1,4 +1,4 @@
-"""The measures, one function each; a call runs the load once on one target.
+"""The benchmarks ("measures"). Each is a function that runs its load once on one target.
 
 A measure is run several times on both targets in alternating order, and the medians are compared.
 `Sample.values` are results by the name of their row; `ROWS` of `bench.report` has their units.
@@ -24,7 +24,7 @@ from kvserver.proto import rpc_pb2 as rpc
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """Amounts of a run: `QUICK` for a first impression, `FULL` for published results."""
+    """The sizes of a run: `QUICK` for a first impression, `FULL` for published results."""
 
     rounds: int
     keys: int
@@ -49,17 +49,18 @@ SMALL_KEYS = 10_000
 
 @dataclass
 class Sample:
-    """Results of one run of one measure by row, and the generator's share of a CPU."""
+    """The results of one run of one benchmark by row name, and the generator's share of a CPU."""
 
     values: dict[str, float]
     generator_share: float = 0.0
     cpu_per_call: Cpu | None = None
-    """Of the server, for the last of `values`. None if calls differ."""
+    """The server's CPU time per call for the last of `values`. None if the calls are of mixed
+    kinds."""
 
 
 @dataclass
 class Run:
-    """One benchmark run: its scale, and data that measures share, by target label."""
+    """One benchmark run: its scale, and the state that its benchmarks share for each target."""
 
     scale: Scale
     next_key: dict[str, int] = field(default_factory=dict)
@@ -92,7 +93,7 @@ def _rate_sample(name: str, result: Result, cpu_before: Cpu, target: Target) -> 
 
 
 def put_alone(run: Run, target: Target) -> Sample:
-    """One connection with one stream: latency of a durable write."""
+    """Measure the latency of a durable put, with one call at a time."""
     count = run.scale.lone_puts
     before = target.revision()
     with ConnectionGroup(target.address, requests.PUT, 1) as group:
@@ -110,7 +111,7 @@ def put_alone(run: Run, target: Target) -> Sample:
 
 
 def put_many(run: Run, target: Target) -> Sample:
-    """100 connections with 10 streams each, new keys."""
+    """Measure puts of new keys per second, on 100 connections with 10 streams each."""
     count = run.scale.puts
     before = target.revision()
     first = run.fresh_keys(target, count)
@@ -123,7 +124,7 @@ def put_many(run: Run, target: Target) -> Sample:
 
 
 def txn_create(run: Run, target: Target) -> Sample:
-    """100 x 10 transactions: put the key if it doesn't exist."""
+    """Measure "put if absent" transactions per second, on 100 connections with 10 streams each."""
     count = run.scale.txns
     before = target.revision()
     first = run.fresh_keys(target, count)
@@ -145,10 +146,10 @@ def load_small(run: Run, target: Target) -> None:
 def _get(name: str, *, serializable: bool, deadlines: bool) -> Callable[[Run, Target], Sample]:
     def measure(run: Run, target: Target) -> Sample:
         bodies = requests.get_bodies(SMALL_KEYS, run.scale.gets, serializable=serializable)
-        one = target.kv.Range(rpc.RangeRequest.FromString(bodies[0]), timeout=30)
-        if [kv.value for kv in one.kvs] != [requests.VALUE]:
+        response = target.kv.Range(rpc.RangeRequest.FromString(bodies[0]), timeout=30)
+        if [kv.value for kv in response.kvs] != [requests.VALUE]:
             raise WrongResult(f"{target.label}: a read doesn't find a written key")
-        if h2load.is_there() and not deadlines:
+        if h2load.is_installed() and not deadlines:
             cpu = target.cpu()
             result = h2load.run_fixed(
                 target.address, requests.RANGE, bodies[0], len(bodies), connections=100, streams=10
@@ -158,7 +159,7 @@ def _get(name: str, *, serializable: bool, deadlines: bool) -> Callable[[Run, Ta
                 group.prepare(bodies)
                 cpu = target.cpu()
                 result = group.run(10)
-        _check_read(target, result, one.ByteSize() - 4)
+        _check_read(target, result, response.ByteSize() - 4)
         return _rate_sample(name, result, cpu, target)
 
     return measure
@@ -170,23 +171,24 @@ get_deadline = _get("get with deadline", serializable=False, deadlines=True)
 
 
 def range_1000(run: Run, target: Target) -> Sample:
-    """10 x 2 ranges of 1000 keys (about 300 kB each) out of 10 000."""
+    """Measure ranges of 1000 keys (about 300 kB) out of 10 000, on 10 connections with 2 streams
+    each."""
     count = run.scale.ranges
     starts = [i * 1000 % (SMALL_KEYS - 1000) for i in range(count)]
     bodies = requests.range_bodies(starts, 1000)
-    one = target.kv.Range(rpc.RangeRequest.FromString(bodies[0]), timeout=30)
-    if len(one.kvs) != 1000:
-        raise WrongResult(f"{target.label}: {len(one.kvs)} keys in a range of 1000")
+    response = target.kv.Range(rpc.RangeRequest.FromString(bodies[0]), timeout=30)
+    if len(response.kvs) != 1000:
+        raise WrongResult(f"{target.label}: {len(response.kvs)} keys in a range of 1000")
     with ConnectionGroup(target.address, requests.RANGE, 10) as group:
         group.prepare(bodies)
         cpu = target.cpu()
         result = group.run(2)
-    _check_read(target, result, one.ByteSize())
+    _check_read(target, result, response.ByteSize())
     return _rate_sample("range of 1000 keys", result, cpu, target)
 
 
 def write_large(target: Target, values: int) -> rpc.RangeRequest:
-    """Write 5 MB in so many values; returns the request that reads them."""
+    """Write 5 MB, divided into `values` values, and return the request that reads them."""
     prefix = b"/large/%d/" % values
     for number in range(values):
         put = rpc.PutRequest(key=requests.key(number, prefix), value=b"v" * (5_000_000 // values))
@@ -195,19 +197,20 @@ def write_large(target: Target, values: int) -> rpc.RangeRequest:
 
 
 def large_responses(values: int, run: Run, target: Target) -> Sample:
-    """10 connections with one stream each read 5 MB in so many values."""
+    """Measure reads of 5 MB, divided into `values` values, on 10 connections with one stream
+    each."""
     request = write_large(target, values)
-    one = target.kv.Range(request, timeout=30)
+    response = target.kv.Range(request, timeout=30)
     with ConnectionGroup(target.address, requests.RANGE, 10) as group:
         group.prepare([request.SerializeToString()] * run.scale.ranges)
         cpu = target.cpu()
         result = group.run(1)
-    _check_read(target, result, one.ByteSize())
+    _check_read(target, result, response.ByteSize())
     return _rate_sample(f"response of 5 MB, {values} values", result, cpu, target)
 
 
 def lease_keepalive(run: Run, target: Target) -> Sample:
-    """10 streams with 50 outstanding keep-alives each, for 1000 leases."""
+    """Measure keep-alives for 1000 leases, on 10 streams with 50 outstanding requests each."""
     for number in range(1, 1001):
         target.lease.LeaseGrant(rpc.LeaseGrantRequest(ID=number + 5_000_000, TTL=600), timeout=30)
     leases = [number + 5_000_000 for number in range(1, 1001)]
@@ -222,10 +225,16 @@ def lease_keepalive(run: Run, target: Target) -> Sample:
 
 
 def watch_fan_out(run: Run, target: Target) -> Sample:
-    """1000 watchers of one key (10 connections x 10 streams x 10 watchers) that is put
-    repeatedly."""
+    """Measure the event rate for 1000 watchers of one key (10 connections x 10 streams x 10
+    watchers)."""
     cpu = target.cpu()
-    result = fan_out(target.address, puts=run.scale.watch_puts, connections=10, streams=10, each=10)
+    result = fan_out(
+        target.address,
+        puts=run.scale.watch_puts,
+        connections=10,
+        streams=10,
+        watchers_per_stream=10,
+    )
     return _rate_sample("watch deliveries", result, cpu, target)
 
 
@@ -264,23 +273,23 @@ def million(run: Run, target: Target) -> Sample:
 
 
 def _pages(run: Run, target: Target) -> float:
-    """Linearizable pages of 100 keys with the total count, two at a time; returns pages per
-    second."""
+    """Measure linearizable reads per second of 100-key pages with the total count, two at a
+    time."""
     rng = random.Random(1)
     keys = run.scale.keys
     probe, rate = run.scale.pages, 0.0
-    one = target.kv.Range(
+    response = target.kv.Range(
         rpc.RangeRequest.FromString(requests.range_bodies([0], 100, b"/bench/m/")[0]), timeout=60
     )
-    if len(one.kvs) != 100 or one.count != keys or not one.more:
-        raise WrongResult(f"{target.label}: page of {len(one.kvs)}, count {one.count}")
+    if len(response.kvs) != 100 or response.count != keys or not response.more:
+        raise WrongResult(f"{target.label}: page of {len(response.kvs)}, count {response.count}")
     # Repeat with more pages if the first run was too short to be accurate.
     for _ in range(2):
         starts = [rng.randrange(keys - 100) for _ in range(probe)]
         with ConnectionGroup(target.address, requests.RANGE, 2) as group:
             group.prepare(requests.range_bodies(starts, 100, b"/bench/m/"))
             result = group.run(1)
-        _check_read(target, result, one.ByteSize() - 12)
+        _check_read(target, result, response.ByteSize() - 12)
         rate = result.rate
         if result.seconds > 1.0:
             break
@@ -328,7 +337,8 @@ def compaction(run: Run, target: Target) -> Sample:
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """A named measure. `fresh`: runs once on new members instead of shared ones."""
+    """A named benchmark. If `fresh` is set, it runs once on new members instead of the shared
+    ones."""
 
     name: str
     measure: Callable[[Run, Target], Sample]

@@ -10,9 +10,9 @@ from bench.measures import Sample
 from bench.targets import Cpu
 
 CORES = 8
-"""Of a typical control plane, for the ceilings."""
+"""The CPU count of a typical control plane, used to estimate the maximum rates."""
 GENERATOR_BOUND = 0.9
-"""With a higher share of a CPU, the generator may have limited the result."""
+"""The share of a CPU above which the generator may have limited the result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ ROWS |= {
     "watch delay p50, follower": Row("ms", False, "≤ 1"),
     "lock handovers, followers": Row("/s", True, "≥ 1.5"),
 }
-"""Results of clusters with several members of each kind (bench/cluster.py)."""
+"""The rows of the cluster benchmark (bench/cluster.py)."""
 _FACTOR = {"/s": 1.0, "ms": 1e3, "MB": 1 / 1e6, "s": 1.0, "µs": 1e6}
 
 
@@ -138,9 +138,8 @@ def table(samples: Samples, title: Sequence[str]) -> str:
 
 
 def _cpu_table(samples: Samples) -> list[str]:
-    """Processor time of the server per call, which other load on the machine hardly changes, and
-    the calls per second that it allows on a machine with `CORES` processors. Keydeck's event loop
-    uses one of them, etcd all."""
+    """Return the table of server CPU time per call, which hardly depends on other load, and of the
+    rate that this allows with `CORES` CPUs. Keydeck's event loop uses one CPU; etcd uses all."""
     labels = samples.labels
     lines = [
         "",
@@ -150,11 +149,13 @@ def _cpu_table(samples: Samples) -> list[str]:
     ]
     for name, (reference, subject) in samples.cpu.items():
         if reference and subject:
-            one, other = (median(cpu.total for cpu in side) * 1e6 for side in (reference, subject))
+            etcd, keydeck = (
+                median(cpu.total for cpu in side) * 1e6 for side in (reference, subject)
+            )
             loop = median(cpu.main_thread for cpu in subject) * 1e6
-            ceilings = CORES * 1e6 / one, 1e6 / max(loop, 0.01)
+            ceilings = CORES * 1e6 / etcd, 1e6 / max(loop, 0.01)
             lines.append(
-                f"| {name} | {one:.1f} µs | {other:.1f} µs | {other / one:.2f} "
+                f"| {name} | {etcd:.1f} µs | {keydeck:.1f} µs | {keydeck / etcd:.2f} "
                 f"| {ceilings[0]:,.0f} | {ceilings[1]:,.0f} | {ceilings[1] / ceilings[0]:.2f} |"
             )
     return lines if len(lines) > 3 else []

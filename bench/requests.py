@@ -10,7 +10,7 @@ from functools import cache
 from kvserver.proto import rpc_pb2 as rpc
 
 VALUE = bytes(range(33, 97)) * 4
-"""256 bytes, used by all measures."""
+"""The 256-byte value that all benchmarks write."""
 assert len(VALUE) == 256
 
 PUT = "/etcdserverpb.KV/Put"
@@ -28,20 +28,20 @@ def _value_field() -> bytes:
 
 
 def put_bodies(first: int, count: int, prefix: bytes = b"/bench/k/") -> list[bytes]:
-    """Puts of `count` consecutive keys."""
+    """Encode puts of `count` consecutive keys."""
     value = _value_field()
     tag = b"\x0a" + struct.pack("B", len(key(0, prefix)))
     return [b"%s%s%010d%s" % (tag, prefix, i, value) for i in range(first, first + count)]
 
 
 def put_cycle(keys: int, count: int, prefix: bytes) -> list[bytes]:
-    """`count` puts to the same `keys` keys in turn."""
+    """Encode `count` puts that cycle through the first `keys` keys."""
     once = put_bodies(0, keys, prefix)
     return (once * (count // keys + 1))[:count]
 
 
 def get_bodies(keys: int, count: int, *, serializable: bool) -> list[bytes]:
-    """Single-key reads spread over the first `keys` keys."""
+    """Encode single-key reads that are spread over the first `keys` keys."""
     suffix = b"\x38\x01" if serializable else b""
     tag = b"\x0a" + struct.pack("B", len(key(0)))
     stride = 7919
@@ -49,7 +49,8 @@ def get_bodies(keys: int, count: int, *, serializable: bool) -> list[bytes]:
 
 
 def range_bodies(first: Sequence[int], limit: int, prefix: bytes = b"/bench/k/") -> list[bytes]:
-    """Pages: at most `limit` keys, from each index in `first` to the end of the prefix."""
+    """Encode one range for each index in `first`: at most `limit` keys, up to the end of the
+    prefix."""
     end = prefix[:-1] + bytes([prefix[-1] + 1])
     return [
         rpc.RangeRequest(key=key(i, prefix), range_end=end, limit=limit).SerializeToString()
@@ -58,7 +59,8 @@ def range_bodies(first: Sequence[int], limit: int, prefix: bytes = b"/bench/k/")
 
 
 def create_bodies(first: int, count: int, prefix: bytes) -> list[bytes]:
-    """Transactions like Kubernetes' creation of objects: put the key if absent, else read it."""
+    """Encode transactions like those with which Kubernetes creates objects: put if absent, else
+    read."""
     return [_create(key(i, prefix)) for i in range(first, first + count)]
 
 

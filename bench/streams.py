@@ -36,7 +36,8 @@ KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
 KEY = b"/bench/watched"
 MARKER = b"<#@keydeck@#>"
 WINDOW_OF_PUTS = 4
-"""Outstanding puts while events are counted: the server may batch only a few of them."""
+"""The number of outstanding puts while events are counted. It limits how many the server can
+batch."""
 
 
 def message(body: bytes) -> bytes:
@@ -48,14 +49,14 @@ class _WatchConnection:
 
     __slots__ = ("connection", "received", "tail", "unrenewed")
 
-    def __init__(self, address: Address, streams: int, each: int) -> None:
+    def __init__(self, address: Address, streams: int, watchers_per_stream: int) -> None:
         self.connection = Connection(*address[:3])
         self.tail = b""
         self.unrenewed = 0
         self.received = 0
         encoder = Encoder()
         create = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=KEY))
-        ask = message(create.SerializeToString()) * each
+        ask = message(create.SerializeToString()) * watchers_per_stream
         for number in range(streams):
             block = encoder.encode(headers_of(WATCH, f"{address[0]}:{address[1]}", address.token))
             stream_id = 2 * number + 1
@@ -79,7 +80,7 @@ class _WatchConnection:
         return found
 
 
-def _wait_created(watching: list[_WatchConnection], streams: int, each: int) -> None:
+def _wait_created(watching: list[_WatchConnection], streams: int, watchers_per_stream: int) -> None:
     """Wait until each stream has received a `created` response for all of its watchers."""
     created = b"\x18\x01"
     for watch in watching:
@@ -87,16 +88,19 @@ def _wait_created(watching: list[_WatchConnection], streams: int, each: int) -> 
         watch.connection.socket.settimeout(30)
         # A created response ends with the field `created: true`. Headers may contain the same
         # bytes, but too rarely to matter; events are counted exactly afterwards.
-        while data.count(created) < streams * each:
+        while data.count(created) < streams * watchers_per_stream:
             data += watch.connection.read()
 
 
-def fan_out(address: Address, *, puts: int, connections: int, streams: int, each: int) -> Result:
-    """Put the watched key `puts` times; measures until the last watcher has the last event."""
-    watchers = connections * streams * each
-    watching = [_WatchConnection(address, streams, each) for _ in range(connections)]
+def fan_out(
+    address: Address, *, puts: int, connections: int, streams: int, watchers_per_stream: int
+) -> Result:
+    """Put the watched key `puts` times, and measure the time until every watcher has the last
+    event."""
+    watchers = connections * streams * watchers_per_stream
+    watching = [_WatchConnection(address, streams, watchers_per_stream) for _ in range(connections)]
     try:
-        _wait_created(watching, streams, each)
+        _wait_created(watching, streams, watchers_per_stream)
         value = MARKER + requests.VALUE[len(MARKER) :]
         body = rpc.PutRequest(key=KEY, value=value).SerializeToString()
         with ConnectionGroup(address, requests.PUT, 1) as group:
@@ -230,11 +234,15 @@ def keep_alive(
     share = count // connections
     pulses = []
     for number in range(connections):
-        own = [
+        bodies_by_stream = [
             message(rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString())
             for lease in leases[number::connections]
         ]
-        pulses.append(_KeepAliveStream(address, (own * (share // len(own) + 1))[:share]))
+        pulses.append(
+            _KeepAliveStream(
+                address, (bodies_by_stream * (share // len(bodies_by_stream) + 1))[:share]
+            )
+        )
     poll = select.epoll()
     by_descriptor = {pulse.connection.socket.fileno(): pulse for pulse in pulses}
     for pulse in pulses:

@@ -1,4 +1,4 @@
-"""The compared servers, and requests to them over grpcio that are not measured."""
+"""The servers that are compared, and unmeasured helper requests to them over grpcio."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ SETTINGS = (
     "--snapshot-count=10000",
     "--max-request-bytes=1572864",
 )
-"""Used by both. With 10 000 entries between snapshots etcd needs the least memory."""
+"""Flags for both servers. With 10 000 entries between snapshots, etcd needs the least memory."""
 
 USER, PASSWORD = "bench", "bench"
-"""For servers that exist only during a run."""
+"""Credentials for servers that exist only during a run."""
 CALL_SECONDS_MAX = 600.0
 
 
@@ -37,7 +37,7 @@ class Cpu(NamedTuple):
 
     total: float
     main_thread: float
-    """Of Keydeck's event loop. etcd's first thread has no special role."""
+    """The CPU time of the main thread, which runs Keydeck's event loop. Meaningless for etcd."""
 
     def per_call(self, before: Cpu, calls: int) -> Cpu:
         return Cpu(
@@ -104,7 +104,7 @@ class Target:
         self.maintenance.Defragment(rpc.DefragmentRequest(), timeout=CALL_SECONDS_MAX)
 
     def cpu(self) -> Cpu:
-        """Processor time so far."""
+        """Return the CPU time that the member has used so far."""
         return Cpu(self.server.cpu_seconds(), self.server.main_thread_cpu_seconds())
 
     def loop_lag_seconds(self) -> float | None:
@@ -142,7 +142,7 @@ def sign_in(target: Target) -> None:
 
 
 class _Signed(grpc.UnaryUnaryClientInterceptor):  # type: ignore[misc]
-    """Adds a token to the benchmark's own requests."""
+    """Adds an auth token to the benchmark's unmeasured requests."""
 
     def __init__(self, token: str) -> None:
         self._token = token
@@ -163,7 +163,7 @@ class Security:
 
     @classmethod
     def with_tls(cls, directory: Path) -> Security:
-        """A common kind of certificate, ECDSA on P-256, for both servers."""
+        """Return settings with TLS and a typical certificate (ECDSA on P-256) for both servers."""
         authority = Authority()
         cert, key = authority.issue("server", "127.0.0.1").write(directory, "server")
         context = ssl.create_default_context(cadata=authority.certificate.decode())

@@ -1,10 +1,10 @@
-"""For every test: programs that a test starts can be interrupted; markers by directory and fixture.
+"""Settings for all tests: signal handling, Hypothesis profiles, markers and the order of tests.
 
 A shell starts background jobs with SIGINT ignored, `nohup` with SIGHUP ignored, and the programs
 that such a job starts inherit that: etcdctl would not end where a test interrupts it.
 
-Examples of hypothesis are the same in every run, and no run fails for the time they take; with
-`--hypothesis-profile=hunt` each run has its own.
+Hypothesis generates the same examples in every run, without deadlines. With
+`--hypothesis-profile=random` each run gets new examples.
 
 Servers and tests run the sources. With KEYDECK_COMPILED=servers, servers run compiled modules if
 there are any. With KEYDECK_COMPILED=1 the tests do too; those that replace parts of them fail then.
@@ -33,7 +33,7 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 
 HOWEVER_SLOW = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("same", HOWEVER_SLOW, derandomize=True)
-settings.register_profile("hunt", HOWEVER_SLOW, derandomize=False)
+settings.register_profile("random", HOWEVER_SLOW, derandomize=False)
 settings.load_profile("same")
 
 PROCESS_FIXTURES = {
@@ -47,10 +47,10 @@ PROCESS_FIXTURES = {
     "twins",
 }
 PROCESS_DIRECTORIES = ("tests/compat/", "tests/e2e/")
-"""Tests in these directories and users of these fixtures get the marker `processes`; others that
-start a process are marked where they are written."""
+"""Directories whose tests get the marker `processes`, as do the users of the fixtures above. Other
+tests that start a process must be marked explicitly."""
 ALONE_DIRECTORIES = ("tests/bench/", "tests/e2e/chaos/")
-"""Tests in these directories get the marker `alone` if they start processes."""
+"""Directories whose tests get the marker `alone` if they start processes."""
 LONGEST_FIRST = (
     "tests/compat/test_takeover.py",
     "tests/tools/operator/test_clusters.py",
@@ -68,7 +68,8 @@ LONGEST_FIRST = (
     "tests/compat/test_etcdctl_auth.py",
     "tests/console/browser/test_maintenance_three_members.py",
 )
-"""A file runs in one worker. If these came last, the others would have nothing to do at the end."""
+"""The slowest test files, which run first. A file runs in one worker, so starting them late would
+leave the other workers idle."""
 PROCESS_EVENTS = {
     "os.exec",
     "os.fork",

@@ -1,4 +1,4 @@
-"""The benchmark of clusters, run on members without comparing them."""
+"""Runs the cluster benchmark on Keydeck members, without comparing them with etcd."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.servers import keydeck_server
 
 
 @pytest.mark.processes
-def test_every_result_of_a_cluster_has_a_row(tmp_path: Path) -> None:
-    """Every measure also checks what it has written."""
+def test_every_cluster_benchmark_result_has_a_row_in_the_report(tmp_path: Path) -> None:
+    """Each benchmark also verifies its writes."""
     servers = [
         keydeck_server(
             tmp_path / f"m{number}" / "data",

@@ -1,4 +1,4 @@
-"""The measures of delays, run on a member without comparing it."""
+"""Runs the delay benchmarks on a Keydeck member, without comparing it with etcd."""
 
 from __future__ import annotations
 
@@ -28,15 +28,17 @@ def target(tmp_path: Path) -> Iterator[Target]:
     member.stop()
 
 
-def test_every_delay_has_a_row(target: Target, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The measures also check the events and deletions that they cause."""
+def test_every_delay_benchmark_result_has_a_row_in_the_report(
+    target: Target, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The benchmarks also verify the events and deletions that they cause."""
     monkeypatch.setattr("bench.delays.AFTER_OPERATION_SECONDS", 0.1)
     run = Run(replace(QUICK, watch_puts=3, deleted_keys=6000))
     for measure in (watch_during_large_responses, long_operations):
         assert measure(run, target).values.keys() <= ROWS.keys()
 
 
-def test_channel_raises_the_error_of_a_call(target: Target) -> None:
+def test_benchmark_channel_raises_an_error_when_a_call_fails(target: Target) -> None:
     with connected([target]) as channels:
         channels[0].call(requests.PUT, rpc.PutRequest())
         with pytest.raises(ReplyFailed, match="key is not provided"):

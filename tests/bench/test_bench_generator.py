@@ -8,7 +8,7 @@ import pytest
 from hpack import Decoder, Encoder
 
 from bench import requests
-from bench.connection import Address, ReplyFailed, leaves_table
+from bench.connection import Address, ReplyFailed, keeps_table_unchanged
 from bench.frames import Script, deadline_blocks, header_blocks
 from bench.load import ConnectionGroup, percentile
 from bench.measures import Sample
@@ -29,23 +29,23 @@ def test_later_header_blocks_are_short_and_decode_to_the_same_headers() -> None:
     assert len(next(blocks)) < 10
 
 
-def test_deadlines_differ_for_each_call() -> None:
+def test_load_generator_sends_a_different_deadline_with_each_call() -> None:
     blocks, decoder = deadline_blocks("/a/B", "host:1"), Decoder()
     timeouts = [dict(decoder.decode(next(blocks)))["grpc-timeout"] for _ in range(300)]
     assert len(set(timeouts)) == 300
 
 
-def test_blocks_that_change_the_dynamic_table_are_recognised() -> None:
+def test_header_blocks_that_change_the_hpack_dynamic_table_are_detected() -> None:
     encoder = Encoder()
     literal = encoder.encode([("grpc-status", "0")])
-    assert not leaves_table(literal)
-    assert leaves_table(encoder.encode([("grpc-status", "0")]))
+    assert not keeps_table_unchanged(literal)
+    assert keeps_table_unchanged(encoder.encode([("grpc-status", "0")]))
     # RFC 7541 §6.2.2, §6.2.3 and §6.3: without indexing, never indexed, a new table size.
-    assert leaves_table(b"\x00\x01a\x01b" + b"\x0f\x30\x01b" + b"\x10\x01a\x01b\x88")
-    assert not leaves_table(b"\x88\x3f\xe1\x1f")
+    assert keeps_table_unchanged(b"\x00\x01a\x01b" + b"\x0f\x30\x01b" + b"\x10\x01a\x01b\x88")
+    assert not keeps_table_unchanged(b"\x88\x3f\xe1\x1f")
 
 
-def test_script_can_be_split_at_every_call() -> None:
+def test_encoded_calls_can_be_split_at_every_call_boundary() -> None:
     bodies = requests.put_bodies(0, 5)
     script = Script(header_blocks("/a/B", "host:1"), bodies, 1)
     assert script.count == 5
@@ -56,19 +56,19 @@ def test_script_can_be_split_at_every_call() -> None:
         assert int.from_bytes(call[5:9], "big") == 2 * number + 1
 
 
-def test_request_bodies_equal_those_of_protobuf() -> None:
+def test_hand_encoded_request_bodies_equal_the_protobuf_encoding() -> None:
     put = rpc.PutRequest(key=requests.key(7), value=requests.VALUE)
     assert requests.put_bodies(7, 1) == [put.SerializeToString(deterministic=True)]
     read = rpc.RangeRequest.FromString(requests.get_bodies(100, 3, serializable=True)[2])
     assert (read.key, read.serializable) == (requests.key(2 * 7919 % 100), True)
 
 
-def test_percentiles_of_unsorted_values() -> None:
+def test_percentile_is_correct_for_unsorted_values() -> None:
     values = [float(number) for number in range(100, 0, -1)]
     assert (percentile(values, 0.5), percentile(values, 0.99)) == (51.0, 100.0)
 
 
-def test_table_gives_ratios_of_medians() -> None:
+def test_report_table_shows_ratios_of_medians() -> None:
     samples = Samples(("etcd", "Keydeck"))
     for side, rate in ((0, 100.0), (0, 200.0), (0, 110.0), (1, 330.0)):
         samples.add(side, Sample({"put 100x10": rate}))
@@ -76,7 +76,7 @@ def test_table_gives_ratios_of_medians() -> None:
 
 
 @pytest.mark.processes
-def test_responses_are_counted_and_errors_raised(tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_load_generator_counts_responses_and_raises_on_errors(tmp_path) -> None:  # type: ignore[no-untyped-def]
     with running(etcd_server(etcd_release(), tmp_path / "data")) as server:
         address = Address("127.0.0.1", server.client_port)
         with ConnectionGroup(address, requests.PUT, 3) as group:
@@ -88,8 +88,9 @@ def test_responses_are_counted_and_errors_raised(tmp_path) -> None:  # type: ign
                 group.run(1)
 
 
-async def test_all_responses_over_tls_are_counted(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    """The socket isn't readable again for a record that OpenSSL has buffered already."""
+async def test_load_generator_counts_all_responses_over_tls(tmp_path) -> None:  # type: ignore[no-untyped-def]
+    """The generator must also read records that OpenSSL has buffered, which `select` doesn't
+    report."""
     security = Security.with_tls(tmp_path)
     flags = dict(flag.removeprefix("--").split("=", 1) for flag in security.flags)
     settings = TlsSettings(cert_file=flags["cert-file"], key_file=flags["key-file"])

@@ -12,18 +12,18 @@ traffic: 20.60MB (21600000) total, 3.00MB (3145728) headers (space savings 0.00%
 """  # noqa: E501
 
 
-def test_report_is_converted_to_a_result() -> None:
+def test_h2load_report_is_converted_to_a_result() -> None:
     result = read_report(REPORT.format(200000, 0, 0), 200_000, 0.67)
     assert result.calls == 200_000 and result.data_bytes == 10_000_000
     assert result.seconds == pytest.approx(1.34)
     assert result.generator_share == pytest.approx(0.5)
 
 
-def test_report_with_failed_calls_is_rejected() -> None:
+def test_h2load_report_with_failed_calls_is_rejected() -> None:
     with pytest.raises(H2loadFailed, match="should have succeeded"):
         read_report(REPORT.format(199999, 1, 1), 200_000, 0.5)
 
 
-def test_empty_report_is_rejected() -> None:
+def test_empty_h2load_report_is_rejected() -> None:
     with pytest.raises(H2loadFailed, match="no report"):
         read_report("", 1, 0.0)

@@ -11,7 +11,7 @@ import pytest
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from tests.support.auth import auth_kinds, enable_auth
+from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
 
@@ -121,7 +121,7 @@ def test_fan_out_returns_one_result_per_member(
     assert answers[1].response.raftTerm >= 1
 
 
-@pytest.fixture(scope="module", params=auth_kinds())
+@pytest.fixture(scope="module", params=kinds())
 def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
     directory: Path = tmp_path_factory.mktemp("guarded")
     with running_cluster(request.param, directory) as [one]:
@@ -167,7 +167,7 @@ def test_token_unknown_to_a_restarted_member_is_renewed(guarded: ServerProcess) 
     client.close()
 
 
-@pytest.fixture(params=auth_kinds())
+@pytest.fixture(params=kinds())
 def signing(request, tmp_path: Path) -> Iterator[ServerProcess]:
     """A member whose tokens are signed and hold the auth revision."""
     key = tmp_path / "token.key"
@@ -197,7 +197,7 @@ def test_token_from_before_a_role_change_is_renewed(signing: ServerProcess) -> N
     other.close()
 
 
-@pytest.fixture(params=auth_kinds())
+@pytest.fixture(params=kinds())
 def open_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
     with running_cluster(request.param, tmp_path) as [one]:
         yield one

@@ -20,7 +20,7 @@ from kvserver.client import (
 )
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from tests.support.auth import auth_kinds, enable_auth
+from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, kinds
 
@@ -139,7 +139,7 @@ def test_fragmented_events_are_joined(client: Client) -> None:
     assert one.is_complete
 
 
-@pytest.mark.parametrize("kind", auth_kinds())
+@pytest.mark.parametrize("kind", kinds())
 def test_user_with_limited_permissions_can_replay_their_ranges(kind: str, tmp_path) -> None:
     with running_cluster(kind, tmp_path) as [one]:
         root = one.client()
@@ -243,7 +243,7 @@ def test_compaction_during_a_reconnect_is_reported_as_a_gap(client: Client) -> N
     following.stop()
 
 
-@pytest.mark.parametrize("kind", auth_kinds())
+@pytest.mark.parametrize("kind", kinds())
 def test_permission_error_ends_the_watch(kind: str, tmp_path) -> None:
     with running_cluster(kind, tmp_path) as [one]:
         root = one.client()

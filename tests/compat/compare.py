@@ -51,7 +51,8 @@ RESPONSES: dict[str, type[Message]] = {
     KEEP_ALIVE: rpc.LeaseKeepAliveResponse,
 }
 REMAINING_SECONDS_MAX = 9_000
-"""Leases of a run are granted for much longer, and no run takes this long."""
+"""The part of a lease's TTL that may have elapsed and is ignored. No run takes this long, and its
+leases are granted for much longer."""
 _TIMELESS = {LEASE + "LeaseTimeToLive", LEASE + "LeaseLeases"}
 
 
@@ -73,20 +74,20 @@ def outcome_of(path: str, recorded: tuple[int, str, bytes]) -> Outcome:
     code, details, body = recorded
     reply = RESPONSES[path].FromString(body)
     if not code:
-        _level(path, reply)
+        _normalize(path, reply)
     return Outcome(code, details, reply)
 
 
-def level_header(header: rpc.ResponseHeader) -> None:
-    """Replace IDs, which differ by member; a missing ID remains visible."""
+def normalize_header(header: rpc.ResponseHeader) -> None:
+    """Normalize the IDs in a header, which differ by member. A missing ID remains visible."""
     header.cluster_id = int(bool(header.cluster_id))
     header.member_id = int(bool(header.member_id))
     header.raft_term = int(bool(header.raft_term))
 
 
-def _level(path: str, reply: Any) -> None:
+def _normalize(path: str, reply: Any) -> None:
     if reply.HasField("header"):
-        level_header(reply.header)
+        normalize_header(reply.header)
     if path not in _TIMELESS:
         return
     if path == LEASE + "LeaseTimeToLive":
@@ -103,25 +104,26 @@ def _level(path: str, reply: Any) -> None:
 
 @dataclass(slots=True)
 class Difference:
-    """A difference: the request and both responses."""
+    """A request to which the two members gave different responses."""
 
     number: int
-    asked: str
+    request_text: str
     reference: str
     subject: str
     reread: bytes = b""
-    """A Range for the same data at the revision of the call; empty for other calls."""
+    """A Range request that reads the same data at the revision of the call. Empty for other
+    calls."""
     afterwards: str = ""
-    """Both responses to it. The side whose response changed was wrong."""
+    """Both members' responses to `reread`. The member whose response changed was wrong."""
 
     def __str__(self) -> str:
         return (
-            f"operation {self.number}: {self.asked}\n"
+            f"operation {self.number}: {self.request_text}\n"
             f"  reference: {self.reference}\n  subject:   {self.subject}{self.afterwards}"
         )
 
 
-class Judge:
+class Comparator:
     """Compares the responses recorded for two members of given versions."""
 
     def __init__(self, reference: str, subject: str, world: World) -> None:
@@ -134,20 +136,20 @@ class Judge:
     def calls(
         self, operations: Sequence[Operation], reference: list[Any], subject: list[Any]
     ) -> None:
-        for operation, one, other in zip(operations, reference, subject, strict=True):
+        for operation, expected, actual in zip(operations, reference, subject, strict=True):
             self.operations += 1
             if operation[0] == "call":
-                self._call(operation[1], operation[2], one, other)
+                self._call(operation[1], operation[2], expected, actual)
             elif operation[0] == "keepalive":
                 request = rpc.LeaseKeepAliveRequest(ID=operation[1])
-                self._call(KEEP_ALIVE, request.SerializeToString(), one, other)
+                self._call(KEEP_ALIVE, request.SerializeToString(), expected, actual)
             elif operation[0] == "progress":
-                self._progress(one, other)
-            elif one != other:
-                self._differ(str(operation), str(one), str(other))
+                self._progress(expected, actual)
+            elif expected != actual:
+                self._differ(str(operation), str(expected), str(actual))
 
-    def _call(self, path: str, request: bytes, one: Any, other: Any) -> None:
-        reference, subject = outcome_of(path, one), outcome_of(path, other)
+    def _call(self, path: str, request: bytes, expected: Any, actual: Any) -> None:
+        reference, subject = outcome_of(path, expected), outcome_of(path, actual)
         case = differences.Case(
             path, REQUESTS[path].FromString(request), reference, subject, self.world
         )
@@ -160,25 +162,25 @@ class Judge:
             if rule.explains is not None and rule.explains(case):
                 self._explain(rule.name)
                 return
-        asked = f"{path} {str(case.request).strip()}".replace("\n", " ")
-        self._differ(asked, str(reference), str(subject))
+        request_text = f"{path} {str(case.request).strip()}".replace("\n", " ")
+        self._differ(request_text, str(reference), str(subject))
         if path == KV + "Range" and not subject.code:
             again = rpc.RangeRequest.FromString(request)
             again.revision = again.revision or subject.reply.header.revision
             self.differences[-1].reread = again.SerializeToString()
 
-    def _progress(self, one: bytes, other: bytes) -> None:
-        responses = [rpc.WatchResponse.FromString(reply) for reply in (one, other)]
+    def _progress(self, expected: bytes, actual: bytes) -> None:
+        responses = [rpc.WatchResponse.FromString(reply) for reply in (expected, actual)]
         for response in responses:
-            level_header(response.header)
+            normalize_header(response.header)
         if responses[0] != responses[1]:
             self._differ("progress request", str(responses[0]), str(responses[1]))
 
     def _explain(self, rule: str) -> None:
         self.explained[rule] = self.explained.get(rule, 0) + 1
 
-    def _differ(self, asked: str, reference: str, subject: str) -> None:
-        self.differences.append(Difference(self.operations, asked, reference, subject))
+    def _differ(self, request_text: str, reference: str, subject: str) -> None:
+        self.differences.append(Difference(self.operations, request_text, reference, subject))
 
     # Watches
 
@@ -189,93 +191,97 @@ class Judge:
             sides = []
             for logs in (reference, subject):
                 replies, ended = logs.get(stream, ([], None))
-                sides.append(stream_story(replies, f"stream {stream}"))
+                sides.append(summarize_stream(replies, f"stream {stream}"))
                 if ended is not None:
                     found.append(f"stream {stream} ended: {ended}")
-            found += self._stories(stream, sides[0], sides[1])
+            found += self._compare_streams(stream, sides[0], sides[1])
         return found
 
-    def _stories(self, stream: int, one: StreamStory, other: StreamStory) -> list[str]:
-        found = one.complaints + other.complaints
-        if one.controls != other.controls:
-            unequal = _first_unequal(one.controls, other.controls)
+    def _compare_streams(
+        self, stream: int, expected: StreamSummary, actual: StreamSummary
+    ) -> list[str]:
+        found = expected.complaints + actual.complaints
+        if expected.controls != actual.controls:
+            unequal = _first_unequal(expected.controls, actual.controls)
             found.append(f"stream {stream} controls: {unequal}")
-        for watch_id in sorted(one.watchers.keys() | other.watchers.keys()):
-            mine = one.watchers.get(watch_id, [])
-            theirs = other.watchers.get(watch_id, [])
-            if mine != theirs:
+        for watch_id in sorted(expected.watchers.keys() | actual.watchers.keys()):
+            expected_events = expected.watchers.get(watch_id, [])
+            theirs = actual.watchers.get(watch_id, [])
+            if expected_events != theirs:
                 start = self.world.starts.get((stream, watch_id), (0, -1))
-                rule = differences.explain_watch(self.rules, start, mine, theirs, self.world)
+                rule = differences.explain_watch(
+                    self.rules, start, expected_events, theirs, self.world
+                )
                 if rule is not None:
                     self._explain(rule)
                     continue
                 found.append(
                     f"stream {stream} watcher {watch_id} (start, compacted at {start}): "
-                    f"{_first_unequal(mine, theirs)}"
+                    f"{_first_unequal(expected_events, theirs)}"
                 )
         return found
 
 
 @dataclass(slots=True)
-class StreamStory:
-    """The events of one watch stream, independent of their distribution to responses."""
+class StreamSummary:
+    """The events of one watch stream, regardless of how they were divided into responses."""
 
     controls: list[str]
     watchers: dict[int, list[str]]
     complaints: list[str]
 
 
-def stream_story(replies: Sequence[bytes], label: str) -> StreamStory:
-    """Control responses in order, each watcher's events in order, and violations."""
-    story = StreamStory([], {}, [])
+def summarize_stream(replies: Sequence[bytes], label: str) -> StreamSummary:
+    """Collect a stream's control responses, each watcher's events, and the violations in them."""
+    summary = StreamSummary([], {}, [])
     newest: dict[int, int] = {}
     for body in replies:
         response = rpc.WatchResponse.FromString(body)
         watch_id = response.watch_id
         if watch_id in OWN_WATCH_IDS or (watch_id == -1 and not response.created):
             continue
-        own = story.watchers.setdefault(watch_id, [])
+        watcher_events = summary.watchers.setdefault(watch_id, [])
         if response.compact_revision:
-            level_header(response.header)
-            own.append("compacted " + str(response).replace("\n", " "))
+            normalize_header(response.header)
+            watcher_events.append("compacted " + str(response).replace("\n", " "))
         elif response.created or response.canceled:
-            level_header(response.header)
-            story.controls.append(str(response).replace("\n", " "))
+            normalize_header(response.header)
+            summary.controls.append(str(response).replace("\n", " "))
             # A reused ID is a new watcher.
             newest.pop(watch_id, None)
         else:
-            _events(story, newest, response, own, label)
-    return story
+            _events(summary, newest, response, watcher_events, label)
+    return summary
 
 
 def _events(
-    story: StreamStory,
+    summary: StreamSummary,
     newest: dict[int, int],
     response: rpc.WatchResponse,
-    own: list[str],
+    watcher_events: list[str],
     label: str,
 ) -> None:
     watch_id = response.watch_id
     if not response.events:
-        story.complaints.append(f"{label}: an empty response for watcher {watch_id}")
+        summary.complaints.append(f"{label}: an empty response for watcher {watch_id}")
         return
     for event in response.events:
-        own.append(f"{event.kv.mod_revision} " + str(event).replace("\n", " "))
+        watcher_events.append(f"{event.kv.mod_revision} " + str(event).replace("\n", " "))
     revisions = [event.kv.mod_revision for event in response.events]
     # The events of a revision come together, and revisions never decrease (spec/watch.md V4, V8).
     if revisions != sorted(revisions) or revisions[0] <= newest.get(watch_id, -1):
-        story.complaints.append(f"{label}: watcher {watch_id} went back to {revisions[:5]}")
+        summary.complaints.append(f"{label}: watcher {watch_id} went back to {revisions[:5]}")
     if response.header.revision < revisions[-1]:
-        story.complaints.append(f"{label}: header {response.header.revision} below its events")
+        summary.complaints.append(f"{label}: header {response.header.revision} below its events")
     if not response.fragment:
         newest[watch_id] = revisions[-1]
 
 
-def _first_unequal(one: list[str], other: list[str]) -> str:
-    for number, (a, b) in enumerate(zip(one, other, strict=False)):
+def _first_unequal(expected: list[str], actual: list[str]) -> str:
+    for number, (a, b) in enumerate(zip(expected, actual, strict=False)):
         if a != b:
             return f"at {number}: {a}\n  against: {b}"
-    longer = one if len(one) > len(other) else other
-    side = "reference" if longer is one else "subject"
-    at = min(len(one), len(other))
+    longer = expected if len(expected) > len(actual) else actual
+    side = "reference" if longer is expected else "subject"
+    at = min(len(expected), len(actual))
     return f"only the {side} has, at {at}: {longer[at]} (and {len(longer) - at - 1} more)"

@@ -19,7 +19,7 @@ from tests.support.servers import ServerProcess, etcd_server, make_subject
 
 @pytest.fixture
 def release(request: pytest.FixtureRequest) -> EtcdRelease:
-    """The reference, or the releases that a test names with an indirect parameter."""
+    """The reference etcd release, or the release that a test names with an indirect parameter."""
     return etcd_release(getattr(request, "param", "3.7"))
 
 
@@ -57,8 +57,8 @@ LINES = ("3.4", "3.7")
 
 
 def start_twins(line: str, base: Path) -> Iterator[Twins]:
-    """The same etcdctl of `line` for a new etcd and a new Keydeck member; for the line `kvctl`
-    etcdctl and kvctl, each with a new etcd."""
+    """Start two members with a client each: etcd and Keydeck, both with etcdctl of version `line`.
+    If `line` is `kvctl`, start two etcds, one with etcdctl and one with kvctl."""
     if line == KVCTL:
         release = etcd_release()
         with quick_directory(base) as place:
@@ -81,11 +81,11 @@ def start_twins(line: str, base: Path) -> Iterator[Twins]:
 def twins(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Twins]:
-    """Shared by tests that leave the same revision on both members."""
+    """Two members that a module's tests share. Each test must leave both at the same revision."""
     yield from start_twins(request.param, tmp_path_factory.mktemp("etcdctl"))
 
 
 @pytest.fixture(params=(*LINES, KVCTL))
 def fresh(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Twins]:
-    """For tests that compare hashes, or whose revisions depend on timing."""
+    """Two new members, for tests that compare hashes or whose revisions depend on timing."""
     yield from start_twins(request.param, tmp_path)

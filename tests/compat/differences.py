@@ -26,7 +26,7 @@ COMPACTED = (OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compact
 FUTURE = (OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
 Version = tuple[int, int, int]
 ALWAYS: tuple[Version, ...] = ()
-"""For behaviour that no release guarantees."""
+"""The `since` value of behaviour that no release guarantees."""
 
 
 @dataclass(slots=True)
@@ -42,7 +42,8 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """`since`: the first patch release of each minor version that has the newer behaviour."""
+    """A known difference between etcd releases. `since` lists the first patch release of each minor
+    version that has the newer behaviour."""
 
     name: str
     since: tuple[Version, ...]
@@ -57,8 +58,8 @@ def parse_version(text: str) -> Version:
 
 
 def has(version: Version, since: tuple[Version, ...]) -> bool:
-    """Whether a release has a behaviour: its minor version got it by this patch release, or is
-    newer than all listed ones."""
+    """Whether a release has the behaviour that was introduced in the releases `since`. Minor
+    versions newer than all of those have it too."""
     for first in since:
         if version[:2] == first[:2]:
             return version >= first
@@ -75,16 +76,17 @@ def between(reference: str, subject: str) -> list[Rule]:
 
 
 def explain_watch(
-    rules: list[Rule], start: tuple[int, int], one: list[str], other: list[str], world: World
+    rules: list[Rule], start: tuple[int, int], expected: list[str], actual: list[str], world: World
 ) -> str | None:
     for rule in rules:
-        if rule.explains_watch is not None and rule.explains_watch(start, one, other, world):
+        if rule.explains_watch is not None and rule.explains_watch(start, expected, actual, world):
             return rule.name
     return None
 
 
 def _range_pairs(request: Any, reply: Any) -> Iterator[tuple[rpc.RangeRequest, Any]]:
-    """Each Range with its response, also those in the executed branch of a transaction."""
+    """Yield each Range with its response, including those in the executed branch of a
+    transaction."""
     if isinstance(request, rpc.RangeRequest):
         yield request, reply
     elif isinstance(request, rpc.TxnRequest):
@@ -97,7 +99,8 @@ def _range_pairs(request: Any, reply: Any) -> Iterator[tuple[rpc.RangeRequest, A
 
 
 def keys_only_without_lease(case: Case) -> bool:
-    """keys_only omits the lease too, unless values were read for sorting (spec/kv.md R11)."""
+    """Rule: `keys_only` also omits the lease, unless values were read for sorting
+    (spec/kv.md R11)."""
     changed = False
     for request, reply in _range_pairs(case.request, case.reference.reply):
         if request.keys_only and request.sort_target != rpc.RangeRequest.VALUE:
@@ -108,7 +111,7 @@ def keys_only_without_lease(case: Case) -> bool:
 
 
 def alarm_header(case: Case) -> bool:
-    """The response to an alarm request has a header (spec/maintenance.md A5)."""
+    """Rule: the response to an alarm request has a header (spec/maintenance.md A5)."""
     if case.path != MAINTENANCE + "Alarm" or case.reference.code or case.subject.code:
         return False
     case.reference.reply.header.CopyFrom(case.subject.reply.header)
@@ -116,8 +119,7 @@ def alarm_header(case: Case) -> bool:
 
 
 def hash_revision(case: Case) -> bool:
-    """The response contains the hashed revision: the requested or the current one (spec/kv.md
-    X4)."""
+    """Rule: a HashKV response contains the revision that was hashed (spec/kv.md X4)."""
     if case.path != MAINTENANCE + "HashKV" or case.reference.code:
         return False
     reply = case.reference.reply
@@ -127,7 +129,8 @@ def hash_revision(case: Case) -> bool:
 
 
 def stored_compaction_hash(case: Case) -> bool:
-    """The revision of a finished compaction has its stored hash (spec/kv.md X5)."""
+    """Rule: HashKV at the revision of a finished compaction returns the stored hash
+    (spec/kv.md X5)."""
     if case.path != MAINTENANCE + "HashKV" or case.subject.code:
         return False
     revision, done = case.request.revision, [-1, *case.world.compactions]
@@ -138,7 +141,7 @@ def stored_compaction_hash(case: Case) -> bool:
 
 
 def hash_at_compacted(case: Case) -> bool:
-    """A hash at exactly the compact revision is allowed (spec/kv.md X3)."""
+    """Rule: HashKV at exactly the compact revision is allowed (spec/kv.md X3)."""
     if case.path != MAINTENANCE + "HashKV" or case.subject.code:
         return False
     refused = (case.reference.code, case.reference.details) == COMPACTED
@@ -147,8 +150,8 @@ def hash_at_compacted(case: Case) -> bool:
 
 
 def lease_before_key(case: Case) -> bool:
-    """The error for a put in a transaction without its lease and key is about the lease (spec/kv.md
-    P4)."""
+    """Rule: if a put in a transaction finds neither its lease nor its key, the error is about the
+    lease (spec/kv.md P4)."""
     if case.path != KV + "Txn":
         return False
     both = any(p.lease and p.ignore_value for p in requests_of(case.request, "request_put"))
@@ -157,7 +160,8 @@ def lease_before_key(case: Case) -> bool:
 
 
 def first_failure_wins(case: Case) -> bool:
-    """Of several failing operations, the first one's error is returned (spec/kv.md T10)."""
+    """Rule: if several operations of a transaction fail, the first error is returned
+    (spec/kv.md T10)."""
     if case.path != KV + "Txn":
         return False
     known = {KEY_NOT_FOUND, LEASE_NOT_FOUND, COMPACTED, FUTURE}
@@ -178,23 +182,23 @@ def first_failure_wins(case: Case) -> bool:
 
 
 def negative_leases_restored(case: Case) -> bool:
-    """Leases with negative IDs survive a restart, unlike in 3.5.1 (spec/lease.md P4)."""
+    """Rule: leases with negative IDs survive a restart, unlike in 3.5.1 (spec/lease.md P4)."""
     if not case.world.restarted or case.reference.code or case.subject.code:
         return False
-    one, other = case.reference.reply, case.subject.reply
+    expected, actual = case.reference.reply, case.subject.reply
     if case.path == LEASE + "LeaseLeases":
-        return [lease for lease in other.leases if lease.ID > 0] == list(one.leases)
+        return [lease for lease in actual.leases if lease.ID > 0] == list(expected.leases)
     return (
         case.path == LEASE + "LeaseTimeToLive"
         and case.request.ID < 0
-        and one.grantedTTL == 0
-        and other.grantedTTL > 0
+        and expected.grantedTTL == 0
+        and actual.grantedTTL > 0
     )
 
 
 def short_lease_over(case: Case) -> bool:
-    """A lease of two seconds may have expired on one side before it is revoked (spec/lease.md
-    E1)."""
+    """Rule: a two-second lease may have expired on one member before it is revoked
+    (spec/lease.md E1)."""
     if case.path != LEASE + "LeaseRevoke" or case.request.ID != SHORT_LEASE:
         return False
     ends = {(side.code, side.details) for side in (case.reference, case.subject)}
@@ -209,7 +213,7 @@ _SORT_FIELDS = {
 }
 
 
-def _level_ties(request: rpc.RangeRequest, reply: Any) -> None:
+def _normalize_ties(request: rpc.RangeRequest, reply: Any) -> None:
     """Sort items with equal sort fields by key; hide those that a limit cut off."""
     name = _SORT_FIELDS.get(request.sort_target)
     if name is None:
@@ -233,7 +237,7 @@ def _level_ties(request: rpc.RangeRequest, reply: Any) -> None:
 
 
 def ties(case: Case) -> bool:
-    """The order of items with equal sort fields is not defined (spec/kv.md R8)."""
+    """Rule: the order of items with equal sort fields is undefined (spec/kv.md R8)."""
     if case.reference.code or case.subject.code:
         return False
     if case.path not in (KV + "Range", KV + "Txn"):
@@ -242,22 +246,22 @@ def ties(case: Case) -> bool:
     for side in (case.reference, case.subject):
         reply = type(side.reply).FromString(side.reply.SerializeToString())
         for request, answer in _range_pairs(case.request, reply):
-            _level_ties(request, answer)
+            _normalize_ties(request, answer)
         levelled.append(reply)
     return bool(levelled[0] == levelled[1])
 
 
 def tombstone_at_start(
-    start: tuple[int, int], one: list[str], other: list[str], world: World
+    start: tuple[int, int], expected: list[str], actual: list[str], world: World
 ) -> bool:
-    """A watch from exactly the compact revision receives a delete at that revision (spec/watch.md
-    D5)."""
+    """Rule: a watch that starts at the compact revision receives a delete at that revision
+    (spec/watch.md D5)."""
     first, compacted = start
     if first != compacted:
         return False
-    extra = [e for e in other if e.startswith(f"{first} type: DELETE")]
-    rest = [e for e in other if e not in extra]
-    return bool(extra) and other[: len(extra)] == extra and rest == one
+    extra = [e for e in actual if e.startswith(f"{first} type: DELETE")]
+    rest = [e for e in actual if e not in extra]
+    return bool(extra) and actual[: len(extra)] == extra and rest == expected
 
 
 RULES = (

@@ -39,11 +39,13 @@ MAINTENANCE = "/etcdserverpb.Maintenance/"
 WATCH = "/etcdserverpb.Watch/Watch"
 KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
 SENTINEL = b"\x7f/sentinel"
-"""Written each time watchers are synchronised; sorts after the keys of `operations`."""
+"""The key that is written to find out when watchers have caught up. It sorts after all test
+keys."""
 SENTINEL_WATCH_ID = 1 << 40
 BARRIER = b"\x7f/barrier"
 BARRIER_WATCH_ID = SENTINEL_WATCH_ID + 1
-"""Watched on every stream: its event follows those of all earlier writes."""
+"""The ID of a watcher that every stream has. Its event arrives after those of all earlier
+writes."""
 OWN_WATCH_IDS = (SENTINEL_WATCH_ID, BARRIER_WATCH_ID)
 CALL_SECONDS_MAX = 120.0
 PROGRESS_RETRY_SECONDS = 1.0
@@ -126,9 +128,9 @@ class WatchLog(BidiStream):
             self.wait_for(lambda replies: self.controls(replies) > before, "watch answer")
 
     def wait_for_barrier(self, start: int, revision: int) -> None:
-        """Wait until the event of that write is among the replies from `start` on."""
+        """Wait until the barrier event at `revision` is among the replies from index `start` on."""
 
-        def is_there(replies: list[bytes]) -> bool:
+        def has_arrived(replies: list[bytes]) -> bool:
             responses = map(rpc.WatchResponse.FromString, replies[start:])
             return any(
                 event.kv.mod_revision == revision
@@ -137,10 +139,11 @@ class WatchLog(BidiStream):
                 for event in response.events
             )
 
-        self.wait_for(is_there, "barrier's event")
+        self.wait_for(has_arrived, "barrier's event")
 
     def begin_settling(self, revision: int) -> None:
-        """Request the sentinel's event; see `finish_settling`."""
+        """Create a watcher for the sentinel key at `revision`. `finish_settling` waits for its
+        event."""
         create = rpc.WatchCreateRequest(
             key=SENTINEL, start_revision=revision, watch_id=SENTINEL_WATCH_ID
         )
@@ -155,18 +158,22 @@ class WatchLog(BidiStream):
         """
         start = self._settling_from
 
-        def own(replies: list[bytes]) -> list[rpc.WatchResponse]:
+        def sentinel_responses(replies: list[bytes]) -> list[rpc.WatchResponse]:
             responses = map(rpc.WatchResponse.FromString, replies[start:])
             return [r for r in responses if r.watch_id == SENTINEL_WATCH_ID]
 
-        self.wait_for(lambda replies: any(r.events for r in own(replies)), "sentinel event")
+        self.wait_for(
+            lambda replies: any(r.events for r in sentinel_responses(replies)), "sentinel event"
+        )
         cancel = rpc.WatchCancelRequest(watch_id=SENTINEL_WATCH_ID)
         self.send(rpc.WatchRequest(cancel_request=cancel).SerializeToString())
-        self.wait_for(lambda replies: any(r.canceled for r in own(replies)), "sentinel cancel")
+        self.wait_for(
+            lambda replies: any(r.canceled for r in sentinel_responses(replies)), "sentinel cancel"
+        )
 
     def progress(self) -> bytes:
-        """Request progress until there is a response: a member whose watchers are not synced gives
-        none (spec/watch.md W11)."""
+        """Repeat a progress request until it is answered. A member doesn't answer while its
+        watchers are not synced (spec/watch.md W11)."""
         start = len(self.replies)
         ask = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString()
 
@@ -187,7 +194,7 @@ class WatchLog(BidiStream):
 
 
 class Driver:
-    """All calls and streams of one member."""
+    """Runs operations on one member, and holds its connections and streams."""
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint

@@ -25,7 +25,7 @@ from kvserver.tools.kvctl.main import run_kvctl
 from tests.support.servers import ServerProcess, wait_for_output
 
 COMMAND_SECONDS_MAX = 120
-"""Upper bound for a test that hangs."""
+"""Timeout that only a hanging test reaches."""
 VARIABLES = {
     "ETCDCTL_API": "3",
     # The default timeout of five seconds is too short on a busy machine.
@@ -49,17 +49,18 @@ _REPLACEMENTS = (
         " ",
     ),  # a table's width depends on its IDs
     (re.compile(r"/[0-9a-f]{10,16}\b"), "/LEASE"),
-    (re.compile(r'("ID"\s*:\s*)\d{10,}'), r"\1ID"),  # of a lease or a member created just now
+    (re.compile(r'("ID"\s*:\s*)\d{10,}'), r"\1ID"),  # ID of a new lease or member
     (re.compile(r"\blease [0-9a-f]{16}\b"), "lease LEASE"),
     (re.compile(r"\b(Member|cluster) {2,}"), r"\1 "),  # IDs of 15 digits are padded to 16
-    # Protobuf's texts have one space or two, depending on how etcdctl was built.
+    # Protobuf's text format has one space or two, depending on how etcdctl was built.
     (re.compile(r"\b(memberID:\d+) {2}(?=alarm:)"), r"\1 "),
 )
 _LOG_LINE = re.compile(r'^(\{"level":.*\}|\d{4}-\d\d-\d\d.*)$\n?', re.M)
 
 
 def _without_order(text: str) -> str:
-    """Sort members, which are listed in the order of their IDs: these differ by member."""
+    """Sort the lines of a member list. They are ordered by ID, and IDs differ between the two
+    servers."""
     text = re.sub(
         r'(ETCD_INITIAL_CLUSTER=")([^"]*)"',
         lambda found: found.group(1) + ",".join(sorted(found.group(2).split(","))) + '"',
@@ -85,7 +86,8 @@ class Ctl:
     binary: Path
     server: ServerProcess
     names: dict[str, str] = field(default_factory=dict)
-    """Text of this side (IDs, endpoints) and the name that both sides share."""
+    """Maps server-specific text (IDs, endpoints) to placeholders that are equal for both
+    servers."""
     captured: dict[str, str] = field(default_factory=dict)
     """Values taken from earlier output, available to later commands as `{name}`."""
 
@@ -124,7 +126,7 @@ class Ctl:
             raise AssertionError(
                 f"etcdctl {command}: did not end within {COMMAND_SECONDS_MAX} s"
             ) from None
-        return Answer(process.returncode, self.level(stdout), self.level(stderr))
+        return Answer(process.returncode, self.normalize(stdout), self.normalize(stderr))
 
     def capture(self, name: str, pattern: str, command: str) -> Answer:
         """Run a command and store a hexadecimal ID of its output as `{name}`."""
@@ -134,7 +136,7 @@ class Ctl:
         assert found, f"etcdctl {command}: {stdout!r} {stderr!r}"
         self.captured[name] = found.group(1)
         self.names[found.group(1)] = self.names[str(int(found.group(1), 16))] = name.upper()
-        return Answer(process.returncode, self.level(stdout), self.level(stderr))
+        return Answer(process.returncode, self.normalize(stdout), self.normalize(stderr))
 
     def until(self, command: str, wanted: str, stdin: bytes = b"") -> Answer:
         """Run a command that doesn't end, and interrupt it once it has printed `wanted`."""
@@ -146,7 +148,7 @@ class Ctl:
             seen = wait_for_output(process, wanted.encode(), COMMAND_SECONDS_MAX)
         finally:
             status = self.interrupt(process)
-        return Answer(status, self.level(seen), "")
+        return Answer(status, self.normalize(seen), "")
 
     def interrupt(self, process: subprocess.Popen[bytes]) -> int:
         if process.poll() is None:
@@ -161,19 +163,21 @@ class Ctl:
                 pipe.close()
         return process.returncode
 
-    def level(self, output: bytes) -> str:
+    def normalize(self, output: bytes) -> str:
         text = output.decode(errors="backslashreplace")
         text = _LOG_LINE.sub("", text)
-        for own in sorted(self.names, key=len, reverse=True):
-            text = re.sub(rf"(?<![0-9a-f]){re.escape(own)}(?![0-9a-f])", self.names[own], text)
+        for specific in sorted(self.names, key=len, reverse=True):
+            text = re.sub(
+                rf"(?<![0-9a-f]){re.escape(specific)}(?![0-9a-f])", self.names[specific], text
+            )
         for pattern, replacement in _REPLACEMENTS:
             text = pattern.sub(replacement, text)
         return _without_order(text)
 
 
 class Kvctl(Ctl):
-    """`kvctl` in place of etcdctl. Commands that end by themselves run in this process, which is
-    much faster, unless they start a program."""
+    """Runs `kvctl` instead of etcdctl. For speed, commands run in this process unless they run
+    until interrupted or start another program."""
 
     def __init__(self, server: ServerProcess) -> None:
         super().__init__(Path("kvctl"), server, {"kvctl": "etcdctl"})
@@ -189,12 +193,12 @@ class Kvctl(Ctl):
             status = run_kvctl(self.arguments(command))
             sys.stdout.flush()
             sys.stderr.flush()
-        return Answer(status, self.level(stdout.getvalue()), self.level(stderr.getvalue()))
+        return Answer(status, self.normalize(stdout.getvalue()), self.normalize(stderr.getvalue()))
 
 
 @dataclass
 class Twins:
-    """The same client for both members; every method compares the results."""
+    """Runs the same commands against two members and asserts that the results are equal."""
 
     reference: Ctl
     subject: Ctl
@@ -207,14 +211,14 @@ class Twins:
         """Run each command on both members; returns the outputs, which are equal."""
         answers = []
         for command in commands:
-            one, other = (ctl.run(command, stdin) for ctl in self.both)
-            assert one == other, _difference(command, one, other)
-            answers.append(one)
+            expected, actual = (ctl.run(command, stdin) for ctl in self.both)
+            assert expected == actual, _difference(command, expected, actual)
+            answers.append(expected)
         return answers
 
     def capture(self, name: str, pattern: str, command: str) -> None:
-        one, other = (ctl.capture(name, pattern, command) for ctl in self.both)
-        assert one == other, _difference(command, one, other)
+        expected, actual = (ctl.capture(name, pattern, command) for ctl in self.both)
+        assert expected == actual, _difference(command, expected, actual)
 
     def call(self, **values: str) -> None:
         """Set the value of `{name}` for later commands on both sides."""
@@ -222,9 +226,9 @@ class Twins:
             ctl.captured.update(values)
 
     def until(self, command: str, wanted: str, stdin: bytes = b"") -> Answer:
-        one, other = (ctl.until(command, wanted, stdin) for ctl in self.both)
-        assert one == other, _difference(command, one, other)
-        return one
+        expected, actual = (ctl.until(command, wanted, stdin) for ctl in self.both)
+        assert expected == actual, _difference(command, expected, actual)
+        return expected
 
     def revision(self) -> int:
         """The current revision, equal on both members."""
@@ -234,8 +238,8 @@ class Twins:
         return int(found.group(1))
 
 
-def _difference(command: str, one: Answer, other: Answer) -> str:
-    return f"etcdctl {command}\n  reference: {one}\n  subject:   {other}"
+def _difference(command: str, expected: Answer, actual: Answer) -> str:
+    return f"etcdctl {command}\n  reference: {expected}\n  subject:   {actual}"
 
 
 def outputs(answers: Sequence[Answer]) -> list[str]:

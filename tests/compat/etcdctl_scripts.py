@@ -1,4 +1,5 @@
-"""etcdctl commands for keys, watches and leases, which proxies must serve like members."""
+"""Scripts of etcdctl commands for keys, watches and leases. They run against members and
+proxies."""
 
 from __future__ import annotations
 
@@ -6,11 +7,11 @@ from tests.compat.etcdctl import Twins
 from tests.support.servers import wait_for_output, wait_until
 
 SECONDS_MAX = 120
-"""Upper bound for a test that hangs."""
+"""Timeout that only a hanging test reaches."""
 
 
 def put_and_get(twins: Twins) -> None:
-    """spec/tools.md test cases 1-3, 24b."""
+    """Compare the output of `put` and `get` (spec/tools.md cases 1-3, 24b)."""
     twins.run(
         "put kv/foo bar",
         "put kv/foo bar2 --prev-kv",
@@ -46,7 +47,7 @@ def put_and_get(twins: Twins) -> None:
 
 
 def delete(twins: Twins) -> None:
-    """spec/tools.md test case 4."""
+    """Compare the output of `del` (spec/tools.md case 4)."""
     twins.run(
         *(f"put del/{n} v{n}" for n in range(6)),
         "del del/0",
@@ -60,7 +61,7 @@ def delete(twins: Twins) -> None:
 
 
 def transactions(twins: Twins) -> None:
-    """spec/tools.md test case 6."""
+    """Compare the output of `txn` (spec/tools.md case 6)."""
     twins.run("put txn/a 1")
     script = b'mod("txn/a") > "0"\n\nput txn/b 2\nget txn/a\nget txn/ --prefix\n\nput txn/c 3\n\n'
     twins.run("txn", "txn -w json", "txn -w fields", "txn -i", stdin=script)
@@ -77,8 +78,8 @@ def transactions(twins: Twins) -> None:
 
 
 def watch(twins: Twins) -> None:
-    """Old events are sent in every format, and a command runs for each event (spec/tools.md case
-    7)."""
+    """Compare the output of `watch` for past events, in every format and with a command that runs
+    for each event (spec/tools.md case 7)."""
     revision = twins.revision() + 1
     twins.run("put watch/a 1", "put watch/a 2", "put watch/b 3", "del watch/a")
     received = twins.until(f"watch watch/ --prefix --rev={revision}", "DELETE\nwatch/a\n\n")
@@ -108,7 +109,7 @@ def watch_later_events(twins: Twins) -> None:
 
 
 def leases(twins: Twins) -> None:
-    """spec/tools.md test case 10."""
+    """Compare the output of the `lease` commands (spec/tools.md case 10)."""
     twins.capture("lease", r"lease ([0-9a-f]{16}) granted", "lease grant 3600")
     twins.run(
         "put lease/a 1 --lease={lease}",

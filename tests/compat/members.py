@@ -19,12 +19,12 @@ from tests.support.servers import ServerProcess
 StartMember = Callable[..., ServerProcess]
 MEMORY = Path("/dev/shm")
 MEMORY_BYTES_MIN = 4 << 30
-"""Required free memory: each log is preallocated in segments of 64 MB."""
+"""The free memory that in-memory data directories need: each WAL preallocates segments of 64 MB."""
 
 
 @contextlib.contextmanager
 def quick_directory(otherwise: Path) -> Iterator[Path]:
-    """A directory for the compared members, in memory if there is enough. Otherwise syncs would
+    """Yield a directory for the compared members, in memory if enough is free. On disk, syncs would
     take half of the time, and other tests cover them."""
     try:
         has_room = shutil.disk_usage(MEMORY).free >= MEMORY_BYTES_MIN

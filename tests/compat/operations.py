@@ -48,7 +48,8 @@ def _avoid_panic(txn: rpc.TxnRequest) -> None:
 
 @dataclass
 class World:
-    """The generator's assumptions about the store; a wrong one only gives another valid request."""
+    """What the generator assumes about the store. A wrong assumption still leads to a valid
+    request."""
 
     revision: int = 1
     compacted: int = -1
@@ -94,10 +95,10 @@ class Generator:
     def batch(self, count: int) -> list[Operation]:
         """`count` operations that don't depend on each other's responses."""
         kinds, weights = list(self._kinds), list(self._kinds.values())
-        made: list[Operation] = []
-        while len(made) < count:
-            made.extend(self.rng.choices(kinds, weights)[0]())
-        return made
+        operations: list[Operation] = []
+        while len(operations) < count:
+            operations.extend(self.rng.choices(kinds, weights)[0]())
+        return operations
 
     # Parts of requests
 
@@ -111,7 +112,8 @@ class Generator:
         return b"".join(self.rng.choices(ALPHABET, k=length))
 
     def interval(self, *, empty: float = 0.02) -> tuple[bytes, bytes]:
-        """A key and a range end: single keys, ranges, empty and inverted ranges, open ends."""
+        """Return a random key and range end: a single key, or a normal, empty, inverted or open
+        range."""
         key = self.key(empty=empty)
         shape = self.rng.random()
         if shape < 0.4:
@@ -263,7 +265,7 @@ class Generator:
             ttl = self.rng.choice((9_000_000_000, 9_000_000_001))
         short = kind > 0.9
         if short:
-            # It would expire by each member's clock, so it is revoked before.
+            # Revoke the lease at once: it would expire at a different time on each member.
             lease, ttl = SHORT_LEASE, self.rng.choice((0, 1, 2, -5))
         grant = rpc.LeaseGrantRequest(ID=lease, TTL=ttl)
         yield ("call", LEASE + "LeaseGrant", grant.SerializeToString())
@@ -310,7 +312,7 @@ class Generator:
         return ("call", MAINTENANCE + "Alarm", request.SerializeToString())
 
     def compaction(self) -> Operation:
-        """A compaction, only when all watchers have caught up."""
+        """Return a compaction. Call this only when all watchers have caught up."""
         world = self.world
         revision = self.rng.choice(
             (
@@ -358,7 +360,8 @@ class Generator:
         return self.rng.randint(low, max(low, world.revision))
 
     def _remember(self, stream: int, create: rpc.WatchCreateRequest, start: int) -> None:
-        """Track watch IDs by their rules (spec/watch.md W3), to cancel only existing watchers."""
+        """Track watch IDs as the server assigns them (spec/watch.md W3), to cancel only existing
+        watchers."""
         live = self.world.watches[stream]
         key, end = create.key or b"\x00", create.range_end
         if end not in (b"", b"\x00") and key >= end:

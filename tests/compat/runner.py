@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.compat.compare import Difference, Judge, outcome_of
+from tests.compat.compare import Comparator, Difference, outcome_of
 from tests.compat.driver import KV, LEASE, MAINTENANCE, DriverProcess
 from tests.compat.operations import STREAMS, Generator, Operation
 
@@ -37,7 +37,7 @@ class Report:
 
 @dataclass
 class Comparison:
-    """Two running members and a seed."""
+    """Compares two running members on the operations of one seed."""
 
     reference: str
     subject: str
@@ -46,7 +46,8 @@ class Comparison:
     watch_seconds_max: float = 120.0
     """How long to wait for a late watcher."""
     plant: Any = None
-    """Called with each batch of the subject's responses, to test the comparison itself."""
+    """A hook that may alter each batch of the subject's responses, to test the comparison
+    itself."""
     generator: Generator = field(init=False)
     differences: list[Difference | str] = field(default_factory=list)
 
@@ -65,9 +66,9 @@ class Comparison:
         self.generator.world.compactions.clear()
         self.generator.world.restarted = True
         with self._drivers() as drivers:
-            judge = Judge(*self.versions, self.generator.world)
-            self._step(drivers, judge, _closing_questions(self.generator))
-            return self._report(drivers, judge, time.monotonic())
+            comparator = Comparator(*self.versions, self.generator.world)
+            self._step(drivers, comparator, _final_reads(self.generator))
+            return self._report(drivers, comparator, time.monotonic())
 
     @contextlib.contextmanager
     def _drivers(self) -> Iterator[Drivers]:
@@ -82,25 +83,25 @@ class Comparison:
         began = time.monotonic()
         generator = self.generator
         self.versions = tuple(_version(driver) for driver in drivers)  # type: ignore[assignment]
-        judge = Judge(*self.versions, generator.world)
-        while judge.operations < operations and not self.differences:
-            self._step(drivers, judge, generator.batch(BATCH))
-            self._settle(drivers, judge, generator)
+        comparator = Comparator(*self.versions, generator.world)
+        while comparator.operations < operations and not self.differences:
+            self._step(drivers, comparator, generator.batch(BATCH))
+            self._settle(drivers, comparator, generator)
             if not self.differences:
-                self._step(drivers, judge, [generator.compaction()])
+                self._step(drivers, comparator, [generator.compaction()])
         if not self.differences:
-            self._step(drivers, judge, _closing_questions(generator))
-            self._settle(drivers, judge, generator)
-        return self._report(drivers, judge, began)
+            self._step(drivers, comparator, _final_reads(generator))
+            self._settle(drivers, comparator, generator)
+        return self._report(drivers, comparator, began)
 
-    def _report(self, drivers: Drivers, judge: Judge, began: float) -> Report:
+    def _report(self, drivers: Drivers, comparator: Comparator, began: float) -> Report:
         hash_kv = rpc.HashKVResponse.FromString(
             drivers[0].run([("call", MAINTENANCE + "HashKV", b"")])[0][2]
         )
         return Report(
-            judge.operations,
+            comparator.operations,
             self.differences,
-            judge.explained,
+            comparator.explained,
             int(hash_kv.header.revision),
             int(hash_kv.hash),
             time.monotonic() - began,
@@ -109,7 +110,7 @@ class Comparison:
     def _step(
         self,
         drivers: Drivers,
-        judge: Judge,
+        comparator: Comparator,
         operations: list[Operation],
     ) -> None:
         for driver in drivers:
@@ -117,17 +118,17 @@ class Comparison:
         answers = [driver.collect() for driver in drivers]
         if self.plant is not None:
             self.plant(operations, answers[1])
-        judge.calls(operations, *answers)
-        for difference in judge.differences[:DIFFERENCES_MAX]:
+        comparator.calls(operations, *answers)
+        for difference in comparator.differences[:DIFFERENCES_MAX]:
             if difference.reread:
                 difference.afterwards = _read_again(drivers, difference.reread)
-        self.differences += judge.differences[:DIFFERENCES_MAX]
-        judge.differences.clear()
+        self.differences += comparator.differences[:DIFFERENCES_MAX]
+        comparator.differences.clear()
 
     def _settle(
         self,
         drivers: Drivers,
-        judge: Judge,
+        comparator: Comparator,
         generator: Generator,
     ) -> None:
         """Let all watchers catch up, compare their events, then replace some of the streams."""
@@ -138,29 +139,29 @@ class Comparison:
             self.differences.append(f"revisions after settling: {revisions}")
         generator.world.revision = revisions[0]
         generator.world.unsettled.clear()
-        complaints = self._compare_watches(drivers, judge)
+        complaints = self._compare_watches(drivers, comparator)
         self.differences += complaints[:DIFFERENCES_MAX]
         ask = [("progress", s) for s in range(STREAMS) if _all_caught_up(generator, s)]
-        self._step(drivers, judge, ask)
-        self._renew_streams(drivers, judge, generator)
+        self._step(drivers, comparator, ask)
+        self._renew_streams(drivers, comparator, generator)
 
-    def _compare_watches(self, drivers: Drivers, judge: Judge) -> list[str]:
+    def _compare_watches(self, drivers: Drivers, comparator: Comparator) -> list[str]:
         """Compare the events of all streams, waiting for late ones."""
         deadline = time.monotonic() + self.watch_seconds_max
         pause = threading.Event()
         while True:
             logs = [driver.run([("logs",)])[0] for driver in drivers]
-            explained = dict(judge.explained)
-            complaints = judge.watches(logs[0], logs[1])
+            explained = dict(comparator.explained)
+            complaints = comparator.watches(logs[0], logs[1])
             if not complaints or time.monotonic() > deadline:
                 return complaints
-            judge.explained = explained
+            comparator.explained = explained
             pause.wait(0.05)
 
     def _renew_streams(
         self,
         drivers: Drivers,
-        judge: Judge,
+        comparator: Comparator,
         generator: Generator,
     ) -> None:
         world = generator.world
@@ -177,8 +178,9 @@ class Comparison:
 
 
 def _all_caught_up(generator: Generator, stream: int) -> bool:
-    """Older releases may send progress too early or on an empty stream (spec/watch.md W11). Newer
-    ones send none on a stream with a watch that ended because its revision was compacted."""
+    """Whether a progress request on this stream gets comparable responses. Older releases may send
+    progress too early or on an empty stream (spec/watch.md W11). Newer ones send none if a
+    compaction cancelled a watch on the stream."""
     world = generator.world
     watches = world.watches.get(stream, ())
     if not watches or stream in world.future_watch:
@@ -188,10 +190,10 @@ def _all_caught_up(generator: Generator, stream: int) -> bool:
 
 def _read_again(drivers: Drivers, request: bytes) -> str:
     answers = (driver.run([("call", KV + "Range", request)])[0] for driver in drivers)
-    told = (str(outcome_of(KV + "Range", answer)) for answer in answers)
+    outcomes = (str(outcome_of(KV + "Range", answer)) for answer in answers)
     return "".join(
         f"\n  {side} afterwards: {text}"
-        for side, text in zip(("reference", "subject"), told, strict=True)
+        for side, text in zip(("reference", "subject"), outcomes, strict=True)
     )
 
 
@@ -201,22 +203,23 @@ def _version(driver: DriverProcess) -> str:
     return str(rpc.StatusResponse.FromString(body).version)
 
 
-def _closing_questions(generator: Generator) -> list[Operation]:
-    """Requests that read the whole state: samples of every readable revision, leases and hashes."""
+def _final_reads(generator: Generator) -> list[Operation]:
+    """Return requests that read the final state: samples of each readable revision, leases and
+    hashes."""
     world = generator.world
     everything = {"key": b"\0", "range_end": b"\0"}
     revisions = {world.compacted, world.revision, 0}
     low = max(world.compacted, 1)
     if low < world.revision:
         revisions |= {generator.rng.randint(low, world.revision) for _ in range(40)}
-    asked: list[Operation] = [*generator.await_compaction()]
+    reads: list[Operation] = [*generator.await_compaction()]
     for revision in sorted(r for r in revisions if r >= 0):
         read = rpc.RangeRequest(**everything, revision=revision)
-        asked.append(("call", KV + "Range", read.SerializeToString()))
+        reads.append(("call", KV + "Range", read.SerializeToString()))
         hash_kv = rpc.HashKVRequest(revision=revision)
-        asked.append(("call", MAINTENANCE + "HashKV", hash_kv.SerializeToString()))
-    asked.append(("call", LEASE + "LeaseLeases", b""))
+        reads.append(("call", MAINTENANCE + "HashKV", hash_kv.SerializeToString()))
+    reads.append(("call", LEASE + "LeaseLeases", b""))
     for lease in sorted(world.leases):
         request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)
-        asked.append(("call", LEASE + "LeaseTimeToLive", request.SerializeToString()))
-    return asked
+        reads.append(("call", LEASE + "LeaseTimeToLive", request.SerializeToString()))
+    return reads

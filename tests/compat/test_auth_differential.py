@@ -39,7 +39,7 @@ Outcome = tuple[int, str, str]
 
 @dataclass(frozen=True)
 class Operation:
-    """A call and its `caller`: NOBODY, STRANGER or a user with its latest token."""
+    """A call and its `caller`: NOBODY, STRANGER, or a user, who sends its latest token."""
 
     caller: str
     name: str
@@ -53,7 +53,8 @@ class Operation:
 
 
 class Generator:
-    """A seed gives one sequence. Root keeps its password, and its role while auth is enabled."""
+    """Generates the operations of one seed. Root keeps its password, and its role while auth is
+    enabled."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -76,7 +77,7 @@ class Generator:
         }
 
     def operations(self) -> Iterator[Operation]:
-        yield from self.founding()
+        yield from self.setup_operations()
         while True:
             if self.next_up:
                 yield self.next_up.pop(0)
@@ -84,7 +85,7 @@ class Generator:
             makers, weights = list(self._makers), list(self._makers.values())
             yield self.rng.choices(makers, weights)[0]()
 
-    def founding(self) -> Iterator[Operation]:
+    def setup_operations(self) -> Iterator[Operation]:
         yield Operation(NOBODY, "Auth/AuthEnable", {})
         yield Operation(NOBODY, "Auth/UserAdd", {"name": "root", "password": "p"})
         yield Operation(NOBODY, "Auth/AuthEnable", {})
@@ -98,7 +99,7 @@ class Generator:
         return self.rng.choice(choices)
 
     def admin(self) -> str:
-        """A user that may change users and roles, in most cases."""
+        """Choose the caller of an admin request: usually a user who may change users and roles."""
         if not self.enabled:
             return NOBODY
         return str(self.pick(*("root",) * 12, "u", "v", NOBODY, STRANGER))
@@ -109,7 +110,7 @@ class Generator:
         return str(self.pick("root", *("u", "v", "w") * 4, NOBODY, STRANGER))
 
     def reader(self) -> str:
-        """Tokens are ignored while auth is disabled."""
+        """Choose the caller of a read. Tokens are ignored while auth is disabled."""
         return self.any_caller() if self.enabled else str(self.pick(NOBODY, NOBODY, "root", "u"))
 
     # users, roles, tokens
@@ -199,7 +200,7 @@ class Generator:
         return Operation(caller, "KV/Put", self._put_fields())
 
     def _range_fields(self) -> dict[str, Any]:
-        """Inverted ranges included."""
+        """Return the fields of a random range, which may be inverted."""
         return {"key": self.pick(*KEYS), "range_end": self.pick(b"", b"", b"", b"\0", *KEYS)}
 
     def read(self) -> Operation:
@@ -222,7 +223,8 @@ class Generator:
         return Operation(caller, "KV/Txn", fields)
 
     def _branch(self, depth: int) -> list[rpc.RequestOp]:
-        """Operations of a branch have different keys, because a key can be put only once."""
+        """Return the operations of a branch. Their keys differ, because a key can be put only
+        once."""
         ops = []
         for key in self.rng.sample(KEYS, self.pick(0, 1, 1, 2)):
             kind = self.pick("put", "put", "range", "delete", "txn")
@@ -283,7 +285,7 @@ class Side:
             return refusal.code, refusal.text.removeprefix("etcdserver: "), ""
         if operation.name == "Auth/Authenticate":
             self.callers[operation.fields["name"]] = self.session.with_token(reply.token)
-        return 0, "", level(operation.name, reply)
+        return 0, "", normalize(operation.name, reply)
 
     def auth_revision(self) -> int:
         found = re.search(r"\netcd_debugging_auth_revision (\S+)", self.member.http_get("/metrics"))
@@ -291,7 +293,7 @@ class Side:
         return int(float(found[1]))
 
 
-def level(name: str, reply: Any) -> str:
+def normalize(name: str, reply: Any) -> str:
     """The response without values that depend on the member, the token or the time."""
     if name in ("Maintenance/Status", "Cluster/MemberList", "Maintenance/HashKV"):
         return "ok"  # compared by tests/compat/test_differential.py
@@ -311,32 +313,32 @@ def level(name: str, reply: Any) -> str:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_requests_of_users_get_the_same_responses(
+def test_random_requests_with_auth_get_the_same_responses_as_from_etcd(
     release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember, seed: int
 ) -> None:
     reference, subject = Side(start_etcd(release, flags=FLAGS)), Side(start_subject(flags=FLAGS))
     seen: dict[str, int] = {}
     history: list[str] = []
     for number, operation in zip(range(OPERATIONS), Generator(seed).operations(), strict=False):
-        one, other = reference.do(operation), subject.do(operation)
+        expected, actual = reference.do(operation), subject.do(operation)
         if operation.name == "Auth/Authenticate":
-            # Under load, etcd sometimes rejects a right password.
+            # Under load, etcd sometimes rejects a correct password.
             for _ in range(LOGINS_MAX):
-                if one == other:
+                if expected == actual:
                     break
                 time.sleep(0.1)
-                one = reference.do(operation)
-        history.append(f"{operation} -> {one[:2]}")
-        seen[one[1] or "ok"] = seen.get(one[1] or "ok", 0) + 1
-        if one != other:
-            told = "\n".join(history[-15:])
-            pytest.fail(f"at {number}, {operation}\n  {one}\n  {other}\nafter\n{told}")
+                expected = reference.do(operation)
+        history.append(f"{operation} -> {expected[:2]}")
+        seen[expected[1] or "ok"] = seen.get(expected[1] or "ok", 0) + 1
+        if expected != actual:
+            recent = "\n".join(history[-15:])
+            pytest.fail(f"at {number}, {operation}\n  {expected}\n  {actual}\nafter\n{recent}")
         if number % 250 == 0:
             assert reference.auth_revision() == subject.auth_revision(), number
     assert reference.auth_revision() == subject.auth_revision()
     hashes = {kept_hash(side) for side in (reference, subject)}
     assert len(hashes) == 1
-    # The sequence included the errors it was made for.
+    # Check that the sequence provoked the intended errors.
     assert seen["ok"] > OPERATIONS // 4 and seen["permission denied"] > OPERATIONS // 20
     assert seen["invalid auth token"] and seen["user name is empty"]
 

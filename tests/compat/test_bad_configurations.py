@@ -135,7 +135,8 @@ VARIABLES = [
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A directory with files for relative names: certificates, a key that fits neither, garbage."""
+    """A working directory with certificates, a key that matches none of them, and an invalid
+    file."""
     authority = Authority()
     for name in ("one", "two"):
         authority.issue(name, "127.0.0.1").write(tmp_path, name)
@@ -152,7 +153,7 @@ def with_ports(arguments: Sequence[str]) -> list[str]:
     return [part.format(**ports) if part.startswith("http") else part for part in full]
 
 
-def said_by_etcd(arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[int, str]:
+def etcd_failure(arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[int, str]:
     done = subprocess.run(
         [etcd_release().etcd, *arguments],
         capture_output=True,
@@ -172,7 +173,7 @@ def said_by_etcd(arguments: Sequence[str], variables: Mapping[str, str]) -> tupl
     return done.returncode, next(line for line in reasons if line and "[core]" not in line)
 
 
-def said_by_keydeck(
+def keydeck_failure(
     arguments: Sequence[str],
     variables: Mapping[str, str],
     capsys: pytest.CaptureFixture[str],
@@ -202,10 +203,10 @@ def compare(
     variables: Mapping[str, str] | None = None,
 ) -> None:
     full = with_ports(arguments)
-    code, words = said_by_etcd(full, variables or {})
+    code, words = etcd_failure(full, variables or {})
     for left in Path().glob("*.etcd"):
         shutil.rmtree(left)
-    ours, text = said_by_keydeck(full, variables or {}, capsys)
+    ours, text = keydeck_failure(full, variables or {}, capsys)
     assert ours == code, text
     assert words in text
 
@@ -226,7 +227,7 @@ def test_invalid_config_files_fail_with_etcds_message(
 
 
 @pytest.mark.parametrize("variables", VARIABLES, ids=lambda variables: next(iter(variables)))
-def test_invalid_variables_fail_with_etcds_message(
+def test_invalid_environment_variables_fail_with_etcds_message(
     directory: Path, capsys: pytest.CaptureFixture[str], variables: dict[str, str]
 ) -> None:
     compare((), capsys, variables)

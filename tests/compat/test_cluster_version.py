@@ -1,4 +1,4 @@
-"""Keydeck proposes nothing that members of etcd 3.4 fail at (spec/raft-wire.md W2, W6)."""
+"""Keydeck proposes no entry that etcd 3.4 members fail to apply (spec/raft-wire.md W2, W6)."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def test_etcd_34_applies_everything_that_a_joining_member_proposes(tmp_path: Pat
 
 
 @pytest.mark.parametrize("is_learner", [False, True])
-def test_etcd_34_that_is_down_while_keydeck_starts_can_return(
+def test_etcd_3_4_member_that_was_down_while_keydeck_started_can_rejoin(
     is_learner: bool, tmp_path: Path
 ) -> None:
-    """The Keydeck members have a quorum without it."""
+    """The Keydeck members have a quorum without the etcd member."""
     etcd = [str(etcd_release("3.4").etcd)]
     with cluster_of(tmp_path, *[etcd] * (1 if is_learner else 3)) as cluster:
         wait_for_34(cluster[0])

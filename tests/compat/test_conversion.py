@@ -1,4 +1,4 @@
-"""Keydeck continues on the data directories of real etcds, and they on Keydeck's."""
+"""Keydeck starts on the data directories of real etcds, and etcd starts on Keydeck's."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 SHORT_LOG = ("--snapshot-count=50",)
 PUTS = 230
-"""More than four raft snapshots."""
+"""The number of puts, which is enough for more than four Raft snapshots."""
 RELEASES = ("3.4", "3.5", "3.7")
 
 
@@ -26,7 +26,7 @@ def command(line: str) -> tuple[str, ...]:
 
 
 def write(member: ClusterMember) -> None:
-    """Keys, deletions, a compaction, a lease, a user and a role."""
+    """Write keys, deletions, a compaction, a lease, a user and a role."""
     for number in range(PUTS):
         member.put(b"k%03d" % (number % 100), b"%d" % number)
     member.kv.DeleteRange(rpc.DeleteRangeRequest(key=b"k001"), timeout=CALL_SECONDS_MAX)
@@ -41,7 +41,7 @@ def write(member: ClusterMember) -> None:
 
 
 def state(member: ClusterMember) -> dict[str, object]:
-    """Everything that has to be the same under the other program."""
+    """Return the data that must be unchanged after switching between etcd and Keydeck."""
     timeout = CALL_SECONDS_MAX
     leased = member.lease.LeaseTimeToLive(
         rpc.LeaseTimeToLiveRequest(ID=77, keys=True), timeout=timeout
@@ -86,7 +86,7 @@ def test_keydeck_continues_on_the_data_directory_of_etcd(
 
 
 def refusal(member: ClusterMember, *flags: str) -> str:
-    """Start Keydeck on the stopped member's directory; returns the log with which it ends."""
+    """Start Keydeck on a stopped member's directory, expect it to exit, and return its log."""
     process = dataclasses.replace(
         member.process, command=KEYDECK_COMMAND, flags=flags, process=None
     )
@@ -101,7 +101,7 @@ def put_v2(member: ClusterMember, key: str, method: str = "PUT") -> None:
 
 
 @pytest.mark.parametrize("puts", [0, 60], ids=["in the log", "in the snapshot"])
-def test_conversion_drops_v2_keys_only_if_told_to(puts: int, tmp_path: Path) -> None:
+def test_data_directory_conversion_drops_v2_keys_only_on_request(puts: int, tmp_path: Path) -> None:
     with cluster_of(tmp_path, command("3.4"), flags=(*SHORT_LOG, "--enable-v2")) as cluster:
         member = cluster[0]
         put_v2(member, "deleted")
@@ -139,8 +139,8 @@ def test_running_member_reports_a_v2_write_and_continues(tmp_path: Path) -> None
         ours.put(b"k", b"v")
 
 
-def test_conversion_that_would_exceed_the_quota_is_refused(tmp_path: Path) -> None:
-    """LMDB takes two pages for each of these values, and bbolt five for four."""
+def test_data_directory_conversion_that_would_exceed_the_quota_is_refused(tmp_path: Path) -> None:
+    """These values need more space in LMDB (two pages each) than in bbolt (five pages for four)."""
     quota = "--quota-backend-bytes=2300000"
     with cluster_of(tmp_path, command("3.7"), flags=(quota,)) as cluster:
         member = cluster[0]
@@ -155,7 +155,7 @@ def test_conversion_that_would_exceed_the_quota_is_refused(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("arguments", ["migrate --to=keydeck", "defrag"])
-def test_directory_of_a_running_etcd_is_not_touched(arguments: str, tmp_path: Path) -> None:
+def test_data_directory_of_a_running_etcd_is_not_modified(arguments: str, tmp_path: Path) -> None:
     with cluster_of(tmp_path, command("3.7"), flags=(f"--wal-dir={tmp_path}/wal",)) as cluster:
         directory = cluster[0].process.data_dir
         (directory / "member/snap/db.tmp.123").touch()  # as during a defragmentation

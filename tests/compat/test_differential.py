@@ -18,13 +18,13 @@ from tests.support.etcd_binaries import EtcdRelease
 pytestmark = pytest.mark.processes
 
 RUNS = [("3.4", 1), ("3.5", 2), ("3.7", 1)]
-"""Releases and seeds."""
+"""The etcd release and the seed of each run."""
 OPERATIONS = int(os.environ.get("KEYDECK_DIFFERENTIAL_OPERATIONS", "8000"))
-"""Per seed and release."""
+"""The number of operations in each run."""
 
 
 @pytest.mark.parametrize(("release", "seed"), RUNS, indirect=["release"])
-def test_random_operations_get_the_same_responses(
+def test_random_operations_get_the_same_responses_as_from_etcd(
     release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember, seed: int
 ) -> None:
     reference, subject = start_etcd(release), start_subject()

@@ -23,7 +23,7 @@ from tests.support.snapshots import fill
 pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 120
-"""Upper bound for a program that hangs."""
+"""Timeout that only a hanging program reaches."""
 
 BUCKETS = (
     *("alarm", "auth", "authRoles", "authUsers", "cluster"),
@@ -33,7 +33,7 @@ BUCKETS = (
 
 def kvutl(*arguments: object) -> tuple[int, str, str]:
     with CliRunner().isolation() as (out, err, _):
-        code = run([str(each) for each in arguments])
+        code = run([str(argument) for argument in arguments])
         sys.stdout.flush()
         sys.stderr.flush()
     return code, out.getvalue().decode(errors="replace"), err.getvalue().decode()
@@ -46,13 +46,13 @@ def printed(*arguments: object) -> str:
 
 
 def with_single_spaces(text: str) -> str:
-    """Go's protobuf library writes one space or two, depending on how a program was built."""
+    """Collapse double spaces. Go's protobuf library writes one or two, depending on the build."""
     return re.sub(" {2,}", " ", text)
 
 
 @pytest.fixture(scope="module")
 def tool() -> Callable[..., str]:
-    """The output of etcd-dump-db or etcd-dump-logs."""
+    """A function that runs etcd-dump-db or etcd-dump-logs and returns its output."""
 
     def call(name: str, *arguments: object) -> str:
         program = dump_tool(name)
@@ -66,7 +66,7 @@ def tool() -> Callable[..., str]:
 
 @pytest.fixture(scope="module")
 def etcd_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Of a stopped etcd 3.7 with all kinds of data."""
+    """The data directory of a stopped etcd 3.7, with all kinds of data."""
     directory = tmp_path_factory.mktemp("etcd") / "data"
     server = etcd_server(etcd_release(), directory)
     with running(server):
@@ -74,7 +74,7 @@ def etcd_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     yield directory
 
 
-def test_buckets_are_printed_like_by_etcd_dump_db(
+def test_kvutl_prints_the_same_buckets_as_etcd_dump_db(
     tool: Callable[..., str], etcd_directory: Path
 ) -> None:
     listed = printed("dump-db", "list-bucket", etcd_directory)
@@ -88,10 +88,10 @@ def test_buckets_are_printed_like_by_etcd_dump_db(
     assert hashed == tool("etcd-dump-db", "hash", etcd_directory)
 
 
-def test_log_is_printed_like_by_etcd_dump_logs(
+def test_kvutl_prints_the_same_log_as_etcd_dump_logs(
     tool: Callable[..., str], etcd_directory: Path
 ) -> None:
-    """But for passwords, which `kvutl` leaves out."""
+    """The only difference is that `kvutl` omits passwords."""
     for options in (
         [],
         ["--entry-type=IRRTxn,IRRLeaseGrant"],
@@ -105,7 +105,9 @@ def test_log_is_printed_like_by_etcd_dump_logs(
     assert [line.split()[1] for line in lines if "norm" in line] == ["10", "11", "12"]
 
 
-def test_another_program_explains_the_entries(etcd_directory: Path, tmp_path: Path) -> None:
+def test_dump_logs_prints_the_output_of_an_external_stream_decoder(
+    etcd_directory: Path, tmp_path: Path
+) -> None:
     program = tmp_path / "decoder"
     program.write_text('#!/bin/sh\nwhile read -r line; do echo "OK|${#line} digits"; done\n')
     program.chmod(0o755)
@@ -116,7 +118,7 @@ def test_another_program_explains_the_entries(etcd_directory: Path, tmp_path: Pa
     assert all(re.fullmatch(r"\d+ digits", text) for status, text in explained if status == "OK")
 
 
-def test_hash_of_the_history_is_the_one_of_etcdutl(etcd_directory: Path) -> None:
+def test_kvutl_hashkv_prints_the_same_hash_as_etcdutl(etcd_directory: Path) -> None:
     etcdutl = etcd_release().etcd.with_name("etcdutl")
     file = etcd_directory / "member" / "snap" / "db"
     for options in ([], ["--rev=150"], ["-w", "json"], ["-w", "table"], ["-w", "fields"]):
@@ -135,8 +137,9 @@ def hash_kv(member: ServerProcess) -> int:
     return int(rpc.HashKVResponse.FromString(response).hash)
 
 
-def test_files_of_a_running_member_can_be_read(start_subject: StartMember) -> None:
-    """The database may be a few seconds old then; that of a stopped one is complete."""
+def test_kvutl_can_read_the_files_of_a_running_member(start_subject: StartMember) -> None:
+    """The database of a running member may be a few seconds old; that of a stopped one is
+    complete."""
     member = start_subject()
     fill(member)
     directory = member.data_dir
@@ -156,7 +159,9 @@ def test_files_of_a_running_member_can_be_read(start_subject: StartMember) -> No
     assert hash_kv(member) == expected
 
 
-def test_compacted_copy_has_the_same_history(etcd_directory: Path, tmp_path: Path) -> None:
+def test_compacted_database_copy_has_the_same_key_history(
+    etcd_directory: Path, tmp_path: Path
+) -> None:
     copy = tmp_path / "copy"
     assert "gain=" in printed("compact", "-o", copy, etcd_directory)
     assert printed("hashkv", copy) == printed("hashkv", etcd_directory)
@@ -164,7 +169,7 @@ def test_compacted_copy_has_the_same_history(etcd_directory: Path, tmp_path: Pat
     assert (code, error) == (1, f"Error: {copy} exists already\n")
 
 
-def test_keys_and_values_of_buckets_are_printed(etcd_directory: Path) -> None:
+def test_kvutl_prints_the_keys_and_values_of_buckets(etcd_directory: Path) -> None:
     assert "clusterVersion\n" in printed("keys", etcd_directory, "cluster")
     assert printed("get", etcd_directory, "cluster", "clusterVersion") == "3.7.0\n"
     assert printed("get", etcd_directory, "cluster", "clusterVersion", "--format=hex") == (
@@ -178,7 +183,9 @@ def test_keys_and_values_of_buckets_are_printed(etcd_directory: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"no database", bytes(20000)])
-def test_foreign_file_gets_one_sentence(tmp_path: Path, content: bytes) -> None:
+def test_kvutl_rejects_a_file_that_is_not_a_database_without_a_traceback(
+    tmp_path: Path, content: bytes
+) -> None:
     file = tmp_path / "file"
     file.write_bytes(content)
     for command in (
@@ -197,7 +204,7 @@ def test_foreign_file_gets_one_sentence(tmp_path: Path, content: bytes) -> None:
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_damaged_database_is_found(etcd_directory: Path, tmp_path: Path) -> None:
+def test_kvutl_detects_a_damaged_database(etcd_directory: Path, tmp_path: Path) -> None:
     file = tmp_path / "db"
     data = bytearray((etcd_directory / "member" / "snap" / "db").read_bytes())
     place = data.index(b"after the compaction") - 5

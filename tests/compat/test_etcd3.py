@@ -10,12 +10,12 @@ from tests.support.etcd_binaries import EtcdRelease
 pytestmark = pytest.mark.processes
 
 
-def test_etcd3_client_session_has_the_same_output(
+def test_python_etcd3_client_gets_the_same_results_as_with_etcd(
     release: EtcdRelease, start_etcd: StartMember, start_subject: StartMember
 ) -> None:
     member, reference = start_subject(), start_etcd(release)
-    told = run_etcd3_session(member)
-    assert told == run_etcd3_session(reference)
+    output = run_etcd3_session(member)
+    assert output == run_etcd3_session(reference)
     for part in ("== keys_and_values", "== transactions", "== leases", "== locks", "== watches"):
-        assert part in told
-    assert "disarmed ['" in told or "disarmed [1]" in told, told
+        assert part in output
+    assert "disarmed ['" in output or "disarmed [1]" in output, output

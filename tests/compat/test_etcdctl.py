@@ -28,19 +28,19 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_key_watch_and_lease_commands_print_the_same(
+def test_key_watch_and_lease_commands_print_the_same_as_with_etcd(
     twins: Twins, script: Callable[[Twins], None]
 ) -> None:
     script(twins)
 
 
-def test_put_reads_its_value_from_stdin(twins: Twins) -> None:
+def test_etcdctl_put_reads_its_value_from_stdin(twins: Twins) -> None:
     twins.run("put stdin/a", stdin=b"line one\nline two\n")
     twins.run("put stdin/b -- -dashed", "get stdin/ --prefix -w json")
 
 
-def test_compaction(fresh: Twins) -> None:
-    """spec/tools.md test cases 8 and 9."""
+def test_compaction_command_prints_the_same_as_with_etcd(fresh: Twins) -> None:
+    """Covers valid, repeated and invalid revisions (spec/tools.md cases 8 and 9)."""
     fresh.run("put compact/a 1", "put compact/a 2", "put compact/a 3")
     revision = fresh.revision()
     fresh.run(
@@ -56,8 +56,8 @@ def test_compaction(fresh: Twins) -> None:
     )
 
 
-def test_members(twins: Twins) -> None:
-    """spec/tools.md test case 11 for a cluster with one voter and a learner."""
+def test_member_commands_print_the_same_as_with_etcd(twins: Twins) -> None:
+    """The cluster has one voter and one learner (spec/tools.md case 11)."""
     twins.run("member list", "member list -w json", "member list -w table", "member list -w fields")
     add = "member add second --learner --peer-urls=http://127.0.0.1:9"
     twins.capture("second", r"Member +([0-9a-f]+) added", add)
@@ -77,8 +77,8 @@ def test_members(twins: Twins) -> None:
     )
 
 
-def test_endpoints(twins: Twins) -> None:
-    """spec/tools.md test cases 12 and 13."""
+def test_endpoint_commands_print_the_same_as_with_etcd(twins: Twins) -> None:
+    """Covers `endpoint health` and `endpoint status` (spec/tools.md cases 12 and 13)."""
     twins.run("endpoint health", "endpoint health --cluster")
     twins.run("endpoint status -w fields", "move-leader zz")
     if isinstance(twins.subject, Kvctl):
@@ -91,7 +91,7 @@ def test_endpoints(twins: Twins) -> None:
 
 
 @pytest.mark.parametrize("fresh", ["3.7", "kvctl"], indirect=True)
-def test_downgrade(fresh: Twins) -> None:
+def test_downgrade_commands_print_the_same_as_with_etcd(fresh: Twins) -> None:
     for ctl in fresh.both:
         wait_until(
             lambda c=ctl: c.run("downgrade validate 3.6").status == 0, SECONDS_MAX, "a version"
@@ -100,13 +100,13 @@ def test_downgrade(fresh: Twins) -> None:
     fresh.run("downgrade enable 3.6")
 
 
-def test_move_leader(twins: Twins) -> None:
+def test_move_leader_to_an_unknown_member_prints_the_same_as_with_etcd(twins: Twins) -> None:
     """Leadership is transferred by ID (spec/maintenance.md L2)."""
     twins.run("move-leader 1234")
 
 
-def test_alarms(twins: Twins) -> None:
-    """spec/tools.md test case 25."""
+def test_alarm_commands_print_the_same_as_with_etcd(twins: Twins) -> None:
+    """Lists and disarms a NOSPACE alarm, and writes while it is active (spec/tools.md case 25)."""
     twins.run("alarm list", "alarm disarm")
     for ctl in twins.both:
         driver = Driver(ctl.server.endpoint)
@@ -119,7 +119,7 @@ def test_alarms(twins: Twins) -> None:
     twins.run("put alarm/a 1")
 
 
-def test_check_datascale(fresh: Twins) -> None:
+def test_check_datascale_prints_the_same_as_with_etcd(fresh: Twins) -> None:
     """`check datascale` reads the resident memory from /metrics (spec/observability.md §2.7)."""
     received = []
     for ctl in fresh.both:
@@ -130,11 +130,11 @@ def test_check_datascale(fresh: Twins) -> None:
     fresh.run("get --prefix /etcdctl-check")
 
 
-def test_defrag(fresh: Twins) -> None:
+def test_defrag_command_prints_the_same_as_with_etcd(fresh: Twins) -> None:
     fresh.run("put a 1", "put a 2", "compaction 3 --physical", "defrag", "get a", "endpoint hashkv")
 
 
-def test_locks(fresh: Twins) -> None:
+def test_lock_command_prints_the_same_as_with_etcd(fresh: Twins) -> None:
     """The second lock waits for the first (spec/tools.md test case 21)."""
     fresh.run("lock l1 -- sh -c 'echo got $ETCD_LOCK_KEY; exit 3'", "lock l1 true")
     for ctl in fresh.both:
@@ -160,7 +160,7 @@ def test_locks(fresh: Twins) -> None:
 
 
 def listed(ctl: Ctl, command: str) -> str:
-    """The unchanged output, with IDs."""
+    """Run a command and return its raw output, in which IDs are not replaced."""
     process = ctl.popen(command)
     return process.communicate(timeout=SECONDS_MAX)[0].decode()
 
@@ -187,16 +187,16 @@ def test_elect_listener_prints_every_leader(fresh: Twins) -> None:
             )
             ctl.interrupt(first)
             received += wait_for_output(listening, b"p2\n", SECONDS_MAX)
-            assert ctl.level(received) == "e2/LEASE\np1\ne2/LEASE\np2\n"
+            assert ctl.normalize(received) == "e2/LEASE\np1\ne2/LEASE\np2\n"
 
 
-def test_elections(fresh: Twins) -> None:
-    """spec/tools.md test case 22."""
+def test_elect_command_prints_the_same_as_with_etcd(fresh: Twins) -> None:
+    """One client campaigns, and another one observes the leader (spec/tools.md case 22)."""
     for ctl in fresh.both:
         leader = ctl.popen("elect e1 p1")
         try:
             received = wait_for_output(leader, b"p1\n", SECONDS_MAX)
-            assert ctl.level(received) == "e1/LEASE\np1\n"
+            assert ctl.normalize(received) == "e1/LEASE\np1\n"
             assert ctl.until("elect -l e1", "p1\n").stdout == "e1/LEASE\np1\n"
         finally:
             ctl.interrupt(leader)
@@ -205,7 +205,7 @@ def test_elections(fresh: Twins) -> None:
         )
 
 
-def test_make_mirror(fresh: Twins) -> None:
+def test_make_mirror_copies_keys_to_another_prefix(fresh: Twins) -> None:
     """Mirrors to a second prefix of the same member (spec/tools.md test case 18)."""
     fresh.run("put mirror/a 1", "put mirror/b 2")
     for ctl in fresh.both:
@@ -262,7 +262,7 @@ def _hash_after_restore(ctl: Ctl, snapshot: Path, data: Path) -> tuple[int, byte
     return hashed.hash, reply.SerializeToString()
 
 
-def test_argument_errors_and_version(twins: Twins) -> None:
+def test_argument_errors_and_version_print_the_same_as_with_etcd(twins: Twins) -> None:
     """Argument errors and the version come from the client, without a server."""
     twins.run("get a b --prefix", "bogus", "del", "lease revoke zz")
     if not isinstance(twins.subject, Kvctl):

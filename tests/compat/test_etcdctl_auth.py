@@ -17,7 +17,7 @@ pytestmark = pytest.mark.processes
 ROOT = "--user root:pw"
 
 
-def test_role_commands(fresh: Twins) -> None:
+def test_role_commands_print_the_same_as_with_etcd(fresh: Twins) -> None:
     fresh.run(
         "role list",
         "role add r1",
@@ -49,7 +49,7 @@ def test_role_commands(fresh: Twins) -> None:
     )
 
 
-def test_user_commands(fresh: Twins) -> None:
+def test_user_commands_print_the_same_as_with_etcd(fresh: Twins) -> None:
     fresh.run(
         "user list",
         "user add u1:pw",
@@ -84,8 +84,8 @@ def test_user_commands(fresh: Twins) -> None:
     fresh.run("user passwd nobody --interactive=false", stdin=b"pw\n")
 
 
-def test_auth_enable_and_disable(fresh: Twins) -> None:
-    """Responses with valid, invalid and no credentials."""
+def test_auth_enable_and_disable_print_the_same_as_with_etcd(fresh: Twins) -> None:
+    """Commands run with valid credentials, invalid credentials and none."""
     fresh.run(
         "auth enable",  # no root user yet
         "user add root:pw",

@@ -51,7 +51,7 @@ def commands(binary: Path, *group: str) -> set[str]:
 
 
 def texts(path: Path) -> Iterator[str]:
-    """The literal parts of every string in a file, with an x for each inserted value."""
+    """Yield every string literal in a Python file. Each f-string field is replaced by an x."""
     tree = ast.parse(path.read_text())
     for node in ast.walk(tree):
         if isinstance(node, ast.JoinedStr):
@@ -74,7 +74,7 @@ def commands_in(path: Path, known: set[str]) -> set[str]:
     return found
 
 
-def test_every_etcdctl_command_is_compared() -> None:
+def test_every_etcdctl_command_is_covered_by_a_comparison_test() -> None:
     known = commands(etcd_release().etcdctl)
     assert len(known) > 40
     left_out = WITHOUT_SERVER.keys() | NOT_COMPARED.keys()

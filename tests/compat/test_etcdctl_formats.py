@@ -63,7 +63,7 @@ header. Keys are sorted by value, because without that, releases since 3.7 omit 
 
 
 ADD = "member add m-{form} --learner --peer-urls=http://127.0.0.1:9"
-LIFE = (
+WRITE_COMMANDS = (
     "role add r-{form}",
     "role grant-permission r-{form} read a b",
     "role revoke-permission r-{form} a b",
@@ -94,7 +94,8 @@ LIFE = (
 
 @pytest.fixture(scope="module")
 def seeded(twins: Twins) -> Twins:
-    """Members shared by all tests of this module, which keep them equal; the order matters."""
+    """Two members with initial data, shared by this module's tests. The order of the tests
+    matters."""
     twins.run(*SEEDS)
     twins.capture("lease", r"lease ([0-9a-f]{16}) granted", "lease grant 3600")
     twins.run(
@@ -109,19 +110,19 @@ def seeded(twins: Twins) -> Twins:
     return twins
 
 
-def test_read_commands_in_every_format(seeded: Twins) -> None:
+def test_read_commands_match_etcd_in_every_output_format(seeded: Twins) -> None:
     for command, _ in COMMANDS:
         if command == "version" and isinstance(seeded.subject, Kvctl):
             continue
         seeded.run(*(f"{command} -w {form}" for form in FORMATS))
 
 
-def test_write_commands_in_every_format(seeded: Twins) -> None:
+def test_write_commands_match_etcd_in_every_output_format(seeded: Twins) -> None:
     seeded.run("user add root:pw", "role add root", "user grant-role root root")
     for revision, form in enumerate(FORMATS, 2):
         seeded.call(form=form, revision=str(revision))
         seeded.capture("other", r"lease ([0-9a-f]{16}) granted", "lease grant 3600")
-        for command in LIFE:
+        for command in WRITE_COMMANDS:
             if command is ADD:
                 add_learner(seeded, form)
             else:
@@ -130,7 +131,8 @@ def test_write_commands_in_every_format(seeded: Twins) -> None:
 
 
 def add_learner(twins: Twins, form: str) -> None:
-    """Members are listed in the order of their IDs, which are random."""
+    """Add a learner on both sides and compare the output, ignoring the order of members (by random
+    ID)."""
     received = []
     for ctl in twins.both:
         answer = ctl.run(f"{ADD} -w {form}")
@@ -150,7 +152,7 @@ def members(ctl: Ctl) -> list[rpc.Member]:
         return list(stub.MemberList(rpc.MemberListRequest(), timeout=60).members)
 
 
-def test_status_commands_in_every_format(seeded: Twins, tmp_path: Path) -> None:
+def test_status_commands_match_etcd_in_every_output_format(seeded: Twins, tmp_path: Path) -> None:
     """The output is equal except for values that each server determines itself."""
     for number, ctl in enumerate(seeded.both):
         path = tmp_path / f"{number}.db"
@@ -161,8 +163,8 @@ def test_status_commands_in_every_format(seeded: Twins, tmp_path: Path) -> None:
         names.pop()  # moved to etcdutl, and kvutl
     for form in FORMATS:
         for command in (f"{name} -w {form}" for name in names):
-            one, other = (ctl.run(command) for ctl in seeded.both)
-            assert shape(one) == shape(other), command
+            expected, actual = (ctl.run(command) for ctl in seeded.both)
+            assert shape(expected) == shape(actual), command
 
 
 def shape(answer: Answer) -> tuple[int, str]:
@@ -171,8 +173,8 @@ def shape(answer: Answer) -> tuple[int, str]:
     return answer.status, re.sub(r"[-+─┌┬┐├┼┤└┴┘ ]+", " ", text)
 
 
-def test_alarm_disarm_in_every_format(seeded: Twins) -> None:
-    """Two alarms, of members that need not exist (spec/maintenance.md case 9)."""
+def test_alarm_disarm_matches_etcd_in_every_output_format(seeded: Twins) -> None:
+    """Two alarms are raised, for member IDs that need not exist (spec/maintenance.md case 9)."""
     for form in FORMATS:
         for ctl in seeded.both:
             driver = Driver(ctl.server.endpoint)
@@ -185,12 +187,12 @@ def test_alarm_disarm_in_every_format(seeded: Twins) -> None:
         seeded.run(f"alarm list -w {form}", "put f/d 1")
 
 
-def test_txn_in_every_format(seeded: Twins) -> None:
+def test_txn_command_matches_etcd_in_every_output_format(seeded: Twins) -> None:
     script = b'value("f/a") = "2"\n\nput f/t 1\nget f/ --prefix\ndel f/t\n\n\n'
     seeded.run(*(f"txn -w {form}" for form in FORMATS), stdin=script)
 
 
-def test_protobuf_output_has_the_same_message(seeded: Twins) -> None:
+def test_protobuf_output_decodes_to_the_same_message_as_with_etcd(seeded: Twins) -> None:
     for command, message in COMMANDS:
         if message is not None:
             received = [printed(ctl, command, message) for ctl in seeded.both]
@@ -201,14 +203,14 @@ def printed(ctl: Ctl, command: str, message: type[Message]) -> tuple[int | None,
     process = ctl.popen(f"{command} -w protobuf")
     stdout, stderr = process.communicate(timeout=120)
     found = MessageToDict(message.FromString(stdout)) if process.returncode == 0 else {}
-    return process.returncode, leveled(found, ctl), ctl.level(stderr)
+    return process.returncode, normalized(found, ctl), ctl.normalize(stderr)
 
 
-def leveled(value: object, ctl: Ctl) -> object:
+def normalized(value: object, ctl: Ctl) -> object:
     """Remove values that always differ."""
     if isinstance(value, dict):
         found = {
-            name: leveled(inner, ctl)
+            name: normalized(inner, ctl)
             for name, inner in value.items()
             if name not in OWN and name.lower() != "ttl"
         }
@@ -216,11 +218,11 @@ def leveled(value: object, ctl: Ctl) -> object:
             found["members"] = sorted(found["members"], key=repr)
         return found
     if isinstance(value, list):
-        return [leveled(inner, ctl) for inner in value]
-    return ctl.level(str(value).encode())
+        return [normalized(inner, ctl) for inner in value]
+    return ctl.normalize(str(value).encode())
 
 
-def test_watch_and_keep_alive_in_every_format(seeded: Twins) -> None:
+def test_watch_and_keep_alive_match_etcd_in_every_output_format(seeded: Twins) -> None:
     """The client itself rejects the table format."""
     revision = seeded.revision() + 1
     seeded.run("put w/one x")

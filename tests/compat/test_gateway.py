@@ -91,7 +91,7 @@ EQUAL: list[tuple[str, Any]] = [
     ("election/resign", {}),
     ("election/proclaim", {"leader": {"name": b64(b"E"), "key": b64(b"E/1"), "rev": "7"}}),
 ]
-"""In this order on an empty member: some responses depend on earlier requests."""
+"""Requests that must get equal responses. They run in this order on an empty member."""
 
 BAD_JSON = [
     '{"key": "Zm9v"',
@@ -121,7 +121,7 @@ def comparable(value: Any) -> Any:
 
 
 def parsed(answer: Answer) -> list[Any]:
-    """The lines of the body; a unary call has one."""
+    """Parse each line of the body as JSON. A unary call has one line."""
     return [comparable(json.loads(line)) for line in answer.body.splitlines()]
 
 
@@ -141,10 +141,10 @@ def test_gateway_returns_the_same_json_as_etcd(pair: tuple[GatewayClient, Gatewa
 
 
 @pytest.mark.parametrize("path", ["maintenance/status", "maintenance/hash", "cluster/member/list"])
-def test_gateway_responses_have_the_same_fields(
+def test_gateway_responses_have_the_same_fields_as_etcds(
     pair: tuple[GatewayClient, GatewayClient], path: str
 ) -> None:
-    """The values belong to each server."""
+    """Only field names are compared, because the values are specific to each server."""
     theirs, ours = (client.ask("/v3/" + path).json for client in pair)
     assert set(ours) == set(theirs)
     if "members" in theirs:
@@ -153,7 +153,9 @@ def test_gateway_responses_have_the_same_fields(
         ]
 
 
-def test_invalid_json_fails_with_400(pair: tuple[GatewayClient, GatewayClient]) -> None:
+def test_gateway_rejects_invalid_json_with_status_400(
+    pair: tuple[GatewayClient, GatewayClient],
+) -> None:
     """HTTP status 400 and code 3; the text comes from the JSON library (§4.1)."""
     for body in BAD_JSON:
         theirs, ours = (client.ask("/v3/kv/range", body) for client in pair)
@@ -161,10 +163,10 @@ def test_invalid_json_fails_with_400(pair: tuple[GatewayClient, GatewayClient]) 
         assert ours.json["code"] == theirs.json["code"] == 3, body
 
 
-def test_unusual_paths_and_methods_get_the_same_answers(
+def test_gateway_answers_unusual_paths_and_methods_like_etcd(
     pair: tuple[GatewayClient, GatewayClient],
 ) -> None:
-    """spec/wire-api.md §4.1, §4.3, §4.4."""
+    """The expected responses are in spec/wire-api.md §4.1, §4.3 and §4.4."""
     for method, path, body in (
         ("GET", "/v3/kv/range", None),
         ("PUT", "/v3/kv/range", None),
@@ -194,7 +196,7 @@ def test_watch_continues_after_the_end_of_the_request_body(
         {"createRequest": {"key": KEY2, "filters": ["NODELETE"]}},
         {"create_request": {"key": KEY2, "range_end": KEY}},
     ]
-    told = []
+    results = []
     for client in pair:
         client.ask("/v3/kv/put", {"key": KEY, "value": KEY2})
         with client.stream("/v3/watch", *creates) as lines:
@@ -203,11 +205,11 @@ def test_watch_continues_after_the_end_of_the_request_body(
             client.ask("/v3/kv/deleterange", {"key": KEY})
             seen += [next(lines) for _ in range(2)]
         by_watch = sorted(map(comparable, seen), key=lambda line: repr(line))
-        told.append(by_watch)
-    assert told[0] == told[1]
+        results.append(by_watch)
+    assert results[0] == results[1]
 
 
-def test_error_at_the_end_of_a_stream_is_its_last_line(
+def test_gateway_sends_the_error_that_ends_a_stream_as_its_last_line(
     pair: tuple[GatewayClient, GatewayClient],
 ) -> None:
     """The HTTP status stays 200 (§4.3)."""
@@ -217,7 +219,8 @@ def test_error_at_the_end_of_a_stream_is_its_last_line(
 
 
 def watched_to_its_end(client: GatewayClient, milliseconds: int) -> Any:
-    """The error of a watch with a timeout, repeated with a longer one if it expired too early."""
+    """Watch until a timeout and return the error. Retries with a longer timeout if it expired too
+    early."""
     create = {"create_request": {"key": KEY}}
     try:
         headers = {"Grpc-Timeout": f"{milliseconds}m"}
@@ -229,8 +232,10 @@ def watched_to_its_end(client: GatewayClient, milliseconds: int) -> Any:
         return watched_to_its_end(client, 4 * milliseconds)
 
 
-def test_observe_returns_the_current_leader(pair: tuple[GatewayClient, GatewayClient]) -> None:
-    told = []
+def test_gateway_election_observe_returns_the_current_leader(
+    pair: tuple[GatewayClient, GatewayClient],
+) -> None:
+    results = []
     for client in pair:
         client.ask("/v3/lease/grant", LEASE)
         campaign = {"name": b64(b"E"), "lease": "4660", "value": b64(b"v1")}
@@ -240,8 +245,8 @@ def test_observe_returns_the_current_leader(pair: tuple[GatewayClient, GatewayCl
             proclaim = {"leader": won["leader"], "value": b64(b"v2")}
             client.ask("/v3/election/proclaim", proclaim)
             seen.append(next(lines))
-        told.append(comparable([won, *seen]))
-    assert told[0] == told[1]
+        results.append(comparable([won, *seen]))
+    assert results[0] == results[1]
 
 
 def test_cors_headers_are_in_every_response(pair: tuple[GatewayClient, GatewayClient]) -> None:
@@ -262,9 +267,9 @@ def test_cors_headers_are_in_every_response(pair: tuple[GatewayClient, GatewayCl
             assert ours.body == theirs.body == b""
 
 
-def test_watch_over_a_websocket(pair: tuple[GatewayClient, GatewayClient]) -> None:
-    """One text message per request and per response (spec/wire-api.md §4.3)."""
-    told = []
+def test_gateway_serves_a_watch_over_a_websocket(pair: tuple[GatewayClient, GatewayClient]) -> None:
+    """Each request and each response is one text message (spec/wire-api.md §4.3)."""
+    results = []
     for client in pair:
         url = f"ws://127.0.0.1:{client.port}/v3/watch"
         with connect(url, proxy=None, open_timeout=SECONDS_MAX) as socket:
@@ -273,6 +278,6 @@ def test_watch_over_a_websocket(pair: tuple[GatewayClient, GatewayClient]) -> No
             for value in (b"1", b"2"):
                 client.ask("/v3/kv/put", {"key": KEY, "value": b64(value)})
                 messages.append(socket.recv(SECONDS_MAX))
-        told.append([comparable(json.loads(message)) for message in messages])
-    assert told[0] == told[1]
-    assert told[0][2]["result"]["events"][0]["kv"]["value"] == b64(b"2")
+        results.append([comparable(json.loads(message)) for message in messages])
+    assert results[0] == results[1]
+    assert results[0][2]["result"]["events"][0]["kv"]["value"] == b64(b"2")

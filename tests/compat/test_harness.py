@@ -1,4 +1,4 @@
-"""The comparison itself: equal servers show no difference, and planted differences are found."""
+"""Tests of the comparison itself: equal servers show no difference, and injected ones are found."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat import differences
-from tests.compat.compare import Outcome, stream_story
+from tests.compat.compare import Outcome, summarize_stream
 from tests.compat.driver import KV, LEASE, Driver
 from tests.compat.members import StartMember
 from tests.compat.operations import SHORT_LEASE, Generator, World
@@ -18,7 +18,7 @@ from tests.support.etcd_binaries import EtcdRelease
 OPERATIONS = 1500
 
 
-def test_seed_gives_the_same_operations() -> None:
+def test_same_seed_generates_the_same_operations() -> None:
     assert Generator(7).batch(300) == Generator(7).batch(300)
     assert Generator(7).batch(300) != Generator(8).batch(300)
 
@@ -29,14 +29,14 @@ def test_backported_behaviour_applies_to_later_patch_and_minor_releases() -> Non
     assert having == [False, True, False, True]
 
 
-def test_rules_cite_the_specification_and_apply_only_between_different_releases() -> None:
+def test_difference_rules_cite_the_spec_and_apply_only_between_different_releases() -> None:
     assert all(rule.name.startswith("spec/") for rule in differences.RULES)
     always = [rule.name for rule in differences.between("3.5.1", "3.5.1")]
     assert always == ["spec/kv.md R8", "spec/lease.md E1"]
     assert "spec/kv.md R11" in [r.name for r in differences.between("3.5.1", "3.7.1")]
 
 
-def test_only_items_with_equal_sort_fields_may_be_reordered() -> None:
+def test_comparison_allows_reordering_only_of_items_with_equal_sort_fields() -> None:
     request = rpc.RangeRequest(key=b"a", range_end=b"z", sort_target=rpc.RangeRequest.VERSION)
 
     def outcome(*kvs: tuple[bytes, int]) -> Outcome:
@@ -45,18 +45,20 @@ def test_only_items_with_equal_sort_fields_may_be_reordered() -> None:
             reply.kvs.add(key=key, version=version)
         return Outcome(0, "", reply)
 
-    def same(one: Outcome, other: Outcome) -> bool:
-        return differences.ties(differences.Case(KV + "Range", request, one, other, World()))
+    def same(reference: Outcome, subject: Outcome) -> bool:
+        return differences.ties(
+            differences.Case(KV + "Range", request, reference, subject, World())
+        )
 
     assert same(outcome((b"a", 1), (b"b", 1)), outcome((b"b", 1), (b"a", 1)))
     assert not same(outcome((b"a", 1), (b"b", 1)), outcome((b"a", 1), (b"c", 1)))
     assert not same(outcome((b"a", 1), (b"b", 2)), outcome((b"a", 1), (b"b", 3)))
 
 
-def test_only_short_leases_may_expire_on_one_side() -> None:
-    def may(lease: int, one: Outcome, other: Outcome) -> bool:
+def test_comparison_allows_only_short_leases_to_expire_on_one_member() -> None:
+    def may(lease: int, reference: Outcome, subject: Outcome) -> bool:
         request = rpc.LeaseRevokeRequest(ID=lease)
-        case = differences.Case(LEASE + "LeaseRevoke", request, one, other, World())
+        case = differences.Case(LEASE + "LeaseRevoke", request, reference, subject, World())
         return differences.short_lease_over(case)
 
     done = Outcome(0, "", rpc.LeaseRevokeResponse())
@@ -66,14 +68,14 @@ def test_only_short_leases_may_expire_on_one_side() -> None:
     assert not may(SHORT_LEASE, done, Outcome(13, "", rpc.LeaseRevokeResponse()))
 
 
-def test_revision_split_between_responses_is_reported() -> None:
+def test_revision_split_between_watch_responses_is_reported() -> None:
     responses = []
     for key in (b"a", b"b"):
         response = rpc.WatchResponse(header=rpc.ResponseHeader(revision=5))
         response.events.add().kv.CopyFrom(rpc_kv(key, 5))
         responses.append(response.SerializeToString())
-    assert "went back" in stream_story(responses, "s").complaints[0]
-    assert not stream_story(responses[:1], "s").complaints
+    assert "went back" in summarize_stream(responses, "s").complaints[0]
+    assert not summarize_stream(responses[:1], "s").complaints
 
 
 def rpc_kv(key: bytes, revision: int) -> Any:
@@ -86,14 +88,16 @@ def rpc_kv(key: bytes, revision: int) -> Any:
 def test_comparing_etcd_with_itself_finds_no_difference(
     release: EtcdRelease, start_etcd: StartMember
 ) -> None:
-    one, other = start_etcd(release), start_etcd(release)
-    report = Comparison(one.endpoint, other.endpoint, seed=3).run(OPERATIONS)
+    reference, subject = start_etcd(release), start_etcd(release)
+    report = Comparison(reference.endpoint, subject.endpoint, seed=3).run(OPERATIONS)
     assert not report.differences, str(report)
 
 
 @pytest.mark.processes
-def test_planted_difference_is_found(release: EtcdRelease, start_etcd: StartMember) -> None:
-    one, other = start_etcd(release), start_etcd(release)
+def test_comparison_detects_an_altered_response(
+    release: EtcdRelease, start_etcd: StartMember
+) -> None:
+    reference, subject = start_etcd(release), start_etcd(release)
 
     def forget_a_version(operations: list[Any], answers: list[Any]) -> None:
         for number, (operation, answer) in enumerate(zip(operations, answers, strict=True)):
@@ -104,22 +108,24 @@ def test_planted_difference_is_found(release: EtcdRelease, start_etcd: StartMemb
                     answers[number] = (0, "", reply.SerializeToString())
                     return
 
-    comparison = Comparison(one.endpoint, other.endpoint, seed=3, plant=forget_a_version)
+    comparison = Comparison(reference.endpoint, subject.endpoint, seed=3, plant=forget_a_version)
     report = comparison.run(OPERATIONS)
     assert len(report.differences) == 1
-    told = str(report.differences[0])
-    assert "/etcdserverpb.KV/Range" in told
+    message = str(report.differences[0])
+    assert "/etcdserverpb.KV/Range" in message
     # When the requests are repeated, both sides agree, unlike the planted response.
-    afterwards = [line.partition("afterwards: ")[2] for line in told.splitlines()[-2:]]
+    afterwards = [line.partition("afterwards: ")[2] for line in message.splitlines()[-2:]]
     assert afterwards[0] == afterwards[1] != ""
 
 
 @pytest.mark.processes
-def test_write_on_only_one_member_is_found(release: EtcdRelease, start_etcd: StartMember) -> None:
+def test_comparison_detects_a_write_on_only_one_member(
+    release: EtcdRelease, start_etcd: StartMember
+) -> None:
     """A lost or additional write changes revisions, watches and the hash."""
-    one, other = start_etcd(release), start_etcd(release)
-    driver = Driver(other.endpoint)
+    reference, subject = start_etcd(release), start_etcd(release)
+    driver = Driver(subject.endpoint)
     driver.do_call(KV + "Put", rpc.PutRequest(key=b"a", value=b"more").SerializeToString())
     driver.close()
-    comparison = Comparison(one.endpoint, other.endpoint, seed=3, watch_seconds_max=0.1)
+    comparison = Comparison(reference.endpoint, subject.endpoint, seed=3, watch_seconds_max=0.1)
     assert comparison.run(OPERATIONS).differences

@@ -74,7 +74,7 @@ WITH_PEERS_ONLY = "etcd_network_peer_"
 
 @dataclass
 class Shape:
-    """One metric as it is listed."""
+    """The type, labels and buckets of one metric in /metrics."""
 
     kind: str
     labels: set[str] = field(default_factory=set)
@@ -129,13 +129,13 @@ def test_metrics_include_every_metric_of_etcd(
         if name not in ours:
             problems.append(f"{name} is missing")
             continue
-        his, mine = theirs[name], ours[name]
-        if his.kind != mine.kind:
-            problems.append(f"{name} is a {mine.kind}, not a {his.kind}")
-        if his.labels != mine.labels:
-            problems.append(f"{name} has labels {mine.labels}, not {his.labels}")
-        if set(his.buckets) != set(mine.buckets):
-            problems.append(f"{name} has buckets {set(mine.buckets) ^ set(his.buckets)}")
+        expected, actual = theirs[name], ours[name]
+        if expected.kind != actual.kind:
+            problems.append(f"{name} is a {actual.kind}, not a {expected.kind}")
+        if expected.labels != actual.labels:
+            problems.append(f"{name} has labels {actual.labels}, not {expected.labels}")
+        if set(expected.buckets) != set(actual.buckets):
+            problems.append(f"{name} has buckets {set(actual.buckets) ^ set(expected.buckets)}")
     assert problems == []
 
 
@@ -144,5 +144,5 @@ def test_metrics_of_alert_rules_and_dashboards_exist(start_subject: StartMember)
     touch(member.client_port)
     ours = families(member.client_port)
     samples = {name for shape in ours.values() for name in shape.samples} | FROM_PROMETHEUS_ITSELF
-    asked = {name for names in (*ALERTS.values(), DASHBOARD) for name in names}
-    assert {name for name in asked - samples if not name.startswith(WITH_PEERS_ONLY)} == set()
+    required = {name for names in (*ALERTS.values(), DASHBOARD) for name in names}
+    assert {name for name in required - samples if not name.startswith(WITH_PEERS_ONLY)} == set()

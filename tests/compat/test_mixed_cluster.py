@@ -28,9 +28,10 @@ from tests.support.servers import KEYDECK_COMMAND, wait_until
 
 SHORT_LOG = ("--snapshot-count=50",)
 BOTH_SNAPSHOT_FORMS = pytest.mark.parametrize("release", ["3.5", "3.7"], indirect=True)
-"""Up to 3.5, the members in a snapshot are read from its v2 store."""
+"""Runs a test with both snapshot formats. Up to 3.5, a snapshot's members are read from its v2
+store."""
 KEPT_ENTRIES = 5000
-"""Number of log entries that this release keeps, whatever its flags."""
+"""The number of log entries that etcd keeps, regardless of its flags."""
 
 
 @pytest.fixture
@@ -45,7 +46,7 @@ def mixed(tmp_path: Path, etcd: tuple[str, ...]) -> Iterator[Cluster]:
 
 
 def check_leases(cluster: Cluster) -> None:
-    """Leases work through every member (spec/peer.md case 18)."""
+    """Check that leases work through every member (spec/peer.md case 18)."""
     for member in cluster.members:
         granted = granted_lease(member, rpc.LeaseGrantRequest(TTL=600))
         assert left(member, granted).grantedTTL == 600
@@ -60,22 +61,21 @@ def granted_lease(member: ClusterMember, grant: rpc.LeaseGrantRequest) -> int:
 
 
 def left(member: ClusterMember, lease: int) -> rpc.LeaseTimeToLiveResponse:
-    asked = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)
+    request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)
     ask = member.lease.LeaseTimeToLive
-    return retry_during_elections(lambda: ask(asked, timeout=CALL_SECONDS_MAX))
+    return retry_during_elections(lambda: ask(request, timeout=CALL_SECONDS_MAX))
 
 
 def renewed(member: ClusterMember, lease: int) -> int:
-    asked = rpc.LeaseKeepAliveRequest(ID=lease)
+    request = rpc.LeaseKeepAliveRequest(ID=lease)
     ask = member.lease.LeaseKeepAlive
     return int(
-        retry_during_elections(lambda: next(ask(iter([asked]), timeout=CALL_SECONDS_MAX))).TTL
+        retry_during_elections(lambda: next(ask(iter([request]), timeout=CALL_SECONDS_MAX))).TTL
     )
 
 
-def test_mixed_cluster_works_under_either_leader(mixed: Cluster) -> None:
-    """Either can be elected, and transfer leadership to the other (spec/peer.md cases 10 and
-    11)."""
+def test_mixed_cluster_works_with_an_etcd_or_a_keydeck_leader(mixed: Cluster) -> None:
+    """Both kinds can be elected and can transfer leadership (spec/peer.md cases 10 and 11)."""
     ours, other = mixed[0], mixed[1]
     mixed.lead(ours)
     check_writes(mixed, b"ours")
@@ -124,7 +124,7 @@ def check_database(cluster: Cluster, late: ClusterMember, revision: int) -> None
 def test_keydeck_sends_its_database_to_an_etcd_follower(
     tmp_path: Path, etcd: tuple[str, ...]
 ) -> None:
-    """To a voter that was stopped for a while (spec/peer.md case 12)."""
+    """The follower is a voter that was stopped for a while (spec/peer.md case 12)."""
     with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, etcd, flags=SHORT_LOG) as cluster:
         late = cluster[2]
         cluster.lead(cluster[0])
@@ -141,7 +141,7 @@ def test_keydeck_sends_its_database_to_an_etcd_follower(
 def test_etcd_sends_its_database_to_a_keydeck_learner(
     tmp_path: Path, etcd: tuple[str, ...]
 ) -> None:
-    """To a new learner, which serves, is promoted and votes (spec/peer.md case 13)."""
+    """The new learner then serves requests, is promoted and votes (spec/peer.md case 13)."""
     with cluster_of(tmp_path, etcd, flags=(*SHORT_LOG, "--log-level=debug")) as cluster:
         old = cluster[0]
         outgrow_the_log(old)
@@ -153,7 +153,7 @@ def test_etcd_sends_its_database_to_a_keydeck_learner(
 
 
 class Load(threading.Thread):
-    """Writes of all kinds through one member after another, and compactions, until stopped."""
+    """Sends all kinds of writes and compactions to each member in turn, until it is stopped."""
 
     def __init__(self, members: Sequence[ClusterMember]) -> None:
         super().__init__()
@@ -220,11 +220,11 @@ CHECKED = "finished periodic corruption check"
 
 
 @pytest.mark.parametrize("joiner_is_ours", [True, False])
-def test_member_of_the_other_kind_joins_and_leads_under_load(
+def test_keydeck_joins_and_leads_an_etcd_cluster_under_load_and_vice_versa(
     tmp_path: Path, etcd: tuple[str, ...], joiner_is_ours: bool
 ) -> None:
-    """spec/peer.md cases 10 to 13 in both directions. Meanwhile the corruption checks of both kinds
-    run and find no difference (spec/maintenance.md §9)."""
+    """The corruption checks of etcd and Keydeck run meanwhile and find no difference
+    (spec/maintenance.md §9; spec/peer.md cases 10 to 13)."""
     kinds = (etcd, etcd) if joiner_is_ours else (KEYDECK_COMMAND, KEYDECK_COMMAND, etcd)
     with cluster_of(tmp_path, *kinds, starts=False) as cluster:
         for member, kind in zip(cluster.members, kinds, strict=True):
@@ -260,8 +260,8 @@ def test_member_of_the_other_kind_joins_and_leads_under_load(
 def test_etcd_3_5_cannot_join_a_cluster_of_keydeck_members_only(
     tmp_path: Path, etcd: tuple[str, ...]
 ) -> None:
-    """Keydeck members alone decide on cluster version 3.7, and no etcd joins a cluster of a later
-    version than its own (spec/cluster.md §2.2). The version never decreases by itself: create the
+    """A cluster of only Keydeck members has version 3.7, and etcd doesn't join a cluster with a
+    newer version (spec/cluster.md §2.2). The version never decreases automatically: create the
     cluster with both kinds, or downgrade it one minor version at a time."""
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         joiner = cluster.joiner("m1", etcd)
@@ -271,7 +271,7 @@ def test_etcd_3_5_cannot_join_a_cluster_of_keydeck_members_only(
 
 
 def wait_for_a_check(cluster: Cluster, ours: ClusterMember) -> None:
-    """Wait until the Keydeck member, as the leader, has compared all members."""
+    """Wait until the Keydeck leader has run a corruption check on all members."""
     others = len(cluster.members) - 1
     back = cluster.leader()
     wanted = f'{CHECKED}"'
@@ -330,8 +330,8 @@ def listens(port: int) -> bool:
     return False
 
 
-def test_removed_member_of_either_kind_stops(mixed: Cluster) -> None:
-    """Removed member of either kind stops (spec/peer.md case 14)."""
+def test_removed_etcd_or_keydeck_member_stops(mixed: Cluster) -> None:
+    """A member exits after it is removed from the cluster (spec/peer.md case 14)."""
     keeper = mixed[2]
     for gone in (mixed[0], mixed[1]):
         keeper.remove(gone.status().header.member_id)

@@ -34,7 +34,7 @@ OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 @pytest.mark.parametrize(
     ("line", "seed", "count"), [("3.7", 1, 600), ("3.5", 2, 200), ("3.4", 3, 200)]
 )
-def test_members_stay_equal_under_odd_requests(
+def test_etcd_and_keydeck_members_stay_equal_under_unusual_requests(
     tmp_path: Path, line: str, seed: int, count: int
 ) -> None:
     outcomes = run(tmp_path, etcd_release(line), seed, count)
@@ -43,7 +43,7 @@ def test_members_stay_equal_under_odd_requests(
 
 @pytest.fixture(scope="module")
 def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
-    """User u has role r."""
+    """The members of a mixed cluster in which user u has role r."""
     directory = tmp_path_factory.mktemp("mixed")
     with mixed_cluster(directory, etcd_release(), ["--max-txn-ops=2000"]) as members:
         members[0].ask("Auth/UserAdd", name="u", password="p")
@@ -71,7 +71,7 @@ def grant(member: Member, kind: int, key: bytes, range_end: bytes = b"") -> None
     member.ask("Auth/RoleGrantPermission", name="r", perm=permission)
 
 
-def test_deep_requests_stop_no_member(members: list[Member]) -> None:
+def test_deeply_nested_requests_do_not_crash_any_member(members: list[Member]) -> None:
     etcd, ours, other = members
     assert outcome(ours, "KV/DeleteRange", b"\x0a\x01k" + groups(100), "nobody") != "ok"
     assert outcome(ours, "KV/Txn", nested_put(50, value=b"v" * 20_000)) == "ok"
@@ -83,13 +83,13 @@ def test_deep_requests_stop_no_member(members: list[Member]) -> None:
     assert_equal(members)
 
 
-def test_request_that_etcd_cannot_parse_is_rejected_by_all(members: list[Member]) -> None:
+def test_request_that_etcd_cannot_parse_is_rejected_by_all_members(members: list[Member]) -> None:
     for member in members:
         assert "error unmarshalling" in outcome(member, "KV/Put", PUT + b"\x78" + OVERFLOWING)
     assert_equal(members)
 
 
-def test_repeated_grants_give_the_same_permissions(members: list[Member]) -> None:
+def test_repeated_grants_give_the_same_permissions_on_all_members(members: list[Member]) -> None:
     grant(members[0], 0, b"/app/")
     grant(members[0], 2, b"/app/", b"/app0")
     grant(members[1], 0, b"/app/", b"/app0")
@@ -107,13 +107,13 @@ def test_invalid_password_hash_changes_nothing(members: list[Member]) -> None:
     assert_equal(members)
 
 
-def test_last_common_name_is_the_user(members: list[Member]) -> None:
+def test_last_common_name_of_a_certificate_is_the_user_name(members: list[Member]) -> None:
     """The certificate of v has the names root and v."""
     assert {outcome(member, "KV/Put", PUT, "v") for member in members} == {"permission denied"}
 
 
-def test_transaction_that_fails_at_a_range_is_not_applied_by_old_members(tmp_path: Path) -> None:
-    """spec/raft-wire.md W4."""
+def test_txn_with_a_failing_range_is_not_applied_by_etcd_3_5_members(tmp_path: Path) -> None:
+    """Keydeck rejects the transaction, and etcd must not apply its put (spec/raft-wire.md W4)."""
     with mixed_cluster(tmp_path, etcd_release("3.5")) as members:
         etcd, ours, _ = members
         etcd.ask("Auth/UserAdd", name="u", password="p")
@@ -155,7 +155,7 @@ def test_leader_drops_forwarded_entries_that_it_cannot_decode(tmp_path: Path) ->
         wait_until(lambda: member.get(b"k") == b"v", SECONDS_MAX, "the valid entry is applied")
 
 
-def test_gateway_serves_the_deepest_transaction(tmp_path: Path) -> None:
+def test_gateway_accepts_a_transaction_at_the_nesting_limit(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         txn: dict[str, object] = {"success": [{"request_put": {"key": "ag=="}}]}
         for _ in range(127):

@@ -22,10 +22,11 @@ SECONDS_MAX = 60.0
 Attempt = Callable[[int], None]
 
 
-def shaking(
+def handshake_client(
     directory: Path, *, identity: Identity | None = None, **settings: object
 ) -> Callable[[int], None]:
-    """A client that tries a handshake and waits until the server closes the connection."""
+    """Return a client function that attempts a TLS handshake and waits until the server
+    disconnects."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if identity is not None:
@@ -54,9 +55,8 @@ def plain_text(port: int) -> None:
 
 
 def reasons(server: ServerProcess) -> list[tuple[str, str]]:
-    """(server-name, error) of every rejection so far, except for connections that only tested
-    whether the port is open: a real etcd logs those too, possibly later. Newer ones append the
-    cipher suites of the client."""
+    """Return the server name and error of each logged rejection. Port probes are left out, because
+    etcd may log them late. Newer etcd releases append the client's cipher suites."""
     found = []
     for line in server.log(1_000_000).splitlines():
         with suppress(ValueError):
@@ -83,12 +83,12 @@ def servers(tmp_path: Path, release: EtcdRelease) -> list[ServerProcess]:
 def test_rejected_connections_are_logged_like_in_etcd(
     tmp_path: Path, servers: list[ServerProcess]
 ) -> None:
-    stranger = Authority("another authority").issue("mallory")
+    untrusted = Authority("another authority").issue("mallory")
     attempts: dict[str, Attempt] = {
-        "no certificate": shaking(tmp_path),
-        "another authority": shaking(tmp_path, identity=stranger),
+        "no certificate": handshake_client(tmp_path),
+        "another authority": handshake_client(tmp_path, identity=untrusted),
         "no TLS": plain_text,
-        "a suite that the server does not have": shaking(
+        "a suite that the server does not have": handshake_client(
             tmp_path, ciphers="ECDHE-RSA-AES128-GCM-SHA256"
         ),
     }

@@ -53,13 +53,15 @@ class Pair:
         for driver in self.drivers:
             body = driver.do_call(MAINTENANCE + "Status", b"")[2]
             versions.append(rpc.StatusResponse.FromString(body).version)
-        self.judge = compare.Judge(versions[0], versions[1], World())
+        self.comparator = compare.Comparator(versions[0], versions[1], World())
 
     def run(self, *operations: tuple[Any, ...]) -> list[Any]:
         """Run on both; returns the reference's responses, which are equal."""
         answers = [driver.run(list(operations)) for driver in self.drivers]
-        self.judge.calls(operations, *answers)
-        assert not self.judge.differences, "\n".join(str(d)[:3000] for d in self.judge.differences)
+        self.comparator.calls(operations, *answers)
+        assert not self.comparator.differences, "\n".join(
+            str(d)[:3000] for d in self.comparator.differences
+        )
         return answers[0]
 
     def call(self, path: str, request: Any) -> tuple[int, str, Any]:
@@ -97,7 +99,7 @@ def pair(
         driver.close()
 
 
-def test_request_size_limits(pair: Pair) -> None:
+def test_request_size_limits_match_etcd(pair: Pair) -> None:
     """Proposals and messages have separate limits with separate errors (spec/kv.md L1, L2)."""
     for size in (MAX_REQUEST_BYTES - 200, MAX_REQUEST_BYTES + 200):
         pair.call(KV + "Put", rpc.PutRequest(key=b"k", value=bytes(size)))
@@ -110,12 +112,12 @@ def test_request_size_limits(pair: Pair) -> None:
     assert pair.call(KV + "Range", read)[0] == 0
 
 
-def test_operation_limits_of_transactions(pair: Pair) -> None:
-    """Operation limits of transactions (spec/kv.md T1, T2 and example 28)."""
+def test_transaction_operation_limits_match_etcd(pair: Pair) -> None:
+    """The limits are those of spec/kv.md T1, T2 and example 28."""
 
     def reads(count: int) -> list[rpc.RequestOp]:
-        one = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"a"))
-        return [one] * count
+        read = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"a"))
+        return [read] * count
 
     compares = [rpc.Compare(key=b"a", target=rpc.Compare.VERSION)]
     nested = {
@@ -136,8 +138,8 @@ def test_operation_limits_of_transactions(pair: Pair) -> None:
         pair.call(KV + "Txn", txn)
 
 
-def test_unknown_comparison_values(pair: Pair) -> None:
-    """Values outside of the enumerations (spec/kv.md C5)."""
+def test_txn_comparisons_with_unknown_enum_values_match_etcd(pair: Pair) -> None:
+    """The rule for unknown targets and results is spec/kv.md C5."""
     pair.call(KV + "Put", rpc.PutRequest(key=b"a", value=b"1"))
     for target in (0, 7):
         for result in (0, 1, 2, 3, 9):
@@ -146,8 +148,8 @@ def test_unknown_comparison_values(pair: Pair) -> None:
             pair.call(KV + "Txn", rpc.TxnRequest(compare=[compared]))
 
 
-def test_long_history_is_sent_in_batches_of_whole_revisions(pair: Pair) -> None:
-    """Long history is sent in batches of whole revisions (spec/watch.md V5, example 20)."""
+def test_long_watch_history_is_sent_in_batches_of_whole_revisions(pair: Pair) -> None:
+    """No revision is split between two responses (spec/watch.md V5, example 20)."""
     put = rpc.PutRequest(key=b"h", value=b"x").SerializeToString()
     pair.run(*[("call", KV + "Put", put)] * 2500)
 
@@ -159,7 +161,7 @@ def test_long_history_is_sent_in_batches_of_whole_revisions(pair: Pair) -> None:
         assert received == [(1000, 2501), (1000, 2501), (500, 2501)]
 
 
-def test_fragmented_watch_responses(pair: Pair) -> None:
+def test_fragmented_watch_responses_match_etcd(pair: Pair) -> None:
     """Fragments are smaller than the request limit + 512 KiB (spec/watch.md D6, example 19)."""
     for _ in range(32):
         pair.call(KV + "Put", rpc.PutRequest(key=b"f", value=bytes(40_000)))
@@ -173,7 +175,7 @@ def test_fragmented_watch_responses(pair: Pair) -> None:
             assert [(len(r.events), r.fragment) for r in responses if r.events] == wanted
 
 
-def test_locks(pair: Pair) -> None:
+def test_lock_service_matches_etcd(pair: Pair) -> None:
     """Locks behave as in etcd (spec/concurrency.md L1-L6, examples 3-6 and 9)."""
     for lease in (0xABC, -255):
         pair.call(LEASE + "LeaseGrant", rpc.LeaseGrantRequest(ID=lease, TTL=600))
@@ -188,8 +190,8 @@ def test_locks(pair: Pair) -> None:
     pair.call(KV + "Range", rpc.RangeRequest(key=b"\0", range_end=b"\0"))
 
 
-def test_elections(pair: Pair) -> None:
-    """spec/concurrency.md E1 to E4, examples 10 to 19 with a single client."""
+def test_election_service_matches_etcd(pair: Pair) -> None:
+    """A single client runs spec/concurrency.md E1 to E4, examples 10 to 19."""
     pair.call(LEASE + "LeaseGrant", rpc.LeaseGrantRequest(ID=0xABC, TTL=600))
     ask = election.LeaderRequest(name=b"E")
     pair.call(ELECTION + "Leader", ask)

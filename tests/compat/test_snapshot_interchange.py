@@ -35,7 +35,7 @@ from tests.support.snapshots import (
 
 pytestmark = pytest.mark.processes
 EVERY_FORMAT = pytest.mark.parametrize("release", ["3.4", "3.5", "3.7"], indirect=True)
-"""The tables of a backup differ between these releases."""
+"""Runs a test with each release whose backups have different tables."""
 
 
 def restore_real(release: EtcdRelease, snapshot: Path, data: Path) -> ServerProcess:
@@ -58,8 +58,8 @@ def raft_term(server: ServerProcess) -> int:
     return int(status.raftTerm)
 
 
-def figures(tool: Path | None, snapshot: Path) -> dict[str, object]:
-    """A tool's output for a file."""
+def snapshot_status(tool: Path | None, snapshot: Path) -> dict[str, object]:
+    """Return the snapshot status that etcd's `tool`, or else kvutl, reports for a file."""
     arguments = ["snapshot", "status", snapshot, "-w", "json"]
     done = run_tool([tool, *arguments]) if tool else kvutl(*arguments)
     assert done.returncode == 0, done.stderr
@@ -71,7 +71,7 @@ def figures(tool: Path | None, snapshot: Path) -> dict[str, object]:
 def test_backup_of_keydeck_restores_into_etcd(
     release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
-    """The tools of both read the same from the file, and etcd can change the data (case 5)."""
+    """etcdutl and kvutl report the same status for the file, and etcd can write to it (case 5)."""
     subject = start_subject()
     fill(subject)
     snapshot = tmp_path / "keydeck.db"
@@ -79,7 +79,7 @@ def test_backup_of_keydeck_restores_into_etcd(
     saved = describe(subject)
     assert {message.version for message in messages} == {"3.7.0"}  # N2
     assert snapshot.stat().st_size % 512 == 32  # N4, case 22
-    assert figures(None, snapshot) == figures(etcdutl(etcd_release()), snapshot)
+    assert snapshot_status(None, snapshot) == snapshot_status(etcdutl(etcd_release()), snapshot)
     with running(restore_real(release, snapshot, tmp_path / "restored" / "data")) as restored:
         assert describe(restored) == saved
         change(restored)
@@ -91,13 +91,13 @@ def test_backup_of_keydeck_restores_into_etcd(
 def test_backup_of_etcd_restores_into_keydeck(
     release: EtcdRelease, start_etcd: StartMember, tmp_path: Path
 ) -> None:
-    """And Keydeck's backup of that can be restored by a real etcd again (case 6)."""
+    """A backup of the restored Keydeck member can be restored into etcd again (case 6)."""
     source = start_etcd(release)
     fill(source)
     snapshot = tmp_path / "etcd.db"
     save(source, snapshot)
     saved = describe(source)
-    assert figures(None, snapshot) == figures(etcdutl(etcd_release()), snapshot)
+    assert snapshot_status(None, snapshot) == snapshot_status(etcdutl(etcd_release()), snapshot)
     with running(restore_keydeck(snapshot, tmp_path / "keydeck" / "data")) as restored:
         assert describe(restored) == saved
         back = tmp_path / "back.db"
@@ -127,8 +127,8 @@ def test_keydeck_continues_on_a_directory_that_etcdutl_has_restored(
 def test_restored_keydeck_behaves_like_restored_etcd(
     release: EtcdRelease, start_etcd: StartMember, tmp_path: Path
 ) -> None:
-    """It starts in term 2 and accepts writes, compactions and restarts. The same steps on a real
-    etcd give the same hash (spec/storage.md §8 case 21)."""
+    """The restored member starts in term 2 and accepts writes, compactions and restarts. The same
+    steps on etcd give the same hash (spec/storage.md §8 case 21)."""
     source = start_etcd(release)
     fill(source)
     snapshot = tmp_path / "etcd.db"
@@ -173,7 +173,7 @@ def test_database_file_of_a_stopped_etcd_can_be_restored(
 def test_three_members_restored_from_one_backup_form_a_cluster(
     release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
-    """They form one cluster, as real etcds do (spec/bbolt.md R6)."""
+    """The members form one cluster, as etcd members do (spec/bbolt.md R6)."""
     subject = start_subject()
     fill(subject)
     snapshot = tmp_path / "keydeck.db"
@@ -205,7 +205,7 @@ def test_three_members_restored_from_one_backup_form_a_cluster(
 def test_backup_with_a_changed_byte_is_rejected(
     release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
-    """Backup with a changed byte is rejected (spec/storage.md §8 case 20)."""
+    """The restore verifies the backup's digest (spec/storage.md §8 case 20)."""
     subject = start_subject()
     fill(subject)
     snapshot = tmp_path / "keydeck.db"
@@ -223,8 +223,7 @@ def test_backup_with_a_changed_byte_is_rejected(
 def test_restore_writes_the_same_log_as_etcd(
     release: EtcdRelease, start_subject: StartMember, tmp_path: Path
 ) -> None:
-    """Three members, with the same conf changes in the same order and the same IDs (spec/bbolt.md
-    R4)."""
+    """For three members, the log has the same conf changes, order and IDs (spec/bbolt.md R4)."""
     subject = start_subject()
     snapshot = tmp_path / "keydeck.db"
     save(subject, snapshot)

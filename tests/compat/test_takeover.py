@@ -21,7 +21,9 @@ SEEDS = {
 
 
 @pytest.mark.parametrize("name", SEEDS)
-def test_cluster_keeps_its_members_and_writes_through_a_takeover(name: str, tmp_path: Path) -> None:
+def test_replacing_etcd_with_keydeck_keeps_all_members_and_writes(
+    name: str, tmp_path: Path
+) -> None:
     plan = plan_of(SEEDS[name])
     assert plan.release == name.split()[0]
     take_over(plan, tmp_path)
@@ -33,7 +35,7 @@ def test_learner_that_etcd_lists_as_a_voter_does_not_count_for_the_quorum(tmp_pa
         learner = member.add("http://127.0.0.1:1", is_learner=True).member.ID
         update = rpc.MemberUpdateRequest(ID=learner, peerURLs=["http://127.0.0.1:2"])
         member.cluster.MemberUpdate(update, timeout=CALL_SECONDS_MAX)
-        assert not any(each.isLearner for each in member.members())
+        assert not any(listed.isLearner for listed in member.members())
         for _ in range(5):
             member.put(b"k", b"a snapshot")
         member.process.terminate()

@@ -46,11 +46,12 @@ OPENING = (
     + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_MAX - WINDOW_DEFAULT))
 )
 Answer = tuple[int, str, bytes]
-"""gRPC status code, error message, reply."""
+"""The result of a call: gRPC status code, error message and encoded response."""
 
 
 class UnaryConnection:
-    """Raises OSError if the connection is lost, or if nothing arrives for `seconds_max`."""
+    """An HTTP/2 connection for unary calls. Calls raise OSError if the connection is lost, or if
+    nothing arrives for `seconds_max`."""
 
     def __init__(self, endpoint: str, seconds_max: float) -> None:
         host, _, port = endpoint.rpartition(":")

@@ -14,17 +14,17 @@ from tests.support.servers import ServerProcess, make_subject
 
 @pytest.fixture
 def make_member(tmp_path: Path) -> Iterator[MakeMember]:
-    """Makes members that are not started yet; those still running at the end are killed."""
-    made: list[ServerProcess] = []
+    """A function that creates members without starting them. They are killed when the test ends."""
+    members: list[ServerProcess] = []
 
     def make(*flags: str, environment: dict[str, str] | None = None) -> ServerProcess:
-        data_dir = tmp_path / f"member-{len(made)}" / "data"
+        data_dir = tmp_path / f"member-{len(members)}" / "data"
         member = make_subject(data_dir, flags=flags, environment=environment or {})
-        made.append(member)
+        members.append(member)
         return member
 
     yield make
-    for member in made:
+    for member in members:
         if member.running():
             member.kill()
 

@@ -1,4 +1,4 @@
-"""Concurrent writers that record acknowledged changes, and the comparison of a member with them.
+"""Concurrent writers that record acknowledged changes, and a check that a member has those changes.
 
 A writer stops at its first error and records that request as unknown: it may have been applied or
 not, and is never repeated. The comparison therefore knows which keys must exist and which may.
@@ -40,7 +40,7 @@ class Ledger:
     records: list[Record] = field(default_factory=list)
     latest: dict[bytes, Record] = field(default_factory=dict)
     unknown: dict[bytes, set[bytes | None]] = field(default_factory=dict)
-    """Per key: values that requests without a response may have written since its last record."""
+    """For each key, the values that unanswered requests may have written since its last record."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def acknowledge(self, revision: int, changes: dict[bytes, bytes | None]) -> None:
@@ -51,7 +51,7 @@ class Ledger:
                 self.latest[key] = record
                 self.unknown.pop(key, None)
 
-    def doubt(self, changes: dict[bytes, bytes | None]) -> None:
+    def record_unknown(self, changes: dict[bytes, bytes | None]) -> None:
         with self.lock:
             for key, value in changes.items():
                 self.unknown.setdefault(key, set()).add(value)
@@ -103,11 +103,11 @@ class Load:
             number += 1
             value = b"%d:%d:%d" % (round_number, writer, number)
             keys = [b"w%d/%d" % (writer, rng.randrange(40)) for _ in range(2)]
-            request, changes = _invent(rng, keys, value)
+            request, changes = _random_request(rng, keys, value)
             try:
                 reply = self._send(request)
             except grpc.RpcError:
-                self._ledger.doubt(changes)
+                self._ledger.record_unknown(changes)
                 return
             self._ledger.acknowledge(reply.header.revision, changes)
 
@@ -117,10 +117,11 @@ class Load:
         return self._kv.Txn(request, timeout=CALL_SECONDS_MAX)
 
 
-def _invent(
+def _random_request(
     rng: random.Random, keys: list[bytes], value: bytes
 ) -> tuple[object, dict[bytes, bytes | None]]:
-    """A random request that always changes each of its keys, and those changes."""
+    """Return a random request that always changes each of its keys, and the changes that it
+    makes."""
     put = [rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value)) for key in keys]
     kind = rng.random()
     if kind < 0.6 or keys[0] == keys[1]:
@@ -133,7 +134,7 @@ def _invent(
 
 
 def audit(member: ServerProcess, ledger: Ledger) -> None:
-    """Check that every acknowledged change exists, now and in the history, and no other."""
+    """Check that the member has every acknowledged change and no others, now and in its history."""
     with grpc.insecure_channel(member.endpoint) as channel:
         kv = services.KVStub(channel)
         read = rpc.RangeRequest(key=b"w", range_end=b"x")

@@ -31,7 +31,7 @@ _LABEL = re.compile(r'(\w+)="([^"]*)"')
 
 @dataclass
 class Scrape:
-    """A member's metrics, or none if it is down."""
+    """The metrics of one member at one time. Empty if the member is down."""
 
     is_up: bool = False
     samples: dict[str, dict[Labels, float]] = field(default_factory=lambda: defaultdict(dict))
@@ -121,12 +121,12 @@ def up(pairs: list[Pair]) -> int:
 
 
 def any_of(*conditions: Callable[[Pair], bool]) -> Callable[[list[Pair]], bool]:
-    def asked(pairs: list[Pair]) -> bool:
+    def fires(pairs: list[Pair]) -> bool:
         return any(
             condition(pair) for pair in pairs if pair.after.is_up for condition in conditions
         )
 
-    return asked
+    return fires
 
 
 TOTAL, IN_USE = "etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"
@@ -178,11 +178,11 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 def test_alert_rules_fire_only_when_a_member_is_lost(cluster: Cluster) -> None:
     cluster.leader()
 
-    def is_whole() -> bool:
+    def is_fully_connected() -> bool:
         pages = [scrape(member) for member in cluster.members]
         return all(sum(p.samples["etcd_network_active_peers"].values()) == 2 for p in pages)
 
-    wait_until(is_whole, SECONDS_MAX, "all members are connected")
+    wait_until(is_fully_connected, SECONDS_MAX, "all members are connected")
     before = [scrape(member) for member in cluster.members]
     assert sum(page.one("etcd_server_is_leader") for page in before) == 1  # case 7
     for number in range(30):

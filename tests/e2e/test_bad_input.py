@@ -25,12 +25,12 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = bytes(3) + b"\x04\x00" + bytes(4)
 CALL_SECONDS_MAX = 3.0
 STREAM_SECONDS = 0.5
-"""For calls that may legitimately never end."""
+"""Timeout for streaming calls, which may legitimately never end."""
 ANSWER_SECONDS_MAX = 60.0
 
 
 @pytest.fixture(scope="module")
-def sturdy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
+def shared_member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     """A member shared by tests that must not affect it. Each test checks that it still serves."""
     with running(make_subject(tmp_path_factory.mktemp("sturdy") / "data")) as member:
         yield member
@@ -59,7 +59,7 @@ def test_random_bytes_to_every_method_do_not_stop_the_member(member: ServerProce
             for call in calls:
                 call.result()
             still_serves(member)
-    assert not _complaints(member)
+    assert not _tracebacks(member)
 
 
 def _bodies(rng: random.Random) -> Iterator[bytes]:
@@ -73,11 +73,11 @@ def _bodies(rng: random.Random) -> Iterator[bytes]:
 
 def _call(channel: grpc.Channel, path: str, method: MethodDescriptor, body: bytes) -> None:
     """Send these bytes as a request. Any gRPC status is acceptable, a broken connection is not."""
-    one = method.input_type is not None and not method.client_streaming
+    is_unary = method.input_type is not None and not method.client_streaming
     try:
-        if one and not method.server_streaming:
+        if is_unary and not method.server_streaming:
             channel.unary_unary(path)(body, timeout=CALL_SECONDS_MAX)
-        elif one:
+        elif is_unary:
             replies = channel.unary_stream(path)(body, timeout=STREAM_SECONDS)
             for _ in zip(range(3), replies, strict=False):
                 pass
@@ -89,14 +89,13 @@ def _call(channel: grpc.Channel, path: str, method: MethodDescriptor, body: byte
         assert error.code() != grpc.StatusCode.UNAVAILABLE, f"{path} {body!r}: {error}"
 
 
-def _complaints(member: ServerProcess) -> list[str]:
-    """Tracebacks in the log: unexpected exceptions."""
+def _tracebacks(member: ServerProcess) -> list[str]:
+    """Return the tracebacks in the member's log, which indicate unexpected exceptions."""
     return [line for line in member.log(1_000_000).splitlines() if "Traceback" in line]
 
 
-def test_undecodable_request_fails_with_internal(sturdy: ServerProcess) -> None:
-    """An undecodable request fails with INTERNAL, as in etcd."""
-    with grpc.insecure_channel(sturdy.endpoint) as channel:
+def test_undecodable_request_fails_with_internal(shared_member: ServerProcess) -> None:
+    with grpc.insecure_channel(shared_member.endpoint) as channel:
         for path, method in methods():
             if method.client_streaming or method.server_streaming:
                 continue
@@ -108,8 +107,8 @@ def test_undecodable_request_fails_with_internal(sturdy: ServerProcess) -> None:
             ), f"{path}: {refused.value}"
 
 
-def test_unknown_method_is_unimplemented(sturdy: ServerProcess) -> None:
-    with grpc.insecure_channel(sturdy.endpoint) as channel:
+def test_unknown_grpc_method_fails_with_unimplemented(shared_member: ServerProcess) -> None:
+    with grpc.insecure_channel(shared_member.endpoint) as channel:
         for path in ("/etcdserverpb.KV/Nonsense", "/no.Such/Service"):
             with pytest.raises(grpc.RpcError) as refused:
                 channel.unary_unary(path)(b"", timeout=ANSWER_SECONDS_MAX)
@@ -147,10 +146,10 @@ def _openings() -> Iterator[tuple[str, bytes]]:
     ("what", "opening"), list(_openings()), ids=lambda v: v if isinstance(v, str) else ""
 )
 def test_invalid_bytes_on_a_connection_do_not_affect_others(
-    sturdy: ServerProcess, what: str, opening: bytes
+    shared_member: ServerProcess, what: str, opening: bytes
 ) -> None:
     for abrupt in (False, True):
-        with socket.create_connection(("127.0.0.1", sturdy.client_port), timeout=60) as peer:
+        with socket.create_connection(("127.0.0.1", shared_member.client_port), timeout=60) as peer:
             try:
                 peer.sendall(opening)
                 if not abrupt:
@@ -161,42 +160,42 @@ def test_invalid_bytes_on_a_connection_do_not_affect_others(
             except OSError:
                 # Closing the connection is a valid reaction.
                 pass
-    still_serves(sturdy)
-    assert not _complaints(sturdy)
+    still_serves(shared_member)
+    assert not _tracebacks(shared_member)
 
 
-def test_hundreds_of_silent_connections_do_not_affect_others(sturdy: ServerProcess) -> None:
-    idle = [socket.create_connection(("127.0.0.1", sturdy.client_port)) for _ in range(500)]
+def test_hundreds_of_silent_connections_do_not_affect_others(shared_member: ServerProcess) -> None:
+    idle = [socket.create_connection(("127.0.0.1", shared_member.client_port)) for _ in range(500)]
     try:
-        still_serves(sturdy)
+        still_serves(shared_member)
     finally:
         for peer in idle:
             peer.close()
-    still_serves(sturdy)
+    still_serves(shared_member)
 
 
 def test_requests_that_crash_etcd_get_a_response(member: ServerProcess) -> None:
-    """An unknown sort target, and a put that keeps the value or lease of a key that the same txn
-    has deleted (spec/kv.md R1, T4)."""
-    own = {"timeout": ANSWER_SECONDS_MAX}
+    """Sends an unknown sort target, and a put that keeps the value or lease of a key that the same
+    txn has deleted (spec/kv.md R1, T4)."""
+    options = {"timeout": ANSWER_SECONDS_MAX}
     with grpc.insecure_channel(member.endpoint) as channel:
         kv = services.KVStub(channel)
-        kv.Put(rpc.PutRequest(key=b"k", value=b"v"), **own)
+        kv.Put(rpc.PutRequest(key=b"k", value=b"v"), **options)
         unsorted = rpc.RangeRequest(key=b"a", range_end=b"z")
         unsorted.sort_target = 99  # type: ignore[assignment]
         unsorted.sort_order = rpc.RangeRequest.ASCEND
         with pytest.raises(grpc.RpcError) as refused:
-            kv.Range(unsorted, **own)
+            kv.Range(unsorted, **options)
         assert refused.value.details() == "etcdserver: invalid sort option"
         delete = rpc.DeleteRangeRequest(key=b"a", range_end=b"\0")
         for keep in ({"ignore_value": True}, {"ignore_lease": True}):
-            kv.Put(rpc.PutRequest(key=b"k", value=b"v"), **own)
+            kv.Put(rpc.PutRequest(key=b"k", value=b"v"), **options)
             put = rpc.PutRequest(key=b"k", **keep)
             ops = [rpc.RequestOp(request_delete_range=delete), rpc.RequestOp(request_put=put)]
             with pytest.raises(grpc.RpcError) as refused:  # etcd members would stop at the entry
-                kv.Txn(rpc.TxnRequest(success=ops), **own)
+                kv.Txn(rpc.TxnRequest(success=ops), **options)
             assert refused.value.details() == "etcdserver: key not found"
-            assert kv.Txn(rpc.TxnRequest(success=ops[:1], failure=ops[1:]), **own).succeeded
+            assert kv.Txn(rpc.TxnRequest(success=ops[:1], failure=ops[1:]), **options).succeeded
     still_serves(member)
     member.kill()
     member.start()
@@ -204,7 +203,7 @@ def test_requests_that_crash_etcd_get_a_response(member: ServerProcess) -> None:
 
 
 def test_sockets_of_vanished_clients_are_closed(member: ServerProcess) -> None:
-    """Connections whose peers disappear are closed, counted by the process's descriptors."""
+    """The test counts the open sockets of the member's process."""
 
     def open_sockets() -> int:
         count = 0

@@ -32,10 +32,10 @@ from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
 
 STRICT = ("--heartbeat-interval=50", "--election-timeout=500", "--bcrypt-cost=4")
 QUICK = (*STRICT, "--strict-reconfig-check=false")
-"""Otherwise membership changes have to wait until all connections are five seconds old."""
+"""Flags that allow membership changes at once, instead of after five seconds of connection time."""
 SECONDS_MAX = 120.0
 CALL_SECONDS_MAX = 30.0
-"""Upper bounds for a test that hangs."""
+"""Timeouts that only a hanging test reaches."""
 
 
 @pytest.fixture
@@ -73,26 +73,26 @@ def test_every_member_accepts_writes_and_reads_those_of_others(cluster: Cluster)
     assert cluster.leader(cluster.members), "all members report the same leader"
     follower = cluster.followers()[0]
 
-    def left(lease: int) -> rpc.LeaseTimeToLiveResponse:
-        asked = rpc.LeaseTimeToLiveRequest(ID=lease)
+    def time_to_live(lease: int) -> rpc.LeaseTimeToLiveResponse:
+        request = rpc.LeaseTimeToLiveRequest(ID=lease)
         ask = follower.lease.LeaseTimeToLive
-        return retry_during_elections(lambda: ask(asked, timeout=CALL_SECONDS_MAX))
+        return retry_during_elections(lambda: ask(request, timeout=CALL_SECONDS_MAX))
 
     def renewed(lease: int) -> int:
-        asked = rpc.LeaseKeepAliveRequest(ID=lease)
+        request = rpc.LeaseKeepAliveRequest(ID=lease)
         ask = follower.lease.LeaseKeepAlive
         return int(
-            retry_during_elections(lambda: next(ask(iter([asked]), timeout=CALL_SECONDS_MAX))).TTL
+            retry_during_elections(lambda: next(ask(iter([request]), timeout=CALL_SECONDS_MAX))).TTL
         )
 
     grant = rpc.LeaseGrantRequest(TTL=600)
     granted = retry_during_elections(
         lambda: follower.lease.LeaseGrant(grant, timeout=CALL_SECONDS_MAX)
     )
-    assert left(granted.ID).grantedTTL == 600
+    assert time_to_live(granted.ID).grantedTTL == 600
     assert renewed(granted.ID) == 600
     assert renewed(12345) == 0, "spec/peer.md case 18"
-    assert left(12345).TTL == -1
+    assert time_to_live(12345).TTL == -1
 
 
 def test_new_token_is_valid_on_every_member(tmp_path: Path) -> None:
@@ -106,20 +106,21 @@ def test_new_token_is_valid_on_every_member(tmp_path: Path) -> None:
 
 def log_in_everywhere(cluster: Cluster) -> None:
     user = {"name": "root", "password": "rp"}
-    own = {"timeout": CALL_SECONDS_MAX}
+    options = {"timeout": CALL_SECONDS_MAX}
     first = services.AuthStub(cluster[0].stubs())
-    first.UserAdd(rpc.AuthUserAddRequest(**user), **own)
-    first.UserGrantRole(rpc.AuthUserGrantRoleRequest(user="root", role="root"), **own)
-    first.AuthEnable(rpc.AuthEnableRequest(), **own)
+    first.UserAdd(rpc.AuthUserAddRequest(**user), **options)
+    first.UserGrantRole(rpc.AuthUserGrantRoleRequest(user="root", role="root"), **options)
+    first.AuthEnable(rpc.AuthEnableRequest(), **options)
     for number in range(60):
-        here, *others = (cluster[(number + i) % 3] for i in range(3))
+        issuer, *others = (cluster[(number + i) % 3] for i in range(3))
         login = rpc.AuthenticateRequest(**user)
-        token = services.AuthStub(here.stubs()).Authenticate(login, **own).token
+        token = services.AuthStub(issuer.stubs()).Authenticate(login, **options).token
         read = rpc.RangeRequest(key=b"k", serializable=True)
-        asked = [
-            member.kv.Range.future(read, metadata=[("token", token)], **own) for member in others
+        calls = [
+            member.kv.Range.future(read, metadata=[("token", token)], **options)
+            for member in others
         ]
-        for call in asked:
+        for call in calls:
             assert call.result().count == 0
 
 
@@ -129,33 +130,33 @@ def test_peer_metrics_count_traffic_and_round_trips(cluster: Cluster) -> None:
     cluster.wait_equal(ours.put(b"k", b"v"))
     second, third = (f"{member.status().header.member_id:x}" for member in cluster.members[1:])
     ids = (second, third)
-    own = f"{ours.status().header.member_id:x}"
+    member_id = f"{ours.status().header.member_id:x}"
 
-    def figures() -> dict[str, float]:
+    def metrics() -> dict[str, float]:
         lines = ours.process.http_get("/metrics").splitlines()
         pairs = (line.rpartition(" ") for line in lines if not line.startswith("#"))
         return {name: float(value) for name, _, value in pairs}
 
     probed = [f'etcd_network_peer_round_trip_time_seconds_count{{To="{number}"}}' for number in ids]
-    links = [f'{{Local="{own}",Remote="{number}"}}' for number in ids]
+    links = [f'{{Local="{member_id}",Remote="{number}"}}' for number in ids]
 
     def are_up() -> bool:
-        found = figures()
+        found = metrics()
         return all(found.get(name) for name in probed) and all(
             found[f"etcd_network_active_peers{link}"] for link in links
         )
 
     wait_until(are_up, SECONDS_MAX, "both peers are connected and probed")
-    found = figures()
+    found = metrics()
     for number, link in zip(ids, links, strict=True):
         assert found[f'etcd_network_peer_sent_bytes_total{{To="{number}"}}'] > 0
         assert found[f'etcd_network_peer_received_bytes_total{{From="{number}"}}'] > 0
         assert found[f"etcd_network_known_peers{link}"] == 1
     cluster[1].process.kill()
-    lost = f'Local="{own}",Remote="{second}"'
+    lost = f'Local="{member_id}",Remote="{second}"'
 
     def is_counted() -> bool:
-        now = figures()
+        now = metrics()
         return bool(
             now[f"etcd_network_disconnected_peers_total{{{lost}}}"]
             and not now[f"etcd_network_active_peers{{{lost}}}"]
@@ -251,8 +252,8 @@ def test_force_new_cluster_keeps_data_and_accepts_new_members(cluster: Cluster) 
     for member in lost:
         member.process.kill()
     survivor.process.terminate()  # flushes everything applied, which must not be lost
-    given = survivor.process.flags
-    survivor.process.flags = (*given, "--force-new-cluster")
+    original_flags = survivor.process.flags
+    survivor.process.flags = (*original_flags, "--force-new-cluster")
     survivor.process.start()
     assert survivor.hash_kv(revision)[0] == hashed
     after = survivor.status().header
@@ -260,7 +261,7 @@ def test_force_new_cluster_keeps_data_and_accepts_new_members(cluster: Cluster) 
     assert [member.name for member in survivor.members()] == ["m0"]
     assert survivor.put(b"alone", b"v") == revision + 1
     survivor.process.terminate()
-    survivor.process.flags = given
+    survivor.process.flags = original_flags
     survivor.process.start()
     assert [member.name for member in survivor.members()] == ["m0"]
 
@@ -278,8 +279,8 @@ def test_force_new_cluster_keeps_data_and_accepts_new_members(cluster: Cluster) 
         assert not member.process.running()
 
 
-def figure(member: ClusterMember, name: str) -> float:
-    """A metric without labels."""
+def metric_value(member: ClusterMember, name: str) -> float:
+    """Return the value of a metric that has no labels."""
     (line,) = (
         line
         for line in member.process.http_get("/metrics").splitlines()
@@ -294,25 +295,25 @@ def test_member_without_quorum_answers_only_serializable_reads(cluster: Cluster)
     revision = cluster[0].put(b"k", b"v")
     cluster.wait_equal(revision)
     alone = cluster[0]
-    wait_until(lambda: figure(alone, "etcd_server_has_leader") == 1, SECONDS_MAX, "a leader")
+    wait_until(lambda: metric_value(alone, "etcd_server_has_leader") == 1, SECONDS_MAX, "a leader")
     cluster[1].process.kill()
     cluster[2].process.kill()
     wait_until(lambda: alone.status().leader == 0, SECONDS_MAX, "the leader is lost")
-    failed = figure(alone, "etcd_server_proposals_failed_total")
+    failed = metric_value(alone, "etcd_server_proposals_failed_total")
     put = rpc.PutRequest(key=b"k", value=b"w")
     with ThreadPoolExecutor() as asking:
         reading = asking.submit(refused, lambda: alone.get_once(b"k"))
-        alarm, own = rpc.AlarmRequest(), {"timeout": CALL_SECONDS_MAX}
+        alarm, alarm_call = rpc.AlarmRequest(), {"timeout": CALL_SECONDS_MAX}
         proposing = [
-            asking.submit(refused, lambda: alone.kv.Put(put, **own)),
-            asking.submit(refused, lambda: alone.maintenance.Alarm(alarm, **own)),
+            asking.submit(refused, lambda: alone.kv.Put(put, **alarm_call)),
+            asking.submit(refused, lambda: alone.maintenance.Alarm(alarm, **alarm_call)),
         ]
         readyz = asking.submit(alone.process.http_answer, "/readyz")
         assert alone.get(b"k", serializable=True) == b"v"
         assert list(alone.status().errors) == ["etcdserver: no leader"]
         assert alone.hash_kv()[1] == revision
         assert not alone.lease.LeaseLeases(rpc.LeaseLeasesRequest(), timeout=30).leases
-        assert figure(alone, "etcd_server_has_leader") == 0
+        assert metric_value(alone, "etcd_server_has_leader") == 0
         answers = [
             alone.process.http_answer(path)
             for path in ("/health", "/health?serializable=true", "/livez")
@@ -326,7 +327,7 @@ def test_member_without_quorum_answers_only_serializable_reads(cluster: Cluster)
         status, text = readyz.result()
         assert (status, "[-]linearizable_read failed: " in text) == (503, True)
         assert "[+]serializable_read ok\n" in text
-    assert figure(alone, "etcd_server_proposals_failed_total") >= failed + 2
+    assert metric_value(alone, "etcd_server_proposals_failed_total") >= failed + 2
     with pytest.raises(grpc.RpcError) as caught:
         alone.kv.Range(
             rpc.RangeRequest(key=b"k", serializable=True),
@@ -337,9 +338,9 @@ def test_member_without_quorum_answers_only_serializable_reads(cluster: Cluster)
 
 
 def test_move_leader_changes_the_leader(calm: Cluster) -> None:
-    """Move leader changes the leader (spec/cluster.md case 12)."""
+    """MoveLeader transfers leadership to the requested member (spec/cluster.md case 12)."""
     leader, (follower, other) = calm.roles()
-    own = leader.status().header.member_id
+    member_id = leader.status().header.member_id
     target = follower.status().header.member_id
 
     def move(member: ClusterMember, to: int) -> rpc.MoveLeaderResponse:
@@ -349,7 +350,7 @@ def test_move_leader_changes_the_leader(calm: Cluster) -> None:
     assert refused(lambda: move(other, target))[1] == "etcdserver: not leader"
     assert refused(lambda: move(leader, 12345)) == bad
     term = leader.status().raftTerm
-    assert not move(leader, own).HasField("header"), "spec/maintenance.md cases 15 and 25"
+    assert not move(leader, member_id).HasField("header"), "spec/maintenance.md cases 15 and 25"
     move(leader, target)
     assert calm.leader() is follower
     assert follower.status().raftTerm == term + 1, "spec/maintenance.md case 26"
@@ -367,14 +368,14 @@ def test_leader_without_possible_successor_stops_on_sigterm(calm: Cluster) -> No
         for follower in followers:
             os.kill(follower.process.process.pid, signal.SIGCONT)
     lines = [json.loads(line) for line in leader.process.log().splitlines() if line[:1] == "{"]
-    said = {line["msg"]: datetime.fromisoformat(line["ts"]) for line in lines}
-    tried = said["leadership transfer failed"] - said["leadership transfer starting"]
+    logged_at = {line["msg"]: datetime.fromisoformat(line["ts"]) for line in lines}
+    tried = logged_at["leadership transfer failed"] - logged_at["leadership transfer starting"]
     assert tried < timedelta(seconds=2 * CALM_ELECTION_SECONDS), "waits no longer than raft"
-    assert "closed etcd server" in said
+    assert "closed etcd server" in logged_at
 
 
 def test_learner_joins_is_promoted_and_removed(cluster: Cluster) -> None:
-    """spec/cluster.md cases 6, 8 to 10, 13 to 15 and 17, except for their timing."""
+    """Covers spec/cluster.md cases 6, 8 to 10, 13 to 15 and 17, except for their timing."""
     for number in range(20):
         cluster[0].put(b"k%d" % number, b"v")
     joiner = cluster.joiner("m3", flags=QUICK)
@@ -385,7 +386,7 @@ def test_learner_joins_is_promoted_and_removed(cluster: Cluster) -> None:
     assert len(added.members) == 4
 
     def refusal(method: Any, request: Any) -> tuple[grpc.StatusCode, str]:
-        """The error of a rejected request, repeated if an election interfered."""
+        """Send a request that must fail and return its error. Retries if an election interferes."""
         with pytest.raises(grpc.RpcError) as caught:
             retry_during_elections(lambda: method(request, timeout=CALL_SECONDS_MAX))
         return caught.value.code(), caught.value.details()
@@ -439,7 +440,7 @@ def test_learner_joins_is_promoted_and_removed(cluster: Cluster) -> None:
 
 
 def test_leader_can_remove_itself(tmp_path: Path) -> None:
-    """Leader can remove itself (spec/cluster.md cases 13 and 15)."""
+    """Covers spec/cluster.md cases 13 and 15."""
     with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=STRICT) as two:
         leader, (other,) = two.roles()
         other.remove(leader.status().header.member_id)
@@ -483,7 +484,7 @@ def shorten_the_logs(*members: ClusterMember) -> None:
 
 
 def test_member_that_lags_behind_the_log_receives_the_database(tmp_path: Path) -> None:
-    """spec/cluster.md case 24; it still has the data after a SIGKILL and a restart."""
+    """The member still has the data after a SIGKILL and a restart (spec/cluster.md case 24)."""
     with cluster_of(
         tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=SHORT_LOG
     ) as cluster:
@@ -491,11 +492,11 @@ def test_member_that_lags_behind_the_log_receives_the_database(tmp_path: Path) -
         late.put(b"early", b"1")
         late.process.kill()
         leader = cluster.leader([leader, other])
-        own = {"timeout": CALL_SECONDS_MAX}
+        options = {"timeout": CALL_SECONDS_MAX}
         grant = rpc.LeaseGrantRequest(TTL=600)
-        granted = retry_during_elections(lambda: leader.lease.LeaseGrant(grant, **own))
+        granted = retry_during_elections(lambda: leader.lease.LeaseGrant(grant, **options))
         put = rpc.PutRequest(key=b"leased", lease=granted.ID)
-        retry_during_elections(lambda: leader.kv.Put(put, **own))
+        retry_during_elections(lambda: leader.kv.Put(put, **options))
         shorten_the_logs(leader, other)
         revision = leader.put(b"early", b"2")
         late.process.start()
@@ -509,8 +510,10 @@ def test_member_that_lags_behind_the_log_receives_the_database(tmp_path: Path) -
         revision = late.put(b"after", b"restart")
         assert len(cluster.wait_equal(revision)) == 1
         request = rpc.LeaseTimeToLiveRequest(ID=granted.ID, keys=True)
-        left = retry_during_elections(lambda: late.lease.LeaseTimeToLive(request, **own))
-        assert list(left.keys) == [b"leased"]
+        time_to_live = retry_during_elections(
+            lambda: late.lease.LeaseTimeToLive(request, **options)
+        )
+        assert list(time_to_live.keys) == [b"leased"]
         assert sorted(m.name for m in late.members()) == ["m0", "m1", "m2"]
 
 
@@ -562,10 +565,10 @@ def test_paused_leader_steps_down_and_discards_uncommitted_writes(cluster: Clust
     never answers a read from its old state (spec/raft.md §5, §7)."""
     leader, followers = cluster.roles()
     leader.put(b"k", b"old")
-    own = {"timeout": 2 * SECONDS_MAX}
+    options = {"timeout": 2 * SECONDS_MAX}
     os.kill(leader.process.pid, signal.SIGSTOP)
-    frozen_read = leader.kv.Range.future(rpc.RangeRequest(key=b"k"), **own)
-    frozen_write = leader.kv.Put.future(rpc.PutRequest(key=b"lost", value=b"x"), **own)
+    frozen_read = leader.kv.Range.future(rpc.RangeRequest(key=b"k"), **options)
+    frozen_write = leader.kv.Put.future(rpc.PutRequest(key=b"lost", value=b"x"), **options)
     cluster.leader(followers)
     revision = followers[0].put(b"k", b"new")
     os.kill(leader.process.pid, signal.SIGCONT)
@@ -583,7 +586,8 @@ def test_paused_leader_steps_down_and_discards_uncommitted_writes(cluster: Clust
 
 
 def test_lock_has_one_holder_at_a_time_among_clients_of_all_members(calm: Cluster) -> None:
-    """Otherwise increments of the counter would be lost."""
+    """Nine clients increment a counter under the lock. Two holders at once would lose
+    increments."""
 
     def increment_ten_times(member: ClusterMember) -> None:
         with member.process.channel() as channel:

@@ -12,7 +12,7 @@ from tests.support.clusters import ClusterMember, cluster_of
 from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
 
 SECONDS_MAX = 120.0
-"""Upper bound for a test that hangs."""
+"""Timeout that only a hanging test reaches."""
 
 
 def flags_of(directory: Path, authority: Authority, name: str) -> tuple[str, ...]:
@@ -32,8 +32,9 @@ def log_of(member: ClusterMember) -> str:
 
 
 def test_members_reject_peers_without_a_valid_certificate(tmp_path: Path) -> None:
-    """Mutual TLS with certificates renewed at run time, a required common name and revocation."""
-    authority, stranger = Authority(), Authority()
+    """Covers mutual TLS with certificate renewal at run time, a required common name and
+    revocation."""
+    authority, untrusted = Authority(), Authority()
     crl = tmp_path / "crl.pem"
     crl.write_bytes(authority.revoke().public_bytes(Encoding.PEM))
     rules = (
@@ -100,7 +101,7 @@ def test_members_reject_peers_without_a_valid_certificate(tmp_path: Path) -> Non
         late.process.kill()
 
         # A certificate of an unknown authority.
-        late.process.flags = flags_of(tmp_path, stranger, "stranger")
+        late.process.flags = flags_of(tmp_path, untrusted, "stranger")
         late.process.spawn()
         wait_until(
             lambda: "certificate verify failed" in log_of(late), SECONDS_MAX, "it is refused"
@@ -118,8 +119,8 @@ def test_peer_auto_tls_encrypts_all_traffic(tmp_path: Path) -> None:
         revision = three[0].put(b"k", b"v")
         assert len(three.wait_equal(revision)) == 1
         for member in three.members:
-            made = member.process.data_dir / "fixtures" / "peer"
-            assert sorted(path.name for path in made.iterdir()) == ["cert.pem", "key.pem"]
+            generated = member.process.data_dir / "fixtures" / "peer"
+            assert sorted(path.name for path in generated.iterdir()) == ["cert.pem", "key.pem"]
         late = three.followers()[0]
         assert late.process.terminate() == STOPPED
         other = three.running()[0]

@@ -30,7 +30,7 @@ HALF_A_HELLO = b"\x16\x03\x01\x02\x00\x01"
 
 @contextmanager
 def member(directory: Path, *flags: str) -> Iterator[ServerProcess]:
-    """With TLS for clients."""
+    """Run a member that serves its clients over TLS."""
     raise_limit()
     authority = Authority()
     cert, key = authority.issue("member", "127.0.0.1").write(directory, "member")
@@ -54,7 +54,7 @@ def put(server: ServerProcess) -> None:
         services.KVStub(channel).Put(rpc.PutRequest(key=b"k"), timeout=SECONDS_MAX)
 
 
-def test_stalled_connections_on_all_ports_leave_room_for_others_and_for_files(
+def test_stalled_connections_leave_file_descriptors_for_other_clients_and_files(
     tmp_path: Path,
 ) -> None:
     metrics = free_port()
@@ -73,7 +73,9 @@ def test_stalled_connections_on_all_ports_leave_room_for_others_and_for_files(
         assert len(os.listdir(f"/proc/{server.pid}/fd")) < FILES_MAX - RESERVED // 2
 
 
-def test_member_accepts_again_after_it_had_no_descriptors(tmp_path: Path) -> None:
+def test_member_accepts_connections_again_after_running_out_of_file_descriptors(
+    tmp_path: Path,
+) -> None:
     with member(tmp_path) as server:
         used = len(os.listdir(f"/proc/{server.pid}/fd"))
         resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (used + 10, FILES_MAX))

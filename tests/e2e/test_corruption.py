@@ -19,7 +19,7 @@ SECONDS_MAX = 120.0
 CORRUPT = (grpc.StatusCode.DATA_LOSS, "etcdserver: corrupt cluster")
 
 
-def plant(member: ClusterMember, key: bytes) -> None:
+def corrupt_value(member: ClusterMember, key: bytes) -> None:
     """Change one byte of the latest value of `key` in the database of a stopped member."""
     path = member.process.data_dir / "member" / "snap" / "db"
     with lmdb.open(str(path), subdir=False, max_dbs=16, map_size=1 << 30) as environment:
@@ -48,9 +48,11 @@ def refused(call: Callable[[], object]) -> tuple[grpc.StatusCode, str]:
 
 
 @pytest.fixture
-def odd(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Cluster, ClusterMember]]:
-    """Three members, and a stopped follower with one byte of its data changed. It never leads: the
-    leader's own data counts as correct."""
+def corrupted(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[tuple[Cluster, ClusterMember]]:
+    """A cluster of three, and a stopped follower with one corrupted byte. That follower never
+    becomes leader, because the leader's data counts as correct."""
     flags = (*CALM, *request.param)
     with cluster_of(
         tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=flags
@@ -61,20 +63,22 @@ def odd(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Cluste
         cluster.wait_equal(revision)
         follower = cluster.followers()[0]
         assert follower.process.terminate() == STOPPED
-        plant(follower, b"k07")
+        corrupt_value(follower, b"k07")
         yield cluster, follower
 
 
-@pytest.mark.parametrize("odd", [("--corrupt-check-time=1s",)], indirect=True)
-def test_periodic_corruption_check_finds_different_data(odd: tuple[Cluster, ClusterMember]) -> None:
-    """Periodic corruption check finds different data (spec/maintenance.md case 33)."""
-    cluster, follower = odd
+@pytest.mark.parametrize("corrupted", [("--corrupt-check-time=1s",)], indirect=True)
+def test_periodic_corruption_check_finds_different_data(
+    corrupted: tuple[Cluster, ClusterMember],
+) -> None:
+    """The check raises an alarm for the corrupted member (spec/maintenance.md case 33)."""
+    cluster, follower = corrupted
     follower.process.spawn()
 
-    def is_accused() -> bool:
+    def has_alarm() -> bool:
         return all(member.process.answers() and alarms(member) for member in cluster.members)
 
-    wait_until(is_accused, SECONDS_MAX, "every member has the alarm")
+    wait_until(has_alarm, SECONDS_MAX, "every member has the alarm")
     number = follower.status().header.member_id
     for member in cluster.members:
         assert alarms(member) == [(number, rpc.CORRUPT)]
@@ -85,13 +89,13 @@ def test_periodic_corruption_check_finds_different_data(odd: tuple[Cluster, Clus
 
 
 @pytest.mark.parametrize(
-    "odd",
+    "corrupted",
     [("--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s")],
     indirect=True,
 )
-def test_compact_hash_check_finds_different_data(odd: tuple[Cluster, ClusterMember]) -> None:
-    """Compact hash check finds different data (spec/maintenance.md case 34)."""
-    cluster, follower = odd
+def test_compact_hash_check_finds_different_data(corrupted: tuple[Cluster, ClusterMember]) -> None:
+    """The members compare their hashes after a compaction (spec/maintenance.md case 34)."""
+    cluster, follower = corrupted
     follower.process.start()
     leader = cluster.leader()
     for revision in (5, 10):
@@ -105,14 +109,16 @@ def test_compact_hash_check_finds_different_data(odd: tuple[Cluster, ClusterMemb
     assert refused(lambda: cluster[1].put_once(b"x", b"y")) == CORRUPT
 
 
-@pytest.mark.parametrize("odd", [("--experimental-initial-corrupt-check",)], indirect=True)
-def test_initial_corruption_check_finds_different_data(odd: tuple[Cluster, ClusterMember]) -> None:
-    cluster, follower = odd
+@pytest.mark.parametrize("corrupted", [("--experimental-initial-corrupt-check",)], indirect=True)
+def test_initial_corruption_check_finds_different_data(
+    corrupted: tuple[Cluster, ClusterMember],
+) -> None:
+    cluster, follower = corrupted
     follower.process.spawn()
     assert follower.process.wait_exit(SECONDS_MAX) == 1
     assert "found data inconsistency with peers" in follower.process.log(500_000)
     assert not alarms(cluster.leader())
-    plant(follower, b"k07")  # restores the original byte
+    corrupt_value(follower, b"k07")  # restores the original byte
     follower.process.start()
     assert "initial corruption checking passed; no corruption" in follower.process.log(500_000)
     assert len(cluster.wait_equal(follower.put(b"and", b"goes on"))) == 1

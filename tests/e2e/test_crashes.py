@@ -19,7 +19,7 @@ ROUNDS = 8
 
 
 def test_killed_member_keeps_every_acknowledged_write(make_member) -> None:  # type: ignore[no-untyped-def]
-    """Also if it is killed during a compaction or a defragmentation."""
+    """The member may also be killed during a compaction or a defragmentation."""
     rng = random.Random(1)
     member = make_member("--snapshot-count=300")
     ledger = Ledger()
@@ -36,7 +36,7 @@ def test_killed_member_keeps_every_acknowledged_write(make_member) -> None:  # t
     assert len(ledger.records) > 30 * ROUNDS
 
 
-def test_hash_is_equal_after_a_crash(member: ServerProcess) -> None:
+def test_hash_kv_is_unchanged_after_a_crash(member: ServerProcess) -> None:
     """Data from the database and data rebuilt from the log have the same hash."""
     ledger = Ledger()
     with Load(member, ledger, 0) as load:
@@ -54,7 +54,7 @@ def test_hash_is_equal_after_a_crash(member: ServerProcess) -> None:
 
 
 def test_leases_and_alarms_survive_a_crash(member: ServerProcess) -> None:
-    """Leases and alarms survive a crash (spec/lease.md M1, M2, P4; spec/maintenance.md A1)."""
+    """Covers spec/lease.md M1, M2 and P4, and spec/maintenance.md A1."""
     with grpc.insecure_channel(member.endpoint) as channel:
         lease, kv = services.LeaseStub(channel), services.KVStub(channel)
         for number in (5, -5):
@@ -70,7 +70,7 @@ def test_leases_and_alarms_survive_a_crash(member: ServerProcess) -> None:
     with grpc.insecure_channel(member.endpoint) as channel:
         lease, kv = services.LeaseStub(channel), services.KVStub(channel)
         listed = lease.LeaseLeases(rpc.LeaseLeasesRequest(), timeout=SECONDS_MAX).leases
-        assert sorted(each.ID for each in listed) == [-5, 5]
+        assert sorted(entry.ID for entry in listed) == [-5, 5]
         for number in (5, -5):
             ask = rpc.LeaseTimeToLiveRequest(ID=number, keys=True)
             reply = lease.LeaseTimeToLive(ask, timeout=SECONDS_MAX)

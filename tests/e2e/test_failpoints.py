@@ -45,7 +45,7 @@ UNDER_COMPACTION = (
 UNDER_DEFRAGMENTATION = ("defragBeforeCopy", "defragBeforeRename")
 
 
-def test_every_listed_failpoint_is_used() -> None:
+def test_every_listed_failpoint_exists_in_the_server_code() -> None:
     listed = Path(failpoints.__file__)
     sources = [p.read_text() for p in (REPOSITORY / "kvserver").rglob("*.py") if p != listed]
     unused = {name for name in failpoints.NAMES if not any(f'"{name}"' in s for s in sources)}
@@ -75,16 +75,19 @@ class Failpoints:
 @pytest.fixture
 def member(make_member, failpoint_port: int) -> ServerProcess:  # type: ignore[no-untyped-def]
     """A running member with the failpoint endpoint and frequent snapshots."""
-    made: ServerProcess = make_member(
+    server: ServerProcess = make_member(
         "--snapshot-count=100", environment={"GOFAIL_HTTP": f"127.0.0.1:{failpoint_port}"}
     )
-    made.start()
-    return made
+    server.start()
+    return server
 
 
 @pytest.fixture(scope="module")
-def lasting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ServerProcess, Ledger]]:
-    """A member that dies in one test after another, and everything that it has acknowledged."""
+def shared_member(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[tuple[ServerProcess, Ledger]]:
+    """A member that successive tests crash, and the record of all writes that it has
+    acknowledged."""
     server = make_subject(
         tmp_path_factory.mktemp("lasting") / "data",
         flags=("--snapshot-count=100",),
@@ -97,9 +100,9 @@ def lasting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ServerPr
 
 @pytest.mark.parametrize("name", UNDER_WRITES + UNDER_COMPACTION + UNDER_DEFRAGMENTATION)
 def test_member_that_dies_at_a_failpoint_keeps_acknowledged_writes(
-    lasting: tuple[ServerProcess, Ledger], name: str
+    shared_member: tuple[ServerProcess, Ledger], name: str
 ) -> None:
-    member, ledger = lasting
+    member, ledger = shared_member
     if not member.running():
         member.start()
     endpoint = Failpoints(int(member.environment["GOFAIL_HTTP"].rpartition(":")[2]))
@@ -113,13 +116,13 @@ def test_member_that_dies_at_a_failpoint_keeps_acknowledged_writes(
         wait_until(lambda: not member.running(), DEATH_SECONDS_MAX, f"{name} is reached")
     member.start()
     audit(member, ledger)
-    # It can pass the same place again without failing.
+    # After the restart, the member passes the same failpoint without failing.
     with Load(member, ledger, len(ledger.records)) as load:
         load.wait_for(100)
         assert load.alive, member.log()
 
 
-def test_member_that_dies_during_a_conf_change_has_all_or_none_of_it(
+def test_conf_change_is_atomic_when_the_member_crashes_during_it(
     member: ServerProcess, failpoint_port: int
 ) -> None:
     """The learner has been added completely or not at all."""
@@ -136,7 +139,7 @@ def test_member_that_dies_during_a_conf_change_has_all_or_none_of_it(
 
 
 def test_leader_whose_raft_loop_is_delayed_is_replaced(tmp_path: Path, failpoint_port: int) -> None:
-    """It stops sending heartbeats, as if its disk hung, even without new entries."""
+    """The leader stops sending heartbeats, as if its disk hung, even without new entries."""
     with cluster_of(
         tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, KEYDECK_COMMAND, starts=False
     ) as cluster:
@@ -151,7 +154,9 @@ def test_leader_whose_raft_loop_is_delayed_is_replaced(tmp_path: Path, failpoint
         assert stuck.get(b"k", serializable=True) == b"1"
 
 
-def test_endpoint_lists_arms_and_disarms(member: ServerProcess, failpoint_port: int) -> None:
+def test_failpoint_endpoint_lists_sets_and_clears_failpoints(
+    member: ServerProcess, failpoint_port: int
+) -> None:
     """etcd's failpoint endpoint: GET lists, PUT sets and DELETE clears."""
     endpoint = Failpoints(failpoint_port)
     status, text = endpoint.request("GET", "/")

@@ -27,12 +27,13 @@ BASE_OPTIONS = (
     "--dpkgopt=force-unsafe-io",
     "--include=ca-certificates,python3-venv",
 )
-"""With the packages that the image installs twice."""
+"""Options for the base image. It includes the packages that the build would otherwise install
+twice."""
 CERTIFICATES = "/etc/ssl/certs"
 
 
 class Builder:
-    """buildah with a storage of its own."""
+    """Runs buildah with a separate storage directory."""
 
     def __init__(self, directory: Path) -> None:
         self._environment = {
@@ -86,7 +87,7 @@ def builder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Builder]:
     shutil.rmtree(directory)
 
 
-def test_image_contains_everything_and_serves(builder: Builder) -> None:
+def test_container_image_has_all_programs_and_serves_requests(builder: Builder) -> None:
     container = builder.run("buildah", "from", "localhost/keydeck:test")
 
     def inside(*command: str) -> str:

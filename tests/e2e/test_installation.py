@@ -25,7 +25,8 @@ SOURCES = (
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the packages and `bin/`. The modules aren't compiled, which takes minutes."""
+    """A directory with the installed packages and `bin/`. Modules aren't compiled: that takes
+    minutes."""
     sources = tmp_path_factory.mktemp("sources")
     for name in SOURCES:
         if (REPOSITORY / name).is_dir():
@@ -44,7 +45,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return target
 
 
-def test_server_and_console_start(installed: Path, tmp_path: Path) -> None:
+def test_installed_server_and_console_start(installed: Path, tmp_path: Path) -> None:
     served = Served(
         tmp_path / "data",
         environment={"PYTHONPATH": str(installed)},
@@ -63,7 +64,7 @@ def test_server_and_console_start(installed: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("tool", ["kvctl", "kvutl"])
-def test_tools_start(installed: Path, tmp_path: Path, tool: str) -> None:
+def test_installed_command_line_tools_start(installed: Path, tmp_path: Path, tool: str) -> None:
     done = subprocess.run(
         [sys.executable, installed / "bin" / tool, "kubernetes", "decode", "--help"],
         cwd=tmp_path,

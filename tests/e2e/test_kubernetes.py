@@ -50,7 +50,7 @@ def config_map(number: int) -> ConfigMap:
 
 
 class Watcher:
-    """Notes the names of new objects until it has all."""
+    """Watches for new objects and records their names until all have appeared."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -67,8 +67,9 @@ class Watcher:
                 return
 
 
-def test_objects_survive_the_loss_of_a_member(binaries: Path, tmp_path: Path) -> None:
-    """They are created, watched and listed in pages, while the apiserver compacts the history."""
+def test_kubernetes_objects_survive_the_loss_of_a_member(binaries: Path, tmp_path: Path) -> None:
+    """Objects are created, watched and listed in pages while the API server compacts the
+    history."""
     with cluster_of(tmp_path, *[KEYDECK_COMMAND] * 3) as members:
         storage = [member.process for member in members.members]
         with api_server(binaries, tmp_path, storage, "--etcd-compaction-interval=5s") as plane:
@@ -86,7 +87,7 @@ def test_objects_survive_the_loss_of_a_member(binaries: Path, tmp_path: Path) ->
 
 
 def create(client: Client, found: ConfigMap) -> None:
-    """Again, if the outcome is unknown because the leader was lost."""
+    """Create an object, and retry once if the loss of the leader left the outcome unknown."""
     try:
         client.create(found)
     except ApiError as error:
@@ -97,7 +98,7 @@ def create(client: Client, found: ConfigMap) -> None:
 
 
 def is_compacted(members: Cluster) -> bool:
-    """Whether the first revisions are gone."""
+    """Whether revision 2 has been compacted."""
     request = rpc.RangeRequest(key=b"a", revision=2)
     try:
         members.leader().kv.Range(request, timeout=30)
@@ -106,8 +107,9 @@ def is_compacted(members: Cluster) -> bool:
     return False
 
 
-def test_kubeadms_manifest_works_with_another_image(binaries: Path, tmp_path: Path) -> None:
-    """Its command, certificates and probes, on a machine with the address it names."""
+def test_keydeck_runs_with_the_etcd_manifest_of_kubeadm(binaries: Path, tmp_path: Path) -> None:
+    """Uses the manifest's flags, certificates and probes, in a namespace with the address it
+    names."""
     config = tmp_path / "kubeadm.yaml"
     config.write_text(KUBEADM.format(place=tmp_path / "pki"))
     phases = [["certs", name] for name in ("etcd-ca", "etcd-server", "etcd-peer")]

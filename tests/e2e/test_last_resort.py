@@ -50,7 +50,7 @@ def test_database_of_a_member_with_a_damaged_log_can_be_restored(
         process.start()
         assert member.hash_kv() == before
 
-    # In a process of its own: reading beyond the end of a mapped file ends it with SIGBUS.
+    # Use a separate process: reading beyond the end of a mapped file causes SIGBUS.
     size = os.path.getsize(copy)
     os.truncate(copy, size // 2)
     for _ in range(2):

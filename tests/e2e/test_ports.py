@@ -21,15 +21,15 @@ def test_concurrent_processes_get_different_ports() -> None:
         subprocess.Popen([sys.executable, "-c", ASK], stdout=subprocess.PIPE, cwd=REPOSITORY)
         for _ in range(2)
     ]
-    given = [*free_ports(COUNT)]
+    allocated = [*free_ports(COUNT)]
     for process in asking:
         output, _ = process.communicate(timeout=60)
         assert process.returncode == 0
-        given += map(int, output.split())
-    assert len(set(given)) == 3 * COUNT
+        allocated += map(int, output.split())
+    assert len(set(allocated)) == 3 * COUNT
 
 
-def test_port_in_use_is_skipped() -> None:
+def test_port_allocation_skips_a_port_in_use() -> None:
     (port,) = free_ports(1)
     assert is_free(port)
     with socket.create_server(("127.0.0.1", port)):
@@ -37,8 +37,8 @@ def test_port_in_use_is_skipped() -> None:
     assert is_free(port)
 
 
-def test_ports_are_outside_the_range_of_outgoing_connections() -> None:
-    """Otherwise a restarted member could find its port taken by an outgoing connection."""
+def test_allocated_ports_are_outside_the_ephemeral_range() -> None:
+    """An outgoing connection could otherwise take the port of a member while it restarts."""
     low, high = map(int, OUTGOING.read_text().split())
     ports = range_for_servers()
     if len(ports) < 50_000:  # this system uses nearly all ports for outgoing connections

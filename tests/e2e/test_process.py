@@ -24,7 +24,7 @@ from tests.support.servers import KEYDECK_COMMAND, STOPPED, ServerProcess, wait_
 pytestmark = pytest.mark.processes
 
 STOP_SECONDS_MAX = 60.0
-"""Upper bound for a busy machine. See the first test for the limits that the server itself has."""
+"""Timeout for a stop on a busy machine. The first test checks the server's own limits."""
 
 
 def test_shutdown_grace_periods_add_up_to_less_than_1_5_seconds() -> None:
@@ -54,7 +54,7 @@ def test_sigterm_ends_a_member_that_is_pid_1_with_status_0(make_member) -> None:
 
 @pytest.fixture
 def default_sighup() -> Iterator[None]:
-    """Processes started by `nohup` ignore SIGHUP, and so do their children."""
+    """Restore the default action for SIGHUP, which `nohup` and its children ignore."""
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     yield
     signal.signal(signal.SIGHUP, before)
@@ -72,7 +72,7 @@ def test_signals_that_etcd_ignores_are_ignored(make_member) -> None:  # type: ig
     assert member.wait_exit(STOP_SECONDS_MAX) == -signal.SIGHUP
 
 
-def test_sigterm_under_load_with_open_streams(member: ServerProcess) -> None:
+def test_sigterm_stops_a_member_under_load_with_open_streams(member: ServerProcess) -> None:
     """Open watches and running calls don't delay the end, and no acknowledged write is lost."""
     ledger = Ledger()
     with grpc.insecure_channel(member.endpoint) as channel:
@@ -127,7 +127,7 @@ def test_data_directory_is_accessible_to_its_owner_only(member: ServerProcess) -
         assert path.stat().st_mode & 0o777 == wanted, path
 
 
-def test_snapshot_removes_older_databases_from_the_leader(make_member) -> None:  # type: ignore[no-untyped-def]
+def test_raft_snapshot_removes_older_received_database_files(make_member) -> None:  # type: ignore[no-untyped-def]
     member = make_member("--snapshot-count=5")
     member.start()
     unused = member.data_dir / "member" / "snap" / f"{1:016x}.snap.db"

@@ -23,7 +23,7 @@ TIMING = ("--heartbeat-interval=500", "--election-timeout=2500")
 
 @contextmanager
 def distant_cluster(directory: Path) -> Iterator[Cluster]:
-    """Three members that reach each other through the proxy; not started."""
+    """Create three members that reach each other through the peer proxy. They are not started."""
     with cluster_of(directory, *(KEYDECK_COMMAND,) * 3, starts=False, scheme="https") as cluster:
         processes = [member.process for member in cluster.members]
         tls = peer_tls(directory)
@@ -31,8 +31,8 @@ def distant_cluster(directory: Path) -> Iterator[Cluster]:
         try:
             for process in processes:
                 port = free_port()
-                own = f"--listen-peer-urls=https://127.0.0.1:{port}"
-                process.flags = (own, *TIMING, *tls(process.name))
+                listen_flag = f"--listen-peer-urls=https://127.0.0.1:{port}"
+                process.flags = (listen_flag, *TIMING, *tls(process.name))
                 proxy.open(process.name, process.peer_port, port)
             proxy.slow(permutations([process.name for process in processes], 2), DELAY_SECONDS)
             yield cluster

@@ -31,12 +31,12 @@ from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_
 pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60.0
-"""Upper bound for a test that hangs."""
+"""Timeout that only a hanging test reaches."""
 READ = rpc.RangeRequest(key=b"k")
 
 
 @dataclass
-class Guarded:
+class TlsMember:
     """A member that requires client certificates on every listener."""
 
     server: ServerProcess
@@ -62,7 +62,7 @@ class Guarded:
         return context
 
     def status(self, listener: str, identity: Identity | None) -> int:
-        """Status of `GET /health` at a listener; 0 if the connection is rejected."""
+        """Return the status of `GET /health` at a listener, or 0 if the connection is rejected."""
         connection = http.client.HTTPSConnection(
             "127.0.0.1", self.ports[listener], timeout=SECONDS_MAX, context=self.context(identity)
         )
@@ -86,20 +86,21 @@ class Guarded:
 
     def rejected(self) -> list[dict[str, Any]]:
         written = self.server.log_path.read_bytes()
-        whole = written[: written.rfind(b"\n") + 1].splitlines()  # the last may be incomplete
-        lines = [json.loads(line) for line in whole if line]
+        complete = written[: written.rfind(b"\n") + 1].splitlines()  # the last may be incomplete
+        lines = [json.loads(line) for line in complete if line]
         return [line for line in lines if line["msg"].startswith("rejected connection on ")]
 
     def wait_for_refusal(self, kind: str, error: str, **more: object) -> dict[str, Any]:
-        """The log line; it may be written after the client has seen the connection close."""
+        """Wait for the log line of a rejection. It may be written after the client sees the
+        connection close."""
         wanted = {"msg": f"rejected connection on {kind} endpoint", "error": error, **more}
         found: list[dict[str, Any]] = []
 
-        def there() -> bool:
+        def is_logged() -> bool:
             found[:] = [line for line in self.rejected() if wanted.items() <= comparable(line)]
             return bool(found)
 
-        wait_until(there, SECONDS_MAX, f"{wanted}")
+        wait_until(is_logged, SECONDS_MAX, f"{wanted}")
         return found[0]
 
 
@@ -109,7 +110,7 @@ def comparable(line: dict[str, Any]) -> ItemsView[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
+def tls_member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsMember]:
     directory = Path(tmp_path_factory.mktemp("tls"))
     authority = Authority()
     cert, key = authority.issue("member", "127.0.0.1").write(directory, "member")
@@ -150,26 +151,28 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
             "peer": peer_port,
         }
         carol = authority.issue("carol", "clients.example.com")
-        yield Guarded(server, directory, authority, ports, alice, carol)
+        yield TlsMember(server, directory, authority, ports, alice, carol)
 
 
-def test_every_listener_requires_a_client_certificate(guarded: Guarded) -> None:
-    """Every listener requires a client certificate (spec/config.md case 17)."""
+def test_every_listener_requires_a_client_certificate(tls_member: TlsMember) -> None:
+    """Covers spec/config.md case 17."""
     for listener in ("http", "metrics"):
-        assert guarded.status(listener, None) == 0
-        assert guarded.status(listener, guarded.alice) == 200
-    assert guarded.status("peer", None) == 0
-    assert guarded.status("peer", guarded.alice) in (200, 404)
-    with guarded.channel(guarded.alice) as channel:
+        assert tls_member.status(listener, None) == 0
+        assert tls_member.status(listener, tls_member.alice) == 200
+    assert tls_member.status("peer", None) == 0
+    assert tls_member.status("peer", tls_member.alice) in (200, 404)
+    with tls_member.channel(tls_member.alice) as channel:
         services.KVStub(channel).Put(rpc.PutRequest(key=b"k", value=b"v"), timeout=SECONDS_MAX)
 
 
-def test_client_with_another_common_name_is_rejected(guarded: Guarded) -> None:
-    stranger = guarded.authority.issue("alice", "elsewhere.example.com")
-    assert guarded.status("http", stranger) == 0
+def test_client_with_another_common_name_is_rejected(tls_member: TlsMember) -> None:
+    other_client = tls_member.authority.issue("alice", "elsewhere.example.com")
+    assert tls_member.status("http", other_client) == 0
     refused_name = {"dns-names": ("elsewhere.example.com",)}
-    guarded.wait_for_refusal("client", "client certificate authentication failed", **refused_name)
-    with guarded.channel(stranger) as channel, pytest.raises(grpc.RpcError) as refused:
+    tls_member.wait_for_refusal(
+        "client", "client certificate authentication failed", **refused_name
+    )
+    with tls_member.channel(other_client) as channel, pytest.raises(grpc.RpcError) as refused:
         services.KVStub(channel).Range(READ, timeout=2)
     assert refused.value.code() in (
         grpc.StatusCode.UNAVAILABLE,
@@ -177,25 +180,25 @@ def test_client_with_another_common_name_is_rejected(guarded: Guarded) -> None:
     )
 
 
-def test_rejected_connections_are_logged_with_etcds_messages(guarded: Guarded) -> None:
+def test_rejected_connections_are_logged_with_etcds_messages(tls_member: TlsMember) -> None:
     """Operators' alerts search for these messages (spec/config.md §5 rule 3)."""
-    wait_for = guarded.wait_for_refusal
-    assert guarded.status("peer", None) == 0
+    wait_for = tls_member.wait_for_refusal
+    assert tls_member.status("peer", None) == 0
     wait_for("peer", "tls: client didn't provide a certificate")
-    with socket.create_connection(("127.0.0.1", guarded.ports["client"])) as plain:
+    with socket.create_connection(("127.0.0.1", tls_member.ports["client"])) as plain:
         plain.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
         with suppress(ConnectionResetError):
             assert plain.recv(1) == b""
     line = wait_for("client", "tls: first record does not look like a TLS handshake")
     assert line["level"] == "warn"
     assert line["remote-addr"].startswith("127.0.0.1:")
-    socket.create_connection(("127.0.0.1", guarded.ports["client"])).close()
+    socket.create_connection(("127.0.0.1", tls_member.ports["client"])).close()
     assert wait_for("client", "EOF")["level"] == "debug"
-    context = guarded.context(None)
+    context = tls_member.context(None)
     context.check_hostname = False
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with (
-        socket.create_connection(("127.0.0.1", guarded.ports["client"])) as plain,
+        socket.create_connection(("127.0.0.1", tls_member.ports["client"])) as plain,
         pytest.raises(OSError),
     ):
         context.wrap_socket(plain, server_hostname="db.internal")
@@ -203,37 +206,42 @@ def test_rejected_connections_are_logged_with_etcds_messages(guarded: Guarded) -
     wait_for("client", "tls: client didn't provide a certificate", **name)
 
 
-def test_revoked_certificate_is_rejected_on_every_listener(guarded: Guarded) -> None:
+def test_revoked_certificate_is_rejected_on_every_listener(tls_member: TlsMember) -> None:
     """Every listener uses the CRL (spec/config.md case 22)."""
     listeners = ("client", "http", "metrics", "peer")
-    with guarded.channel(guarded.alice) as channel:
+    with tls_member.channel(tls_member.alice) as channel:
         kv = services.KVStub(channel)
         kv.Range(READ, timeout=SECONDS_MAX)
         for listener in listeners[1:]:
-            assert guarded.status(listener, guarded.carol)
-        guarded.crl.write_bytes(guarded.authority.revoke(guarded.carol).public_bytes(Encoding.PEM))
+            assert tls_member.status(listener, tls_member.carol)
+        tls_member.crl.write_bytes(
+            tls_member.authority.revoke(tls_member.carol).public_bytes(Encoding.PEM)
+        )
         for listener in listeners:
-            assert guarded.status(listener, guarded.carol) == 0
+            assert tls_member.status(listener, tls_member.carol) == 0
         for _ in range(10):
-            with guarded.channel(guarded.carol) as revoked, pytest.raises(grpc.RpcError) as refusal:
+            with (
+                tls_member.channel(tls_member.carol) as revoked,
+                pytest.raises(grpc.RpcError) as refusal,
+            ):
                 # Less than the 20 s after which the client gives a connection up by itself.
                 services.KVStub(revoked).Range(READ, timeout=15)
             assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
         kv.Range(READ, timeout=SECONDS_MAX)
-    assert guarded.status("http", guarded.alice) == 200
-    text = f"transport: certificate serial {serial_text(guarded.carol.serial)} revoked"
+    assert tls_member.status("http", tls_member.alice) == 200
+    text = f"transport: certificate serial {serial_text(tls_member.carol.serial)} revoked"
     for kind in ("client", "peer"):
-        guarded.wait_for_refusal(kind, text)
+        tls_member.wait_for_refusal(kind, text)
 
 
-def test_renewed_certificate_is_used_without_a_restart(guarded: Guarded) -> None:
+def test_renewed_certificate_is_used_without_a_restart(tls_member: TlsMember) -> None:
     """Open connections continue; new ones get the new certificate (spec/config.md case 21)."""
 
-    def shown() -> int:
-        address = ("127.0.0.1", guarded.ports["http"])
+    def served_serial() -> int:
+        address = ("127.0.0.1", tls_member.ports["http"])
         with (
             socket.create_connection(address) as plain,
-            guarded.context(guarded.alice).wrap_socket(
+            tls_member.context(tls_member.alice).wrap_socket(
                 plain, server_hostname="127.0.0.1"
             ) as secured,
         ):
@@ -241,28 +249,28 @@ def test_renewed_certificate_is_used_without_a_restart(guarded: Guarded) -> None
         assert der is not None
         return x509.load_der_x509_certificate(der).serial_number
 
-    with guarded.channel(guarded.alice) as channel:
+    with tls_member.channel(tls_member.alice) as channel:
         kv = services.KVStub(channel)
         kv.Range(READ, timeout=SECONDS_MAX)
-        before = shown()
-        renewed = guarded.authority.issue("member", "127.0.0.1")
-        renewed.write(guarded.directory, "member")
-        assert shown() == renewed.serial != before
+        before = served_serial()
+        renewed = tls_member.authority.issue("member", "127.0.0.1")
+        renewed.write(tls_member.directory, "member")
+        assert served_serial() == renewed.serial != before
         kv.Range(READ, timeout=SECONDS_MAX)
 
 
-def test_etcdctl_works_with_mutual_tls(guarded: Guarded) -> None:
-    """etcdctl with mutual TLS: writes, reads and `endpoint status`."""
-    cert, key = guarded.alice.write(guarded.directory, "alice")
-    url, ca = guarded.server.client_url, guarded.directory / "ca.crt"
+def test_etcdctl_works_with_mutual_tls(tls_member: TlsMember) -> None:
+    """Covers writes, reads and `endpoint status`."""
+    cert, key = tls_member.alice.write(tls_member.directory, "alice")
+    url, ca = tls_member.server.client_url, tls_member.directory / "ca.crt"
     reach = ("--endpoints", url, "--cacert", str(ca))
-    own = (*reach, "--cert", str(cert), "--key", str(key))
-    assert etcdctl(guarded.server, *own, "put", "fromctl", "v") == "OK\n"
-    assert etcdctl(guarded.server, *own, "get", "fromctl") == "fromctl\nv\n"
-    assert "m0, " in etcdctl(guarded.server, *own, "member", "list")
-    assert url in etcdctl(guarded.server, *own, "endpoint", "status")
+    tls_flags = (*reach, "--cert", str(cert), "--key", str(key))
+    assert etcdctl(tls_member.server, *tls_flags, "put", "fromctl", "v") == "OK\n"
+    assert etcdctl(tls_member.server, *tls_flags, "get", "fromctl") == "fromctl\nv\n"
+    assert "m0, " in etcdctl(tls_member.server, *tls_flags, "member", "list")
+    assert url in etcdctl(tls_member.server, *tls_flags, "endpoint", "status")
     with pytest.raises(AssertionError, match=r"context deadline exceeded|Unavailable"):
-        etcdctl(guarded.server, *reach, "get", "fromctl", seconds=2)
+        etcdctl(tls_member.server, *reach, "get", "fromctl", seconds=2)
 
 
 # -- other listeners
@@ -292,7 +300,8 @@ READY = "ready to serve client requests"
 
 @contextmanager
 def member(directory: Path, client_url: str, peer_url: str, *flags: str) -> Iterator[ServerProcess]:
-    """A member whose readiness can't be checked by a client before its files exist."""
+    """Run a member whose readiness a client can't check yet, because it first has to create its
+    files."""
     urls = (
         *(f"--{flag}-client-urls={client_url}" for flag in ("listen", "advertise")),
         *(f"--{flag}-peer-urls={peer_url}" for flag in ("listen", "initial-advertise")),
@@ -325,23 +334,23 @@ def test_auto_tls_creates_certificates_once(tmp_path: Path) -> None:
     with member(tmp_path, client, peer, *flags) as server:
         reach = ("--endpoints", client, "--cacert", str(fixtures / "client" / "cert.pem"))
         assert etcdctl(server, *reach, "put", "a", "b") == "OK\n"
-        made = {path: path.read_bytes() for path in fixtures.rglob("*.pem")}
-        assert {str(path.relative_to(fixtures)) for path in made} == {
+        generated = {path: path.read_bytes() for path in fixtures.rglob("*.pem")}
+        assert {str(path.relative_to(fixtures)) for path in generated} == {
             f"{kind}/{name}.pem" for kind in ("client", "peer") for name in ("cert", "key")
         }
-        shown = ssl.get_server_certificate(("127.0.0.1", port))
-        certificate = x509.load_pem_x509_certificate(shown.encode())
-        assert made[fixtures / "client" / "cert.pem"] == shown.encode()
+        served_serial = ssl.get_server_certificate(("127.0.0.1", port))
+        certificate = x509.load_pem_x509_certificate(served_serial.encode())
+        assert generated[fixtures / "client" / "cert.pem"] == served_serial.encode()
         lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
         assert lifetime.days == 3 * 365
-        credentials = grpc.ssl_channel_credentials(shown.encode())
+        credentials = grpc.ssl_channel_credentials(served_serial.encode())
         with grpc.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
             services.KVStub(channel).Put(rpc.PutRequest(key=b"a", value=b"b"), timeout=SECONDS_MAX)
         server.terminate()
         server.spawn()
         wait_ready(server, starts=2)
         assert etcdctl(server, *reach, "get", "a") == "a\nb\n"
-        assert {path: path.read_bytes() for path in fixtures.rglob("*.pem")} == made
+        assert {path: path.read_bytes() for path in fixtures.rglob("*.pem")} == generated
 
 
 def test_unix_sockets_serve_with_and_without_tls(tmp_path: Path) -> None:

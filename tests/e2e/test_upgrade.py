@@ -1,4 +1,4 @@
-"""Today's server and console on data directories written by earlier commits.
+"""The current server and console start on data directories that earlier commits wrote.
 
 tests/fixtures/write_data_directory.py creates them.
 """
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.processes
 
 ARCHIVES = sorted((REPOSITORY / "tests" / "fixtures").glob("data-*.tar.xz"))
 OUTDATED_CONSOLE = REPOSITORY / "tests" / "fixtures" / "data-e3f63ad.tar.xz"
-"""Its console database is older than the initial migration."""
+"""A data directory whose console database is older than the initial migration."""
 CALL_SECONDS_MAX = 60
 
 
@@ -125,7 +125,7 @@ def test_console_on_old_data_directory_keeps_accounts_connections_and_audit(
         submit("/login", username="admin", password=PASSWORD)
         # The admin still has to replace the first password.
         submit("/password", current=PASSWORD, new=f"new {PASSWORD}", again=f"new {PASSWORD}")
-        keys = [kv_pb2.KeyValue.FromString(bytes.fromhex(each)).key for each in expected["keys"]]
+        keys = [kv_pb2.KeyValue.FromString(bytes.fromhex(kv)).key for kv in expected["keys"]]
         listed = page("/c/local/keys?prefix=")
         assert all(key.decode() in listed for key in keys)
         assert "greeting" in page("/audit")

@@ -1,4 +1,4 @@
-"""Fuzzing of everything that reads foreign bytes: `make fuzz`.
+"""Fuzzing of all code that parses untrusted bytes: `make fuzz`.
 
 An input is a string of bytes that a target uses up as decisions (`choices.py`): which request to
 send, which field to damage, and how. Targets add lengths and checksums afterwards, so every input

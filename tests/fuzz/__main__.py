@@ -29,7 +29,8 @@ FIRST_INPUTS = 20
 
 
 class Fuzzer:
-    """Continues after a failure, and saves one input for each place that fails."""
+    """Fuzzes one target. It continues after a failure, and saves one input for each failing
+    location."""
 
     def __init__(self, target: str, seed: int, seconds: float) -> None:
         self._runner = import_module("tests.fuzz.runner")
@@ -65,7 +66,8 @@ class Fuzzer:
         atheris.Fuzz()
 
     def _mutate(self, data: bytes, size_max: int, seed: int) -> bytes:
-        """A new end keeps the first steps of an input, and explores what can follow them."""
+        """Mutate an input, usually by replacing its end: that keeps its first steps and varies the
+        rest."""
         source = random.Random(seed)
         if source.random() < 0.4:
             return atheris.Mutate(data, size_max)
@@ -78,8 +80,10 @@ class Fuzzer:
             self._runner.run(self._target, data)
         except (Exception, self._runner.Hang) as error:
             frames = traceback.extract_tb(error.__traceback__)
-            own = [f for f in frames if f.filename.startswith(ROOT) and ".venv" not in f.filename]
-            place = f"{type(error)} {own[-1].filename}:{own[-1].lineno}"
+            project_frames = [
+                f for f in frames if f.filename.startswith(ROOT) and ".venv" not in f.filename
+            ]
+            place = f"{type(error)} {project_frames[-1].filename}:{project_frames[-1].lineno}"
             if place not in self._places:
                 self._places.add(place)
                 self.failures.value += 1
@@ -119,7 +123,7 @@ def main() -> int:
 
 @contextmanager
 def _instrumented() -> Iterator[None]:
-    """atheris would print the name of every module."""
+    """Instrument kvserver's imports for coverage, without printing the name of every module."""
     with redirect_stderr(io.StringIO()), atheris.instrument_imports(include=["kvserver"]):
         yield
 

@@ -1,4 +1,4 @@
-"""The methods of all services, requests for them, and a member with data."""
+"""Helpers for fuzzing the API: choose a method, build a request, and fill a member with data."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def choose_method(choose: Choices) -> str:
 
 
 def known_values(member: Member) -> Known:
-    ids = [one.id for one in member.core.state.membership.members()]
+    ids = [peer.id for peer in member.core.state.membership.members()]
     return {**KNOWN, "ID": (1, 2, 1, 2, *ids), "memberID": (0, *ids), "targetID": (0, *ids)}
 
 
@@ -78,14 +78,14 @@ async def fill(member: Member) -> None:
 
 
 async def log_in(member: Member, user: str) -> None:
-    """Use the user's token from now on, if the user gets one."""
+    """Log in as this user and, if that succeeds, send the token with all further calls."""
     login = rpc.AuthenticateRequest(name=user, password="password")
     answer = await member.call("/etcdserverpb.Auth/Authenticate", login)
     member.token = "".join(rpc.AuthenticateResponse.FromString(b).token for b in answer.bodies)
 
 
 async def read_everything(member: Member) -> None:
-    """Call every reader of stored data. The calls may fail."""
+    """Call every RPC that reads stored data, ignoring errors."""
     await log_in(member, "root")
     first = min(max(member.core.state.store.compact_revision, 1), 2**62)
     watch = rpc.WatchCreateRequest(**EVERYTHING, start_revision=first, prev_kv=True)

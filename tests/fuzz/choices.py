@@ -1,4 +1,4 @@
-"""Turns the bytes of an input into decisions, values at the edges, and damaged data."""
+"""Turns the bytes of a fuzz input into decisions, boundary values and corrupted data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvserver.wire.varint import varint
 
 T = TypeVar("T")
 Known = Mapping[str, Sequence[Any]]
-"""Values that a member accepts, by the name of their field. Bytes stand for an inner message."""
+"""Valid values by field name. Bytes represent a nested message."""
 
 UINT64 = 2**64 - 1
 NUMBERS = (0, 1, 2, 3, 5, 127, 128, 2**31 - 1, 2**31, 2**32, 2**63 - 1, 2**63, UINT64 - 1, UINT64)
@@ -36,14 +36,15 @@ DEPTH_MAX = 4
 
 
 def field(number: int, value: int | bytes) -> bytes:
-    """One protobuf field."""
+    """Encode one protobuf field."""
     if isinstance(value, int):
         return varint(number << 3) + varint(value & UINT64)
     return varint(number << 3 | 2) + varint(len(value)) + value
 
 
 class Choices:
-    """When the input is used up, every decision is the first or the harmless one."""
+    """Reads decisions from a fuzz input. After the input ends, each decision is the first or
+    harmless option."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -63,14 +64,14 @@ class Choices:
         return values[self.below(len(values))]
 
     def up_to(self, count: int) -> Iterator[int]:
-        """The steps of a loop, which ends early if the input is used up."""
+        """Yield up to `count` loop steps, and stop early if the input ends."""
         for step in range(self.below(count + 1)):
             if self._position >= len(self._data):
                 return
             yield step
 
     def number(self, near: int | None = None) -> int:
-        """An unsigned number of 64 bits."""
+        """Return an unsigned 64-bit number."""
         if near is not None and not self.one_in(8):
             return (near + self.one_of((0, 0, 0, 0, 1, -1, 2, -2, 9))) & UINT64
         return self.one_of(NUMBERS) if self.one_in(2) else self.below(12)
@@ -84,7 +85,7 @@ class Choices:
         return self.one_of(usual if usual and not self.one_in(8) else TEXTS)
 
     def pieces(self, data: bytes) -> Iterator[bytes]:
-        """The data as a socket might deliver it."""
+        """Split the data into chunks, as a socket might deliver it."""
         for _ in self.up_to(3):
             size = self.below(len(data) + 1)
             yield data[:size]
@@ -92,7 +93,7 @@ class Choices:
         yield data
 
     def damaged(self, data: bytes, one_in: int = 1) -> bytes:
-        """The data with a few bytes changed, added, repeated or lost."""
+        """Return the data with a few bytes changed, added, repeated or removed."""
         if not self.one_in(one_in):
             return data
         result = bytearray(data)
@@ -115,7 +116,7 @@ class Choices:
         return bytes(result)
 
     def json(self, value: Any, one_in: int = 12) -> str:
-        """The value as JSON, with some parts replaced by anything else, or left out."""
+        """Encode the value as JSON, with some parts replaced by arbitrary values or omitted."""
         if self.one_in(one_in):
             return self.one_of(JSON_TEXTS) if self.one_in(2) else json.dumps(self.text())
         if isinstance(value, dict):
@@ -132,34 +133,47 @@ class Choices:
     def message(
         self, kind: Descriptor, known: Known, *, is_valid: bool = False, depth: int = 0
     ) -> bytes:
-        """A protobuf message. Unless `is_valid`, some have fields that parsers disagree about."""
+        """Encode a random protobuf message. Unless `is_valid` is set, it may have fields that
+        parsers disagree about."""
         chosen = {self.one_of(union.fields) for union in kind.oneofs}
         parts = []
-        for one in kind.fields:
-            is_likely = one.name in known or one.message_type is not None or one.is_repeated
-            if one.containing_oneof:
-                is_set = one in chosen
+        for descriptor in kind.fields:
+            is_likely = (
+                descriptor.name in known
+                or descriptor.message_type is not None
+                or descriptor.is_repeated
+            )
+            if descriptor.containing_oneof:
+                is_set = descriptor in chosen
             else:
                 is_set = not self.one_in(12) if is_likely else self.one_in(4)
-            if not is_set or (one.message_type is not None and depth == DEPTH_MAX):
+            if not is_set or (descriptor.message_type is not None and depth == DEPTH_MAX):
                 continue
-            for _ in self.up_to(2) if one.is_repeated else range(1):
-                parts.append(field(one.number, self._value(one, known, is_valid, depth)))
+            for _ in self.up_to(2) if descriptor.is_repeated else range(1):
+                parts.append(
+                    field(descriptor.number, self._value(descriptor, known, is_valid, depth))
+                )
         if not is_valid and self.one_in(8 + 24 * depth):
             parts.insert(self.below(len(parts) + 1), self._odd_field(parts))
         return b"".join(parts)
 
-    def _value(self, one: FieldDescriptor, known: Known, is_valid: bool, depth: int) -> int | bytes:
-        if one.name in known and not self.one_in(8):
-            value = self.one_of(known[one.name])
+    def _value(
+        self, descriptor: FieldDescriptor, known: Known, is_valid: bool, depth: int
+    ) -> int | bytes:
+        if descriptor.name in known and not self.one_in(8):
+            value = self.one_of(known[descriptor.name])
             return value.encode() if isinstance(value, str) else value
-        if one.message_type is not None:
-            return self.message(one.message_type, known, is_valid=is_valid, depth=depth + 1)
-        if one.enum_type is not None:
-            return self.number() if self.one_in(16) else self.one_of(one.enum_type.values).number
-        if one.type == FieldDescriptor.TYPE_BYTES:
+        if descriptor.message_type is not None:
+            return self.message(descriptor.message_type, known, is_valid=is_valid, depth=depth + 1)
+        if descriptor.enum_type is not None:
+            return (
+                self.number()
+                if self.one_in(16)
+                else self.one_of(descriptor.enum_type.values).number
+            )
+        if descriptor.type == FieldDescriptor.TYPE_BYTES:
             return self.blob()
-        if one.type == FieldDescriptor.TYPE_STRING:
+        if descriptor.type == FieldDescriptor.TYPE_STRING:
             return b"\xff" if not is_valid and self.one_in(16) else self.text().encode()
         return self.number()
 

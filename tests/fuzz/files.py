@@ -1,4 +1,4 @@
-"""Databases and log entries with odd contents and valid checksums, and a way to run `kvutl`."""
+"""Builds databases and log entries with unusual contents but valid checksums, and runs `kvutl`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def member_fields(number: int, url: str = OWN_URL) -> dict[str, Any]:
 
 
 def v2_store(choose: Choices, members: list[int]) -> bytes:
-    """The membership as a raft snapshot contains it."""
+    """Encode the membership in the v2 store format of a Raft snapshot."""
 
     def node(number: int) -> dict[str, Any]:
         value = {"Value": choose.json(member_fields(number), 60)}
@@ -41,7 +41,7 @@ def v2_store(choose: Choices, members: list[int]) -> bytes:
 
 
 def tables(choose: Choices, member: int = 1, index: int = 1) -> Tables:
-    """The buckets of an etcd database, with a few odd rows."""
+    """Return the buckets of an etcd database, with a few malformed rows."""
 
     def odd(row: bytes, kind: Any = None) -> bytes:
         if kind is not None and choose.one_in(24):
@@ -95,7 +95,7 @@ def image(buckets: Tables) -> bytes:
 
 
 def with_damaged_pages(choose: Choices, content: bytes) -> bytes:
-    """Changes numbers in the heads of pages, where the structure of the trees is."""
+    """Corrupt numbers in the page headers, which define the structure of the B+ trees."""
     result = bytearray(content)
     pages = len(result) // PAGE_BYTES
     for _ in choose.up_to(3):
@@ -114,6 +114,6 @@ def with_digest(content: bytes) -> bytes:
 
 
 def kvutl(*arguments: object) -> int:
-    """The exit code of a command. Raises what the user would see as a traceback."""
+    """Run a kvutl command and return its exit code. Exceptions that a user would see propagate."""
     with io.TextIOWrapper(io.BytesIO()) as output, redirect_stdout(output), redirect_stderr(output):
         return run([str(argument) for argument in arguments])

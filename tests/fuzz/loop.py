@@ -1,5 +1,5 @@
-"""An event loop with virtual time and connections in memory. Waiting for a timeout costs nothing,
-and an input always leads to the same run."""
+"""An event loop with virtual time and in-memory connections. Timeouts take no real time, and an
+input always leads to the same run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CLOCK_READ_SECONDS = 0.00001
 
 
 class VirtualClock(selectors.SelectSelector):
-    """Jumps to the next timer instead of waiting for it."""
+    """A selector that advances the clock to the next timer instead of waiting."""
 
     now = 0.0
 
@@ -33,7 +33,7 @@ class VirtualClock(selectors.SelectSelector):
 
 
 class Wire(asyncio.Transport):
-    """A member's end of a connection. The target plays the other end."""
+    """The member's end of an in-memory connection. The fuzz target acts as the other end."""
 
     def __init__(self, protocol: Any, on_write: Callable[[Wire], None] | None = None) -> None:
         super().__init__({"peername": ("127.0.0.1", 50000)})
@@ -108,7 +108,7 @@ class Wire(asyncio.Transport):
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """There is no buffer."""
+        """Do nothing: there is no write buffer."""
 
 
 class Listener:
@@ -116,11 +116,11 @@ class Listener:
         self.accept = accept
 
     def close(self) -> None:
-        """There is no socket."""
+        """Do nothing: there is no socket."""
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Runs the work of executors at once, and records every exception that nothing handles."""
+    """An event loop that runs executor jobs immediately and records every unhandled exception."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
@@ -128,7 +128,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.failures: list[BaseException] = []
         self.listeners: dict[str, Listener] = {}
         self.answer: Callable[[Wire], None] | None = None
-        """Called when a member has written to another one. None: connections are refused."""
+        """Called when the member has written to a peer. If None, outgoing connections are
+        refused."""
         self._tasks: list[asyncio.Task[Any]] = []
 
     def time(self) -> float:
@@ -143,10 +144,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().call_exception_handler(context)
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """Prints nothing: the runner reports `failures`."""
+        """Do nothing: the runner reports `failures`."""
 
     def close(self) -> None:
-        """A task whose exception was never retrieved stops a real member when it is collected."""
+        """Close the loop. Task exceptions that were never retrieved are failures: they stop a real
+        member."""
         self.failures += [task.exception() for task in self._tasks if task._log_traceback]
         super().close()
 
@@ -159,7 +161,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return future
 
     async def shutdown_default_executor(self, *timeout: Any) -> None:
-        """There is none."""
+        """Do nothing: there is no executor."""
 
     async def create_unix_server(self, protocol_factory: Any, path: Any, **options: Any) -> Any:
         self.listeners[path] = Listener(protocol_factory)
@@ -183,7 +185,7 @@ def virtual_loop() -> VirtualLoop:
 
 
 async def until(condition: Callable[[], object], seconds: float) -> bool:
-    """Whether the condition becomes true within so much virtual time."""
+    """Wait up to `seconds` of virtual time for the condition, and return whether it became true."""
     waited = 0.0
     while not condition() and waited < seconds:
         pause = max(waited, 0.002)

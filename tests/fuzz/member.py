@@ -35,7 +35,7 @@ HELLO += frames.window_update(0, 2**30)
 
 
 class WalThread:
-    """Runs the jobs on the loop, in their order."""
+    """Replaces the WAL thread: runs its jobs on the event loop, in order."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, *_: object) -> None:
         self._loop = loop
@@ -48,7 +48,7 @@ class WalThread:
         done(0.0)
 
     def start(self, *_: object) -> None:
-        """There is no thread."""
+        """Do nothing: there is no thread."""
 
     stop = yield_gil = start
 
@@ -68,8 +68,7 @@ class InlineExecutor(ThreadPoolExecutor):
 
 
 class Log:
-    """A log sink. An error that is logged with an exception is a failure, although the member
-    continues."""
+    """A log sink that treats every logged exception as a failure, even if the member continues."""
 
     def write(self, line: str) -> None:
         error = sys.exception()
@@ -77,11 +76,11 @@ class Log:
             virtual_loop().failures.append(error)
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing: the sink has no resources."""
 
 
 class Answer(NamedTuple):
-    """`code` is None while the call hasn't ended."""
+    """The result of a gRPC call. `code` is None while the call is still open."""
 
     code: int | None
     text: str
@@ -143,17 +142,18 @@ class Member:
         self.node = self.core.member.node
         self._clients = running._services.clients
         self.token = ""
-        """Sent with every call."""
+        """The auth token that is sent with every call."""
 
     def connect(self, port: str = "client", *, is_tls: bool = False) -> Wire:
-        """With `is_tls`, the connection is served as if a TLS handshake had been done."""
+        """Open a connection. With `is_tls`, it is served as if a TLS handshake had been done."""
         detector = virtual_loop().listeners[f"{port}:0"].accept()
         if is_tls:
             detector._tls = SimpleNamespace(getpeercert=lambda: None)
         return Wire(detector)
 
     async def expect_closed(self, wire: Wire) -> None:
-        """End a connection. The member must forget it, and serve others."""
+        """Close a connection, and check that the member releases it and still serves other
+        clients."""
         await asyncio.sleep(0.01)
         wire.send(None)
         await until(wire.is_closing, 0.1)
@@ -196,10 +196,10 @@ class Member:
 
 @asynccontextmanager
 async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
-    """Start a member, and stop it as SIGTERM does. Raises the error that has stopped it earlier.
-    A member without a quorum doesn't open its client port."""
+    """Run a member until the block ends, then stop it as SIGTERM does. If an error stopped the
+    member earlier, raise it. A member without a quorum doesn't open its client port."""
     loop = virtual_loop()
-    given = {
+    settings = {
         "name": "m0",
         "data-dir": str(directory),
         "listen-client-urls": ("unix://client:0",),
@@ -210,7 +210,7 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
         "unsafe-no-fsync": True,
         "bcrypt-cost": 4,
     }
-    config = complete(given | {name.replace("_", "-"): value for name, value in flags.items()})
+    config = complete(settings | {name.replace("_", "-"): value for name, value in flags.items()})
     loop.listeners.clear()
     with (
         patch.multiple(

@@ -23,12 +23,14 @@ from tests.fuzz.loop import VirtualLoop
 TARGETS = tuple(module.name for module in pkgutil.iter_modules(targets.__path__))
 INPUT_BYTES = 4096
 CPU_SECONDS_MAX = 20
-"""Processor time doesn't depend on the load of the machine. Most inputs take milliseconds."""
+"""The CPU time limit of one input; most take milliseconds. CPU time doesn't depend on machine
+load."""
 MEMORY_GROWTH_KILOBYTES_MAX = 300_000
 
 
 class Hang(KeyboardInterrupt):
-    """An input takes too long. Neither the server nor asyncio handles this kind of exception."""
+    """Raised when an input takes too long. Neither the server nor asyncio catches this exception
+    type."""
 
 
 def load(target: str) -> ModuleType:
@@ -40,7 +42,7 @@ def random_input(seed: int) -> bytes:
 
 
 def run(target: str, data: bytes) -> None:
-    """Raises the first exception that the target or a callback of its loop hasn't handled."""
+    """Run a target on one input. Raises the first unhandled exception of the target or its loop."""
     module, loop, memory_before = load(target), VirtualLoop(), _peak_kilobytes()
     handler = signal.signal(signal.SIGPROF, partial(_hang, loop))
     signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX, 1)
@@ -63,12 +65,13 @@ def run(target: str, data: bytes) -> None:
 
 
 def _allocate_less(fs: RealFileSystem, handle: int, size: int) -> None:
-    """Reserving and reading whole WAL segments would take most of the time."""
+    """Allocate at most 64 KiB. Reserving and reading whole WAL segments would dominate the run
+    time."""
     os.ftruncate(handle, max(fs.size(handle), min(size, 65_536)))
 
 
 def _hang(loop: VirtualLoop, number: int, frame: FrameType | None) -> None:
-    """Recorded first, because the interruption can cause other errors."""
+    """Raise `Hang`. It is recorded first, because the interruption can cause other errors."""
     loop.failures.append(Hang(f"more than {CPU_SECONDS_MAX} s of processor time"))
     raise loop.failures[-1]
 

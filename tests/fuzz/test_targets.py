@@ -16,7 +16,7 @@ INPUTS = 40
 
 
 @pytest.mark.parametrize("target", runner.TARGETS)
-def test_target_survives_fixed_inputs(target: str, tmp_path: Path) -> None:
+def test_fuzz_target_passes_on_fixed_inputs(target: str, tmp_path: Path) -> None:
     for seed in range(INPUTS):
         saved = tmp_path / f"{target}-input"
         saved.write_bytes(runner.random_input(seed))
@@ -44,7 +44,7 @@ async def hang(choose: Choices, directory: Path) -> None:
     ("run", "error"),
     [(fail_in_callback, ZeroDivisionError), (fail_in_task, ZeroDivisionError), (hang, runner.Hang)],
 )
-def test_runner_reports_failure(
+def test_fuzz_runner_reports_exceptions_and_hangs(
     run: Any, error: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "load", lambda target: SimpleNamespace(run=run))

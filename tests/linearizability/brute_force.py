@@ -1,4 +1,5 @@
-"""Linearizability by its definition: is there an order of the calls that explains all responses?
+"""Checks linearizability by its definition: tries every order of the calls to explain the
+responses.
 
 For histories of a few calls. It shares only the messages and the model with the checker.
 """
@@ -18,12 +19,12 @@ from tests.support.model import Model
 
 
 def is_explained(operations: Sequence[Operation]) -> bool:
-    local = [each for each in operations if each.is_local and each.is_acknowledged]
+    local = [call for call in operations if call.is_local and call.is_acknowledged]
     if not _local_reads_advance(local):
         return False
-    strict = [each for each in operations if not each.is_local]
-    certain = [each for each in strict if each.is_acknowledged]
-    unknown = [each for each in strict if each.is_unknown]
+    strict = [call for call in operations if not call.is_local]
+    certain = [call for call in strict if call.is_acknowledged]
+    unknown = [call for call in strict if call.is_unknown]
     for count in range(len(unknown) + 1):
         for happened in combinations(unknown, count):
             if any(_explains(order, local) for order in _orders([*certain, *happened])):
@@ -31,8 +32,8 @@ def is_explained(operations: Sequence[Operation]) -> bool:
     return False
 
 
-def precedes(one: Operation, other: Operation) -> bool:
-    return one.completed is not None and one.completed < other.invoked
+def precedes(first: Operation, second: Operation) -> bool:
+    return first.completed is not None and first.completed < second.invoked
 
 
 def _orders(operations: Sequence[Operation]) -> Iterator[Sequence[Operation]]:
@@ -51,10 +52,10 @@ def _local_reads_advance(local: Sequence[Operation]) -> bool:
 
 @dataclass(slots=True)
 class Outcomes:
-    """A store and the calls run on it, each with the state it found."""
+    """A model store that runs calls and records the state that each of them saw."""
 
     model: Model = field(default_factory=Model)
-    makers: list[Operation] = field(default_factory=list)
+    writers: list[Operation] = field(default_factory=list)
 
     def run(self, operation: Operation) -> bool:
         """Run a call; returns whether its response equals the recorded one."""
@@ -62,8 +63,8 @@ class Outcomes:
             answer = run(self.model, operation.request)
         except errors.RequestError:
             return not operation.is_acknowledged
-        if len(self.makers) < self.model.revision - 1:
-            self.makers.append(operation)
+        if len(self.writers) < self.model.revision - 1:
+            self.writers.append(operation)
         if operation.is_unknown:
             return True
         is_same = plain(answer) == plain(operation.response)
@@ -83,7 +84,7 @@ def _explains(order: Sequence[Operation], local: Sequence[Operation]) -> bool:
 def _is_shown_now(outcomes: Outcomes, read: Operation) -> bool:
     if read.revision != outcomes.model.revision:
         return False
-    if any(precedes(read, maker) for maker in outcomes.makers):
+    if any(precedes(read, writer) for writer in outcomes.writers):
         return False
     return plain(run(outcomes.model, read.request)) == plain(read.response)
 

@@ -29,7 +29,8 @@ def delete(key: bytes, end: bytes = b"", **fields: Any) -> rpc.DeleteRangeReques
 
 
 def swap(key: bytes, revision: int, value: bytes) -> rpc.TxnRequest:
-    """Put if the key was last changed at `revision`, else read it."""
+    """Return a transaction that puts the key if it was last changed at `revision`, and else reads
+    it."""
     return rpc.TxnRequest(
         compare=[rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=revision)],
         success=[rpc.RequestOp(request_put=put(key, value))],
@@ -38,7 +39,8 @@ def swap(key: bytes, revision: int, value: bytes) -> rpc.TxnRequest:
 
 
 class Recorder:
-    """Runs one call after the other on one store; each takes one unit of time."""
+    """Runs calls one by one on a model store and records the history. Each call takes one time
+    unit."""
 
     def __init__(self) -> None:
         self.model = Model()

@@ -28,7 +28,7 @@ CALLS_MAX = 6
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[Operation]:
-    """Calls that took effect one by one between request and response; some are then altered."""
+    """Generate a linearizable history, then alter some of its responses."""
     model = Model()
     history = []
     for moment in range(draw(st.integers(2, CALLS_MAX))):
@@ -36,14 +36,18 @@ def histories(draw: st.DrawFn) -> list[Operation]:
         invoked = moment - draw(st.integers(0, 4)) - 0.25
         completed = moment + draw(st.integers(0, 4)) + 0.25
         member = draw(st.sampled_from(["m0", "m1"]))
-        fate = draw(st.sampled_from(["told", "told", "told", "done", "lost", "refused"]))
-        if fate in ("lost", "refused"):
-            is_refused = fate == "refused" and draw(st.booleans())
+        outcome = draw(
+            st.sampled_from(
+                ["acknowledged", "acknowledged", "acknowledged", "done", "lost", "refused"]
+            )
+        )
+        if outcome in ("lost", "refused"):
+            is_refused = outcome == "refused" and draw(st.booleans())
             history.append(_of(request, member, invoked, is_refused=is_refused))
             continue
         answer = run(model, request)
         answer.header.revision = model.revision
-        if fate == "done":
+        if outcome == "done":
             history.append(_of(request, member, invoked))
             continue
         if draw(st.integers(0, 5)) == 0:

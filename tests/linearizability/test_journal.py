@@ -12,7 +12,7 @@ from tests.support.chaos.leases import LeaseClient, LeaseList, Renewal
 from tests.support.chaos.load import Caller, CallHistory
 from tests.support.chaos.plan import plan_round
 from tests.support.chaos.rounds import RoundResult
-from tests.support.chaos.verdict import Evidence, judge
+from tests.support.chaos.verdict import Evidence, check_round
 from tests.support.linearizability import Operation, Start, check
 from tests.support.watch_checks import Interest, WatcherLog
 
@@ -36,31 +36,33 @@ def test_saved_round_can_be_checked_again(tmp_path: Path) -> None:
     recorder.call(get(b"a"))
     recorder.history.append(Operation("d", "m0", put(b"b", b""), 0.0, 1.0, is_refused=True))
     evidence = evidence_of(recorder)
-    assert judge(evidence).violations == []
-    assert judge(evidence).unknown_that_happened == 1
+    assert check_round(evidence).violations == []
+    assert check_round(evidence).unknown_that_happened == 1
     result = RoundResult(7, [], violations=["something"], notes=[(1.0, "a fault")])
     result.evidence = evidence
     directory = save(tmp_path / "round-7", result)
     history = list(read_history(directory / "history.jsonl"))
-    assert [str(each) for each in history] == [str(each) for each in recorder.history]
+    assert [str(operation) for operation in history] == [
+        str(operation) for operation in recorder.history
+    ]
     events = read_events(directory / "log.jsonl")
     assert events == recorder.events()
     assert check(history, events=events).is_linearizable
     assert read_start(directory / "start.json") == evidence.start
-    story = (directory / "story.txt").read_text()
-    assert "a fault" in story and "something" in story
+    summary = (directory / "story.txt").read_text()
+    assert "a fault" in summary and "something" in summary
 
 
-def test_different_hashes_are_reported() -> None:
+def test_members_with_different_hashes_are_reported() -> None:
     recorder = Recorder()
     recorder.call(put(b"a", b"1"))
     evidence = evidence_of(recorder)
     evidence.hashes["m1"] = 2  # type: ignore[index]
-    assert judge(evidence).violations == ["HashKV at revision 2 differs: {'m0': 1, 'm1': 2}"]
+    assert check_round(evidence).violations == ["HashKV at revision 2 differs: {'m0': 1, 'm1': 2}"]
 
 
 def first_violation(evidence: Evidence) -> str:
-    return judge(evidence).violations[0]
+    return check_round(evidence).violations[0]
 
 
 def test_put_with_two_revisions_is_reported_as_an_entry_applied_twice() -> None:
@@ -85,15 +87,15 @@ def test_leases_that_contradict_responses_are_reported() -> None:
     evidence.lease_client.renewals.append(Renewal(2, sent=1.0, ttl_seconds=4))
     evidence.leases["m0"] = LeaseList(frozenset({1}), completed=4.9)  # type: ignore[index]
     evidence.leases["m1"] = LeaseList(frozenset(), completed=5.1)  # type: ignore[index]
-    assert judge(evidence).violations == [
+    assert check_round(evidence).violations == [
         "m0 has lease 1, which was revoked before",
         "m0 lacks lease 2, whose time-to-live has not passed",
     ]
 
 
-def test_seed_gives_the_same_faults() -> None:
+def test_same_seed_plans_the_same_faults() -> None:
     def plan(seed: int) -> list[str]:
-        return [str(each) for each in plan_round(random.Random(seed), has_disks=True)]
+        return [str(planned) for planned in plan_round(random.Random(seed), has_disks=True)]
 
     assert [plan(seed) for seed in range(50)] == [plan(seed) for seed in range(50)]
     assert len({tuple(plan(seed)) for seed in range(50)}) > 30

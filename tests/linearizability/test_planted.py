@@ -1,4 +1,4 @@
-"""The checker finds each kind of planted violation, with and without the true log."""
+"""The checker finds each kind of injected violation, with and without the true log."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from tests.support.linearizability import Operation, Report, Start, check
 
 @pytest.fixture
 def recorder() -> Recorder:
-    """a=1 at revision 2, b=1 at 3, a=2 at 4 by a swap, a failed swap, b deleted at 5."""
+    """A valid history: a=1 at revision 2, b=1 at 3, a=2 at 4 by a swap, a failed swap, b deleted at
+    5."""
     recorder = Recorder()
     recorder.call(put(b"a", b"1"))
     recorder.call(put(b"b", b"1"), member="m1")
@@ -33,9 +34,9 @@ def both(recorder: Recorder) -> tuple[Report, Report]:
 def alter(recorder: Recorder, operation: Operation, **changes: Any) -> Operation:
     """Replace a call by an altered copy."""
     fields = {name: getattr(operation, name) for name in Operation.__slots__} | changes
-    spoilt = Operation(**fields)
-    recorder.history[recorder.history.index(operation)] = spoilt
-    return spoilt
+    altered = Operation(**fields)
+    recorder.history[recorder.history.index(operation)] = altered
+    return altered
 
 
 def answered(operation: Operation, change: Callable[[Any], object]) -> Any:
@@ -52,22 +53,24 @@ def assert_found(
         assert not report.is_linearizable
         kinds = [violation.kind for violation in report.violations]
         assert kind in kinds, str(report)
-        told = {each for violation in report.violations for each in violation.operations}
-        assert told.issuperset(involved), str(report)
-        for each in involved:
-            assert str(each) in str(report)
+        reported = {
+            operation for violation in report.violations for operation in violation.operations
+        }
+        assert reported.issuperset(involved), str(report)
+        for operation in involved:
+            assert str(operation) in str(report)
 
 
 def test_valid_history_has_no_violation(recorder: Recorder) -> None:
-    sought, given = both(recorder)
-    assert sought.is_linearizable, str(sought)
-    assert given.is_linearizable, str(given)
-    assert sought.events == given.events
-    assert list(sought.events) == [2, 3, 4, 5]
+    without_log, with_log = both(recorder)
+    assert without_log.is_linearizable, str(without_log)
+    assert with_log.is_linearizable, str(with_log)
+    assert without_log.events == with_log.events
+    assert list(without_log.events) == [2, 3, 4, 5]
 
 
-def test_stale_linearizable_read_is_found(recorder: Recorder) -> None:
-    """It returns an old state although a newer one had been acknowledged (spec/kv.md E2)."""
+def test_stale_linearizable_read_is_reported(recorder: Recorder) -> None:
+    """The read returns an old state although a newer write was acknowledged (spec/kv.md E2)."""
     old = recorder.history[4]
     late = Operation("d", "m2", get(b"a", b"c"), recorder.now, recorder.now + 1, old.response)
     recorder.history.append(late)
@@ -86,7 +89,7 @@ def test_stale_serializable_read_is_allowed(recorder: Recorder) -> None:
 
 
 @pytest.mark.parametrize("read", [get, local])
-def test_read_of_a_value_never_written_is_found(
+def test_read_of_a_value_never_written_is_reported(
     recorder: Recorder, read: Callable[..., Any]
 ) -> None:
     good = recorder.call(read(b"a"), member="m3")
@@ -95,8 +98,8 @@ def test_read_of_a_value_never_written_is_found(
     assert_found(recorder, "replay", bad)
 
 
-def test_lost_acknowledged_write_is_found(recorder: Recorder) -> None:
-    """It was acknowledged with a revision that later responses don't know."""
+def test_lost_acknowledged_write_is_reported(recorder: Recorder) -> None:
+    """The write was acknowledged with a revision that later responses don't include."""
     lost = recorder.call(put(b"c", b"1"))
     recorder.model.stored.pop()
     recorder.model.revision -= 1
@@ -108,7 +111,7 @@ def test_lost_acknowledged_write_is_found(recorder: Recorder) -> None:
     assert str(lost) in str(report)
 
 
-def test_write_replaced_by_another_at_its_revision_is_found(recorder: Recorder) -> None:
+def test_write_replaced_by_another_at_its_revision_is_reported(recorder: Recorder) -> None:
     lost = recorder.call(put(b"c", b"1"))
     record = recorder.model.stored[-1]
     assert record.kv is not None
@@ -119,7 +122,7 @@ def test_write_replaced_by_another_at_its_revision_is_found(recorder: Recorder) 
 
 
 @pytest.mark.parametrize("later", [0.0, 1.0])
-def test_two_writes_with_one_revision_are_found(recorder: Recorder, later: float) -> None:
+def test_two_writes_with_one_revision_are_reported(recorder: Recorder, later: float) -> None:
     first = recorder.call(put(b"c", b"1"))
     sent = first.invoked + later
     second = Operation("d", "m1", put(b"c", b"1"), sent, sent + 1, first.response)
@@ -128,22 +131,22 @@ def test_two_writes_with_one_revision_are_found(recorder: Recorder, later: float
 
 
 @pytest.mark.parametrize("is_acknowledged", [True, False])
-def test_write_applied_twice_is_found(recorder: Recorder, is_acknowledged: bool) -> None:
+def test_write_applied_twice_is_reported(recorder: Recorder, is_acknowledged: bool) -> None:
     """The second application creates a revision that belongs to no call."""
     write = recorder.call(put(b"c", b"1"), is_acknowledged=is_acknowledged)
     recorder.model.put(put(b"c", b"1"))
     seen = recorder.call(get(b"c"))
-    given = check(recorder.history, events=recorder.events())
-    assert [violation.kind for violation in given.violations] == ["origin"]
-    assert write in given.violations[0].operations
-    assert "applied twice?" in str(given)
-    sought = check(recorder.history)
-    assert [violation.kind for violation in sought.violations] == ["origin"]
-    assert seen in sought.violations[0].operations
+    with_log = check(recorder.history, events=recorder.events())
+    assert [violation.kind for violation in with_log.violations] == ["origin"]
+    assert write in with_log.violations[0].operations
+    assert "applied twice?" in str(with_log)
+    without_log = check(recorder.history)
+    assert [violation.kind for violation in without_log.violations] == ["origin"]
+    assert seen in without_log.violations[0].operations
 
 
-def test_read_of_a_later_write_is_found(recorder: Recorder) -> None:
-    """It completed before the write that it returns was sent."""
+def test_read_that_returns_a_write_sent_after_it_is_reported(recorder: Recorder) -> None:
+    """The read completed before the write that it returns was sent."""
     write = recorder.call(put(b"c", b"1"))
     for request in (get(b"c"), local(b"c")):
         read = recorder.call(request, member="m4")
@@ -152,24 +155,24 @@ def test_read_of_a_later_write_is_found(recorder: Recorder) -> None:
         recorder.history.remove(early)
 
 
-def test_unknown_write_seen_before_it_was_sent_is_found(recorder: Recorder) -> None:
+def test_write_of_unknown_outcome_read_before_it_was_sent_is_reported(recorder: Recorder) -> None:
     write = recorder.call(put(b"c", b"1"), is_acknowledged=False)
     read = recorder.call(get(b"c"))
     early = alter(recorder, read, invoked=write.invoked - 0.4, completed=write.invoked - 0.2)
-    given = check(recorder.history, events=recorder.events())
-    assert [violation.kind for violation in given.violations] == ["origin"]
-    assert "seen before it was sent" in str(given)
+    with_log = check(recorder.history, events=recorder.events())
+    assert [violation.kind for violation in with_log.violations] == ["origin"]
+    assert "seen before it was sent" in str(with_log)
     assert not check(recorder.history).is_linearizable
     assert early.completed is not None and early.completed < write.invoked
 
 
-def test_refused_write_that_was_applied_is_found(recorder: Recorder) -> None:
+def test_refused_write_that_was_applied_is_reported(recorder: Recorder) -> None:
     write = recorder.call(put(b"c", b"1"), is_acknowledged=False)
     refused = alter(recorder, write, is_refused=True, completed=write.invoked + 0.5)
     recorder.call(get(b"c"))
-    given = check(recorder.history, events=recorder.events())
-    assert "a refused one would have" in str(given)
-    assert refused in given.violations[0].operations
+    with_log = check(recorder.history, events=recorder.events())
+    assert "a refused one would have" in str(with_log)
+    assert refused in with_log.violations[0].operations
     assert [violation.kind for violation in check(recorder.history).violations] == ["origin"]
 
 
@@ -199,12 +202,12 @@ def test_write_of_unknown_outcome_may_be_applied_late(recorder: Recorder) -> Non
     assert not any(report.is_linearizable for report in both(recorder)), "once, not twice"
 
 
-def test_txn_branch_that_contradicts_the_state_is_found(recorder: Recorder) -> None:
+def test_txn_branch_that_contradicts_the_state_is_reported(recorder: Recorder) -> None:
     failed = recorder.history[3]
-    spoilt = alter(
+    altered = alter(
         recorder, failed, response=answered(failed, lambda r: setattr(r, "succeeded", 1))
     )
-    assert_found(recorder, "replay", spoilt, recorder.history[2])
+    assert_found(recorder, "replay", altered, recorder.history[2])
 
 
 def test_txn_of_unknown_outcome_is_identified_by_its_effect(recorder: Recorder) -> None:
@@ -212,13 +215,13 @@ def test_txn_of_unknown_outcome_is_identified_by_its_effect(recorder: Recorder) 
     recorder.call(swap(b"a", 2, b"x"), is_acknowledged=False, happens=False)
     recorder.call(swap(b"a", 4, b"y"), is_acknowledged=False)
     recorder.call(get(b"a"))
-    sought, given = both(recorder)
-    assert sought.is_linearizable and given.is_linearizable
-    assert sought.events == given.events
-    assert sought.events[6][0].kv.value == b"y"
+    without_log, with_log = both(recorder)
+    assert without_log.is_linearizable and with_log.is_linearizable
+    assert without_log.events == with_log.events
+    assert without_log.events[6][0].kv.value == b"y"
 
 
-def test_wrong_previous_value_is_found(recorder: Recorder) -> None:
+def test_response_with_a_wrong_prev_kv_is_reported(recorder: Recorder) -> None:
     gone = recorder.history[5]
     wrong = answered(gone, lambda r: setattr(r.prev_kvs[0], "value", b"?"))
     assert_found(recorder, "replay", alter(recorder, gone, response=wrong))
@@ -233,7 +236,7 @@ def test_read_at_an_old_revision_is_checked_at_that_revision(recorder: Recorder)
     assert_found(recorder, "replay", alter(recorder, good, response=wrong))
 
 
-def test_write_acknowledged_with_an_old_revision_is_found(recorder: Recorder) -> None:
+def test_write_acknowledged_with_an_old_revision_is_reported(recorder: Recorder) -> None:
     answer = rpc.PutResponse(header=rpc.ResponseHeader(revision=2))
     late = Operation("d", "m1", put(b"z", b"1"), recorder.now, recorder.now + 1, answer)
     recorder.history.append(late)
@@ -280,14 +283,14 @@ def test_history_can_start_from_an_existing_state(recorder: Recorder) -> None:
     assert not check(recorder.history, start=start).is_linearizable, "the start includes all calls"
 
 
-def test_gap_in_the_log_is_found(recorder: Recorder) -> None:
+def test_missing_revision_in_the_event_log_is_reported(recorder: Recorder) -> None:
     log = recorder.events()
     del log[3]
     report = check(recorder.history, events=log)
     assert "the log goes from revision 2 to 4" in str(report)
 
 
-def test_search_stops_at_its_limit() -> None:
+def test_search_for_a_log_gives_up_at_its_step_limit() -> None:
     recorder = Recorder()
     for number in range(12):
         recorder.call(put(b"k%d" % number, b"1"), is_acknowledged=False)

@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
-
 from kvserver.client import Client
 from kvserver.proto import auth_pb2, rpc_pb2
-from tests.support.servers import KEYDECK, kinds
 
 CALL_SECONDS_MAX = 60.0
-"""Upper bound for a test that hangs."""
-
-
-def auth_kinds() -> list[str]:
-    """The kinds of server with the Auth service."""
-    has_auth = find_spec("kvserver.rpc.services.auth") is not None
-    return [kind for kind in kinds() if kind != KEYDECK or has_auth]
+"""Timeout that only a hanging test reaches."""
 
 
 def enable_auth(client: Client) -> None:
-    """Create root and the user rita, who may only read /pub/, and enable authentication."""
+    """Enable authentication after creating root and the user rita, who may only read /pub/."""
 
     def do(pick, request) -> None:
         client.write(pick, request, CALL_SECONDS_MAX)
@@ -40,8 +31,8 @@ def enable_auth(client: Client) -> None:
     do(lambda s: s.auth.AuthEnable, rpc_pb2.AuthEnableRequest())
 
 
-class Hands:
-    """Manages users and roles directly, not through the console."""
+class AuthAdmin:
+    """Creates and deletes users and roles through the API, bypassing the console."""
 
     def __init__(self, client: Client) -> None:
         self.client = client

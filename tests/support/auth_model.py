@@ -13,16 +13,16 @@ Place = tuple[bytes, bytes]
 READ, WRITE, READWRITE = 0, 1, 2
 OPEN_END = b"\x00"
 LAST = b"\xff" * 8
-"""A key beyond every possible end of a range."""
+"""A key that sorts after every range end that tests use."""
 
 
 class Refused(Exception):
-    """An error message of spec/auth.md §8, without its prefix."""
+    """A rejected request. The message is one of spec/auth.md §8, without its prefix."""
 
 
 @dataclass
 class AuthModel:
-    """Users and roles as dictionaries; the revision counts the changes."""
+    """Users and roles, stored in dictionaries. The auth revision counts the changes."""
 
     enabled: bool = False
     revision: int = 1
@@ -101,7 +101,8 @@ class AuthModel:
         self.revision += 1
 
     def grant_permission(self, name: str, kind: int, key: bytes, end: bytes) -> None:
-        """For roles with up to 12 permissions, which etcd sorts stably."""
+        """Grant a permission. Matches etcd for roles with up to 12 permissions, which it sorts
+        stably."""
         inverted = bool(end) and end != OPEN_END and end <= key
         refuse(not key or inverted, "invalid auth management")
         refuse(name not in self.roles, "role name not found")

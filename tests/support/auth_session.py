@@ -28,7 +28,7 @@ def _methods() -> Iterator[tuple[str, MethodDescriptor]]:
 
 
 METHODS = dict(_methods())
-"""Every method of etcd's API by its path."""
+"""All methods of etcd's API, by path."""
 SHORT = {path.partition(".")[2]: path for path in METHODS}
 """Paths by short name, such as `KV/Put`."""
 
@@ -44,7 +44,7 @@ class Refusal(Exception):
 
 @dataclass
 class Caller:
-    """One identity on one channel."""
+    """Calls gRPC methods on one channel, with the credentials of one user."""
 
     channel: grpc.Channel
     metadata: dict[str, str] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Caller:
             raise Refusal(error.code().value[0], error.details() or "") from None
 
     def outcome(self, name: str, request: Any = None, /, **fields: Any) -> str:
-        """`ok`, or the error message without etcd's prefix."""
+        """Call a method and return "ok", or the error message without etcd's prefix."""
         try:
             self(name, request, **fields)
         except Refusal as refusal:

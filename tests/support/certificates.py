@@ -15,7 +15,7 @@ from cryptography.x509.oid import NameOID
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A certificate and its key, PEM."""
+    """A certificate and its private key, in PEM format."""
 
     certificate: bytes
     key: bytes
@@ -44,17 +44,17 @@ class Authority:
         return Identity(self.certificate, b"")
 
     def subordinate(self, name: str) -> Authority:
-        """An authority whose certificate is signed by this one."""
+        """Create an intermediate authority whose certificate this authority signs."""
         return Authority(name, self)
 
     def issue(self, common_name: str, *hosts: str) -> Identity:
-        """A certificate for a server at `hosts` (names or addresses), or for a client."""
+        """Issue a certificate for a server at `hosts` (names or addresses), or for a client."""
         # trustme always lists alternative names, and Go rejects an empty list.
         leaf = self._ca.issue_cert(*hosts or ["client@example.com"], common_name=common_name)
         return Identity(leaf.cert_chain_pems[0].bytes(), leaf.private_key_pem.bytes())
 
     def issue_client(self, *common_names: str) -> Identity:
-        """A client's certificate with any number of common names, and no extensions."""
+        """Issue a client certificate with any number of common names and no extensions."""
         model = self.issue("model")
         issued = x509.load_pem_x509_certificate(model.certificate)
         names = [x509.NameAttribute(NameOID.COMMON_NAME, name) for name in common_names]
@@ -69,10 +69,12 @@ class Authority:
         return Identity(self._sign(builder).public_bytes(serialization.Encoding.PEM), model.key)
 
     def revoke(self, *revoked: Identity) -> x509.CertificateRevocationList:
-        """A signed list of revoked certificates."""
+        """Return a signed certificate revocation list with these certificates."""
         now = datetime.datetime.now(datetime.UTC)
         issuer = x509.load_pem_x509_certificate(self.certificate).subject
-        entries = [x509.RevokedCertificateBuilder(each.serial, now).build() for each in revoked]
+        entries = [
+            x509.RevokedCertificateBuilder(identity.serial, now).build() for identity in revoked
+        ]
         tomorrow = now + datetime.timedelta(days=1)
         return self._sign(x509.CertificateRevocationListBuilder(issuer, now, tomorrow, [], entries))
 

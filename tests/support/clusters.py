@@ -27,13 +27,13 @@ from tests.support.servers import KEYDECK_COMMAND, ServerProcess, program, wait_
 
 SECONDS_MAX = 120.0
 CALL_SECONDS_MAX = 30.0
-"""Upper bounds for a test that hangs."""
+"""Timeouts that only a hanging test reaches."""
 CALM_ELECTION_SECONDS = 5
 CALM = ("--heartbeat-interval=100", f"--election-timeout={CALM_ELECTION_SECONDS * 1000}")
 T = TypeVar("T")
 PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 UNHEALTHY = "etcdserver: unhealthy cluster"
-"""The error of a membership change until the members' connections are some seconds old."""
+"""The error that rejects membership changes during the first seconds after members connect."""
 
 
 def retry_during_elections(call: Callable[[], T]) -> T:
@@ -51,7 +51,7 @@ def retry_during_elections(call: Callable[[], T]) -> T:
 
 @dataclass
 class ClusterMember:
-    """One member, and a client that uses only this member."""
+    """A member process and a client that connects only to this member."""
 
     process: ServerProcess
     channel: grpc.Channel | None = field(default=None, repr=False)
@@ -93,7 +93,7 @@ class ClusterMember:
         return self.process.peer_url
 
     def put(self, key: bytes, value: bytes) -> int:
-        """Returns the revision. Repeated if an election left the outcome unknown."""
+        """Put a key and return the revision. Retries if an election left the outcome unknown."""
         return retry_during_elections(lambda: self.put_once(key, value))
 
     def put_once(self, key: bytes, value: bytes) -> int:
@@ -126,7 +126,7 @@ class ClusterMember:
         return list(retry_during_elections(lambda: ask(request, timeout=CALL_SECONDS_MAX)).members)
 
     def add(self, peer_url: str, *, is_learner: bool = False) -> rpc.MemberAddResponse:
-        """Add a member. If an election loses the response, it is built from the member list."""
+        """Add a member. If an election loses the response, rebuild it from the member list."""
         request = rpc.MemberAddRequest(peerURLs=[peer_url], isLearner=is_learner)
         answered = self._change(
             lambda: self.cluster.MemberAdd(request, timeout=CALL_SECONDS_MAX),
@@ -155,12 +155,12 @@ class ClusterMember:
         return self.members() if answered is None else list(answered.members)
 
     def _change(self, call: Callable[[], T], done: str) -> T | None:
-        """Repeat a membership change until it is allowed. Returns None if an earlier attempt, whose
-        response was lost, has made the change: the error then contains `done`."""
+        """Retry a membership change until it is accepted. Returns None if the error contains
+        `done`, which means that an earlier attempt succeeded but its response was lost."""
         answers: list[T | None] = []
         is_lost = False
 
-        def made() -> bool:
+        def is_applied() -> bool:
             nonlocal is_lost
             try:
                 answers.append(call())
@@ -174,7 +174,7 @@ class ClusterMember:
                         raise
             return bool(answers)
 
-        wait_until(made, SECONDS_MAX, "the membership change is accepted")
+        wait_until(is_applied, SECONDS_MAX, "the membership change is accepted")
         return answers[0]
 
     def close(self) -> None:
@@ -224,24 +224,24 @@ class Cluster:
         return self.roles()[1]
 
     def roles(self) -> tuple[ClusterMember, list[ClusterMember]]:
-        """The leader and the followers at one moment."""
+        """Return the current leader and its followers."""
         leader = self.leader()
         return leader, [member for member in self.running() if member is not leader]
 
     def lead(self, member: ClusterMember) -> int:
         """Make this member the leader; returns its term."""
-        own = member.status().header.member_id
+        member_id = member.status().header.member_id
         terms: list[int] = []
 
         def leads() -> bool:
             leader = self.leader()
             if leader is member:
                 status = member.status()
-                terms.extend([status.raftTerm] if status.leader == own else [])
+                terms.extend([status.raftTerm] if status.leader == member_id else [])
                 return bool(terms)
             # A member that isn't the leader any more rejects the request.
             with contextlib.suppress(grpc.RpcError):
-                request = rpc.MoveLeaderRequest(targetID=own)
+                request = rpc.MoveLeaderRequest(targetID=member_id)
                 leader.maintenance.MoveLeader(request, timeout=CALL_SECONDS_MAX)
             return False
 
@@ -263,7 +263,8 @@ class Cluster:
     def joiner(
         self, name: str, command: Sequence[str] = KEYDECK_COMMAND, flags: Sequence[str] = ()
     ) -> ClusterMember:
-        """A member with a fixed peer URL that is not started and not added yet."""
+        """Create a member with a fixed peer URL, without starting it or adding it to the
+        cluster."""
         process = ServerProcess(
             command, self.directory / name / "data", name, flags, client_port=free_port(),
             peer_port=free_port(),
@@ -284,7 +285,7 @@ def cluster_of(
     starts: bool = True,
     scheme: str = "http",
 ) -> Iterator[Cluster]:
-    """A cluster with one member per command; all of them end with the `with` block."""
+    """Create a cluster with one member per command. All members stop when the block ends."""
     members = [
         ClusterMember(
             ServerProcess(
@@ -317,8 +318,8 @@ def running_cluster(
     flags: Sequence[str] = (),
     tls: Mapping[str, Any] | None = None,
 ) -> Iterator[list[ServerProcess]]:
-    """The processes of a cluster of one of `kinds`. Processes that a test appends to the list end
-    with the others."""
+    """Run a cluster of one of `kinds` and yield its processes. Processes that a test appends to the
+    list are stopped with the others."""
     with cluster_of(directory, *[program(kind)] * size, flags=flags, starts=False) as cluster:
         processes = [member.process for member in cluster.members]
         for process in processes:
@@ -332,8 +333,8 @@ def running_cluster(
 
 
 def join(kind: str, data_dir: Path, peer_url: str, initial_cluster: str) -> ServerProcess:
-    """Start a member that was added to a cluster, and don't wait for it. It is named after its data
-    directory."""
+    """Start a member that was added to a cluster, without waiting until it is ready. The member is
+    named after its data directory."""
     process = ServerProcess(
         program(kind),
         data_dir,

@@ -26,7 +26,7 @@ PROGRAMS = {
     "etcdutl": "go.etcd.io/etcd/etcdutl/v3",
 }
 DUMP_TOOLS = {"etcd-dump-db": "3.7.1", "etcd-dump-logs": "3.6.4"}
-"""etcd-dump-logs 3.7 ends with an error."""
+"""Versions of etcd's dump tools. etcd-dump-logs 3.7 exits with an error, so 3.6 is used."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,14 +39,14 @@ class EtcdRelease:
 
     @property
     def line(self) -> str:
-        """The minor line, e.g. "3.4"."""
+        """The major and minor version, such as "3.4"."""
         return ".".join(self.version.split(".")[:2])
 
 
 def etcd_release(name: str = "3.7") -> EtcdRelease:
-    """One of `VERSIONS`, installed on first use."""
+    """Return the etcd release with this name in `VERSIONS`. Installs it on first use."""
     version = VERSIONS[name]
-    if name == "3.4":  # it has no Go modules with its version
+    if name == "3.4":  # 3.4 isn't published as versioned Go modules
         directory = from_conda(f"etcd-{version}", f"etcd={version}")
     else:
         modules = [f"{module}@v{version}" for module in PROGRAMS.values()]
@@ -55,7 +55,8 @@ def etcd_release(name: str = "3.7") -> EtcdRelease:
 
 
 def release_at(etcd: Path) -> EtcdRelease:
-    """The release of any etcd binary. Ends the program if it isn't one."""
+    """Return the release of the etcd binary at this path. Exits if the file isn't an etcd
+    binary."""
     etcd = etcd.absolute()
     try:
         answer = subprocess.run([etcd, "--version"], capture_output=True, text=True, timeout=120)
@@ -68,7 +69,7 @@ def release_at(etcd: Path) -> EtcdRelease:
 
 
 def dump_tool(name: str) -> Path:
-    """One of `DUMP_TOOLS`, built on first use."""
+    """Return the path of a tool in `DUMP_TOOLS`. Builds it on first use."""
     version = DUMP_TOOLS[name]
     programs = {name: f"go.etcd.io/etcd/v3/tools/{name}"}
     return from_go(f"{name}-{version}", [f"go.etcd.io/etcd/v3@v{version}"], programs) / name

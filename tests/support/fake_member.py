@@ -24,11 +24,11 @@ from kvserver.transport import Method, Server
 from tests.watch.fakes import FakeHistory, encode_header, new_hub
 
 WAIT_SECONDS = 60.0
-"""Upper bound for a test that hangs."""
+"""Timeout that only a hanging test reaches."""
 
 
 class FakeNode:
-    """The part of raft that services use."""
+    """The part of the Raft node's interface that the gRPC services use."""
 
     committed = 5
     early_commit_index = 0
@@ -69,7 +69,7 @@ class FakeMember:
         self.holds_proposals = False
         self.has_stalled = False
         self.late: list[Callable[[], None]] = []
-        """Applied when a reader waits for all committed entries."""
+        """Pending applies, which run when a reader waits for all committed entries."""
 
     def lease_keys(self, lease_id: int) -> list[bytes]:
         return list(self.lessor.keys(lease_id))
@@ -131,12 +131,12 @@ async def serving(methods: Iterable[Method]) -> AsyncIterator[grpc.aio.Channel]:
     """Serve the methods on a port; returns a client's channel to it."""
     problems: list[Any] = []
 
-    def note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         # grpcio's poller belongs to the loop of an earlier test and sometimes reports that.
         if "PollerCompletionQueue" not in context["message"]:
             problems.append(context)
 
-    asyncio.get_running_loop().set_exception_handler(note)
+    asyncio.get_running_loop().set_exception_handler(handle_exception)
     server = Server(methods, error_status=error_status)
     _, port = await server.listen_tcp("127.0.0.1", 0)
     try:
@@ -150,5 +150,5 @@ async def serving(methods: Iterable[Method]) -> AsyncIterator[grpc.aio.Channel]:
 async def until(condition: Callable[[], bool]) -> None:
     """Run the loop until the condition holds."""
     async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():  # noqa: ASYNC110 - the condition is no event of ours
+        while not condition():  # noqa: ASYNC110 - no event signals the condition
             await asyncio.sleep(0)

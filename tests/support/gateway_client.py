@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 SECONDS_MAX = 60.0
-"""Upper bound for a test that hangs."""
+"""Timeout that only a hanging test reaches."""
 
 
 def b64(text: bytes) -> str:
@@ -22,7 +22,7 @@ def b64(text: bytes) -> str:
 class Answer:
     status: int
     headers: Mapping[str, str]
-    """With lower-case names."""
+    """The response headers, with lower-case names."""
     body: bytes
 
     @property

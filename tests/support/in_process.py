@@ -18,7 +18,7 @@ from kvserver.proto import rpc_pb2_grpc
 
 
 class Lines:
-    """A log sink that keeps its lines."""
+    """A log sink that collects the lines in memory."""
 
     def __init__(self) -> None:
         self.lines: list[dict[str, Any]] = []
@@ -27,22 +27,22 @@ class Lines:
         self.lines.append(json.loads(line))
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing: the sink has no resources."""
 
     def find(self, message: str) -> list[dict[str, Any]]:
         return [line for line in self.lines if line["msg"] == message]
 
 
 def config(data_dir: Path, **flags: Any) -> Config:
-    """A configuration with ports chosen by the system."""
-    given = {
+    """Return a member configuration whose ports are chosen by the operating system."""
+    settings = {
         "data-dir": str(data_dir),
         "listen-client-urls": ("http://127.0.0.1:0",),
         "advertise-client-urls": ("http://127.0.0.1:0",),
         "listen-peer-urls": ("http://127.0.0.1:0",),
         **{name.replace("_", "-"): value for name, value in flags.items()},
     }
-    return complete(given)
+    return complete(settings)
 
 
 class Member:
@@ -68,7 +68,7 @@ class Member:
         self.cluster = rpc_pb2_grpc.ClusterStub(self.channel)
 
     async def get(self, path: str, method: str = "GET", address: str = "") -> tuple[int, str]:
-        """Status and body of a plain HTTP request."""
+        """Send a plain HTTP request and return the status and body of the response."""
         host, _, port = (address or self.address).rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(f"{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
@@ -81,7 +81,7 @@ class Member:
 
 @asynccontextmanager
 async def running(data_dir: Path, **flags: Any) -> AsyncIterator[Member]:
-    """Start a member, and stop it as SIGTERM does."""
+    """Run a member until the block ends, then stop it as SIGTERM does."""
     log = Lines()
     logger = Logger((log,), Level.DEBUG)
     server = MemberServer(config(data_dir, **flags), logger, asyncio.get_running_loop())

@@ -1,6 +1,6 @@
-"""A real kube-apiserver over a Keydeck member, and a stand-in for its nodes.
+"""A real kube-apiserver that stores its data in Keydeck.
 
-The nodes are `tests/support/node.py`.
+The nodes are simulated by `tests/support/node.py`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.support.tools import system_program
 READY_SECONDS_MAX = 120.0
 TOKEN = "admin"
 ADMISSION_OFF = "ServiceAccount,StorageObjectInUseProtection"
-"""Both wait for controllers that don't run here."""
+"""Admission plugins that are disabled because they wait for controllers that don't run here."""
 CHART = REPOSITORY / "deploy/chart"
 
 
@@ -37,7 +37,8 @@ class ControlPlane:
     client: Client
 
     def kubectl(self, *arguments: str, text: str | None = None, fails: bool = False) -> str:
-        """The output of kubectl. `text` is its standard input. If it `fails`, that of the error."""
+        """Run kubectl with `text` as its input and return its output. If `fails` is set, expect a
+        failure and return the error output."""
         done = subprocess.run(
             [self.binaries / "kubectl", f"--kubeconfig={self.kubeconfig}", *arguments],
             input=text,
@@ -53,7 +54,8 @@ class ControlPlane:
         return self.kubectl("apply", "-f", "-", text=yaml.safe_dump_all(manifests), fails=fails)
 
     def render_chart(self, *values: str) -> str:
-        """The chart's objects. `values`: settings such as `console.enabled=true`."""
+        """Render the Helm chart with `values`, which are settings such as
+        `console.enabled=true`."""
         command = [str(self.binaries / "helm"), "template", "keydeck", str(CHART), "--include-crds"]
         command += [f"--set={value}" for value in values]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -61,7 +63,7 @@ class ControlPlane:
         return done.stdout
 
     def service_account(self, name: str) -> Path:
-        """A kubeconfig with the rights of a service account."""
+        """Return the path of a kubeconfig with the permissions of a service account."""
         config = yaml.safe_load(self.kubeconfig.read_text())
         token = self.kubectl("create", "token", name, "--duration=1h").strip()
         config["users"][0]["user"] = {"token": token}
@@ -71,7 +73,8 @@ class ControlPlane:
 
     @contextmanager
     def controllers(self, *names: str) -> Iterator[None]:
-        """Kubernetes' own controllers, such as `statefulset-controller`."""
+        """Run the named Kubernetes controllers, such as `statefulset-controller`, until the block
+        ends."""
         command = [
             str(self.binaries / "kube-controller-manager"),
             f"--kubeconfig={self.kubeconfig}",
@@ -92,7 +95,7 @@ class ControlPlane:
 
 @contextmanager
 def control_plane(binaries: Path, directory: Path) -> Iterator[ControlPlane]:
-    """An API server whose data is in a Keydeck member of its own."""
+    """Run an API server and a new Keydeck member that stores its data."""
     with (
         running(keydeck_server(directory / "storage")) as member,
         api_server(binaries, directory, [member]) as plane,
@@ -104,7 +107,7 @@ def control_plane(binaries: Path, directory: Path) -> Iterator[ControlPlane]:
 def api_server(
     binaries: Path, directory: Path, storage: Sequence[ServerProcess], *flags: str
 ) -> Iterator[ControlPlane]:
-    """An API server over running members."""
+    """Run an API server that stores its data in members that are already running."""
     port = free_port()
     files = _write_files(directory, port)
     command = [
@@ -148,7 +151,7 @@ def _is_ready(plane: ControlPlane, process: subprocess.Popen[bytes], log: Path) 
 
 
 def _write_files(directory: Path, port: int) -> dict[str, Path]:
-    """Key, tokens and kubeconfig."""
+    """Write the API server's key, its token file and a kubeconfig."""
     directory.mkdir(parents=True, exist_ok=True)
     key, tokens = directory / "sa.key", directory / "tokens.csv"
     subprocess.run(

@@ -33,7 +33,7 @@ class ManualLoop:
             self.ready.popleft()()
 
     def run(self) -> None:
-        """Iterate until nothing is left; the clock jumps to the next timer."""
+        """Iterate until no callback or timer is left. The clock jumps to each timer."""
         while self.ready or self._timers:
             if not self.ready:
                 self.now = max(self.now, min(due for due, _ in self._timers))

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Record(NamedTuple):
-    """One change; `kv` is None for a delete."""
+    """One change of one key. `kv` is None for a delete."""
 
     main: int
     sub: int
@@ -52,7 +52,7 @@ def in_interval(key: bytes, first: bytes, range_end: bytes) -> bool:
 
 @dataclass
 class Model:
-    """The whole store. `stored` has every record that no finished compaction has removed."""
+    """The complete key-value store. `stored` has all records that no compaction has removed yet."""
 
     revision: int = 1
     compact_revision: int = -1
@@ -240,8 +240,8 @@ class Model:
         self.compact_revision = revision
 
     def finish_compaction(self, revision: int, previous: int | None) -> None:
-        """Remove old records (Z3). `previous` is the revision of the compaction before: with it the
-        hash of this compaction is stored as well (X5)."""
+        """Remove compacted records (Z3). If `previous`, the revision of the previous compaction, is
+        given, also store the hash of this compaction (X5)."""
         kept = self._kept(revision)
         if previous is not None:
             self.compaction_hashes[revision] = self._hash(revision, previous, kept)
@@ -283,8 +283,8 @@ class Model:
         return Hash(extend_crc(0, text), compact_revision)
 
     def nothing_lives_at(self, revision: int) -> bool:
-        """Whether no key is live. HashKV then depends on the progress of the removal, as in
-        etcd."""
+        """Whether no key exists at `revision`. As in etcd, HashKV then depends on how many
+        compacted records have been removed."""
         return not self._live_records(revision)
 
 
@@ -301,7 +301,7 @@ def _holds(compare: rpc_pb2.Compare, state: State) -> bool:
 
 
 def _holds_for(compare: rpc_pb2.Compare, kv: KeyValue) -> bool:
-    stored, given = {
+    stored, operands = {
         rpc_pb2.Compare.VERSION: (kv.version, compare.version),
         rpc_pb2.Compare.CREATE: (kv.create_revision, compare.create_revision),
         rpc_pb2.Compare.MOD: (kv.mod_revision, compare.mod_revision),
@@ -309,10 +309,10 @@ def _holds_for(compare: rpc_pb2.Compare, kv: KeyValue) -> bool:
         rpc_pb2.Compare.LEASE: (kv.lease, compare.lease),
     }.get(compare.target, (0, 0))  # C5
     return {
-        rpc_pb2.Compare.EQUAL: stored == given,
-        rpc_pb2.Compare.NOT_EQUAL: stored != given,
-        rpc_pb2.Compare.GREATER: stored > given,
-        rpc_pb2.Compare.LESS: stored < given,
+        rpc_pb2.Compare.EQUAL: stored == operands,
+        rpc_pb2.Compare.NOT_EQUAL: stored != operands,
+        rpc_pb2.Compare.GREATER: stored > operands,
+        rpc_pb2.Compare.LESS: stored < operands,
     }.get(compare.result, True)  # C5
 
 

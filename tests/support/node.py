@@ -52,13 +52,13 @@ class RunningPod:
     address: str
     directory: Path
     pending: list[Any]
-    """Containers that haven't been started: first those that run to their end, then the server."""
+    """Containers that haven't been started: first the init containers, then the main container."""
     process: subprocess.Popen[bytes] | None = None
     container: Any = None
     message: str = ""
     phase: str = "Pending"
-    shown: tuple[str, bool] = ("", False)
-    """Phase and readiness that the API server knows."""
+    reported: tuple[str, bool] = ("", False)
+    """The phase and readiness that were last reported to the API server."""
     killed_after: int = 0
     restarts: int = 0
     secrets: dict[str, Path] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class RunningPod:
 
 
 class Node:
-    """Runs every pod of the API server."""
+    """Runs all pods that exist in the API server, as local processes."""
 
     def __init__(self, client: Client, directory: Path, images: Mapping[str, Path]) -> None:
         self._client = client
@@ -77,7 +77,7 @@ class Node:
         self._hosts = directory / "hosts"
         self._pods: dict[str, RunningPod] = {}
         self._names: dict[str, str] = {}
-        """Addresses by DNS name."""
+        """IP addresses of the pods, by DNS name."""
         self._last_address = 1
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="node", daemon=True)
@@ -107,7 +107,7 @@ class Node:
         return (directory / "log").read_text(errors="replace")
 
     def run_in(self, name: str, command: Sequence[str]) -> str:
-        """The output of a command in a pod, with its container's variables."""
+        """Run a command in a pod, with the container's environment, and return its output."""
         (running,) = [
             running
             for running in self._pods.values()
@@ -127,12 +127,12 @@ class Node:
     def _run(self) -> None:
         try:
             while not self._stopped.wait(LOOK_SECONDS):
-                self._look()
+                self._sync_pods()
         except BaseException as error:
             self.error = error
             raise
 
-    def _look(self) -> None:
+    def _sync_pods(self) -> None:
         pods = {str(pod.metadata.uid): pod for pod in self._client.list(Pod, namespace="*")}
         if pods:
             self._secrets = {
@@ -153,7 +153,7 @@ class Node:
                 self._advance(pod, self._pods[uid])
         self._remove_volumes()
 
-    # The life of a pod
+    # Pod life cycle
 
     def _create(self, pod: Any) -> RunningPod:
         self._last_address += 1
@@ -179,7 +179,7 @@ class Node:
         return RunningPod(namespace, address, directory, containers)
 
     def _advance(self, pod: Any, running: RunningPod) -> None:
-        """Start the next container, or look after the one that runs."""
+        """Start the pod's next container, or check the one that is running."""
         self._write_secrets(pod, running)
         code = running.process.poll() if running.process else None
         restarts = pod.spec.restartPolicy != "Never"
@@ -192,9 +192,9 @@ class Node:
             running.phase = "Failed" if code else "Succeeded"
             message = running.directory / "termination-message"
             running.message = message.read_text() if message.exists() else ""
-        is_ready = running.phase == "Running" and code is None and _answers(running)
-        if (running.phase, is_ready) != running.shown:
-            self._show(pod, running, is_ready)
+        is_ready = running.phase == "Running" and code is None and _is_ready(running)
+        if (running.phase, is_ready) != running.reported:
+            self._report_status(pod, running, is_ready)
 
     def _start_next(self, pod: Any, running: RunningPod) -> None:
         running.container = running.pending.pop(0)
@@ -205,9 +205,11 @@ class Node:
     def _spawn(self, pod: Any, running: RunningPod, container: Any) -> subprocess.Popen[bytes]:
         paths = {TERMINATION_MESSAGE: str(running.directory / "termination-message")}
         for mount in container.volumeMounts or []:
-            (volume,) = [one for one in pod.spec.volumes if one.name == mount.name]
+            (volume,) = [
+                candidate for candidate in pod.spec.volumes if candidate.name == mount.name
+            ]
             if mount.mountPath != "/tmp":
-                paths[mount.mountPath] = str(self._place(pod, running, volume))
+                paths[mount.mountPath] = str(self._volume_directory(pod, running, volume))
 
         def located(text: str) -> str:
             for path, place in paths.items():
@@ -215,14 +217,16 @@ class Node:
             return text
 
         image = self._images.get(container.image)
-        variables = {one.name: located(self._value(pod, one)) for one in container.env or []}
+        variables = {
+            variable.name: located(self._value(pod, variable)) for variable in container.env or []
+        }
 
         def expanded(text: str) -> str:
             return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
 
         words = [*container.command, *(container.args or [])]
         command = [expanded(located(word)) for word in words]
-        if image is None:  # a node would try to pull it for ever
+        if image is None:  # a real node would retry the pull forever
             command = ["sleep", "infinity"]
         environment = {
             "PATH": f"{image or ''}:{os.environ['PATH']}",
@@ -251,7 +255,7 @@ class Node:
         secret = self._client.get(Secret, wanted.name, namespace=pod.metadata.namespace)
         return base64.b64decode((secret.data or {})[wanted.key]).decode()
 
-    def _show(self, pod: Any, running: RunningPod, is_ready: bool) -> None:
+    def _report_status(self, pod: Any, running: RunningPod, is_ready: bool) -> None:
         state: dict[str, Any] = {"running": {}}
         if running.phase in ("Succeeded", "Failed"):
             code = int(running.phase == "Failed")
@@ -284,7 +288,7 @@ class Node:
         except ApiError as error:
             if error.status.code != 404:
                 raise
-        running.shown = (running.phase, is_ready)
+        running.reported = (running.phase, is_ready)
 
     def _end(self, uid: str, pod: Any) -> None:
         running = self._pods[uid]
@@ -317,14 +321,13 @@ class Node:
         self._write_hosts()
 
     def _write_hosts(self) -> None:
-        """In place, because the namespaces have this file mounted."""
+        # Write in place, because the namespaces have this file mounted.
         lines = [f"{address} {name}" for name, address in self._names.items()]
         self._hosts.write_text("\n".join(["127.0.0.1 localhost", *lines, ""]))
 
     # Volumes
 
-    def _place(self, pod: Any, running: RunningPod, volume: Any) -> Path:
-        """The directory of a volume."""
+    def _volume_directory(self, pod: Any, running: RunningPod, volume: Any) -> Path:
         if volume.secret is not None:
             return running.secrets[volume.secret.secretName]
         if volume.persistentVolumeClaim is None:
@@ -351,14 +354,14 @@ class Node:
                 shutil.rmtree(place, ignore_errors=True)
 
     def _write_secrets(self, pod: Any, running: RunningPod) -> None:
-        """Also when they have changed, as kubelet does."""
+        """Write the pod's Secrets to files, and update those that have changed, as kubelet does."""
         for volume in pod.spec.volumes or []:
             if volume.secret is None:
                 continue
             name = volume.secret.secretName
             found = self._secrets.get((pod.metadata.namespace, name))
             if found is None:
-                continue  # it is deleted, and the pod will be
+                continue  # the Secret was deleted, and the pod will be too
             place = running.secrets.setdefault(name, running.directory / f"secret-{name}")
             place.mkdir(exist_ok=True)
             for key, value in found.items():
@@ -368,8 +371,8 @@ class Node:
                     (place / ".new").rename(file)
 
 
-def _answers(running: RunningPod) -> bool:
-    """Its readiness probe."""
+def _is_ready(running: RunningPod) -> bool:
+    """Whether the container passes its readiness probe."""
     probe = running.container.readinessProbe
     if probe is None:
         return True
@@ -386,8 +389,8 @@ def _answers(running: RunningPod) -> bool:
 
 
 def _enable_without_address(link: str) -> None:
-    """Whenever an address of the machine changes, even a link-local one, Chromium aborts its
-    requests with ERR_NETWORK_CHANGED. Browser tests run at the same time."""
+    """Bring a link up without giving it an IPv6 link-local address. Any address change on the
+    machine makes Chromium, in concurrent browser tests, abort with ERR_NETWORK_CHANGED."""
     if Path("/proc/sys/net/ipv6").exists():
         _ip(f"link set {link} addrgenmode none")
     _ip(f"link set {link} up")
@@ -404,7 +407,7 @@ def _ip(words: str) -> None:
 
 
 def image_directory(place: Path, programs: Mapping[str, Sequence[str]]) -> Path:
-    """An image: commands by name."""
+    """Create a fake container image: a directory with one shell script for each of `programs`."""
     place.mkdir(parents=True)
     for name, command in programs.items():
         script = place / name

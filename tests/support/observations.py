@@ -1,4 +1,4 @@
-"""Observations of clusters for tests that need no server."""
+"""Builds observations of cluster members, for diagnosis tests that need no server."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ STATUS = MemberStatus("3.7.1", 1000, 900, 0, 1, 4, 100, 100, 50, False, ())
 
 
 def silent(number: int, cause: Cause = Cause.NO_RESPONSE, **changes: Any) -> Member:
-    """A member without a status."""
+    """Return a member that didn't respond to the status request."""
     urls = (f"http://m{number}:2380",)
     member = Member(number, f"m{number}", False, (), failure="refused", peer_urls=urls, cause=cause)
     return replace(member, **changes)
@@ -31,7 +31,7 @@ def responding(number: int, **status: Any) -> Member:
 
 
 def health_of(members: Iterable[Member]) -> Health:
-    """The diagnosis of a cluster in which the members without a status are really down."""
+    """Diagnose a cluster, treating the members without a status as confirmed down."""
     members = tuple(members)
     voters = [member for member in members if not member.is_learner]
     following = sum(bool(member.status and member.status.leader_id) for member in voters)

@@ -1,6 +1,5 @@
-"""A provider for OpenID Connect that checks what a client has to send: redirect address, PKCE,
-client password. Who signs in is named in the request, instead of on a page.
-"""
+"""An OpenID Connect provider for tests. It checks the client's redirect URI, PKCE verifier and
+secret. It has no login page: the request names the user who signs in."""
 
 from __future__ import annotations
 
@@ -23,14 +22,14 @@ CLIENT, PASSWORD = "keydeck", "secret"
 
 
 class Provider(ThreadingHTTPServer):
-    """`people`: claims by subject."""
+    """The provider's HTTP server. `people` maps each subject to its claims."""
 
     def __init__(self, people: Mapping[str, Mapping[str, Any]]) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.people = people
         self.key = RSAKey.generate_key(2048, parameters={"kid": "one", "use": "sig"})
         self.codes: dict[str, dict[str, str]] = {}
-        """The requests that codes were given for."""
+        """The authorization requests, by the code that was issued for them."""
 
     @property
     def issuer(self) -> str:
@@ -41,7 +40,7 @@ class _Handler(BaseHTTPRequestHandler):
     server: Provider
 
     def log_message(self, *_: object) -> None:
-        """Nothing is logged."""
+        """Suppress the request log."""
 
     def do_GET(self) -> None:
         issuer = self.server.issuer
@@ -71,12 +70,12 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
         form = dict(parse_qsl(body))
-        asked = self.server.codes.pop(form["code"])
+        authorization = self.server.codes.pop(form["code"])
         digest = hashlib.sha256(form["code_verifier"].encode()).digest()
         client = b64encode(f"{CLIENT}:{PASSWORD}".encode()).decode()
         is_valid = (
-            urlsafe_b64encode(digest).rstrip(b"=").decode() == asked["code_challenge"]
-            and form["redirect_uri"] == asked["redirect_uri"]
+            urlsafe_b64encode(digest).rstrip(b"=").decode() == authorization["code_challenge"]
+            and form["redirect_uri"] == authorization["redirect_uri"]
             and self.headers["Authorization"] == f"Basic {client}"
         )
         if not is_valid:
@@ -86,11 +85,11 @@ class _Handler(BaseHTTPRequestHandler):
         claims = {
             "iss": self.server.issuer,
             "aud": CLIENT,
-            "sub": asked["sub"],
+            "sub": authorization["sub"],
             "iat": now,
             "exp": now + 300,
-            "nonce": asked["nonce"],
-            **self.server.people[asked["sub"]],
+            "nonce": authorization["nonce"],
+            **self.server.people[authorization["sub"]],
         }
         token = jwt.encode({"alg": "RS256", "kid": "one"}, claims, self.server.key)
         self._answer({"access_token": "x", "token_type": "Bearer", "id_token": token})

@@ -1,4 +1,4 @@
-"""Which errors guarantee that a request was not applied. After all others the outcome is unknown.
+"""Classifies gRPC errors: either the request was not applied, or its outcome is unknown.
 
 A request that counts as not applied by mistake would be reported as a violation when its effect
 shows. Therefore the outcome is unknown after timeouts, broken connections, the stop of a member, a
@@ -26,11 +26,12 @@ REFUSING_TEXTS = (
     "raft proposal dropped",
 )
 NEVER_SENT = "failed to connect to all addresses"
-"""gRPC's client reports this if there was no connection to send the request on."""
+"""The error of a gRPC client that had no connection to send the request on."""
 
 
 def is_refusal(code: str, text: str) -> bool:
-    """`code` is the name of a gRPC status (`NOT_FOUND`), `text` its message."""
+    """Whether an error guarantees that the request was not applied. `code` is the name of a gRPC
+    status, such as `NOT_FOUND`, and `text` is its message."""
     if code in REFUSING_CODES or text in REFUSING_TEXTS:
         return True
     return code == "UNAVAILABLE" and NEVER_SENT in text

@@ -25,14 +25,14 @@ from tests.support.socket_owner import socket_owner
 T = TypeVar("T")
 CHUNK_BYTES = 65536
 PIECES_MAX = 64
-"""Pieces in transit in one direction of a connection."""
+"""The maximum number of chunks in transit in one direction of a connection."""
 ANSWER_SECONDS_MAX = 30.0
 Direction = tuple[str, str]
 
 
 @dataclass(slots=True)
 class _Path:
-    """The state of one path. Owner: the proxy's loop."""
+    """The state of the path from one member to another. Owner: the proxy's loop."""
 
     is_open: asyncio.Event
     delay_seconds: float = 0.0
@@ -52,11 +52,12 @@ class _Link:
 
 
 class PeerProxy:
-    """`pids` returns the current process IDs of the members by name."""
+    """Forwards connections between members, and can cut, delay or reset them. `pids` returns the
+    current process IDs of the members by name."""
 
     def __init__(self, pids: Callable[[], Mapping[str, int]]) -> None:
         self._pids = pids
-        self._ways: dict[Direction, _Path] = {}
+        self._paths: dict[Direction, _Path] = {}
         self._links: set[_Link] = set()
         self._servers: dict[str, asyncio.Server] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -68,38 +69,39 @@ class PeerProxy:
         """Listen on `port` for connections to the member `name`, which listens on `target_port`."""
 
         async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            # A separate task: the server would log an error when its own is cancelled.
+            # Use a separate task: the server logs an error if the task that it created is
+            # cancelled.
             task = asyncio.create_task(self._serve(name, target_port, reader, writer))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
         async def start() -> None:
-            await self._shut(name)
+            await self._stop_listening(name)
             self._servers[name] = await asyncio.start_server(accept, "127.0.0.1", port)
 
         self._run(start())
 
     def forget(self, name: str) -> None:
         """Stop listening for this member."""
-        self._run(self._shut(name))
+        self._run(self._stop_listening(name))
 
     def cut(self, paths: Iterable[Direction]) -> None:
         wanted = list(paths)
 
         async def change() -> None:
             for path in wanted:
-                self._way(path).is_open.clear()
+                self._path_state(path).is_open.clear()
 
         self._run(change())
 
     def slow(self, paths: Iterable[Direction], seconds: float) -> None:
-        """Delay everything on these paths by `seconds`, as over a long distance: pieces don't wait
-        for each other, and opening a connection takes a round trip."""
+        """Add a latency of `seconds` to these paths. Chunks are delayed independently, so
+        throughput is not reduced. Opening a connection takes one round trip."""
         wanted = list(paths)
 
         async def change() -> None:
             for path in wanted:
-                self._way(path).delay_seconds = seconds
+                self._path_state(path).delay_seconds = seconds
 
         self._run(change())
 
@@ -118,24 +120,24 @@ class PeerProxy:
         """Remove all cuts and delays."""
 
         async def change() -> None:
-            for way in self._ways.values():
+            for way in self._paths.values():
                 way.delay_seconds = 0.0
                 way.is_open.set()
 
         self._run(change())
 
     def links(self) -> list[Direction]:
-        """Source and target of every open connection."""
+        """Return the source and target member of every open connection."""
 
-        async def look() -> list[Direction]:
+        async def list_links() -> list[Direction]:
             return [(link.dialler, link.listener) for link in self._links]
 
-        return self._run(look())
+        return self._run(list_links())
 
     def close(self) -> None:
         async def end() -> None:
             for name in list(self._servers):
-                await self._shut(name)
+                await self._stop_listening(name)
             for task in list(self._tasks):
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -149,17 +151,17 @@ class PeerProxy:
         future = asyncio.run_coroutine_threadsafe(what, self._loop)
         return future.result(ANSWER_SECONDS_MAX)
 
-    def _way(self, path: Direction) -> _Path:
-        way = self._ways.get(path)
+    def _path_state(self, path: Direction) -> _Path:
+        way = self._paths.get(path)
         if way is None:
-            way = self._ways[path] = _Path(asyncio.Event())
+            way = self._paths[path] = _Path(asyncio.Event())
             way.is_open.set()
         return way
 
-    def _is_whole(self) -> bool:
-        return all(way.is_open.is_set() for way in self._ways.values())
+    def _is_fully_connected(self) -> bool:
+        return all(way.is_open.is_set() for way in self._paths.values())
 
-    async def _shut(self, name: str) -> None:
+    async def _stop_listening(self, name: str) -> None:
         server = self._servers.pop(name, None)
         if server is not None:
             server.close()
@@ -177,9 +179,9 @@ class PeerProxy:
         try:
             await self._connect(name, (reader, writer), (answers, requests))
         finally:
-            for each in (writer, requests):
-                if each is not None:
-                    each.transport.abort()
+            for stream in (writer, requests):
+                if stream is not None:
+                    stream.transport.abort()
 
     async def _connect(
         self,
@@ -189,16 +191,16 @@ class PeerProxy:
     ) -> None:
         """Copy data in both directions until one of them ends."""
         (reader, writer), (answers, requests) = client, target
-        if requests is None and self._is_whole():
+        if requests is None and self._is_fully_connected():
             return  # the target isn't running
-        own = writer.get_extra_info("sockname")[1]
-        dialler = socket_owner(writer.get_extra_info("peername")[1], own, self._pids())
+        local_port = writer.get_extra_info("sockname")[1]
+        dialler = socket_owner(writer.get_extra_info("peername")[1], local_port, self._pids())
         # The connection is closed already, or its process isn't a member.
         if dialler is None or answers is None or requests is None:
             if dialler is not None:
-                await self._way((name, dialler)).is_open.wait()
+                await self._path_state((name, dialler)).is_open.wait()
             return
-        handshake = self._way((dialler, name)), self._way((name, dialler))
+        handshake = self._path_state((dialler, name)), self._path_state((name, dialler))
         await asyncio.sleep(sum(way.delay_seconds for way in handshake))
         link = _Link(dialler, name, (writer, requests))
         self._links.add(link)
@@ -215,10 +217,10 @@ class PeerProxy:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: Direction
     ) -> None:
         """Copy data. Raises ConnectionResetError if either end is reset, to end both directions."""
-        way = self._way(path)
+        way = self._path_state(path)
         under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(PIECES_MAX)
 
-        async def take_in() -> None:
+        async def receive() -> None:
             piece = b"-"
             while piece:
                 try:
@@ -238,13 +240,13 @@ class PeerProxy:
                 await writer.drain()
 
         async with asyncio.TaskGroup() as both:
-            both.create_task(take_in())
+            both.create_task(receive())
             both.create_task(deliver())
 
 
-def between(ones: Iterable[str], others: Iterable[str]) -> list[Direction]:
-    """All paths from a member of the first group to one of the second."""
-    return [(a, b) for a in ones for b in others if a != b]
+def between(senders: Iterable[str], receivers: Iterable[str]) -> list[Direction]:
+    """Return all paths from a member of the first group to a member of the second."""
+    return [(a, b) for a in senders for b in receivers if a != b]
 
 
 def apart(*groups: Iterable[str]) -> list[Direction]:

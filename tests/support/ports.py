@@ -1,4 +1,4 @@
-"""Free ports for servers of tests. Each port is given only once per machine.
+"""Allocates free ports for test servers. No two processes on a machine get the same port.
 
 A free port chosen by the kernel can be taken by another process, or by an outgoing connection,
 before its server starts or while its member is down and others try to connect to it. A connection
@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 
 FIRST = 10_240
-"""Lower ports may be taken by a service at any time."""
+"""The lowest port that is allocated. System services may take lower ports at any time."""
 ROOM_MIN = 2_000
 PORT_MAX = 65_535
 OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -27,7 +27,7 @@ def free_port() -> int:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 that are not in use and not given to any other process."""
+    """Allocate ports of 127.0.0.1 that are not in use and not allocated to another process."""
     ports = range_for_servers()
     turn = Path(tempfile.gettempdir()) / f"keydeck-test-ports-{os.getuid()}"
     found: list[int] = []
@@ -50,7 +50,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def range_for_servers() -> range:
-    """The ports below those of outgoing connections, if there are enough."""
+    """Return the ports below the ephemeral port range, if there are enough of them."""
     try:
         low, high = map(int, OUTGOING.read_text().split())
     except OSError:
@@ -63,7 +63,7 @@ def range_for_servers() -> range:
 
 def is_free(port: int) -> bool:
     with socket.socket() as probe:
-        # Like servers do, so that closing connections of an earlier server don't count.
+        # Servers set this option too. It ignores closing connections of an earlier server.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind(("127.0.0.1", port))

@@ -1,4 +1,4 @@
-"""`kvserver gateway` and `kvserver grpc-proxy` as processes."""
+"""Runs `kvserver gateway` and `kvserver grpc-proxy` as processes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Proxy:
     port: int
     channel: grpc.Channel
     log: list[bytes]
-    """Its lines so far."""
+    """The lines that the proxy has logged so far."""
 
 
 @contextmanager

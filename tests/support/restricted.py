@@ -1,5 +1,4 @@
-"""Programs in restricted containers and on restricted volumes, made of Linux namespaces (needs
-root).
+"""Runs programs in restricted containers, which are built from Linux namespaces. Needs root.
 
 Each program has its own network, so all of them can use the default ports.
 """
@@ -55,8 +54,9 @@ def check_requirements() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Restriction:
-    """`set_up`: shell commands inside the namespaces; `$BASE` is a directory for files and
-    `$VOLUME` the directory for data. `user`: the command that changes the user."""
+    """The restrictions of a container. `set_up` holds shell commands that run inside the
+    namespaces, where `$BASE` is a scratch directory and `$VOLUME` is the data directory. `user` is
+    the command that changes the user."""
 
     set_up: str = ""
     volume: str = "mode=755"
@@ -75,17 +75,17 @@ class Program:
         return self._log.read_text(errors="replace")
 
     def wait_for(self, text: str) -> None:
-        def is_there() -> bool:
+        def is_logged() -> bool:
             has_ended = self._process.poll() is not None
             found = text in self.output()
             assert found or not has_ended, self.output()[-4000:]
             return found
 
-        wait_until(is_there, SECONDS_MAX, f"{text!r} in the output")
+        wait_until(is_logged, SECONDS_MAX, f"{text!r} in the output")
 
     def ask(self, url: str, body_bytes: int = 0, password: str = "") -> tuple[int, str]:
-        """Status and body of a GET request, or of a POST request with a body of that size. With a
-        password, log in to the console as admin before."""
+        """Send a GET request, or a POST request with a body of `body_bytes`, and return the status
+        and body. If `password` is given, first log in to the console as admin."""
         command = ["nsenter", f"--target={self._process.pid}", "--net"]
         command += [sys.executable, "-c", ASK, url, str(body_bytes), password]
         done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX)
@@ -114,14 +114,14 @@ def restricted(restriction: Restriction, arguments: Sequence[str]) -> Iterator[P
         volume = base / "volume"
         volume.mkdir()
         python = [*restriction.user, sys.executable]
-        given = [argument.replace("$VOLUME", str(volume)) for argument in arguments]
+        expanded = [argument.replace("$VOLUME", str(volume)) for argument in arguments]
         script = f"""set -e
             BASE={shlex.quote(name)} VOLUME={shlex.quote(str(volume))}
             ip link set lo up
             {_make_visible(base)}
             mount -t tmpfs -o {restriction.volume} tmpfs $VOLUME
             {restriction.set_up}
-            exec {shlex.join([*python, *given])}"""
+            exec {shlex.join([*python, *expanded])}"""
         log = base / "log"
         with log.open("wb") as output:
             process = subprocess.Popen(
@@ -140,8 +140,8 @@ def restricted(restriction: Restriction, arguments: Sequence[str]) -> Iterator[P
 
 
 def _make_visible(base: Path) -> str:
-    """Shell commands that let all users read `VISIBLE`, even below a directory such as /root that
-    only its owner can enter."""
+    """Return shell commands that let all users read the directories in `VISIBLE`, even below a
+    directory such as /root that only its owner can enter."""
     closed = {
         path: next((p for p in reversed(path.parents) if not p.stat().st_mode & 0o001), None)
         for path in VISIBLE

@@ -1,4 +1,4 @@
-"""When etcd's Go client repeats a unary call (spec/wire-api.md §5.5).
+"""The rules by which etcd's Go client retries a unary call (spec/wire-api.md §5.5).
 
 The clients of the simulator and of the chaos run follow these rules, and record all attempts as one
 operation. A write that takes effect twice is therefore a violation.
@@ -35,25 +35,26 @@ REPEATABLE = (
     rpc.AuthRoleListRequest,
     rpc.AuthRoleGetRequest,
 )
-"""Repeated after every UNAVAILABLE."""
+"""The request types that are retried after every UNAVAILABLE error."""
 
 
 class Attempts:
-    """The attempts of one call. The caller stops when its own deadline has passed."""
+    """Tracks the attempts of one call and decides whether to retry. The caller enforces the
+    deadline."""
 
     def __init__(self, request: Any, endpoints: int, *, has_password: bool = False) -> None:
         self.needs_token = False
         """Whether the client signs in again before the next attempt."""
         self.is_refused = True
-        """Whether the client can conclude from the failures so far that the call has no effect."""
+        """Whether all failures so far guarantee that the call was not applied."""
         self._is_repeatable = isinstance(request, REPEATABLE)
         self._endpoints = endpoints
         self._has_password = has_password
         self._failures = 0
 
     def repeats(self, code: str, text: str) -> bool:
-        """Record a failure, by the name of its status code. Returns whether another attempt
-        follows."""
+        """Record a failed attempt and return whether to retry. `code` is the name of a gRPC
+        status."""
         self._failures += 1
         self.is_refused &= is_refusal(code, text)
         self.needs_token = self._has_password and text in (*TOKEN_TEXTS, NO_USER_TEXT)
@@ -69,5 +70,6 @@ class Attempts:
 
     @property
     def backoff_seconds(self) -> float:
-        """The pause before the next attempt: only after a quorum of endpoints has been tried."""
+        """Return the pause before the next attempt. The client pauses only each time it has tried a
+        quorum of endpoints."""
         return 0.0 if self._failures % (self._endpoints // 2 + 1) else BACKOFF_SECONDS

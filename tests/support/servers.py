@@ -36,11 +36,12 @@ KEYDECK = "keydeck"
 KEYDECK_COMMAND = tuple(
     shlex.split(os.environ.get("KEYDECK_COMMAND", "")) or (sys.executable, "-m", "kvserver")
 )
-"""Runs a Keydeck member. The environment variable can name another command, such as a profiler."""
+"""The command that runs a Keydeck member. The environment variable can replace it, for example with
+a profiler."""
 READY_SECONDS_MAX = 120.0
 STOP_SECONDS_MAX = 60.0
-ASK_SECONDS_MAX = 30.0
-"""Timeout for requests to a running member. All of these are upper bounds for a test that hangs."""
+REQUEST_SECONDS_MAX = 30.0
+"""Timeout of requests to a running member. Only a hanging test reaches these timeouts."""
 POLL_SECONDS = 0.01
 START_ATTEMPTS_MAX = 3
 STOPPED = -signal.SIGTERM
@@ -48,7 +49,7 @@ STOPPED = -signal.SIGTERM
 
 
 class ServerFailed(AssertionError):
-    """The process ended or never became ready; the message contains the end of its log."""
+    """The server exited or never became ready. The message contains the end of its log."""
 
 
 def wait_until(
@@ -57,7 +58,8 @@ def wait_until(
     what: str,
     poll_seconds: float = POLL_SECONDS,
 ) -> None:
-    """Call `condition` repeatedly until it is true. Raises AssertionError with `what`."""
+    """Poll `condition` until it is true. On timeout, raise an AssertionError that mentions
+    `what`."""
     deadline = time.monotonic() + seconds_max
     pause = threading.Event()
     while not condition():
@@ -68,7 +70,7 @@ def wait_until(
 
 @dataclass
 class ServerProcess:
-    """One member. `command` is the program; etcd's flags are appended."""
+    """One etcd or Keydeck member as a child process. etcd's flags are appended to `command`."""
 
     command: Sequence[str]
     data_dir: Path
@@ -81,7 +83,7 @@ class ServerProcess:
     initial_cluster: str = ""
     peer_scheme: str = "http"
     tls: Mapping[str, Any] = field(default_factory=dict)
-    """If clients must use TLS: the `tls_` arguments of `ClientConfig`."""
+    """The `tls_` arguments of `ClientConfig`, if the member requires TLS."""
     process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -94,7 +96,7 @@ class ServerProcess:
 
     @property
     def client_endpoint(self) -> Endpoint:
-        """`client_url` for `kvserver.client`."""
+        """The client URL as an `Endpoint` for `kvserver.client`."""
         return Endpoint.parse(self.client_url)
 
     @property
@@ -159,7 +161,7 @@ class ServerProcess:
     def wait_ready(self, seconds_max: float = READY_SECONDS_MAX) -> None:
         def ready() -> bool:
             if self.process is None or self.process.poll() is not None:
-                raise ServerFailed(self._complaint("ended before it was ready"))
+                raise ServerFailed(self._failure_message("ended before it was ready"))
             return self.answers()
 
         try:
@@ -168,7 +170,7 @@ class ServerProcess:
             raise
         except AssertionError:
             self.kill()
-            raise ServerFailed(self._complaint("was not ready in time")) from None
+            raise ServerFailed(self._failure_message("was not ready in time")) from None
 
     def answers(self) -> bool:
         """Whether a linearizable read succeeds. `/health` would be false during an alarm."""
@@ -187,7 +189,7 @@ class ServerProcess:
         return self.http_answer(path)[1]
 
     def http_answer(self, path: str) -> tuple[int, str]:
-        """Status and body."""
+        """Send a GET request and return the status and body of the response."""
         connection = self._http_connection()
         try:
             connection.request("GET", path)
@@ -211,10 +213,12 @@ class ServerProcess:
 
     def _http_connection(self) -> http.client.HTTPConnection:
         if not self.tls:
-            return http.client.HTTPConnection(self.host, self.client_port, timeout=ASK_SECONDS_MAX)
+            return http.client.HTTPConnection(
+                self.host, self.client_port, timeout=REQUEST_SECONDS_MAX
+            )
         context = ssl.create_default_context(cadata=self.tls["tls_ca"].decode())
         return http.client.HTTPSConnection(
-            self.host, self.client_port, timeout=ASK_SECONDS_MAX, context=context
+            self.host, self.client_port, timeout=REQUEST_SECONDS_MAX, context=context
         )
 
     def running(self) -> bool:
@@ -254,7 +258,8 @@ class ServerProcess:
         return _cpu_seconds(Path(f"/proc/{self.pid}/stat"))
 
     def main_thread_cpu_seconds(self) -> float:
-        """The same of its first thread, which runs Keydeck's event loop."""
+        """CPU time that the member's main thread has used. This thread runs Keydeck's event
+        loop."""
         return _cpu_seconds(Path(f"/proc/{self.pid}/task/{self.pid}/stat"))
 
     def memory_bytes(self) -> dict[str, int]:
@@ -266,7 +271,7 @@ class ServerProcess:
                 found[name] = int(rest.split()[0]) * 1024
         return found
 
-    def _complaint(self, what: str) -> str:
+    def _failure_message(self, what: str) -> str:
         return f"{self.command[0]} {what}\n--- end of {self.log_path.name} ---\n{self.log()}"
 
 
@@ -277,20 +282,20 @@ def _cpu_seconds(stat: Path) -> float:
 
 
 def etcd_server(release: EtcdRelease, data_dir: Path, **options: object) -> ServerProcess:
-    """A real etcd that logs only warnings."""
+    """Create an etcd member that logs only warnings and errors. It is not started."""
     extra = tuple(options.pop("flags", ()))  # type: ignore[arg-type]
     flags = ("--logger=zap", "--log-level=warn", "--log-outputs=stderr", *extra)
     return ServerProcess([str(release.etcd)], data_dir, flags=flags, **options)  # type: ignore[arg-type]
 
 
 def kinds(*older: str) -> list[str]:
-    """The servers that a test runs against: the `older` etcd releases, such as "3.4", whose
-    differences concern it, then the reference, then Keydeck."""
+    """Return the kinds of server that a test runs against: the `older` etcd releases (such as
+    "3.4"), the reference etcd, and Keydeck."""
     return [*(f"{ETCD}-{line}" for line in older), ETCD, KEYDECK]
 
 
 def program(kind: str) -> list[str]:
-    """The command of one of `kinds`."""
+    """Return the command that starts a server of this kind (see `kinds`)."""
     if kind == KEYDECK:
         return list(KEYDECK_COMMAND)
     release = etcd_release() if kind == ETCD else etcd_release(kind.removeprefix(f"{ETCD}-"))
@@ -303,7 +308,8 @@ def keydeck_server(data_dir: Path, **options: object) -> ServerProcess:
 
 
 def make_subject(data_dir: Path, **options: object) -> ServerProcess:
-    """Keydeck, or the etcd in `KEYDECK_COMPAT_SUBJECT`, to test the tests themselves."""
+    """Create the member under test: Keydeck, or the etcd that `KEYDECK_COMPAT_SUBJECT` names. The
+    latter checks the tests themselves."""
     path = os.environ.get("KEYDECK_COMPAT_SUBJECT")
     if not path:
         return keydeck_server(data_dir, **options)

@@ -24,7 +24,8 @@ SECTOR = 512
 
 
 class Crash(BaseException):
-    """A power failure during a call. Not an Exception, so that no code handles it."""
+    """A simulated power failure. It is not an `Exception`, so that no code under test catches
+    it."""
 
 
 @dataclass
@@ -91,8 +92,8 @@ class Directory:
 
 
 class SimFs:
-    """Owner: one test. Directories are durable as soon as they are created: only renames of them
-    are tested."""
+    """An in-memory file system that can simulate crashes. Directories are durable as soon as they
+    are created; only their renames can be lost. Owner: one test."""
 
     def __init__(
         self,
@@ -122,12 +123,13 @@ class SimFs:
             raise OSError(self.fail_errno, os.strerror(self.fail_errno))
 
     def _between(self) -> None:
-        """Called after the cache was changed and before the disk is."""
+        """Crash here if requested: the cache has been changed, but the disk hasn't."""
         if self.calls == self.crash_at:
             raise Crash
 
     def crash(self, seed: int | str) -> SimFs:
-        """The disk after a crash: with "all" or "none" of the unsynced changes, or random ones."""
+        """Return the file system after a crash. `seed` selects the unsynced changes that survive:
+        "all", "none", or a random subset."""
         rng = random.Random(seed)
         keep: Callable[[], bool] = {
             "all": lambda: True,
@@ -245,8 +247,8 @@ class SimFs:
     def remove_tree(self, path: str) -> None:
         path = os.path.abspath(path)
         self._before(f"rmtree {os.path.basename(path)}")
-        for each in [p for p in self.directories if p == path or p.startswith(path + "/")]:
-            del self.directories[each]
+        for removed in [p for p in self.directories if p == path or p.startswith(path + "/")]:
+            del self.directories[removed]
         self._between()
 
     def sync_dir(self, path: str) -> None:
@@ -326,7 +328,7 @@ class SimFs:
         return True
 
     def copy_owner(self, model: str, path: str) -> None:
-        """There is only one user."""
+        """Do nothing: this file system has only one user."""
 
     def lock(self, handle: int) -> bool:
         inode = self._handles[handle]

@@ -21,8 +21,8 @@ PEER = "http://127.0.0.1:1"
 
 
 def fill(server: ServerProcess) -> None:
-    """Write tombstones, transactions, long keys and values, leases, users, a compaction, an
-    alarm."""
+    """Fill a member with tombstones, transactions, long keys and values, leases, users, a
+    compaction and an alarm."""
     with grpc.insecure_channel(server.endpoint) as channel:
         kv, lease = services.KVStub(channel), services.LeaseStub(channel)
         for number in range(150):
@@ -48,7 +48,7 @@ def fill(server: ServerProcess) -> None:
 
 
 def _fill_auth(auth: Any) -> None:
-    """Authentication stays disabled: hashing 40 passwords would only take time."""
+    """Add users and roles. Only one user has a password, because hashing is slow."""
     read, write = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE
     for number in range(5):
         auth.RoleAdd(rpc.AuthRoleAddRequest(name=f"role{number}"))
@@ -65,7 +65,7 @@ def _fill_auth(auth: Any) -> None:
 
 
 def describe(server: ServerProcess) -> dict[str, Any]:
-    """Everything a restored backup must contain, read from the member."""
+    """Read from the member all data that a restored backup must contain."""
     with grpc.insecure_channel(
         server.endpoint, [("grpc.max_receive_message_length", -1)]
     ) as channel:
@@ -101,7 +101,7 @@ def _without_header(reply: Any) -> bytes:
 
 
 def change(server: ServerProcess) -> None:
-    """Write to a restored member, which fails if its database is damaged (spec/bbolt.md F14)."""
+    """Write to a restored member. This fails if its database is damaged (spec/bbolt.md F14)."""
     with grpc.insecure_channel(server.endpoint) as channel:
         kv, lease = services.KVStub(channel), services.LeaseStub(channel)
         services.MaintenanceStub(channel).Alarm(
@@ -117,7 +117,7 @@ def change(server: ServerProcess) -> None:
 
 
 def save(server: ServerProcess, path: Path) -> list[rpc.SnapshotResponse]:
-    """Save a backup as clients do; returns its messages."""
+    """Save a backup through the Snapshot RPC and return the messages of the stream."""
     with grpc.insecure_channel(server.endpoint) as channel:
         stub = services.MaintenanceStub(channel)
         messages = list(stub.Snapshot(rpc.SnapshotRequest(), timeout=COMMAND_SECONDS_MAX))
@@ -127,8 +127,8 @@ def save(server: ServerProcess, path: Path) -> list[rpc.SnapshotResponse]:
 
 def etcdutl(release: EtcdRelease) -> Path:
     """The release's tool for snapshot files: `etcdutl`, or `etcdctl` before 3.5."""
-    own = release.etcdctl.with_name("etcdutl")
-    return own if own.exists() else release.etcdctl
+    path = release.etcdctl.with_name("etcdutl")
+    return path if path.exists() else release.etcdctl
 
 
 def run_tool(command: list[object]) -> subprocess.CompletedProcess[str]:
@@ -157,7 +157,7 @@ def restore_arguments(snapshot: Path, data_dir: Path) -> list[object]:
 
 
 def key_value(key: bytes, value: bytes, revision: int, version: int = 1) -> bytes:
-    """A record as it is stored in the key bucket."""
+    """Encode a record as it is stored in the key bucket."""
     return kv_pb2.KeyValue(
         key=key, value=value, create_revision=revision, mod_revision=revision, version=version
     ).SerializeToString()

@@ -22,14 +22,15 @@ HEADER = struct.Struct("=IHHII")
 """Header of a netlink message: length, type, flags, sequence, port."""
 LOOPBACK = socket.inet_aton("127.0.0.1") + bytes(12)
 INODE_OFFSET = HEADER.size + 68
-"""Offset in the response: after family, state, timer, retransmits, socket ID and four counters."""
+"""Offset of the inode in the response: it follows the family, state, timer, retransmits, socket ID
+and four counters."""
 
 
 def socket_owner(local_port: int, remote_port: int, pids: Mapping[str, int]) -> str | None:
-    """The name of the process that has the IPv4 socket between these loopback ports."""
-    inode = _asked_inode(local_port, remote_port)
+    """Return the name of the process that owns the IPv4 socket between these loopback ports."""
+    inode = _inode_from_netlink(local_port, remote_port)
     if inode is None:
-        inode = _listed_inode(local_port, remote_port)
+        inode = _inode_from_proc(local_port, remote_port)
     if not inode:
         return None
     wanted = f"socket:[{inode}]"
@@ -42,8 +43,9 @@ def socket_owner(local_port: int, remote_port: int, pids: Mapping[str, int]) -> 
     return None
 
 
-def _asked_inode(local_port: int, remote_port: int) -> int | None:
-    """0 if the kernel doesn't know such a socket, None if sock_diag isn't available."""
+def _inode_from_netlink(local_port: int, remote_port: int) -> int | None:
+    """Return the socket's inode: 0 if there is no such socket, None if sock_diag isn't
+    available."""
     identity = struct.pack(">HH", local_port, remote_port) + LOOPBACK + LOOPBACK
     identity += struct.pack("=III", 0, NO_COOKIE, NO_COOKIE)
     states = 0xFFFFFFFF
@@ -60,7 +62,7 @@ def _asked_inode(local_port: int, remote_port: int) -> int | None:
     return int(struct.unpack_from("=I", answer, INODE_OFFSET)[0])
 
 
-def _listed_inode(local_port: int, remote_port: int) -> int:
+def _inode_from_proc(local_port: int, remote_port: int) -> int:
     local, remote = f":{local_port:04X}", f":{remote_port:04X}"
     for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
         fields = line.split()

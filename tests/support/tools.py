@@ -36,7 +36,7 @@ GO_SETTINGS = {
 }
 
 _errors: dict[str, str] = {}
-"""Why an installation failed, by its name. A process tries each only once."""
+"""The errors of failed installations, by name. A process attempts each installation only once."""
 
 
 def system_program(name: str) -> str:
@@ -72,7 +72,8 @@ def run_go(*arguments: str, directory: Path) -> str:
 
 
 def from_conda(name: str, *packages: str) -> Path:
-    """The directory with the programs of conda-forge's `packages`."""
+    """Install `packages` from conda-forge if necessary, and return the directory of their
+    programs."""
 
     async def download(target: Path) -> None:
         from rattler import VirtualPackage, install, solve  # large, and rarely needed
@@ -88,8 +89,8 @@ def from_conda(name: str, *packages: str) -> Path:
 
 
 def from_go(name: str, modules: Sequence[str], programs: Mapping[str, str]) -> Path:
-    """The directory with `programs`, given as name and Go package, built from `modules`, given as
-    "path@version"."""
+    """Build Go programs if necessary, and return their directory. `programs` maps names to Go
+    packages, and `modules` are given as "path@version"."""
 
     def build(target: Path) -> None:
         with tempfile.TemporaryDirectory() as work:
@@ -102,7 +103,7 @@ def from_go(name: str, modules: Sequence[str], programs: Mapping[str, str]) -> P
 
 
 def _installed(name: str, install: Callable[[Path], None]) -> Path:
-    """The cache directory `name`, filled by `install` unless that has been done."""
+    """Return the cache directory `name`. On first use, call `install` to fill it."""
     target = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "keydeck", name)
     marker = target / ".complete"
     if not marker.exists() and name not in _errors:

@@ -26,7 +26,8 @@ Truth = Mapping[int, Sequence[kv_pb2.Event]]
 
 @dataclass(frozen=True, slots=True)
 class Interest:
-    """The events that a watcher requested; `first_revision` is the first that it must receive."""
+    """The events that a watcher requested. `first_revision` is the first revision that it must
+    receive."""
 
     key: bytes
     end: bytes
@@ -37,7 +38,7 @@ class Interest:
 
     @classmethod
     def of(cls, request: rpc_pb2.WatchCreateRequest, revision: int) -> Interest:
-        """From a create request and the header revision of its response."""
+        """Build an `Interest` from a create request and the header revision of its response."""
         filters = rpc_pb2.WatchCreateRequest
         return cls(
             key=request.key or NUL,
@@ -66,7 +67,7 @@ class WatcherLog:
     events: list[kv_pb2.Event] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
     compact_revision: int = 0
-    """Not 0: a compaction cancelled the watcher."""
+    """The compact revision if a compaction cancelled the watcher, otherwise 0."""
     is_over: bool = False
     last_revision: int = 0
     """Revision of the latest event."""
@@ -82,7 +83,9 @@ class WatcherLog:
             self.is_over = True
             self.compact_revision = self.compact_revision or response.compact_revision
             if response.compact_revision and response.header.revision != 0:
-                self.faults.append("a compaction cancel whose header has a revision (D3)")
+                self.faults.append(
+                    "a compaction cancel whose header has a revision (spec/watch.md D3)"
+                )
         elif response.fragment or self._pieces:
             self._pieces.extend(response.events)
             if not response.fragment:
@@ -95,7 +98,7 @@ class WatcherLog:
 
     def add_progress(self, revision: int) -> None:
         if self._pieces:
-            self.faults.append("progress between the fragments of one response (D6)")
+            self.faults.append("progress between the fragments of one response (spec/watch.md D6)")
         self.progress_seen.append(revision)
         self.bookmark = max(self.bookmark, revision)
 
@@ -166,14 +169,15 @@ class StreamLog:
 
     def __init__(self) -> None:
         self.watchers: list[WatcherLog] = []
-        """In order of their creation."""
+        """The watchers, in order of creation."""
         self.refusals: list[str] = []
         self.faults: list[str] = []
         self._open: dict[int, WatcherLog] = {}
         self._requests: list[rpc_pb2.WatchCreateRequest] = []
 
     def add_request(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        """Record a create request; its response comes in the same order (spec/watch.md W4)."""
+        """Record a create request. Responses arrive in the order of the requests
+        (spec/watch.md W4)."""
         self._requests.append(request)
 
     def add(self, response: rpc_pb2.WatchResponse) -> None:
@@ -210,13 +214,14 @@ class StreamLog:
 
 
 def check_resumed(parts: Sequence[WatcherLog], truth: Truth, complete_to: int) -> list[str]:
-    """Check watches that each resumed where the previous one ended as if they were one."""
-    whole = WatcherLog(parts[0].interest)
+    """Check a sequence of watches as one watch. Each of them resumed where the previous one
+    ended."""
+    combined = WatcherLog(parts[0].interest)
     for part in parts:
-        if part.interest.first_revision <= max(whole.last_revision, whole.bookmark) - 1:
-            whole.faults.append("a watch resumed before its latest progress response")
-        whole.events.extend(part.events)
-        whole.last_revision = max(whole.last_revision, part.last_revision)
-        whole.bookmark = max(whole.bookmark, part.bookmark)
-        whole.faults.extend(part.faults)
-    return whole.check(truth, complete_to=complete_to)
+        if part.interest.first_revision <= max(combined.last_revision, combined.bookmark) - 1:
+            combined.faults.append("a watch resumed before its latest progress response")
+        combined.events.extend(part.events)
+        combined.last_revision = max(combined.last_revision, part.last_revision)
+        combined.bookmark = max(combined.bookmark, part.bookmark)
+        combined.faults.extend(part.faults)
+    return combined.check(truth, complete_to=complete_to)

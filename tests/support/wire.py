@@ -1,4 +1,4 @@
-"""Protobuf bytes that no library writes."""
+"""Builds unusual protobuf encodings that no library produces."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ def delimited(number: int, content: bytes) -> bytes:
 
 
 def groups(depth: int) -> bytes:
-    """Nested groups of field 15, which no request has."""
+    """Encode `depth` nested groups of field 15, a number that no request uses."""
     return b"\x7b" * depth + b"\x7c" * depth
 
 
 def nested(txn: bytes, depth: int) -> bytes:
-    """A transaction with `depth` levels, of which `txn` is the innermost."""
+    """Wrap the encoded transaction `txn` in other transactions, to a total of `depth` levels."""
     prefixes, size = [], len(txn)
     for _ in range(depth - 1):
         for tag in (b"\x22", b"\x12"):

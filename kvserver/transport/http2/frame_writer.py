@@ -153,7 +153,7 @@ class FrameWriter:
         return True
 
     def flush(self) -> None:
-        """Hands the output of this turn to the socket in one write."""
+        """AuthAdmin the output of this turn to the socket in one write."""
         self.is_flush_due = False
         out = self._out
         if not out or self.is_thread_sending:

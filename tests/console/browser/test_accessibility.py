@@ -20,7 +20,7 @@ from tests.console.support.browser import Visit, expect_job, visit
 from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, SCRIPT, rule_of
 from tests.console.support.serving import Served
 from tests.console.support.store import Store
-from tests.support.auth import Hands
+from tests.support.auth import AuthAdmin
 
 pytestmark = pytest.mark.processes
 
@@ -42,7 +42,7 @@ def addresses(name: str) -> list[str]:
 @pytest.fixture(scope="module")
 def objects(chromium: Browser, served: Served, signed_in, served_store: Store) -> dict[str, str]:
     """The objects that URLs refer to; created once, partly in the console."""
-    hands = Hands(served_store.client)
+    hands = AuthAdmin(served_store.client)
     hands.role("readers", (auth_pb2.Permission.READ, b"/app/", b"/app0"))
     hands.user("ada")
     found = {"revision": str(served_store.get(b"/app/config").mod_revision)}

@@ -15,7 +15,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, expect_facts, expect_state, visit
 from tests.console.support.serving import Served, in_front_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.auth import Hands
+from tests.support.auth import AuthAdmin
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess
 
@@ -53,9 +53,9 @@ def served_store(three: list[ServerProcess]) -> Iterator[Store]:
 
 
 @pytest.fixture
-def hands(served_store: Store) -> Hands:
+def hands(served_store: Store) -> AuthAdmin:
     """No users, no roles, no authentication."""
-    one = Hands(served_store.client)
+    one = AuthAdmin(served_store.client)
     one.clear()
     return one
 
@@ -94,7 +94,7 @@ def create_user(page: Page, name: str) -> None:
 
 def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
     at: Visit,
-    hands: Hands,
+    hands: AuthAdmin,
     three: list[ServerProcess],
 ) -> None:
     page = at.page
@@ -183,7 +183,7 @@ def enable_by_mouse(at: Visit) -> None:
 
 def test_signing_in_to_etcd_as_oneself(
     chromium: Browser,
-    hands: Hands,
+    hands: AuthAdmin,
     served: Served,
     three: list[ServerProcess],
     signed_in,
@@ -252,7 +252,7 @@ PAGES = [
 ]
 
 
-def test_pages_with_results_and_long_names_are_accessible(at: Visit, hands: Hands) -> None:
+def test_pages_with_results_and_long_names_are_accessible(at: Visit, hands: AuthAdmin) -> None:
     grants = ((2, b"/app/", b"/app0"), (0, b"/app/config", b""), (0, b"/shared", b"/sharee"))
     hands.role("app", *grants, (1, b"\xff\x00", b"\xff" * 40))
     hands.role("audit", (0, b"\x00", b"\x00"))

@@ -12,7 +12,7 @@ from console.commands.etcdctl import NO_SHELL_WORD, Etcdctl
 from console.domain.users.directory import Permission
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.shell import run
-from tests.support.auth import Hands
+from tests.support.auth import AuthAdmin
 from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.also_on_etcd
@@ -21,9 +21,9 @@ NUMBERS = {"read": 0, "write": 1, "readwrite": 2}
 
 
 @pytest.fixture
-def hands(server: ServerProcess) -> Iterator[Hands]:
+def hands(server: ServerProcess) -> Iterator[AuthAdmin]:
     client = server.client()
-    one = Hands(client)
+    one = AuthAdmin(client)
     one.clear()
     yield one
     one.clear()
@@ -35,7 +35,7 @@ def tool(server: ServerProcess) -> Etcdctl:
     return Etcdctl((server.client_url,))
 
 
-def granted(hands: Hands, role: str) -> list[auth_pb2.Permission]:
+def granted(hands: AuthAdmin, role: str) -> list[auth_pb2.Permission]:
     request = rpc_pb2.AuthRoleGetRequest(role=role)
     return list(hands.client.read(lambda s: s.auth.RoleGet, request, 5).perm)
 

@@ -40,8 +40,9 @@ FULL = bytes(1400)
 
 
 def socket_in(name: str, kind: socket.SocketKind) -> socket.socket:
-    """Create a socket in a namespace. It belongs to the one of the thread that creates it."""
-    made: list[socket.socket] = []
+    """Create a socket in a network namespace. A socket belongs to the namespace of its creating
+    thread."""
+    sockets: list[socket.socket] = []
 
     def make() -> None:
         namespace = os.open(f"/run/netns/{name}", os.O_RDONLY)
@@ -49,13 +50,13 @@ def socket_in(name: str, kind: socket.SocketKind) -> socket.socket:
             assert ctypes.CDLL(None, use_errno=True).setns(namespace, CLONE_NEWNET) == 0
         finally:
             os.close(namespace)
-        made.append(socket.socket(socket.AF_INET, kind))
+        sockets.append(socket.socket(socket.AF_INET, kind))
 
     thread = threading.Thread(target=make)
     thread.start()
     thread.join()
-    made[0].settimeout(SECONDS_MAX)
-    return made[0]
+    sockets[0].settimeout(SECONDS_MAX)
+    return sockets[0]
 
 
 class Hosts:
@@ -65,17 +66,17 @@ class Hosts:
         self.network = Namespaces()
         self.addresses = {name: self.network.add(name)[0] for name in "abc"}
         self.sockets = {name: socket_in(name, socket.SOCK_DGRAM) for name in "abc"}
-        for name, each in self.sockets.items():
-            each.bind((self.addresses[name], PORT))
+        for name, endpoint in self.sockets.items():
+            endpoint.bind((self.addresses[name], PORT))
         for path in permutations("abc", 2):
             self.wait_for(*path)
 
     def wait_for(self, sender: str, receiver: str) -> set[bytes]:
-        """Send until a datagram arrives, since a bridge port needs time to open; returns all that
-        have arrived by then."""
+        """Send datagrams until one arrives, because a bridge port needs time to open. Returns all
+        that arrived."""
         wanted, received = 0, set[bytes]()
 
-        def comes() -> bool:
+        def has_arrived() -> bool:
             nonlocal wanted
             wanted += 1
             self.send(sender, receiver, b"%d" % wanted)
@@ -85,7 +86,7 @@ class Hosts:
                     received.add(self.receive(receiver))
             return b"%d" % wanted in received
 
-        wait_until(comes, SECONDS_MAX, f"{sender} reaches {receiver}")
+        wait_until(has_arrived, SECONDS_MAX, f"{sender} reaches {receiver}")
         self.sockets[receiver].settimeout(SECONDS_MAX)
         return received
 
@@ -96,8 +97,8 @@ class Hosts:
         return self.sockets[name].recv(4096)
 
     def close(self) -> None:
-        for each in self.sockets.values():
-            each.close()
+        for endpoint in self.sockets.values():
+            endpoint.close()
         self.network.close()
 
 
@@ -130,7 +131,7 @@ def test_unplugged_host_neither_sends_nor_receives(hosts: Hosts) -> None:
         assert b"lost" not in hosts.wait_for(sender, receiver)
 
 
-def test_slow_path_is_slower_than_a_detour(hosts: Hosts) -> None:
+def test_datagram_on_a_slow_path_arrives_after_one_on_a_normal_path(hosts: Hosts) -> None:
     hosts.network.slow([("a", "b")], SECONDS_MAX)
     for data in (*[FULL] * 10, b"late"):  # a rate limit admits the first packets at once
         hosts.send("a", "b", data)
@@ -149,17 +150,20 @@ def test_slow_path_is_slower_than_a_detour(hosts: Hosts) -> None:
 def test_reset_breaks_connections_at_both_ends(hosts: Hosts) -> None:
     if not hosts.network.can_reset():
         missing("`ss --kill`", "use a kernel with CONFIG_INET_DIAG_DESTROY")
-    with socket_in("b", socket.SOCK_STREAM) as listener, socket_in("a", socket.SOCK_STREAM) as one:
+    with (
+        socket_in("b", socket.SOCK_STREAM) as listener,
+        socket_in("a", socket.SOCK_STREAM) as client,
+    ):
         listener.bind((hosts.addresses["b"], PORT))
         listener.listen()
-        one.connect((hosts.addresses["b"], PORT))
+        client.connect((hosts.addresses["b"], PORT))
         accepted, _ = listener.accept()
         with accepted:
             hosts.network.reset(["a"])
-            for each in (one, accepted):
-                each.settimeout(SECONDS_MAX)
+            for endpoint in (client, accepted):
+                endpoint.settimeout(SECONDS_MAX)
                 with pytest.raises(ConnectionError):
-                    each.recv(1)
+                    endpoint.recv(1)
 
 
 def test_removed_host_has_no_namespace(hosts: Hosts) -> None:
@@ -168,7 +172,7 @@ def test_removed_host_has_no_namespace(hosts: Hosts) -> None:
     assert not Path("/run/netns/c").exists()
 
 
-def test_rounds_succeed_on_a_network_that_loses_packets(tmp_path: Path) -> None:
+def test_chaos_rounds_pass_on_a_network_that_loses_packets(tmp_path: Path) -> None:
     plans = [
         [at(0.1, Isolate("leader"), 0.9), at(0.3, SlowNetwork("follower"), 1.0)],
         [at(0.1, Unplug("leader"), 0.9), at(1.0, DropOutgoing("leader"), 1.6)],

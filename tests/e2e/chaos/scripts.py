@@ -13,7 +13,8 @@ from tests.support.chaos.plan import Planned
 from tests.support.chaos.rounds import RoundResult, Rounds
 
 KEPT = "KEYDECK_CHAOS_KEEP"
-"""Directory in which failed rounds are kept; default: the test's own directory."""
+"""The environment variable that names the directory for failed rounds. The default is the test's
+directory."""
 
 
 def play(rounds: Rounds, directory: Path, *plan: Planned, number: int) -> RoundResult:

@@ -61,7 +61,7 @@ def test_three_members_survive_kills_partitions_and_full_disks(tmp_path: Path) -
             assert result.operations > 60
 
 
-def test_five_members_survive_two_losses_and_a_replacement(tmp_path: Path) -> None:
+def test_five_members_survive_two_failures_and_a_member_replacement(tmp_path: Path) -> None:
     plans = [
         [at(0.1, Kill("minority"), 0.8), at(0.4, PanicAt("leader"), 1.0)],
         [at(0.1, Replace("follower"), 0.1)],
@@ -75,7 +75,7 @@ def test_five_members_survive_two_losses_and_a_replacement(tmp_path: Path) -> No
         assert "m5" in names and len(names) == 5
 
 
-def test_round_finds_diverging_members_and_lost_events(tmp_path: Path) -> None:
+def test_chaos_round_detects_diverging_members_and_lost_events(tmp_path: Path) -> None:
     with chaos_cluster(tmp_path, 3, keydeck=planted("diverging_state", "lost_events")) as cluster:
         text = "\n".join(Rounds(cluster, seed=3).run([], 0).violations)
     assert "HashKV at revision" in text
@@ -83,7 +83,7 @@ def test_round_finds_diverging_members_and_lost_events(tmp_path: Path) -> None:
     assert "w0.3000: Interest" in text
 
 
-def test_rounds_name_the_cause_of_planted_bugs(tmp_path: Path) -> None:
+def test_chaos_rounds_name_the_cause_of_injected_bugs(tmp_path: Path) -> None:
     """The tests above show that rounds without these bugs succeed."""
     causes = ["continued past the compaction", "which was revoked before"]
     members = planted("watch_past_compaction", "returning_lease")
@@ -98,7 +98,9 @@ def test_rounds_name_the_cause_of_planted_bugs(tmp_path: Path) -> None:
     raise AssertionError(f"not all of {causes} in: {found}")
 
 
-def test_power_loss_shows_acknowledged_writes_that_were_not_synced(tmp_path: Path) -> None:
+def test_simulated_power_loss_exposes_acknowledged_writes_that_were_not_synced(
+    tmp_path: Path,
+) -> None:
     if not can_mount():
         missing("loop devices and ext4", "run `make test` as root")
     with chaos_cluster(tmp_path, 3, keydeck=planted("early_durability"), has_disks=True) as cluster:
@@ -122,7 +124,8 @@ def recorded_call(
 def test_linearizable_read_at_isolated_leader_is_not_stale(
     tmp_path: Path, bugs: Sequence[str]
 ) -> None:
-    """It must not respond with old state (spec/kv.md E2). With the bug, the checker finds it."""
+    """The leader must not return old state (spec/kv.md E2). With the injected bug, the checker
+    reports it."""
     with chaos_cluster(tmp_path, 3, keydeck=planted(*bugs) if bugs else ()) as cluster:
         wait_until(lambda: cluster.leader() is not None, 120, "a leader")
         old, history = cluster.leader(), CallHistory()

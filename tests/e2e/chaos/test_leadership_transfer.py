@@ -38,7 +38,9 @@ def leader_of(cluster: ChaosCluster) -> ChaosMember:
 
 
 def longest_silence(operations: list[Operation]) -> float:
-    moments = sorted(each.completed or 0.0 for each in operations if each.has_changed)
+    moments = sorted(
+        operation.completed or 0.0 for operation in operations if operation.has_changed
+    )
     return max(later - earlier for earlier, later in itertools.pairwise(moments))
 
 
@@ -65,11 +67,11 @@ def test_leader_transfers_leadership_before_it_stops(tmp_path: Path) -> None:
         assert leaders == {finished["target-member-id"]}, "there was a second leader change"
         operations = history.take()
         late = [
-            each
-            for each in operations
-            if each.invoked > ended
-            and not each.response
-            and not each.member.startswith(leader.name)
+            operation
+            for operation in operations
+            if operation.invoked > ended
+            and not operation.response
+            and not operation.member.startswith(leader.name)
         ]
         assert not late, "calls to other members failed"
         print(f"no write for {longest_silence(operations):.3f} s at most")

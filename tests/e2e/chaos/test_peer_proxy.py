@@ -16,7 +16,7 @@ import pytest
 from tests.support.chaos.cluster import Ports
 from tests.support.peer_proxy import PeerProxy, apart, between
 from tests.support.servers import wait_until
-from tests.support.socket_owner import _asked_inode, _listed_inode, socket_owner
+from tests.support.socket_owner import _inode_from_netlink, _inode_from_proc, socket_owner
 
 ANSWER_SECONDS_MAX = 60.0
 SILENCE_SECONDS = 0.3
@@ -103,13 +103,13 @@ def assert_silent(connection: socket.socket) -> None:
     connection.settimeout(ANSWER_SECONDS_MAX)
 
 
-def test_proxy_identifies_the_connecting_member(
+def test_peer_proxy_identifies_the_connecting_member(
     proxy: PeerProxy, connection: socket.socket
 ) -> None:
     assert proxy.links() == [("a", "b")]
 
 
-def test_request_on_a_cut_path_arrives_after_healing(
+def test_request_on_a_cut_network_path_arrives_after_healing(
     proxy: PeerProxy, connection: socket.socket, echo: Echo
 ) -> None:
     proxy.cut([("a", "b")])
@@ -120,7 +120,7 @@ def test_request_on_a_cut_path_arrives_after_healing(
     assert received(connection, 5) == b"later"
 
 
-def test_response_on_a_cut_path_arrives_after_healing(
+def test_response_on_a_cut_network_path_arrives_after_healing(
     proxy: PeerProxy, connection: socket.socket, echo: Echo
 ) -> None:
     proxy.cut([("b", "a")])
@@ -131,7 +131,7 @@ def test_response_on_a_cut_path_arrives_after_healing(
     assert received(connection, 5) == b"heard"
 
 
-def test_close_on_a_cut_path_arrives_after_healing(
+def test_close_on_a_cut_network_path_arrives_after_healing(
     proxy: PeerProxy, connection: socket.socket, echo: Echo
 ) -> None:
     proxy.cut([("b", "a")])
@@ -142,14 +142,18 @@ def test_close_on_a_cut_path_arrives_after_healing(
     assert connection.recv(1) == b""
 
 
-def test_reset_is_seen_by_the_client(proxy: PeerProxy, connection: socket.socket) -> None:
+def test_connection_reset_by_the_peer_proxy_is_seen_by_the_client(
+    proxy: PeerProxy, connection: socket.socket
+) -> None:
     proxy.reset(["b"])
     with contextlib.suppress(ConnectionResetError):
         assert connection.recv(1) == b""
     wait_until(lambda: proxy.links() == [], ANSWER_SECONDS_MAX, "the link is gone")
 
 
-def test_slow_path_still_delivers(proxy: PeerProxy, connection: socket.socket) -> None:
+def test_delayed_network_path_still_delivers_data(
+    proxy: PeerProxy, connection: socket.socket
+) -> None:
     proxy.slow([("a", "b")], 2 * SILENCE_SECONDS)
     sent = monotonic()
     connection.sendall(b"slow")
@@ -157,10 +161,10 @@ def test_slow_path_still_delivers(proxy: PeerProxy, connection: socket.socket) -
     assert monotonic() - sent >= 2 * SILENCE_SECONDS
 
 
-def test_proxy_rejects_processes_that_are_no_members(
+def test_peer_proxy_rejects_processes_that_are_not_members(
     proxy: PeerProxy, port: int, echo: Echo
 ) -> None:
-    """The proxy rejects a process that isn't a member: it belongs to no path that could be cut."""
+    """Such a connection belongs to no path, so it could never be cut."""
     dial = f"""
 import socket
 with socket.create_connection(("127.0.0.1", {port}), 60) as stranger:
@@ -175,15 +179,15 @@ with socket.create_connection(("127.0.0.1", {port}), 60) as stranger:
     assert echo.received == b""
 
 
-def test_between_and_apart_return_directed_paths() -> None:
+def test_between_and_apart_list_the_directed_paths_between_groups() -> None:
     assert between("a", "ab") == [("a", "b")]
     assert sorted(apart("a", "b", "c")) == [
         ("a", "b"), ("a", "c"), ("b", "a"), ("b", "c"), ("c", "a"), ("c", "b"),
     ]  # fmt: skip
 
 
-@pytest.mark.parametrize("find", [_asked_inode, _listed_inode])
-def test_socket_owner_is_found_by_either_method(
+@pytest.mark.parametrize("find", [_inode_from_netlink, _inode_from_proc])
+def test_socket_owner_is_found_through_netlink_and_through_proc(
     find: Callable[[int, int], int], echo: Echo
 ) -> None:
     with socket.create_connection(("127.0.0.1", echo.port)) as connection:

@@ -1,5 +1,5 @@
-"""The files of the author log. They are never synced, so they can contain anything after a crash,
-and they must not keep a member from starting or writing."""
+"""Fuzzes the files of the author log. They are never synced, so a crash can leave anything in them,
+and that must not keep a member from starting or writing."""
 
 from __future__ import annotations
 

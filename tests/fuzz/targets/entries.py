@@ -1,5 +1,5 @@
-"""Committed entries of an etcd leader: every operation with any values, and conf changes. The
-member must apply all of them, and start again afterwards."""
+"""Fuzzes the entries that an etcd leader commits: all operations and conf changes, with any values.
+The member must apply all of them, and be able to restart."""
 
 from __future__ import annotations
 
@@ -16,8 +16,12 @@ from tests.fuzz.loop import until
 from tests.fuzz.member import THREE_MEMBERS, Member, running
 
 FIELDS = internal_pb2.InternalRaftRequest.DESCRIPTOR.fields
-OPERATIONS = [one for one in FIELDS if one.name not in ("ID", "header", "v2")]
-WRITES = [one for one in OPERATIONS if one.name in ("put", "txn", "delete_range", "lease_grant")]
+OPERATIONS = [descriptor for descriptor in FIELDS if descriptor.name not in ("ID", "header", "v2")]
+WRITES = [
+    descriptor
+    for descriptor in OPERATIONS
+    if descriptor.name in ("put", "txn", "delete_range", "lease_grant")
+]
 KNOWN = {**api.KNOWN, "ver": ("3.7.0", "3.6.0"), "hashedPassword": ("aGFzaA==",)}
 TERM = 2
 ROOT = field(1, b"root")
@@ -34,7 +38,8 @@ def command(choose: Choices, member: Member) -> bytes:
 
 
 def legacy_request(choose: Choices, number: int) -> bytes:
-    """Releases up to 3.5 publish attributes and the cluster version like this."""
+    """Encode a v2 request, with which etcd up to 3.5 publishes attributes and the cluster
+    version."""
     path = choose.one_of(("/0/version", f"/0/members/{number:x}/attributes", f"/1/{choose.text()}"))
     attributes = {"name": choose.text("m1"), "clientURLs": choose.one_of((None, [choose.text()]))}
     value = "3.5.0" if path == "/0/version" else json.dumps(attributes)

@@ -1,4 +1,4 @@
-"""JSON for every path of the gateway."""
+"""Fuzzes the JSON bodies of every gateway path."""
 
 from __future__ import annotations
 

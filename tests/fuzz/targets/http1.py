@@ -1,4 +1,4 @@
-"""HTTP/1.1 and WebSocket on the client port, with the plain endpoints behind them."""
+"""Fuzzes HTTP/1.1 and WebSocket on the client port, including the plain HTTP endpoints."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""HTTP/2 frames, HPACK and gRPC's framing. Afterwards the member serves other clients, and no
-connection is left open."""
+"""Fuzzes HTTP/2 frames, HPACK and gRPC framing. Afterwards the member must serve other clients, and
+no connection may be left open."""
 
 from __future__ import annotations
 

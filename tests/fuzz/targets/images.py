@@ -1,4 +1,4 @@
-"""bbolt files with odd rows and damaged pages, given to every command of `kvutl` that reads one."""
+"""Fuzzes the `kvutl` commands that read bbolt files, with malformed rows and damaged pages."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Kubernetes objects of every built-in kind: stored values are shown as JSON and YAML, and edited
-text is stored again."""
+"""Fuzzes the conversion of built-in Kubernetes objects from stored values to JSON and YAML, and
+back."""
 
 from __future__ import annotations
 
@@ -32,14 +32,16 @@ def value_of(choose: Choices, codec: Codec, depth: int) -> int | bytes:
     if isinstance(codec, Message):
         parts, fields = [], list(codec.fields.values())
         for _ in choose.up_to(5 if depth < 6 and fields else 0):
-            one = choose.one_of(fields)
+            chosen = choose.one_of(fields)
             inner = write_field(
-                one.number, one.codec.wire_type, value_of(choose, one.codec, depth + 1)
+                chosen.number, chosen.codec.wire_type, value_of(choose, chosen.codec, depth + 1)
             )
-            if isinstance(one, Map):
-                entry = write_field(2, one.codec.wire_type, value_of(choose, one.codec, depth + 1))
+            if isinstance(chosen, Map):
+                entry = write_field(
+                    2, chosen.codec.wire_type, value_of(choose, chosen.codec, depth + 1)
+                )
                 entry = field(2, choose.one_of((1, b""))) if choose.one_in(12) else entry
-                inner = field(one.number, field(1, choose.blob()) + entry)
+                inner = field(chosen.number, field(1, choose.blob()) + entry)
             parts.append(field(99, choose.blob()) if choose.one_in(30) else inner)
         return choose.damaged(b"".join(parts), 40)
     if codec is CODECS["raw"]:
@@ -52,7 +54,8 @@ def value_of(choose: Choices, codec: Codec, depth: int) -> int | bytes:
 
 
 def read_and_write(choose: Choices) -> None:
-    """A field with a JSON form of its own. Few random objects are deep enough to have one."""
+    """Fuzz a field with a special JSON form directly: few random objects are deep enough to have
+    one."""
     codec = choose.one_of(SPECIAL)
     with suppress(ObjectError):
         content = codec.read(value_of(choose, codec, 0))

@@ -1,4 +1,4 @@
-"""The peer protocol, as one of three members sees it: raft messages in requests and streams,
+"""Fuzzes the peer protocol of one member out of three: Raft messages in requests and streams,
 snapshots, the HTTP API of the peer port, and the responses of other members."""
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ REASONS_TO_STOP = (
     "asked to commit|conflicts with the log|the received database"
     "|takes the revision back|log entry|legacy request|not a raftpb.ConfChange"
 )
-"""Members trust each other. A leader that contradicts what is committed, sends a snapshot without
-a database, or commits an undecodable entry stops a member."""
+"""Errors with which a member may stop, because members trust each other: the leader contradicts
+committed entries, sends a snapshot without a database, or commits an undecodable entry."""
 FREQUENT = (MessageType.APPEND, MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT)
 PUT = field(4, field(1, b"a")) + field(100, field(1, 1))
 PATHS = (
@@ -42,14 +42,14 @@ FORWARDED = ("Lease/LeaseKeepAlive", "Lease/LeaseTimeToLive", "Cluster/MemberPro
 
 
 class Peers:
-    """Plays the two other members."""
+    """Simulates the other two members of the cluster."""
 
     def __init__(self, choose: Choices, member: Member) -> None:
         self.choose, self.member, self.node = choose, member, member.node
         self.ids = [voter for voter in self.node.conf_state.voters if voter != self.node.id]
         self.streams: dict[bytes, tuple[Wire, AppendWriter]] = {}
         self.following = self.ids[:1]
-        """Members that also respond as correct followers do. The other one lags behind."""
+        """The members that also respond as correct followers. The other member lags behind."""
 
     def follow(self, message: Message) -> None:
         if message.to in self.following and message.type in RESPONSES:

@@ -1,4 +1,4 @@
-"""Stored records that Keydeck didn't write: a restored database is read, changed and compacted.
+"""Fuzzes stored records: a database with unusual records is restored, read, changed and compacted.
 
 The restore or the start may refuse the database. A member that has started must keep running.
 """

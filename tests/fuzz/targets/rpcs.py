@@ -1,4 +1,4 @@
-"""gRPC requests of every service. A member that only has the log must reach the same state."""
+"""Fuzzes the gRPC requests of every service. Replaying the log must lead to the same state."""
 
 from __future__ import annotations
 

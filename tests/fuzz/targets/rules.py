@@ -1,4 +1,4 @@
-"""Rules for a prefix, stored with and without a check, and the values that they apply to."""
+"""Fuzzes prefix rules, stored with and without validation, and the values that they apply to."""
 
 from __future__ import annotations
 

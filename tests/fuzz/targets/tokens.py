@@ -1,4 +1,4 @@
-"""Auth tokens: simple ones, and JSON Web Tokens with any claims and a valid signature."""
+"""Fuzzes auth tokens: simple tokens, and JSON Web Tokens with any claims and a valid signature."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""A data directory of etcd with odd WAL segments and `.snap` files: `kvutl` reads it, and a member
-converts it and starts, or refuses with a message."""
+"""Fuzzes etcd's WAL segments and `.snap` files. `kvutl` reads the data directory, and a member must
+either convert it and start, or exit with a message."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def odd(choose: Choices, data: bytes, kind: type) -> bytes:
 
 
 def records(choose: Choices, first: int) -> list[tuple[int, bytes]]:
-    """Of the segment that begins with the entry `first`."""
+    """Return the records of the WAL segment that begins with entry `first`."""
     found = [(RecordType.CRC, b""), (RecordType.METADATA, field(1, MEMBER) + field(2, 9))]
     if first == 1:
         found.append((RecordType.SNAPSHOT, field(1, 0) + field(2, 0)))

@@ -61,7 +61,7 @@ def main() -> int:
                 print(f"caught after {monotonic() - began:.0f} s", flush=True)
                 break
     print_summary(results)
-    bad = [each for each in results if each.violations]
+    bad = [result for result in results if result.violations]
     if not bad:
         shutil.rmtree(runs, ignore_errors=True)
     return int(bool(bad) != bool(options.plant))
@@ -100,7 +100,7 @@ def one_cluster(
     until: float,
     has_disks: bool,
 ) -> Iterator[RoundResult]:
-    """Run rounds on one cluster until one of them fails; keep the files of that one."""
+    """Run rounds on one cluster until a round fails, and keep the files of that round."""
     directory = runs / f"from-round-{done}"
     first, _, last = options.ports.partition("-")
     ports = Ports(int(first), int(last))
@@ -143,7 +143,7 @@ def etcd_command() -> tuple[str, ...]:
 
 
 def print_violations(violations: list[str]) -> None:
-    """Print the first ones, which name the cause if it is known; the kept files have all."""
+    """Print the first violations, which name the cause if it is known. The saved files have all."""
     for text in violations[:VIOLATIONS_SHOWN]:
         print(textwrap.shorten(text, VIOLATION_CHARACTERS), flush=True)
     if len(violations) > VIOLATIONS_SHOWN:
@@ -151,7 +151,7 @@ def print_violations(violations: list[str]) -> None:
 
 
 def print_summary(results: list[RoundResult]) -> None:
-    bad = [each for each in results if each.violations]
+    bad = [result for result in results if result.violations]
     print(
         f"{len(results)} rounds, {sum(r.operations for r in results)} operations, "
         f"{sum(r.unknown for r in results)} of unknown outcome, {len(bad)} rounds with violations"

@@ -1,5 +1,5 @@
-"""The members of a chaos run, connected by a network that can fail: the proxy, or namespaces with
-virtual cables."""
+"""The members of a chaos run. They are connected through the peer proxy or through network
+namespaces, so that the network can be made to fail."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ START_SECONDS_MAX = 120.0
 
 
 class Ports:
-    """Free ports of a given range, or of the range that all tests share."""
+    """Allocates free ports from a given range, or from the range that all tests share."""
 
     def __init__(self, first: int = 0, last: int = 0) -> None:
         self._left = iter(range(first, last + 1)) if first else None
@@ -52,13 +52,14 @@ class Ports:
 
 @dataclass(eq=False)
 class ChaosMember(ClusterMember):
-    """A member that is restarted. The history distinguishes its processes by `label`."""
+    """A member that can be killed and restarted. `label` identifies its current process in the
+    history."""
 
     failpoint_port: int = 0
-    lives: int = 0
+    start_count: int = 0
     is_etcd: bool = False
     disk: Disk | None = None
-    """Its own small file system, if the run uses them."""
+    """The member's separate small file system, if the run uses them."""
     _log_read: int = 0
 
     __eq__ = object.__eq__  # compare by identity: fields of two members may be equal
@@ -70,11 +71,11 @@ class ChaosMember(ClusterMember):
 
     @property
     def label(self) -> str:
-        return f"{self.name}#{self.lives}"
+        return f"{self.name}#{self.start_count}"
 
     def spawn(self) -> None:
         if not self.process.running():
-            self.lives += 1
+            self.start_count += 1
             if self.disk is not None:
                 self.disk.restore_power()
             self.process.spawn()
@@ -131,7 +132,8 @@ class ChaosMember(ClusterMember):
 
 
 class ChaosCluster:
-    """Owner: the thread that runs the rounds. `members` is replaced as a whole, never changed."""
+    """A cluster and its network, for fault injection. `members` is always replaced, never modified
+    in place. Owner: the thread that runs the rounds."""
 
     def __init__(
         self,
@@ -150,11 +152,11 @@ class ChaosCluster:
         self.members: list[ChaosMember] = []
         self._ports = ports
         self._has_disks = has_disks
-        self._made = 0
+        self._created_count = 0
         self.network = Namespaces() if in_namespaces else PeerProxy(self._pids)
         for number in range(size):
             command = etcd if etcd and number == 0 else ()
-            self._make(command)
+            self._create_member(command)
         initial = ",".join(f"{m.name}={m.peer_url}" for m in self.members)
         for member in self.members:
             member.process.initial_cluster = initial
@@ -162,9 +164,9 @@ class ChaosCluster:
     def _pids(self) -> dict[str, int]:
         return {m.name: m.process.pid for m in self.members if m.process.process is not None}
 
-    def _make(self, etcd: Sequence[str]) -> ChaosMember:
-        name = f"m{self._made}"
-        self._made += 1
+    def _create_member(self, etcd: Sequence[str]) -> ChaosMember:
+        name = f"m{self._created_count}"
+        self._created_count += 1
         failpoints = self._ports.take()
         process = ServerProcess(
             etcd or self._keydeck,
@@ -188,9 +190,9 @@ class ChaosCluster:
             process.host, prefix = self.network.add(process.name)
             process.command = (*prefix, *process.command)
         else:
-            own = self._ports.take()
-            process.flags = (f"--listen-peer-urls=http://127.0.0.1:{own}", *process.flags)
-            self.network.open(process.name, process.peer_port, own)
+            listen_port = self._ports.take()
+            process.flags = (f"--listen-peer-urls=http://127.0.0.1:{listen_port}", *process.flags)
+            self.network.open(process.name, process.peer_port, listen_port)
 
     def start(self) -> None:
         for member in self.members:
@@ -200,15 +202,15 @@ class ChaosCluster:
 
     def new_member(self) -> ChaosMember:
         """Create a member that is neither started nor added to the cluster yet."""
-        member = self._make(())
+        member = self._create_member(())
         known = ",".join(f"{m.name}={m.peer_url}" for m in self.members)
         member.process.initial_cluster = known
         member.process.flags = ("--initial-cluster-state=existing", *member.process.flags)
         return member
 
     def drop(self, member: ChaosMember) -> None:
-        """End the process of a removed member and forget the member."""
-        self.members = [each for each in self.members if each is not member]
+        """Stop the process of a removed member and drop it from `members`."""
+        self.members = [other for other in self.members if other is not member]
         self.network.forget(member.name)
         member.kill()
         member.close()

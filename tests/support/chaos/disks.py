@@ -1,4 +1,4 @@
-"""A small file system for each member that fills up and loses unsynced writes in a power failure.
+"""A small file system for each member, to simulate full disks and power failures.
 
 It is ext4 on an image in memory. `cut_power` is the ioctl that xfstests uses: the file system stops
 at once, and everything that its journal and syncs have not written to the image is lost: data,
@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 DISK_BYTES = 384 * 1024 * 1024
-"""Room for two log segments and the database."""
+"""The size of a disk: enough for two WAL segments and the database."""
 EXT4_IOC_SHUTDOWN = 0x8004587D
 WITHOUT_FLUSHING_THE_JOURNAL = 2
 
@@ -24,7 +24,8 @@ class Disk:
     """A mounted file system. Owner: the thread that runs the rounds."""
 
     def __init__(self, directory: Path, size_bytes: int = DISK_BYTES) -> None:
-        """Mount it at `directory`. Raises OSError if mounting isn't possible."""
+        """Create the file system and mount it at `directory`. Raises OSError if mounting isn't
+        possible."""
         self.directory = directory
         self._memory = directory.with_name(directory.name + ".disk")
         self._image = self._memory / "0"
@@ -46,11 +47,11 @@ class Disk:
 
     @property
     def ballast(self) -> Path:
-        """The file that fills the disk."""
+        """The path of the file that is used to fill the disk."""
         return self.directory / "ballast"
 
     def cut_power(self) -> None:
-        """Lose everything that isn't synced. Every later access fails."""
+        """Simulate a power failure: unsynced writes are lost, and every later access fails."""
         if self._has_power:
             self._has_power = False
             handle = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
@@ -61,7 +62,7 @@ class Disk:
                 os.close(handle)
 
     def restore_power(self) -> None:
-        """Mount the image that is left.
+        """Mount the disk image again after a power failure.
 
         It is copied first: other mount namespaces may keep the stopped file system mounted, and
         the original image would then be mounted in that state.
@@ -95,7 +96,7 @@ def mount_tmpfs(directory: Path, size_bytes: int) -> bool:
 
 
 def unmount(directory: Path) -> None:
-    # Lazily: a process that still has a file open keeps it until it ends.
+    # Unmount lazily: a process that still has a file open keeps the mount until it exits.
     subprocess.run(["umount", "-l", directory], capture_output=True, check=False)
 
 
@@ -106,7 +107,7 @@ def _run(*command: str) -> None:
 
 
 def can_mount() -> bool:
-    """Whether such file systems are possible: they need root, loop devices and ext4."""
+    """Whether this process can create a `Disk`, which needs root, loop devices and ext4."""
     with tempfile.TemporaryDirectory() as directory:
         try:
             disk = Disk(Path(directory) / "probe", size_bytes=16 * 1024 * 1024)

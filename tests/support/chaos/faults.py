@@ -1,4 +1,4 @@
-"""Faults. Each one begins, lasts and ends; `ChaosCluster.repair` undoes what is left.
+"""The faults of a chaos run. `ChaosCluster.repair` undoes any fault that is still active.
 
 The targets are chosen when a fault begins: the current leader, a follower, a minority or all.
 """
@@ -26,7 +26,7 @@ BALLAST_PIECE = bytes(1024 * 1024)
 
 @dataclass
 class FaultContext:
-    """Access to the cluster for a fault. Owner: the thread that runs the round."""
+    """Gives a fault access to the cluster. Owner: the thread that runs the round."""
 
     cluster: ChaosCluster
     history: CallHistory
@@ -34,9 +34,9 @@ class FaultContext:
     base_revision: int
     notes: list[tuple[float, str]] = field(default_factory=list)
     leader_losses: list[float] = field(default_factory=list)
-    """When a leader became unreachable, by the history's clock."""
+    """The times at which a leader became unreachable, on the history's clock."""
     leader_terminations: list[float] = field(default_factory=list)
-    """When a leader was sent SIGTERM."""
+    """The times at which a leader was sent SIGTERM."""
     _never: threading.Event = field(default_factory=threading.Event)
 
     def note(self, text: str) -> None:
@@ -54,12 +54,12 @@ class FaultContext:
         leader = self.cluster.leader()
         if who == "leader" and leader is not None:
             return [leader]
-        others = [each for each in members if each is not leader]
+        others = [member for member in members if member is not leader]
         return [self.rng.choice(others if who == "follower" else members)]
 
 
 class Fault:
-    """`who` selects the targets: leader, follower, one, minority, all."""
+    """Base class of faults. `who` selects the targets: leader, follower, one, minority or all."""
 
     may_end_process = False
     """Whether processes may end because of this fault."""
@@ -99,7 +99,7 @@ class Fault:
 
 
 class Kill(Fault):
-    """SIGKILL; the processes are started again at the end."""
+    """Kill the targets with SIGKILL, and restart them when the fault ends."""
 
     may_end_process = True
 
@@ -119,7 +119,8 @@ class Kill(Fault):
 
 
 class PowerLoss(Kill):
-    """Lose unsynced writes while the disk is slow; without own disks, a SIGKILL."""
+    """Slow down the targets' WAL syncs, then kill them and discard their unsynced writes. Members
+    without a separate disk are only killed."""
 
     def makes_unreachable(self) -> bool:
         return False  # not immediately, which would distort the measured failover times
@@ -137,7 +138,7 @@ class PowerLoss(Kill):
 
 
 class Terminate(Kill):
-    """SIGTERM: a leader transfers leadership first."""
+    """Stop the targets with SIGTERM. A leader transfers leadership first."""
 
     def makes_unreachable(self) -> bool:
         return False
@@ -156,7 +157,7 @@ class Terminate(Kill):
 
 
 class Pause(Fault):
-    """SIGSTOP and SIGCONT."""
+    """Suspend the targets with SIGSTOP, and resume them with SIGCONT."""
 
     def makes_unreachable(self) -> bool:
         return True
@@ -201,7 +202,7 @@ class DropIncoming(Isolate):
 
 
 class Bridge(DropIncoming):
-    """Split the others into two halves that reach each other only through the target."""
+    """Split the other members into two halves that reach each other only through the target."""
 
     def inject(self, context: FaultContext) -> None:
         others = self.others(context)
@@ -236,7 +237,7 @@ class Resets(Fault):
 
 
 class Slowed(Fault):
-    """Delay the failpoints `places` by one of `milliseconds`."""
+    """Sleep at the failpoints `places`, for a duration chosen from `milliseconds`."""
 
     places: tuple[str, ...] = ()
     milliseconds: tuple[int, ...] = ()
@@ -280,7 +281,7 @@ DEADLY_PLACES = (
 
 
 class PanicAt(Kill):
-    """Die at a failpoint when it is next passed; the process is started again at the end."""
+    """Make the targets panic at a failpoint, and restart them when the fault ends."""
 
     def makes_unreachable(self) -> bool:
         return False
@@ -319,7 +320,7 @@ class FullDisk(Kill):
 
 
 class Operate(Fault):
-    """An operator's request in the middle of other faults; it may be rejected."""
+    """Send a maintenance request while other faults are active. The request may be rejected."""
 
     def inject(self, context: FaultContext) -> None:
         for member in self.targets:
@@ -334,7 +335,9 @@ class Operate(Fault):
 
 class MoveLeader(Operate):
     def operate(self, context: FaultContext, member: ChaosMember) -> None:
-        status = [each.status_or_none() for each in context.cluster.members if each is not member]
+        status = [
+            other.status_or_none() for other in context.cluster.members if other is not member
+        ]
         targets = [answer.header.member_id for answer in status if answer is not None]
         if targets:
             request = rpc.MoveLeaderRequest(targetID=context.rng.choice(targets))
@@ -354,7 +357,8 @@ class Backup(Operate):
 
 
 class Compact(Operate):
-    """Compact up to the start of the round at most: the check at the end reads all later events."""
+    """Compact, but not beyond the start of the round, because the final check reads all later
+    events."""
 
     def operate(self, context: FaultContext, member: ChaosMember) -> None:
         request = rpc.CompactionRequest(
@@ -414,4 +418,4 @@ WITH_CABLES: tuple[Kind, ...] = (
     (3, SlowNetwork, "leader"),
     (3, SlowNetwork, "one"),
 )
-"""Additional network faults for members in namespaces."""
+"""Additional network faults for members that run in network namespaces."""

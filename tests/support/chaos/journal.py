@@ -1,4 +1,4 @@
-"""Files kept of a failed round, sufficient to check its history again.
+"""Saves and loads the records of a failed round, so that its history can be checked again.
 
 One JSON object per line. A message is stored as the name of its type and its bytes in hexadecimal.
 """
@@ -17,10 +17,10 @@ from tests.support.linearizability import Operation, Start
 
 
 def save(directory: Path, result: RoundResult) -> Path:
-    """Write the log, violations and history; the members' own logs are in the same directory."""
+    """Write the round's log, violations and history to the directory with the members' logs."""
     directory.mkdir(parents=True, exist_ok=True)
-    story = [str(result), *(f"{when:9.3f} {what}" for when, what in result.notes), ""]
-    (directory / "story.txt").write_text("\n".join([*story, *result.violations]) + "\n")
+    lines = [str(result), *(f"{when:9.3f} {what}" for when, what in result.notes), ""]
+    (directory / "story.txt").write_text("\n".join([*lines, *result.violations]) + "\n")
     evidence = result.evidence
     if evidence is not None:
         write_history(directory / "history.jsonl", evidence.operations)
@@ -33,15 +33,15 @@ def save(directory: Path, result: RoundResult) -> Path:
 
 def write_history(path: Path, operations: Iterable[Operation]) -> None:
     with path.open("w") as file:
-        for each in operations:
+        for operation in operations:
             line = {
-                "client": each.client,
-                "member": each.member,
-                "invoked": each.invoked,
-                "completed": each.completed,
-                "is_refused": each.is_refused,
-                "request": _named(each.request),
-                "response": None if each.response is None else _named(each.response),
+                "client": operation.client,
+                "member": operation.member,
+                "invoked": operation.invoked,
+                "completed": operation.completed,
+                "is_refused": operation.is_refused,
+                "request": _named(operation.request),
+                "response": None if operation.response is None else _named(operation.response),
             }
             file.write(json.dumps(line) + "\n")
 

@@ -1,4 +1,4 @@
-"""A client whose keys are attached to leases that it renews for a while, then leaves or revokes.
+"""A client that grants leases, attaches keys, renews the leases, and then revokes or abandons them.
 
 No other client changes its keys (`lease/…`), so a deletion of one of them means that its lease has
 ended. A lease may expire at any time: the history therefore contains a revoke of unknown outcome,
@@ -25,7 +25,8 @@ PAUSE_SECONDS = 0.3
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """The lease was granted or renewed for `ttl_seconds` at some time after `sent`."""
+    """An acknowledged grant or renewal. The lease lasts at least `ttl_seconds` from the time
+    `sent`."""
 
     lease: int
     sent: float
@@ -34,7 +35,7 @@ class Renewal:
 
 @dataclass(frozen=True, slots=True)
 class LeaseList:
-    """The leases of one member after it has applied everything acknowledged before."""
+    """The leases that one member lists after it has applied all acknowledged writes."""
 
     leases: frozenset[int]
     completed: float
@@ -45,26 +46,26 @@ class LeaseClient(threading.Thread):
         super().__init__(name=caller.name, daemon=True)
         self.renewals: list[Renewal] = []
         self.revoked: set[int] = set()
-        """Leases that a revoke was sent for, whatever its outcome."""
+        """Leases for which a revoke was sent, regardless of its outcome."""
         self.ended: set[int] = set()
         """Leases whose revoke was acknowledged."""
         self._caller = caller
-        self._dice = caller.rng
+        self._rng = caller.rng
         self._stopping = stopping
         self._number = 0
 
     def run(self) -> None:
         try:
             while not self._stopping.is_set():
-                self._live()
+                self._use_one_lease()
                 self._stopping.wait(PAUSE_SECONDS)
         finally:
             self._caller.close()
 
-    def _live(self) -> None:
+    def _use_one_lease(self) -> None:
         """Grant a lease, attach keys, renew it a few times and sometimes revoke it."""
         caller, sent = self._caller, self._caller.history.now()
-        request = rpc.LeaseGrantRequest(TTL=self._dice.randint(2, 4))
+        request = rpc.LeaseGrantRequest(TTL=self._rng.randint(2, 4))
         granted = caller.call(lambda channel: services.LeaseStub(channel).LeaseGrant, request)
         if granted is None:
             return
@@ -75,10 +76,10 @@ class LeaseClient(threading.Thread):
             key = PREFIX + f"{caller.name}-{self._number}".encode()
             put = rpc.PutRequest(key=key, value=b"%d" % granted.ID, lease=granted.ID)
             caller.call(lambda channel: services.KVStub(channel).Put, put)
-        for _ in range(self._dice.randrange(5)):
+        for _ in range(self._rng.randrange(5)):
             self._stopping.wait(PAUSE_SECONDS)
             self._renew(granted.ID)
-        if self._dice.random() < 0.3:
+        if self._rng.random() < 0.3:
             self.revoked.add(granted.ID)
             revoke = rpc.LeaseRevokeRequest(ID=granted.ID)
             if caller.call(lambda channel: services.LeaseStub(channel).LeaseRevoke, revoke):

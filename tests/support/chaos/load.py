@@ -24,9 +24,10 @@ from tests.support.retries import Attempts
 CALL_SECONDS_MAX = 2.0
 SHORT_SECONDS = (0.005, 0.02, 0.2)
 SHORT_SHARE = 0.05
-"""Of the calls, so that deadlines pass while entries are on their way."""
+"""The fraction of calls with a short deadline, which may pass while the entry is being
+replicated."""
 ROUNDING_SECONDS = 0.002
-"""grpcio counts in milliseconds, so its own timer may end a call this much before the deadline."""
+"""How long before its deadline grpcio may end a call, because it rounds to milliseconds."""
 KEYS = [b"k%02d" % number for number in range(12)]
 ALL_KEYS = (b"k", b"l")
 PAUSE_SECONDS_MAX = 0.03
@@ -64,7 +65,7 @@ class CallHistory:
 
 
 class Caller:
-    """Sends the calls of one client. `member` is the target of the next one."""
+    """Sends the calls of one client. `member` is the member that receives the next call."""
 
     def __init__(
         self, name: str, cluster: ChaosCluster, history: CallHistory, rng: random.Random
@@ -83,7 +84,7 @@ class Caller:
         return self._member
 
     def move_on(self) -> None:
-        others = [each for each in self._cluster.members if each is not self._member]
+        others = [member for member in self._cluster.members if member is not self._member]
         self._member = self.rng.choice(others) if others else None
 
     def channel(self) -> grpc.Channel:
@@ -143,7 +144,7 @@ class Client(threading.Thread):
         self.succeeded = 0
         self._short_share = short_share
         self._caller = caller
-        self._dice = caller.rng
+        self._rng = caller.rng
         self._stopping = stopping
         self._number = 0
         self._seen: dict[bytes, int] = {}
@@ -151,20 +152,20 @@ class Client(threading.Thread):
     def run(self) -> None:
         try:
             while not self._stopping.is_set():
-                pick, request = self._invent()
+                pick, request = self._random_request()
                 answer = self._caller.call(pick, request, self._timeout_seconds())
                 if answer is None:
                     self._stopping.wait(FAILURE_PAUSE_SECONDS)
                     continue
                 self.succeeded += 1
                 self._learn(answer)
-                self._stopping.wait(self._dice.random() * PAUSE_SECONDS_MAX)
+                self._stopping.wait(self._rng.random() * PAUSE_SECONDS_MAX)
         finally:
             self._caller.close()
 
     def _timeout_seconds(self) -> float:
-        is_short = self._dice.random() < self._short_share
-        return self._dice.choice(SHORT_SECONDS) if is_short else CALL_SECONDS_MAX
+        is_short = self._rng.random() < self._short_share
+        return self._rng.choice(SHORT_SECONDS) if is_short else CALL_SECONDS_MAX
 
     def _learn(self, answer: Any) -> None:
         for kv in kvs_shown(answer):
@@ -174,27 +175,28 @@ class Client(threading.Thread):
         self._number += 1
         return f"{self._caller.name}-{self._number}".encode()
 
-    def _invent(self) -> tuple[Callable[[grpc.Channel], Any], Any]:
-        rng = self._dice.random()
-        key = self._dice.choice(KEYS)
+    def _random_request(self) -> tuple[Callable[[grpc.Channel], Any], Any]:
+        rng = self._rng.random()
+        key = self._rng.choice(KEYS)
         if rng < 0.30:
             return _put, rpc.PutRequest(key=key, value=self._value(), prev_kv=rng < 0.1)
         if rng < 0.45:
             return _txn, self._swap(key)
         if rng < 0.55:
-            return _txn, self._pair(key, self._dice.choice(KEYS))
+            return _txn, self._pair(key, self._rng.choice(KEYS))
         if rng < 0.62:
-            end = self._dice.choice([b"", b"", self._dice.choice(KEYS)])
+            end = self._rng.choice([b"", b"", self._rng.choice(KEYS)])
             request = rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=rng < 0.59)
             return _delete, request
-        is_local = self._dice.random() < 0.4
+        is_local = self._rng.random() < 0.4
         if rng < 0.85:
             return _range, rpc.RangeRequest(key=key, serializable=is_local)
         first, end = ALL_KEYS
         return _range, rpc.RangeRequest(key=first, range_end=end, serializable=is_local)
 
     def _swap(self, key: bytes) -> rpc.TxnRequest:
-        """Change a key only if it hasn't changed since this client read it."""
+        """Return a transaction that changes a key only if it hasn't changed since this client read
+        it."""
         put = rpc.PutRequest(key=key, value=self._value())
         seen = self._seen.get(key, 0)
         return rpc.TxnRequest(
@@ -203,12 +205,12 @@ class Client(threading.Thread):
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
         )
 
-    def _pair(self, one: bytes, other: bytes) -> rpc.TxnRequest:
-        """Put one key and delete another in the same transaction."""
-        put = rpc.PutRequest(key=one, value=self._value())
+    def _pair(self, put_key: bytes, deleted_key: bytes) -> rpc.TxnRequest:
+        """Return a transaction that puts one key and deletes another."""
+        put = rpc.PutRequest(key=put_key, value=self._value())
         ops = [rpc.RequestOp(request_put=put)]
-        if one != other:
-            gone = rpc.DeleteRangeRequest(key=other, prev_kv=True)
+        if put_key != deleted_key:
+            gone = rpc.DeleteRangeRequest(key=deleted_key, prev_kv=True)
             ops.append(rpc.RequestOp(request_delete_range=gone))
         return rpc.TxnRequest(success=ops)
 

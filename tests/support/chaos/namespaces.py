@@ -31,11 +31,11 @@ from tests.support.peer_proxy import Direction
 INSIDE = "KEYDECK_IN_NAMESPACES"
 NETWORK = "10.89.0"
 HARNESS = 254
-"""The host number of the clients on the bridge."""
+"""The last byte of the clients' IP address on the bridge."""
 NOWHERE = "02:00:00:00:ff:ff"
 PACKET_BITS = 1500 * 8
 QUEUE_PACKETS = 30
-"""Queue length of a rate-limited path; further packets are lost, as on a real one."""
+"""Queue length of a rate-limited path. Further packets are dropped."""
 UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 AS_SOMEBODY = ("unshare", "--user", "--map-root-user", *UNSHARE[1:])
 PROBE_SECONDS_MAX = 30.0
@@ -68,14 +68,14 @@ def prefix() -> tuple[str, ...]:
 
 
 def enter(arguments: Sequence[str]) -> None:
-    """Run this program again inside namespaces. Returns only there."""
+    """Re-execute this program inside new namespaces, or return if it already runs in them."""
     if not os.environ.get(INSIDE):
         command = [*prefix(), sys.executable, *arguments]
         os.execvpe(command[0], command, {**os.environ, INSIDE: "1"})
 
 
 class Namespaces:
-    """The bridge and its hosts. Can only be created inside (`enter`)."""
+    """A network bridge with one namespace per member. Call `enter` before creating it."""
 
     def __init__(self) -> None:
         assert os.environ.get(INSIDE), "needs its own namespaces"
@@ -118,7 +118,7 @@ class Namespaces:
             _ip(f"link set dev {name} down")
 
     def slow(self, paths: Iterable[Direction], seconds: float) -> None:
-        """Delay each packet on these paths by `seconds`; see above for the mechanism."""
+        """Delay each packet on these paths by `seconds`. The module docstring explains how."""
         kept: dict[str, list[str]] = {}
         for sender, receiver in paths:
             kept.setdefault(sender, []).append(_address(self._numbers[receiver]))
@@ -137,7 +137,8 @@ class Namespaces:
             _ip(f"link set dev {name} up")
             _tc(name, "qdisc del dev eth0 root", may_fail=True)
         self._set_neighbours(
-            [(one, other) for one in self._numbers for other in self._numbers], is_open=True
+            [(sender, receiver) for sender in self._numbers for receiver in self._numbers],
+            is_open=True,
         )
 
     def close(self) -> None:
@@ -150,9 +151,9 @@ class Namespaces:
         """Whether the kernel allows `ss -K` to reset a connection."""
         with socket.create_server(("127.0.0.1", 0)) as listener:
             port = listener.getsockname()[1]
-            with socket.create_connection(("127.0.0.1", port)) as one:
+            with socket.create_connection(("127.0.0.1", port)) as connection:
                 _run("ss", "-K", "-t", "state", "established", f"dport = {port}")
-                return one.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
+                return connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
 
     def can_delay(self) -> bool:
         """Whether `slow` delays packets without limiting the rate."""
@@ -196,7 +197,7 @@ def _ip(words: str, namespace: str = "") -> None:
 
 
 def _tc(namespace: str, words: str, *, may_fail: bool = False) -> bool:
-    """`may_fail`: returns False instead of raising an error."""
+    """Run `tc` in a namespace. If `may_fail` is set, return False instead of raising an error."""
     where = ("-n", namespace) if namespace else ()
     return _run("tc", *where, *words.split(), may_fail=may_fail)
 
@@ -209,7 +210,7 @@ def _run(*command: str, may_fail: bool = False) -> bool:
 
 
 def _probe() -> None:
-    """Try everything that a run needs."""
+    """Check that this machine supports every operation that a run needs."""
     network = Namespaces()
     network.add("a")
     network.add("b")

@@ -29,7 +29,8 @@ class Planned:
 def plan_round(
     rng: random.Random, *, has_disks: bool, mixable: Sequence[Kind] = MIXABLE
 ) -> list[Planned]:
-    """One fault in a third of the rounds, so that its effect can be measured; else up to three."""
+    """Choose the faults of a round. A third of the rounds have a single fault, so that its effect
+    can be measured. The others have up to three."""
     chance = rng.random()
     if chance < REPLACE_CHANCE:
         return [Planned(Replace("one"), 0.5, 0.5)]

@@ -1,4 +1,4 @@
-"""A member with planted bugs: `python -m tests.support.chaos.planted BUG,BUG FLAGS…`.
+"""Runs a member with injected bugs: `python -m tests.support.chaos.planted BUG,BUG FLAGS…`.
 
 The bugs are those of tests/sim/mutants/members.py; the flags are the server's.
 """
@@ -14,7 +14,7 @@ from tests.sim.mutants.members import MEMBER_MUTANTS
 
 
 def planted(*bugs: str) -> tuple[str, ...]:
-    """The command of a member with these bugs."""
+    """Return the command that starts a member with these bugs."""
     return (sys.executable, "-m", "tests.support.chaos.planted", ",".join(bugs))
 
 

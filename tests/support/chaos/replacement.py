@@ -23,7 +23,8 @@ T = TypeVar("T")
 
 
 class Replace(Fault):
-    """The only fault of its round: membership changes are rejected in an unhealthy cluster."""
+    """Replace a member with a new one. This must be the only fault of its round, because an
+    unhealthy cluster rejects membership changes."""
 
     def inject(self, context: FaultContext) -> None:
         (target,) = self.targets
@@ -40,9 +41,9 @@ class Replace(Fault):
         context.note(f"  {new_member.label} votes")
 
     def _helper(self, context: FaultContext) -> ChaosMember:
-        """A member that can be sent membership requests."""
-        unfit = {each.name for each in self.targets}
-        fit = [m for m in context.cluster.members if m.name not in unfit and m.lives]
+        """Return a member that can receive the membership requests."""
+        unfit = {target.name for target in self.targets}
+        fit = [m for m in context.cluster.members if m.name not in unfit and m.start_count]
         return context.rng.choice(fit)
 
     def _remove(self, context: FaultContext, number: int) -> None:

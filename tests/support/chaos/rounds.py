@@ -1,4 +1,5 @@
-"""One round: load, faults, repair, and the check of everything recorded."""
+"""Runs a chaos round: apply load, inject faults, repair the cluster, and check the recorded
+history."""
 
 from __future__ import annotations
 
@@ -22,23 +23,23 @@ from tests.support.chaos.leases import LeaseClient, LeaseList
 from tests.support.chaos.load import READS, Caller, CallHistory, Client, start_clients
 from tests.support.chaos.plan import Planned
 from tests.support.chaos.slow_watches import overtake_slow_watches
-from tests.support.chaos.verdict import Evidence, Verdict, judge
+from tests.support.chaos.verdict import Evidence, Verdict, check_round
 from tests.support.chaos.watching import ResumingWatch, read_log, start_watches
 from tests.support.linearizability import Operation, Start
 from tests.support.servers import wait_until
 
 WARM_OPERATIONS = 60
 MORE_SUCCESSES = 3
-"""Calls that each client must complete after the repair."""
+"""The number of calls that each client must complete after the repair."""
 SERVE_SECONDS_MAX = 120.0
 CLIENT_SECONDS_MAX = 60.0
 RESTARTS_MAX = 3
-"""Of a member that ends although no fault is left."""
+"""How often a member is restarted if it exits after all faults have ended."""
 AFTER_SECONDS = 0.5
 """The load continues for this long after the last fault, which may have late effects."""
 SLOW_WATCHES_CHANCE = 0.5
-"""Probability of testing slow watches before a round. Their compaction removes most of the history
-that a compaction within the round could remove."""
+"""Probability that a round begins with slow watches. Their compaction removes most of the history,
+which leaves little for a compaction within the round."""
 UNRESOLVED_SECONDS_MAX = 60.0
 """After this time a call of unknown outcome can no longer take effect."""
 EVERYTHING = (b"\0", b"\0")
@@ -55,7 +56,7 @@ class RoundResult:
     revision: int = 0
     seconds: float = 0.0
     failover_seconds: float | None = None
-    """From the loss of a leader, if that is the only fault, to the next acknowledged write."""
+    """Time from the loss of a leader to the next acknowledged write, if that is the only fault."""
     write_gap_seconds: float | None = None
     """The longest time without an acknowledged write around a SIGTERM to the leader."""
     violations: list[str] = field(default_factory=list)
@@ -63,7 +64,7 @@ class RoundResult:
     evidence: Evidence | None = None
 
     def __str__(self) -> str:
-        faults = ", ".join(str(each) for each in self.plan) or "nothing"
+        faults = ", ".join(str(planned) for planned in self.plan) or "nothing"
         text = (
             f"round {self.number}: {faults}: {self.operations} operations, {self.unknown} unknown "
             f"of which {self.unknown_that_happened} happened, revision {self.revision}"
@@ -77,7 +78,8 @@ class RoundResult:
 
 
 class Rounds:
-    """Runs one round after another on a cluster. Calls of unknown outcome are carried over."""
+    """Runs rounds on one cluster. Calls with an unknown outcome are carried over to the next
+    round."""
 
     def __init__(self, cluster: ChaosCluster, seed: int) -> None:
         self.cluster = cluster
@@ -117,14 +119,14 @@ class Rounds:
         lease_client.start()
         watches = start_watches(self.cluster, self.history, seed, start.revision + 1, watching)
         try:
-            self._break(context, plan)
+            self._inject_faults(context, plan)
             self._recover(clients, result)
         finally:
             self.cluster.repair()
             stopping.set()
-            for each in (*clients, lease_client):
-                each.join(CLIENT_SECONDS_MAX)
-            if any(each.is_alive() for each in (*clients, lease_client)):
+            for thread in (*clients, lease_client):
+                thread.join(CLIENT_SECONDS_MAX)
+            if any(thread.is_alive() for thread in (*clients, lease_client)):
                 watching.set()
         try:
             last = self._final_reads()
@@ -135,23 +137,23 @@ class Rounds:
             for watch in watches:
                 watch.join(CLIENT_SECONDS_MAX)
         # Leases may have expired while the watches caught up, and the watches may have shown it.
-        self._judge(
+        self._check(
             result, context, start, (last, self._final_reads()), watches, lease_client, leases
         )
 
     def _start(self) -> Start:
-        """The current keys. All later changes have higher revisions."""
+        """Read the state at the start of a round. All later changes have higher revisions."""
         kv = self.cluster.members[0].kv
         answer = self._retry(partial(kv.Range, _read_all(), timeout=CLIENT_SECONDS_MAX))
         return Start(int(answer.header.revision), list(answer.kvs))
 
-    def _break(self, context: FaultContext, plan: Sequence[Planned]) -> None:
+    def _inject_faults(self, context: FaultContext, plan: Sequence[Planned]) -> None:
         warm = self.history.acknowledged + WARM_OPERATIONS
         self._wait_for(lambda: self.history.acknowledged >= warm, "some calls before the faults")
         agenda: list[tuple[float, Callable[[FaultContext], None]]] = []
-        for each in plan:
-            agenda.append((each.begins, each.fault.begin))
-            agenda.append((each.ends, each.fault.end))
+        for planned in plan:
+            agenda.append((planned.begins, planned.fault.begin))
+            agenda.append((planned.ends, planned.fault.end))
         began = monotonic()
         for moment, step in sorted(agenda, key=lambda item: item[0]):
             context.wait(began + moment - monotonic())
@@ -159,18 +161,21 @@ class Rounds:
         context.wait(AFTER_SECONDS)
 
     def _recover(self, clients: Sequence[Client], result: RoundResult) -> None:
-        """Liveness: after the repair every member serves, and every client's calls succeed.
+        """Check liveness: after the repair, every member must serve and every client must succeed.
 
-        A process that a fault was meant to end may end late, and is started again. No other may.
+        A member that a fault was meant to stop may exit late, and is restarted. No other may exit.
         """
         may_end = {
-            m for each in result.plan for m in each.fault.targets if each.fault.may_end_process
+            m
+            for planned in result.plan
+            for m in planned.fault.targets
+            if planned.fault.may_end_process
         }
-        lives_max = {member: member.lives + RESTARTS_MAX for member in self.cluster.members}
+        starts_max = {member: member.start_count + RESTARTS_MAX for member in self.cluster.members}
 
         def serves(member: ChaosMember) -> bool:
             if not member.process.running() and member in may_end:
-                assert member.lives < lives_max[member], (
+                assert member.start_count < starts_max[member], (
                     f"{member.label} does not start again: {_why_ended(member)}"
                 )
                 member.spawn()
@@ -203,7 +208,7 @@ class Rounds:
             last = max(last, int(answer.header.revision))
         return last
 
-    def _judge(
+    def _check(
         self,
         result: RoundResult,
         context: FaultContext,
@@ -235,12 +240,12 @@ class Rounds:
             leases,
             self._ended_leases,
         )
-        verdict: Verdict = judge(evidence)
+        verdict: Verdict = check_round(evidence)
         self._ended_leases = evidence.ended_leases | verdict.ended_leases
         result.evidence = evidence
         result.violations.extend(verdict.violations)
         result.operations = len(operations)
-        result.unknown = sum(each.is_unknown for each in everything)
+        result.unknown = sum(operation.is_unknown for operation in everything)
         result.unknown_that_happened = verdict.unknown_that_happened
         result.revision = last
         if len(result.plan) == 1:
@@ -248,21 +253,24 @@ class Rounds:
             result.write_gap_seconds = _write_gap(context, operations)
         horizon = self.history.now() - UNRESOLVED_SECONDS_MAX
         self._unresolved = [
-            each for each in everything if each.is_unknown and each.invoked > horizon
+            operation
+            for operation in everything
+            if operation.is_unknown and operation.invoked > horizon
         ]
 
     def _leases(self, member: ChaosMember) -> LeaseList:
-        """Follows a linearizable read through the same member, so its list is up to date."""
+        """List a member's leases. Call it after a linearizable read, so that the list is up to
+        date."""
         request = rpc.LeaseLeasesRequest()
         answer = self._retry(lambda: member.lease.LeaseLeases(request, timeout=CLIENT_SECONDS_MAX))
         return LeaseList(frozenset(lease.ID for lease in answer.leases), self.history.now())
 
     def _hash(self, member: ChaosMember, revision: int) -> int:
-        """Follows a complete read of the member's events, so it has reached `revision`."""
+        """Return a member's HashKV. Call it after reading the member's events up to `revision`."""
         return int(self._retry(lambda: member.hash_kv(revision))[0])
 
     def _retry(self, read: Callable[[], T]) -> T:
-        """Repeat a read of the test itself until it succeeds: the machine may be busy."""
+        """Retry a read that the checks need until it succeeds, because the machine may be busy."""
         found: list[T] = []
 
         def is_done() -> bool:
@@ -278,16 +286,17 @@ class Rounds:
 
 
 def _why_ended(member: ChaosMember) -> str:
-    """The last fatal message of its log, or the end of the log."""
+    """Return the last fatal message in the member's log, or else the end of the log."""
     log = member.process.log()
     fatal = [line for line in log.splitlines() if line[:16] == '{"level":"fatal"']
     return str(json.loads(fatal[-1])["msg"]) if fatal else log
 
 
 def _logged_failures(member: ChaosMember, result: RoundResult) -> list[str]:
-    """Fatal messages and tracebacks that no fault explains."""
+    """Return the fatal messages and tracebacks in a member's log that no fault explains."""
     has_full_disk = any(
-        isinstance(each.fault, FullDisk) and member in each.fault.targets for each in result.plan
+        isinstance(planned.fault, FullDisk) and member in planned.fault.targets
+        for planned in result.plan
     )
     found = []
     for line in member.new_log_lines():
@@ -304,9 +313,11 @@ def _read_all() -> rpc.RangeRequest:
 
 def _acknowledged_writes(operations: Sequence[Operation]) -> list[Operation]:
     return [
-        each
-        for each in operations
-        if each.is_acknowledged and not isinstance(each.request, READS) and each.has_changed
+        operation
+        for operation in operations
+        if operation.is_acknowledged
+        and not isinstance(operation.request, READS)
+        and operation.has_changed
     ]
 
 
@@ -321,7 +332,7 @@ def _failover(context: FaultContext, operations: Sequence[Operation]) -> float |
 def _write_gap(context: FaultContext, operations: Sequence[Operation]) -> float | None:
     if len(context.leader_terminations) != 1:
         return None
-    (asked,) = context.leader_terminations
+    (terminated_at,) = context.leader_terminations
     moments = sorted(e.completed or 0 for e in _acknowledged_writes(operations))
-    near = [moment for moment in moments if asked - 0.5 < moment < asked + 5]
+    near = [moment for moment in moments if terminated_at - 0.5 < moment < terminated_at + 5]
     return max((b - a for a, b in itertools.pairwise(near)), default=0.0)

@@ -1,4 +1,4 @@
-"""Watches whose clients don't read, so that a compaction overtakes them.
+"""Watches whose clients stop reading until their revision has been compacted.
 
 Half of the rounds begin with them, before any fault. A member sends a watch as much as its queue
 and the client's flow-control window admit, and reads the rest from its store later. If that has
@@ -21,13 +21,14 @@ from tests.support.clusters import retry_during_elections
 KEY = b"slow"
 VALUE = bytes(100_000)
 PUTS = 8
-"""More data than a member's queue for one watch (`stream_high_water_bytes`) plus one window."""
+"""The number of puts. They exceed a watch's queue (`stream_high_water_bytes`) plus one flow-control
+window."""
 CALL_SECONDS_MAX = 30.0
 FIXED_WINDOW = (("grpc.http2.bdp_probe", 0), ("grpc.use_local_subchannel_pool", 1))
 
 
 class SlowWatch:
-    """A watch of `KEY` on one member that receives nothing before `finish`."""
+    """A watch of `KEY` on one member. Its client reads no events until `finish` is called."""
 
     def __init__(self, member: ChaosMember) -> None:
         self._member = member
@@ -61,7 +62,7 @@ class SlowWatch:
 
 
 def overtake_slow_watches(members: Sequence[ChaosMember]) -> list[str]:
-    """Let a compaction overtake a slow watch on each member; returns the violations."""
+    """Compact past a slow watch on each member, and return the violations."""
     watches = [SlowWatch(member) for member in members]
     try:
         for watch in watches:

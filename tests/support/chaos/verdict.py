@@ -16,8 +16,8 @@ from tests.support.watch_checks import Truth, WatcherLog
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """Everything recorded. `logs` and `hashes` have each member's events and hash up to revision
-    `last`; each watch has shown everything up to `shown` or later."""
+    """All data recorded in a round. `logs` and `hashes` have each member's events and hash up to
+    revision `last`. Each watch has received all events up to at least revision `shown`."""
 
     start: Start
     shown: int
@@ -40,8 +40,8 @@ class Verdict:
     """Leases that ended in this round."""
 
 
-def judge(evidence: Evidence) -> Verdict:
-    """Return all violations. Those that name a cause precede their possible consequences."""
+def check_round(evidence: Evidence) -> Verdict:
+    """Check a round and return all violations. Causes are listed before their consequences."""
     verdict = Verdict()
     found = verdict.violations
     truth = true_log(evidence)
@@ -64,9 +64,9 @@ def judge(evidence: Evidence) -> Verdict:
 
 
 def true_log(evidence: Evidence) -> dict[int, list[kv_pb2.Event]]:
-    """The events that most members agree on, with previous values derived from the start."""
+    """Return the event log that most members agree on, with `prev_kv` filled in."""
     logs = evidence.logs.values()
-    log = max(logs, key=lambda each: sum(each.events == other.events for other in logs))
+    log = max(logs, key=lambda log: sum(log.events == other.events for other in logs))
     state = {kv.key: kv for kv in evidence.start.kvs}
     truth: dict[int, list[kv_pb2.Event]] = {}
     for received in log.events:
@@ -86,7 +86,8 @@ def true_log(evidence: Evidence) -> dict[int, list[kv_pb2.Event]]:
 
 
 def applied_twice(evidence: Evidence) -> Iterator[str]:
-    """Each client writes a value to a key only once, so a second such put is the same entry."""
+    """Report entries that were applied twice. Clients never write the same value to a key twice, so
+    a repeated put in the log is a repeated entry."""
     for member, log in evidence.logs.items():
         written = {(kv.key, kv.value): kv.mod_revision for kv in evidence.start.kvs}
         for event in log.events:
@@ -101,22 +102,22 @@ def applied_twice(evidence: Evidence) -> Iterator[str]:
 
 
 def lost_puts(evidence: Evidence, truth: Truth) -> Iterator[str]:
-    """Acknowledged puts that aren't in the log at any revision."""
+    """Report acknowledged puts that are missing from the log."""
     written = {(event.kv.key, event.kv.value) for events in truth.values() for event in events}
     lost = [
-        each
-        for each in evidence.operations
-        if isinstance(each.request, rpc.PutRequest)
-        and each.revision > evidence.start.revision
-        and (each.request.key, each.request.value) not in written
+        operation
+        for operation in evidence.operations
+        if isinstance(operation.request, rpc.PutRequest)
+        and operation.revision > evidence.start.revision
+        and (operation.request.key, operation.request.value) not in written
     ]
     if lost:
         yield f"{len(lost)} acknowledged puts were lost, the first of them: {lost[0]}"
 
 
 def ended_leases(lease_client: LeaseClient, truth: Truth, last: int) -> frozenset[int]:
-    """Leases that had ended at revision `last`: their revoke was acknowledged, or their keys have
-    been deleted, which nothing else does."""
+    """Return the leases that had ended by revision `last`: their revoke was acknowledged, or their
+    keys were deleted. Only the end of a lease deletes these keys."""
     by_log = {
         event.prev_kv.lease
         for revision, events in truth.items()
@@ -127,16 +128,16 @@ def ended_leases(lease_client: LeaseClient, truth: Truth, last: int) -> frozense
 
 
 def wrong_leases(evidence: Evidence, ended: frozenset[int]) -> list[str]:
-    """Members whose leases aren't those that clients were received of."""
+    """Report members that still have an ended lease, or that lack a lease that must be alive."""
     lease_client, found = evidence.lease_client, []
     for member, listed in evidence.leases.items():
         for lease in sorted(listed.leases & (ended | evidence.ended_leases)):
             found.append(f"{member} has lease {lease}, which was revoked before")
         alive = {
-            each.lease
-            for each in lease_client.renewals
-            if each.sent + each.ttl_seconds > listed.completed
-            and each.lease not in lease_client.revoked
+            renewal.lease
+            for renewal in lease_client.renewals
+            if renewal.sent + renewal.ttl_seconds > listed.completed
+            and renewal.lease not in lease_client.revoked
         }
         for lease in sorted(alive - listed.leases):
             found.append(f"{member} lacks lease {lease}, whose time-to-live has not passed")
@@ -146,12 +147,14 @@ def wrong_leases(evidence: Evidence, ended: frozenset[int]) -> list[str]:
 def early_ends(
     operations: Sequence[Operation], truth: Truth, lease_client: LeaseClient
 ) -> list[str]:
-    """A lease ended before its time-to-live had passed since an acknowledged renewal was sent."""
+    """Report leases that expired earlier than their TTL after an acknowledged renewal."""
     bounds = Bounds(operations)
     until: dict[int, Renewal] = {}
     for renewal in lease_client.renewals:
         best = until.get(renewal.lease, renewal)
-        until[renewal.lease] = max(best, renewal, key=lambda each: each.sent + each.ttl_seconds)
+        until[renewal.lease] = max(
+            best, renewal, key=lambda renewal: renewal.sent + renewal.ttl_seconds
+        )
     found = []
     for revision, events in truth.items():
         for event in events:

@@ -17,13 +17,13 @@ from tests.support.chaos.load import Caller, CallHistory
 from tests.support.watch_checks import StreamLog, Truth, WatcherLog, check_resumed
 
 STREAM_SECONDS_MAX = 4.0
-"""After this time at most a watch resumes on another member."""
+"""The maximum time that a watch stays on one member before it resumes on another."""
 PROGRESS_SECONDS = 0.2
 PAUSE_SECONDS = 0.05
 
 
 class ResumingWatch(threading.Thread):
-    """One logical watch, made of one part per stream."""
+    """A watch that moves between members. Each stream resumes where the previous one ended."""
 
     def __init__(
         self,
@@ -42,9 +42,9 @@ class ResumingWatch(threading.Thread):
 
     @property
     def seen(self) -> int:
-        """The watch has shown every event up to this revision."""
+        """The revision up to which the watch has received all events."""
         shown = [max(part.last_revision, part.bookmark) for part in self.parts]
-        # A part that has only been created has shown nothing.
+        # A stream that has only been created hasn't received any events.
         return max([self._first_revision - 1, *shown])
 
     def run(self) -> None:
@@ -89,7 +89,8 @@ class ResumingWatch(threading.Thread):
     def _requests(
         self, request: rpc.WatchCreateRequest, ended: threading.Event
     ) -> Iterator[rpc.WatchRequest]:
-        """Runs in a gRPC thread. Requests progress repeatedly, so that idle watches advance."""
+        """Yield the create request, then progress requests so that idle watches advance. Runs in a
+        gRPC thread."""
         yield rpc.WatchRequest(create_request=request)
         while not ended.wait(PROGRESS_SECONDS):
             yield rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
@@ -104,7 +105,8 @@ class ResumingWatch(threading.Thread):
 def start_watches(
     cluster: ChaosCluster, history: CallHistory, seed: int, first: int, stopping: threading.Event
 ) -> list[ResumingWatch]:
-    """Watch all keys, a range without its puts, and one key, all from revision `first`."""
+    """Start three watches at revision `first`: on all keys, on a range (deletes only) and on one
+    key."""
     create = rpc.WatchCreateRequest
     wanted = [
         create(key=b"\0", range_end=b"\0", prev_kv=True, start_revision=first),
@@ -121,7 +123,7 @@ def start_watches(
 
 
 def read_log(channel: grpc.Channel, first: int, last: int, seconds: float) -> WatcherLog:
-    """All events from `first` to `last` as one member has them. Raises grpc.RpcError."""
+    """Read all events from revision `first` to `last` from one member. Raises grpc.RpcError."""
     request = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", prev_kv=True, start_revision=first)
     log = StreamLog()
     log.add_request(request)
@@ -136,8 +138,8 @@ def read_log(channel: grpc.Channel, first: int, last: int, seconds: float) -> Wa
     finally:
         requests.put(None)
         stream.cancel()
-    whole = log.watchers[0]
+    watcher = log.watchers[0]
     # A lease may have expired since.
-    whole.events = [event for event in whole.events if event.kv.mod_revision <= last]
-    whole.last_revision = min(whole.last_revision, last)
-    return whole
+    watcher.events = [event for event in watcher.events if event.kv.mod_revision <= last]
+    watcher.last_revision = min(watcher.last_revision, last)
+    return watcher

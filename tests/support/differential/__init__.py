@@ -1,7 +1,7 @@
-"""The differential run: odd and malformed requests for a cluster of etcd and Keydeck.
+"""The differential run: sends unusual and malformed requests to a mixed etcd and Keydeck cluster.
 
 The cluster uses TLS and authentication. Requests of several users go to both kinds of member, and
-again and again all members must be running and have the same keys, hash, leases, alarms, users,
+at every comparison all members must be running and have the same keys, hash, leases, alarms, users,
 roles, auth revision and members. `make differential` runs new seeds.
 
 A seed decides the requests; the timing of the members may still differ between two runs.

@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 from tests.support.servers import KEYDECK_COMMAND, ServerProcess, wait_until
 
 CERTIFICATES = {"root": ("root",), "u": ("u",), "v": ("root", "v"), "nobody": ()}
-"""The common names in the certificate of each user. The last one counts."""
+"""The common names in each user's certificate. The server takes the last one as the user name."""
 FLAGS = (
     "--client-cert-auth", "--peer-client-cert-auth", "--bcrypt-cost=4", "--auth-token-ttl=9999",
     "--election-timeout=2000", "--strict-reconfig-check=false", "--logger=zap", "--log-level=warn",
@@ -42,12 +42,12 @@ class Member:
         self.name, self.process = name, process
         self.metrics_url = f"http://127.0.0.1:{free_port()}"
         self.channels = {
-            user: grpc.secure_channel(process.endpoint, each, CHANNEL_OPTIONS)
-            for user, each in credentials.items()
+            user: grpc.secure_channel(process.endpoint, credential, CHANNEL_OPTIONS)
+            for user, credential in credentials.items()
         }
 
     def send(self, name: str, body: bytes, user: str = "root", token: str = "") -> Any:
-        """Returns the response without its header. Raises `Refusal`."""
+        """Send an encoded request and return the response without its header. Raises `Refusal`."""
         path = SHORT[name]
         call = self.channels[user].unary_unary(path)
         try:
@@ -60,7 +60,7 @@ class Member:
         return response
 
     def ask(self, name: str, /, **fields: Any) -> Any:
-        """Send a request as root, again while the member is unavailable."""
+        """Send a request as root, and retry while the member is unavailable."""
         body = GetMessageClass(METHODS[SHORT[name]].input_type)(**fields).SerializeToString()
         responses = []
 
@@ -80,7 +80,8 @@ class Member:
         assert self.process.running(), f"{self.name} has stopped:\n{self.process.log(3000)}"
 
     def state(self) -> dict[str, Any]:
-        """Everything that is replicated, as of all entries that were committed before."""
+        """Return the member's replicated state, including all entries that were committed before
+        the call."""
         ask = self.ask
         state = {"keys": ask("KV/Range", key=b"\0", range_end=b"\0"), "revision": self.revision}
         try:
@@ -103,7 +104,7 @@ class Member:
         return state
 
     def _auth_revision(self) -> list[str]:
-        """etcd 3.4 has no AuthStatus."""
+        """Return the auth revision, unless the member is etcd 3.4, which has no AuthStatus."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(f"{self.metrics_url}/metrics", timeout=CALL_SECONDS_MAX) as response:
             (found,) = re.findall(rb"\netcd_debugging_auth_revision (\d+)", response.read())
@@ -122,7 +123,7 @@ def _can_be_requested(name: str) -> bool:
 def mixed_cluster(
     directory: Path, release: EtcdRelease, flags: Sequence[str] = ()
 ) -> Iterator[list[Member]]:
-    """The etcd member comes first. Authentication is enabled; the only user is root."""
+    """Run a cluster with authentication and only the user root. The first member is etcd."""
     authority, ca = Authority(), directory / "ca.crt"
     ca.write_bytes(authority.certificate)
     certificate, key = authority.issue("member", "127.0.0.1").write(directory, "member")
@@ -141,15 +142,15 @@ def mixed_cluster(
         contextlib.ExitStack() as channels,
     ):
         members = []
-        for name, each in zip(commands, cluster.members, strict=True):
-            member = Member(name, each.process, credentials)
+        for name, cluster_member in zip(commands, cluster.members, strict=True):
+            member = Member(name, cluster_member.process, credentials)
             members.append(member)
             for channel in member.channels.values():
                 channels.enter_context(channel)
             metrics = f"--listen-metrics-urls={member.metrics_url}"
-            each.process.flags = (*FLAGS, *tls, metrics, *flags)
-            each.process.tls = {"tls_ca": authority.certificate}
-            each.process.spawn()
+            cluster_member.process.flags = (*FLAGS, *tls, metrics, *flags)
+            cluster_member.process.tls = {"tls_ca": authority.certificate}
+            cluster_member.process.spawn()
         _wait_for_version(members, release)
         members[0].ask("Auth/UserAdd", name="root", password="p")
         members[0].ask("Auth/UserGrantRole", user="root", role="root")

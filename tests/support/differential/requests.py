@@ -1,4 +1,4 @@
-"""Random requests with odd values and odd encodings."""
+"""Generates random requests with unusual values and encodings."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ def request_class(name: str) -> Any:
 
 
 class Requests:
-    """The seed also decides how many keys there are, and how often permissions are granted."""
+    """Generates random requests. The seed also decides the number of keys and how often permissions
+    are granted."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -51,7 +52,7 @@ class Requests:
         self._weights = WEIGHTS | {"Auth/RoleGrantPermission": rng.choice((1, 4, 12))}
 
     def next(self) -> tuple[str, bytes]:
-        """A method and the body of its request."""
+        """Return the method name and the encoded body of the next request."""
         rng = self.rng
         (name,) = rng.choices(list(self._weights), list(self._weights.values()))
         body = self.message(name).SerializeToString().replace(b"NOT-UTF8", b"\xff\xed\xa0\x80name")
@@ -139,15 +140,15 @@ class Requests:
 def operations(txn: rpc.TxnRequest) -> list[Any]:
     """All requests in a transaction, nested transactions included."""
     found: list[Any] = [txn]
-    for each in found:
-        if isinstance(each, rpc.TxnRequest):
-            for op in (*each.success, *each.failure):
+    for part in found:
+        if isinstance(part, rpc.TxnRequest):
+            for op in (*part.success, *part.failure):
                 found += [value for _, value in op.ListFields()]
     return found[1:]
 
 
 def decoded(name: str, body: bytes) -> Any:
-    """None if no release can parse the request."""
+    """Parse a request. Returns None if no etcd release can parse it."""
     try:
         return decode_trusted(request_class(name), body)[0]
     except DecodeError:
@@ -155,8 +156,8 @@ def decoded(name: str, body: bytes) -> Any:
 
 
 def breaks_etcd(request: Any, version: tuple[int, ...]) -> bool:
-    """Whether etcd stops or diverges by itself if it receives this request. Keydeck still gets it,
-    and must keep it out of the log (spec/raft-wire.md §3.2)."""
+    """Whether this request crashes an etcd member that receives it, or makes it diverge. Keydeck
+    members still receive it, and must keep it out of the log (spec/raft-wire.md §3.2)."""
     if isinstance(request, rpc.AlarmRequest):
         return not 0 <= request.action <= 2
     is_added = isinstance(request, rpc.AuthUserAddRequest | rpc.AuthRoleAddRequest)
@@ -164,13 +165,13 @@ def breaks_etcd(request: Any, version: tuple[int, ...]) -> bool:
         return True
     if isinstance(request, rpc.TxnRequest):
         parts = operations(request)
-        ranges = [each for each in parts if isinstance(each, rpc.RangeRequest)]
-        puts = [each for each in parts if isinstance(each, rpc.PutRequest)]
-        ends = [each.range_end for each in parts if isinstance(each, rpc.DeleteRangeRequest)]
+        ranges = [part for part in parts if isinstance(part, rpc.RangeRequest)]
+        puts = [part for part in parts if isinstance(part, rpc.PutRequest)]
+        ends = [part.range_end for part in parts if isinstance(part, rpc.DeleteRangeRequest)]
         return (
             (b"\0" in ends and any(put.ignore_value or put.ignore_lease for put in puts))
-            or (version < (3, 7) and any(each.revision for each in ranges))
-            or (version < (3, 5) and any(each.sort_order or each.sort_target for each in ranges))
+            or (version < (3, 7) and any(part.revision for part in ranges))
+            or (version < (3, 5) and any(part.sort_order or part.sort_target for part in ranges))
         )
     if version >= (3, 5):
         return False
@@ -183,15 +184,15 @@ def breaks_etcd(request: Any, version: tuple[int, ...]) -> bool:
 
 
 def is_outdated(version: tuple[int, ...]) -> bool:
-    """Whether this is a patch release that applies some entries differently from later ones of
-    its line (spec/raft-wire.md §3.2). No member can agree with both."""
+    """Whether this patch release applies some entries differently from later patch releases
+    (spec/raft-wire.md §3.2). Keydeck cannot agree with both."""
     return version[2] < {(3, 4): 42, (3, 5): 33, (3, 6): 14}.get((version[0], version[1]), 0)
 
 
 def needs_newer_checks(request: Any) -> bool:
-    """Whether outdated releases skip a permission or the NOSPACE alarm for this request."""
+    """Whether outdated releases skip a permission check or the NOSPACE check for this request."""
     return isinstance(request, rpc.TxnRequest) and any(
-        isinstance(each, rpc.TxnRequest)
-        or (isinstance(each, rpc.PutRequest) and (each.prev_kv or each.lease))
-        for each in operations(request)
+        isinstance(part, rpc.TxnRequest)
+        or (isinstance(part, rpc.PutRequest) and (part.prev_kv or part.lease))
+        for part in operations(request)
     )

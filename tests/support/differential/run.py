@@ -1,4 +1,4 @@
-"""One run: sends the requests of a seed, and compares the members."""
+"""Sends the requests of one seed to a mixed cluster, and compares the members."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ from tests.support.servers import wait_until
 
 REQUESTS_PER_COMPARISON = 100
 PROBES = 20
-"""Reads with which each comparison tests the permissions of users."""
+"""The number of reads with which each comparison tests the users' permissions."""
 SETTLE_SECONDS_MAX = 20.0
-"""A lease may expire, or etcd may still be compacting, while the members are compared."""
+"""How long the members may take to become equal: a lease may be expiring, or etcd may still be
+compacting."""
 PEER_URLS = ("https://127.0.0.1:1", "https://127.0.0.1:2", "https://[::1]:1", "unix://nowhere:1")
 ODD_PEER_URLS = (
     "https://127.0.0.1:3/", "https://127.0.0.1", " https://127.0.0.1:3", "https://127.0.0.1:3\n",
@@ -37,7 +38,7 @@ UNPARSABLE = "grpc: error unmarshalling request"
 
 
 def run(directory: Path, release: EtcdRelease, seed: int, count: int) -> Counter[str]:
-    """Returns how often each outcome occurred. Raises `AssertionError`."""
+    """Send `count` requests and return how often each outcome occurred. Raises `AssertionError`."""
     with mixed_cluster(directory, release) as members:
         state = Run(members, release, random.Random(seed))
         try:
@@ -71,7 +72,7 @@ class Run:
         self.compare()
 
     def send(self, member: Member, name: str, body: bytes, user: str, token: str = "") -> str:
-        """Returns "ok" or the error message."""
+        """Send a request and return "ok" or the error message."""
         try:
             member.send(name, body, "nobody" if token else user, token)
             outcome = "ok"
@@ -80,8 +81,8 @@ class Run:
             outcome = refusal.text.removeprefix("etcdserver: ")
         self.history.append(f"{user} to {member.name}: {name} {body[-150:]!r} -> {outcome[:80]}")
         self.outcomes[outcome] += 1
-        for each in self.members:
-            each.check_running()
+        for other in self.members:
+            other.check_running()
         return outcome
 
     def send_one(self) -> None:
@@ -106,7 +107,8 @@ class Run:
             assert outcome.startswith(UNPARSABLE), "Keydeck parses what etcd can't parse"
 
     def _is_full(self, grant: Any) -> bool:
-        """etcd 3.4.23 sorts the permissions of larger roles differently (spec/auth.md §4)."""
+        """Whether the role must get no more permissions, because etcd 3.4.23 sorts the permissions
+        of larger roles differently (spec/auth.md §4)."""
         try:
             return (
                 grant is not None and len(self.etcd.ask("Auth/RoleGet", role=grant.name).perm) > 5
@@ -115,7 +117,7 @@ class Run:
             return False
 
     def repair(self) -> None:
-        """Undo changes after which most requests would be denied."""
+        """Undo changes that would cause most later requests to be denied."""
         root = self.etcd.ask
         for alarm in root("Maintenance/Alarm").alarms:
             action = rpc.AlarmRequest.DEACTIVATE
@@ -131,7 +133,7 @@ class Run:
                 self.rng.choice(self.members).ask(f"Auth/{name}", **fields)
 
     def log_in(self) -> None:
-        """A token of one member must be valid on all."""
+        """Log in on one member and check that the token is valid on all members."""
         for user in USERS:
             issuer = self.rng.choice(self.members)
             try:
@@ -150,7 +152,9 @@ class Run:
         rng = self.rng
         member, choice = rng.choice(self.members), rng.random()
         url = rng.choice(PEER_URLS if member is self.etcd else PEER_URLS + ODD_PEER_URLS)
-        added = [each.ID for each in self.etcd.ask("Cluster/MemberList").members if not each.name]
+        added = [
+            member.ID for member in self.etcd.ask("Cluster/MemberList").members if not member.name
+        ]
         request: Any = rpc.MemberAddRequest(peerURLs=[url], isLearner=True)
         if added and choice < 0.3:
             request = rpc.MemberRemoveRequest(ID=added[0])
@@ -167,8 +171,8 @@ class Run:
             expected, *states = (member.state() for member in self.members)
             differences[:] = [
                 f"{part}\n  etcd: {_line(expected.get(part))}\n"
-                f"  {one.name}: {_line(state.get(part))}"
-                for one, state in zip(self.keydecks, states, strict=True)
+                f"  {member.name}: {_line(state.get(part))}"
+                for member, state in zip(self.keydecks, states, strict=True)
                 for part in expected
                 if expected.get(part) != state.get(part)
             ]
@@ -184,7 +188,7 @@ class Run:
             drawn, user = self.requests.message("KV/Range"), self.rng.choice(USERS)
             read = rpc.RangeRequest(key=drawn.key, range_end=drawn.range_end, serializable=True)
             body = read.SerializeToString()
-            outcomes = {self.send(one, "KV/Range", body, user) for one in self.members[:2]}
+            outcomes = {self.send(member, "KV/Range", body, user) for member in self.members[:2]}
             assert len(outcomes) == 1, "the members judge a read differently"
 
 

@@ -47,7 +47,7 @@ revisions are no problem: reads of them are refused.
 
 from __future__ import annotations
 
+from tests.support.linearizability.checker import check
 from tests.support.linearizability.history import Operation, Report, Start, Violation
-from tests.support.linearizability.judge import check
 
 __all__ = ["Operation", "Report", "Start", "Violation", "check"]

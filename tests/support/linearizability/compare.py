@@ -1,4 +1,4 @@
-"""Comparison of one acknowledged call with the state of the store that it found."""
+"""Compares the response of an acknowledged call with the state of the store at that revision."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ def can_store(request: Any) -> bool:
 
 
 def is_candidate(operation: Operation) -> bool:
-    """Whether it may have made a revision that no response confirms."""
+    """Whether the call may have created a revision that no response confirms."""
     if isinstance(operation.request, rpc.LeaseRevokeRequest):
         return not operation.is_refused
     return operation.is_unknown and can_store(operation.request)
 
 
 def answer_fault(timeline: Timeline, operation: Operation) -> tuple[str, Records]:
-    """Return an error in the response ("" if there is none), and the records written by the call.
+    """Check a response. Returns the error ("" if there is none) and the records that the call
+    wrote.
 
     `timeline` must include the state that the call found: the revision before its own for a write,
     else the revision in its header.
@@ -39,9 +40,9 @@ def answer_fault(timeline: Timeline, operation: Operation) -> tuple[str, Records
     if isinstance(effect, str):
         return f"a call that {effect}, was acknowledged at revision {operation.revision}", []
     if bool(effect.records) != operation.has_changed:
-        said = "something" if operation.has_changed else "nothing"
+        claimed = "something" if operation.has_changed else "nothing"
         would = "something" if effect.records else "nothing"
-        return f"changed {said} by its answer, {would} by the state of revision {found}", []
+        return f"changed {claimed} by its answer, {would} by the state of revision {found}", []
     if effect.answer != plain(operation.response):
         expected = type(operation.response).FromString(effect.answer)
         return f"revision {found} would answer {_flat(expected)}", effect.records
@@ -49,19 +50,20 @@ def answer_fault(timeline: Timeline, operation: Operation) -> tuple[str, Records
 
 
 def witnesses(
-    operation: Operation, timeline: Timeline, makers: Mapping[int, Operation]
+    operation: Operation, timeline: Timeline, writers: Mapping[int, Operation]
 ) -> tuple[Operation, ...]:
-    """The call, and the calls that wrote what it returned and what it should have returned."""
+    """Return the calls involved in a wrong response: the call itself, and the writers of the
+    returned and the expected values."""
     revisions = {kv.mod_revision for kv in kvs_shown(operation.response)}
     intervals = [(p.key, getattr(p, "range_end", b"")) for p in leaves(operation.request)]
     found = min(operation.revision - operation.has_changed, timeline.revision)
     revisions.update(r.main for r in timeline.records_of(intervals, found, all_of=True)[-3:])
-    involved = [makers[revision] for revision in sorted(revisions) if revision in makers]
+    involved = [writers[revision] for revision in sorted(revisions) if revision in writers]
     return tuple(dict.fromkeys([*involved, operation]))
 
 
 def may_store(request: Any, records: Records) -> bool:
-    """A quick check that returns False only if the request can't have written these records."""
+    """Whether the request may have written these records. This quick check has false positives."""
     if isinstance(request, rpc.LeaseRevokeRequest):
         return all(record.kv is None for record in records)
     parts = [p for p in leaves(request) if not isinstance(p, (rpc.RangeRequest, rpc.Compare))]
@@ -78,8 +80,8 @@ def _may_store(part: Any, record: Record) -> bool:
     return record.kv is None and in_interval(record.key, part.key, part.range_end)
 
 
-def same_changes(one: Records, other: Records) -> bool:
-    return [_change(record) for record in one] == [_change(record) for record in other]
+def same_changes(first: Records, second: Records) -> bool:
+    return [_change(record) for record in first] == [_change(record) for record in second]
 
 
 def _change(record: Record) -> tuple[int, bytes, bytes]:

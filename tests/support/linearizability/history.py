@@ -1,4 +1,4 @@
-"""Calls and responses as values, and what a response says about the order of calls."""
+"""The data types of a history: calls, their responses, and the violations found in them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ WRITES = (rpc.PutRequest, rpc.DeleteRangeRequest, rpc.TxnRequest)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Operation:
-    """One call. Without a `response` its outcome is unknown, unless it `is_refused`."""
+    """One call in a history. Its outcome is unknown if it has no `response` and `is_refused` is
+    false."""
 
     client: str
     member: str
@@ -46,12 +47,14 @@ class Operation:
 
     @property
     def place(self) -> int:
-        """Position in the order of calls: twice the revision for its write, one more for reads."""
+        """The call's position in revision order: 2 * revision for a write, 2 * revision + 1 for a
+        read."""
         return 2 * self.revision + (not self.has_changed)
 
     @property
     def is_local(self) -> bool:
-        """Answered from one member's own state, which may be stale (spec/kv.md R12, T7)."""
+        """Whether the call is answered from one member's possibly stale state (spec/kv.md R12,
+        T7)."""
         return is_local(self.request)
 
     def __str__(self) -> str:
@@ -77,7 +80,8 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A contradiction in the history; `operations` are those involved, in order of sending."""
+    """A contradiction in the history. `operations` are the calls involved, in the order they were
+    sent."""
 
     kind: str
     text: str
@@ -90,7 +94,8 @@ class Violation:
 
 @dataclass(slots=True)
 class Report:
-    """The result of `check`. `events` is a log that explains the history, as far as it exists."""
+    """The result of `check`. `events` is the log that explains the history, or as much of it as
+    possible."""
 
     operations: int
     violations: list[Violation] = field(default_factory=list)
@@ -134,8 +139,8 @@ def _has_changed(response: Any) -> bool:
 
 def parts(response: rpc.TxnResponse) -> Iterator[Any]:
     """The responses of a transaction's operations, in order."""
-    for each in response.responses:
-        yield getattr(each, each.WhichOneof("response"))
+    for op in response.responses:
+        yield getattr(op, op.WhichOneof("response"))
 
 
 def kvs_shown(response: Any) -> Iterator[kv_pb2.KeyValue]:
@@ -172,7 +177,7 @@ def _ops(ops: Iterable[rpc.RequestOp]) -> str:
 
 
 def _brief_fields(message: Any) -> str:
-    return " ".join(f"{each.name}={value!r}" for each, value in message.ListFields())
+    return " ".join(f"{descriptor.name}={value!r}" for descriptor, value in message.ListFields())
 
 
 def _brief_answer(response: Any) -> str:

@@ -1,5 +1,5 @@
-"""The check with a known log: each call is compared with it, and each revision matched to a
-call."""
+"""Checks a history against a known log. Each call is compared with the log, and each revision is
+matched to a call."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ class Replay:
         self.start = start
         self.timeline = Timeline(start)
         self.events = {revision: as_records(events[revision]) for revision in sorted(events)}
-        self.makers = {each.revision: each for each in operations if each.has_changed}
-        """The call that made a revision: acknowledged ones, and those matched later."""
+        self.writers = {call.revision: call for call in operations if call.has_changed}
+        """The call that created each revision. It starts with the acknowledged writes."""
         self.unknown_that_happened = 0
 
     def violations(self) -> Iterator[Violation]:
         yield from self._read_log()
         for operation in self.operations:
             if is_judged(operation):
-                yield from self._judge(operation)
-        yield from self._trace()
+                yield from self._check_response(operation)
+        yield from self._match_revisions()
 
     def _read_log(self) -> Iterator[Violation]:
         for revision, records in self.events.items():
@@ -51,7 +51,7 @@ class Replay:
                 return
             self.timeline.append(records)
 
-    def _judge(self, operation: Operation) -> Iterator[Violation]:
+    def _check_response(self, operation: Operation) -> Iterator[Violation]:
         revision, last = operation.revision, self.timeline.revision
         if revision > last:
             what = "a write was lost" if operation.has_changed else "a read from nowhere"
@@ -62,7 +62,7 @@ class Replay:
             return  # The member lagged at the start, and its state at that time is unknown.
         fault, records = answer_fault(self.timeline, operation)
         if fault:
-            involved = witnesses(operation, self.timeline, self.makers)
+            involved = witnesses(operation, self.timeline, self.writers)
             yield Violation("replay", f"a wrong answer: {fault}", involved)
         elif operation.has_changed and not same_changes(records, self.events[revision]):
             text = (
@@ -71,25 +71,26 @@ class Replay:
             )
             yield Violation("replay", text, (operation,))
 
-    def _trace(self) -> Iterator[Violation]:
-        """Match every other revision to a different call, by augmenting paths."""
+    def _match_revisions(self) -> Iterator[Violation]:
+        """Match each remaining revision to a different call (bipartite matching by augmenting
+        paths)."""
         bounds = Bounds(self.operations)
-        usable = [each for each in self.operations if is_candidate(each)]
+        usable = [call for call in self.operations if is_candidate(call)]
         candidates: dict[int, list[Operation]] = defaultdict(list)
         first = self.start.revision + 1
-        gaps = [r for r in range(first, self.timeline.revision + 1) if r not in self.makers]
+        gaps = [r for r in range(first, self.timeline.revision + 1) if r not in self.writers]
         for revision in gaps:
-            for each in usable:
-                if bounds.allow(each, revision) and self._made(each, revision):
-                    candidates[revision].append(each)
+            for call in usable:
+                if bounds.allow(call, revision) and self._may_have_created(call, revision):
+                    candidates[revision].append(call)
         taken: dict[Operation, int] = {}
         for revision in gaps:
             if not _assign(revision, candidates, taken, set()):
                 yield self._orphan(revision, usable, bounds)
-        self.makers.update({revision: each for each, revision in taken.items()})
-        self.unknown_that_happened = sum(each.is_unknown for each in taken)
+        self.writers.update({revision: call for call, revision in taken.items()})
+        self.unknown_that_happened = sum(call.is_unknown for call in taken)
 
-    def _made(self, operation: Operation, revision: int) -> bool:
+    def _may_have_created(self, operation: Operation, revision: int) -> bool:
         records = self.events[revision]
         if not may_store(operation.request, records):
             return False
@@ -99,14 +100,14 @@ class Replay:
     def _orphan(self, revision: int, usable: Sequence[Operation], bounds: Bounds) -> Violation:
         records = self.events[revision]
         alike = [
-            each
-            for each in self.operations
-            if can_store(each.request) and may_store(each.request, records)
+            call
+            for call in self.operations
+            if can_store(call.request) and may_store(call.request, records)
         ]
         text = f"no call of its own made revision {revision}: {brief(records)}"
-        if any(each.is_refused for each in alike):
+        if any(call.is_refused for call in alike):
             text += "; a refused one would have"
-        elif any(each in usable and not bounds.allow(each, revision) for each in alike):
+        elif any(call in usable and not bounds.allow(call, revision) for call in alike):
             text += "; it was seen before it was sent"
         elif alike:
             text += "; applied twice?"
@@ -119,11 +120,11 @@ def _assign(
     taken: dict[Operation, int],
     tried: set[Operation],
 ) -> bool:
-    for each in candidates[revision]:
-        if each in tried:
+    for call in candidates[revision]:
+        if call in tried:
             continue
-        tried.add(each)
-        if each not in taken or _assign(taken[each], candidates, taken, tried):
-            taken[each] = revision
+        tried.add(call)
+        if call not in taken or _assign(taken[call], candidates, taken, tried):
+            taken[call] = revision
             return True
     return False

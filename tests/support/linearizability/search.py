@@ -1,4 +1,4 @@
-"""The check without a known log: search for a log that explains every response.
+"""Checks a history without a known log, by searching for a log that explains every response.
 
 Acknowledged writes have the revisions of their headers. For each revision in between, every call of
 unknown outcome that fits is tried: it was sent before any client saw the revision, is not used yet,
@@ -21,12 +21,13 @@ from tests.support.linearizability.timeline import Records, Timeline, as_events
 
 
 class GivenUp(Exception):
-    """The limit of trials was reached."""
+    """The search reached its step limit."""
 
 
 @dataclass(slots=True)
 class _Choice:
-    """The calls that may have made the revision after `revision`; `chosen` is the current one."""
+    """A backtracking point: the calls that may have created the revision after `revision`. `chosen`
+    is the one being tried."""
 
     revision: int
     left: list[tuple[Operation, Records]]
@@ -34,26 +35,26 @@ class _Choice:
 
 
 class Search:
-    """The search for one history. `violation` is None if a log was found, in `timeline`."""
+    """The backtracking search for one history. If it succeeds, `timeline` holds the log."""
 
     def __init__(self, operations: Sequence[Operation], start: Start, steps_max: int) -> None:
         self.timeline = Timeline(start)
-        self.makers = {each.revision: each for each in operations if each.has_changed}
+        self.writers = {call.revision: call for call in operations if call.has_changed}
         self.start = start
-        self._acknowledged = dict(self.makers)
-        self._last = max((each.revision for each in operations), default=start.revision)
+        self._acknowledged = dict(self.writers)
+        self._last = max((call.revision for call in operations), default=start.revision)
         self._seen_by: dict[int, list[Operation]] = defaultdict(list)
-        for each in operations:
-            if is_judged(each) and not each.has_changed:
-                self._seen_by[each.revision].append(each)
+        for call in operations:
+            if is_judged(call) and not call.has_changed:
+                self._seen_by[call.revision].append(call)
         self._usable = sorted(
-            (each for each in operations if is_candidate(each)), key=lambda each: each.invoked
+            (call for call in operations if is_candidate(call)), key=lambda call: call.invoked
         )
         self._bounds = Bounds(operations)
         self._shown: dict[int, dict[bytes, kv_pb2.KeyValue]] = defaultdict(dict)
-        for each in operations:
-            if each.is_acknowledged:
-                for kv in kvs_shown(each.response):
+        for call in operations:
+            if call.is_acknowledged:
+                for kv in kvs_shown(call.response):
                     self._shown[kv.mod_revision].setdefault(kv.key, kv)
         self._used: set[Operation] = set()
         self._choices: list[_Choice] = []
@@ -63,7 +64,7 @@ class Search:
 
     @property
     def unknown_that_happened(self) -> int:
-        return sum(each.is_unknown for each in self._used)
+        return sum(call.is_unknown for call in self._used)
 
     def events(self) -> dict[int, list[kv_pb2.Event]]:
         first = self.start.revision + 1
@@ -74,15 +75,15 @@ class Search:
         return {revision: as_events(records) for revision, records in everything.items()}
 
     def violation(self) -> Violation | None:
-        """Run the search. Raises GivenUp."""
-        if not self._all_agree() and not self._go_back():
+        """Run the search and return a violation, or None if a log was found. Raises GivenUp."""
+        if not self._all_agree() and not self._backtrack():
             return self._deepest[1]
         while self.timeline.revision < self._last:
-            if not self._go_on() and not self._go_back():
+            if not self._advance() and not self._backtrack():
                 return self._deepest[1]
         return None
 
-    def _go_on(self) -> bool:
+    def _advance(self) -> bool:
         """Advance by one revision; False if no call fits."""
         revision = self.timeline.revision + 1
         known = self._acknowledged.get(revision)
@@ -97,14 +98,14 @@ class Search:
         self.timeline.append(records)
         return self._all_agree()
 
-    def _go_back(self) -> bool:
+    def _backtrack(self) -> bool:
         """Return to the last choice with an untried call; False if there is none."""
         while self._choices:
             choice = self._choices[-1]
             self.timeline.cut(choice.revision)
             if choice.chosen is not None:
                 self._used.discard(choice.chosen)
-                self.makers.pop(choice.revision + 1, None)
+                self.writers.pop(choice.revision + 1, None)
                 choice.chosen = None
             if not choice.left:
                 self._choices.pop()
@@ -121,7 +122,7 @@ class Search:
         operation, records = choice.left.pop(0)
         choice.chosen = operation
         self._used.add(operation)
-        self.makers[choice.revision + 1] = operation
+        self.writers[choice.revision + 1] = operation
         self.timeline.append(records)
         return self._all_agree()
 
@@ -132,21 +133,22 @@ class Search:
         self._visited.add(configuration)
         found: list[tuple[Operation, Records]] = []
         alike: set[tuple[type, bytes]] = set()
-        for each in self._usable:
-            if each in self._used or not self._bounds.allow(each, revision):
+        for call in self._usable:
+            if call in self._used or not self._bounds.allow(call, revision):
                 continue
             # Equal requests are interchangeable: each fits all later revisions too.
-            request = (type(each.request), each.request.SerializeToString(deterministic=True))
-            if each.is_unknown and request in alike:
+            request = (type(call.request), call.request.SerializeToString(deterministic=True))
+            if call.is_unknown and request in alike:
                 continue
-            records = self._fitting(each, revision)
+            records = self._fitting(call, revision)
             if records:
                 alike.add(request)
-                found.append((each, records))
+                found.append((call, records))
         return found
 
     def _fitting(self, operation: Operation, revision: int) -> Records:
-        """The records it would write at `revision`; none if responses show something else."""
+        """Return the records that the call would write at `revision`, or none if responses
+        contradict them."""
         shown = self._shown.get(revision, {})
         self._count()
         effect = self.timeline.effect(operation.request, revision - 1)
@@ -157,11 +159,11 @@ class Search:
 
     def _all_agree(self) -> bool:
         """Whether all calls that saw the current revision agree with the state."""
-        for each in self._seen_by.get(self.timeline.revision, ()):
+        for call in self._seen_by.get(self.timeline.revision, ()):
             self._count()
-            fault, _ = answer_fault(self.timeline, each)
+            fault, _ = answer_fault(self.timeline, call)
             if fault:
-                self._note(each, fault)
+                self._note(call, fault)
                 return False
         return True
 
@@ -171,19 +173,21 @@ class Search:
             raise GivenUp
 
     def _note(self, operation: Operation, fault: str) -> None:
-        involved = witnesses(operation, self.timeline, self.makers)
+        involved = witnesses(operation, self.timeline, self.writers)
         self._note_violation(Violation("replay", f"a wrong answer: {fault}", involved))
 
     def _note_violation(self, violation: Violation) -> None:
-        """Keep the violation of the attempt that came furthest; it is the one reported."""
+        """Keep the violation of the attempt that got furthest, which is the one that is
+        reported."""
         if self.timeline.revision > self._deepest[0]:
             self._deepest = (self.timeline.revision, violation)
 
     def _around(self, revision: int) -> tuple[Operation, ...]:
-        """The calls closest to a revision whose responses prove its existence."""
-        above = [each for each in self._acknowledged.values() if each.revision > revision]
+        """Return the acknowledged calls closest to a revision whose responses prove that it
+        exists."""
+        above = [call for call in self._acknowledged.values() if call.revision > revision]
         for seen in self._seen_by.values():
-            above.extend(each for each in seen if each.revision >= revision)
-        below = [each for each in self._acknowledged.values() if each.revision < revision]
-        nearest_below = sorted(below, key=lambda each: each.revision)[-1:]
-        return (*nearest_below, *sorted(above, key=lambda each: each.revision)[:2])
+            above.extend(call for call in seen if call.revision >= revision)
+        below = [call for call in self._acknowledged.values() if call.revision < revision]
+        nearest_below = sorted(below, key=lambda call: call.revision)[-1:]
+        return (*nearest_below, *sorted(above, key=lambda call: call.revision)[:2])

@@ -29,7 +29,7 @@ class Effect:
 
 
 class Timeline:
-    """All records by key, oldest first. Owner: one check."""
+    """The history of the store: all records by key, oldest first. Owner: one check."""
 
     def __init__(self, start: Start) -> None:
         self.revision = start.revision
@@ -46,14 +46,15 @@ class Timeline:
             self._keys.setdefault(record.key, []).append(record)
 
     def cut(self, revision: int) -> None:
-        """Return to `revision`, removing everything later."""
+        """Remove all records after `revision`."""
         while self.revision > revision:
             for record in reversed(self._written.pop()):
                 self._keys[record.key].pop()
             self.revision -= 1
 
     def records_of(self, intervals: Sequence[Interval], revision: int, *, all_of: bool) -> Records:
-        """Records up to `revision` in order: of live keys the latest, or the whole history."""
+        """Return the records of these key ranges up to `revision`, in order: all of them if
+        `all_of` is set, otherwise the latest record of each live key."""
         found: Records = []
         for records in self._touched(intervals):
             last = len(records)
@@ -107,7 +108,7 @@ class Timeline:
 
 
 def leaves(request: Any) -> Iterator[Any]:
-    """All parts of a request that name keys."""
+    """Yield the parts of a request that name keys."""
     if not isinstance(request, rpc.TxnRequest):
         yield request
         return
@@ -128,7 +129,7 @@ def _run(model: Model, request: Any) -> Any:
 
 
 def plain(response: Any) -> bytes:
-    """A response without its header."""
+    """Serialize a response without its header."""
     bare = type(response)()
     bare.CopyFrom(response)
     bare.ClearField("header")

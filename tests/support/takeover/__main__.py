@@ -1,5 +1,5 @@
-"""Take over clusters of etcd until one fails: `make takeover MINUTES=10`. `SEED=n` alone replays
-one run; with `MINUTES` it is the first of several."""
+"""Runs takeovers of etcd clusters until one fails: `make takeover MINUTES=10`. `SEED=n` replays one
+run, or sets the first seed if `MINUTES` is also given."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def main() -> int:
         directory = Path(tempfile.mkdtemp(prefix="keydeck-takeover-"))
         print(plan, flush=True)
         try:
-            with contextlib.redirect_stdout(io.StringIO()):  # of kvutl
+            with contextlib.redirect_stdout(io.StringIO()):  # hide kvutl's output
                 writes = take_over(plan, directory)
         except Exception:
             traceback.print_exc()

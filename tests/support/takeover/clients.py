@@ -1,4 +1,4 @@
-"""Clients that log in when a member asks for it, and writers."""
+"""Clients that log in on demand, and writer threads that record acknowledged writes."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ WRITE_PAUSE_SECONDS = 0.03
 
 
 class Login(grpc.UnaryUnaryClientInterceptor):  # type: ignore[misc]
-    """Sends one user's token, whose password is the name. A member forgets tokens when it
-    restarts."""
+    """Adds a user's token to each call, and logs in again when the token is invalid, for example
+    after a restart. The password equals the user name."""
 
     def __init__(self, user: str, channel: grpc.Channel) -> None:
         self._request = rpc.AuthenticateRequest(name=user, password=user)
@@ -44,7 +44,7 @@ class Login(grpc.UnaryUnaryClientInterceptor):  # type: ignore[misc]
 
 
 def log_in(member: ClusterMember, user: str) -> ClusterMember:
-    """Make this user the sender of all requests through `member`."""
+    """Send all further requests through `member` as this user."""
     channel = member.stubs()
     member.channel = grpc.intercept_channel(channel, Login(user, channel))
     return member
@@ -55,9 +55,9 @@ class Writers:
 
     def __init__(self, members: Sequence[ClusterMember]) -> None:
         self.acknowledged: list[list[bytes]] = [[] for _ in members]
-        """The keys, by member."""
+        """The keys that were written successfully, by member."""
         self.errors: list[str] = []
-        """Other than those of a member that is down or has no leader."""
+        """Unexpected errors, which exclude those of a member that is down or has no leader."""
         self._stops = threading.Event()
         self._threads = [
             threading.Thread(target=self._write, args=(ClusterMember(member.process), keys))
@@ -85,13 +85,14 @@ class Writers:
                 kv.Put(rpc.PutRequest(key=key, value=key), timeout=WRITE_SECONDS_MAX)
                 acknowledged.append(key)
             except grpc.RpcError as error:
-                if not is_passing(error):
+                if not is_transient(error):
                     self.errors.append(f"{name}: {error.code().name} {error.details()}")
         member.close()
 
 
-def is_passing(error: Any) -> bool:
-    """Whether a stop or an election explains the error. Old releases give some the code UNKNOWN."""
+def is_transient(error: Any) -> bool:
+    """Whether a stopped member or an election explains the error. Old releases report some of these
+    errors with the code UNKNOWN."""
     texts = ("context deadline exceeded", "context canceled", "proposal dropped", "raft: stopped")
     return error.code() in (*PASSING, grpc.StatusCode.CANCELLED) or any(
         text in (error.details() or "") for text in texts

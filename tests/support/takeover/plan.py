@@ -1,4 +1,4 @@
-"""The choices of one run."""
+"""The random choices of one takeover run."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import random
 from dataclasses import dataclass
 
 RELEASES = ("3.4", "3.5.16", "3.6", "3.7")
-"""3.5.16 writes an outdated table of members; later patch releases repair it."""
+"""The etcd releases that are taken over. 3.5.16 writes an outdated member table; later patch
+releases repair it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -14,20 +15,22 @@ class Plan:
     seed: int
     release: str
     is_restored: bool
-    """From a backup of a cluster with other members."""
+    """Whether the cluster is restored from the backup of a cluster with other members."""
     promoted: int
-    """Members that were added as learners, as kubeadm does."""
+    """The number of members that are added as learners and then promoted, as kubeadm does."""
     changed_urls: int
     has_removed_member: bool
     has_auth: bool
     snapshot_count: int
-    """0: the default, with which no snapshot is taken."""
+    """The value of `--snapshot-count`. 0 keeps the default, with which no snapshot is taken."""
     has_guest: bool
-    """A Keydeck learner joins the etcd cluster with an empty directory, and leaves."""
+    """Whether a Keydeck learner with an empty data directory joins the etcd cluster and leaves
+    again."""
     kill_chance: float
-    """With which a member is killed instead of stopped."""
+    """The probability that a member is killed instead of stopped gracefully."""
     last_release: str
-    """Replaces Keydeck after that has run on all members and raised the cluster version."""
+    """The etcd release that replaces Keydeck at the end, after Keydeck has raised the cluster
+    version."""
 
 
 def plan_of(seed: int) -> Plan:

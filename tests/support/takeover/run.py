@@ -1,4 +1,4 @@
-"""One run: a cluster of etcd gets a history, and is then taken over under writes.
+"""Runs one takeover: fills an etcd cluster, then replaces its members while clients write.
 
 1. Keydeck replaces all members but one, which keeps the cluster version, and they go back.
 2. Keydeck replaces all members, and they go back to a release of the new cluster version.
@@ -31,7 +31,7 @@ from tests.support.clusters import (
 from tests.support.etcd_binaries import etcd_release
 from tests.support.ports import free_port
 from tests.support.servers import KEYDECK_COMMAND, wait_until
-from tests.support.takeover.clients import Writers, is_passing, log_in
+from tests.support.takeover.clients import Writers, is_transient, log_in
 from tests.support.takeover.plan import Plan
 
 MEMBERS = 3
@@ -41,7 +41,8 @@ MemberList = list[tuple[int, str, list[str], list[str], bool]]
 
 
 def take_over(plan: Plan, directory: Path) -> int:
-    """Returns the number of acknowledged writes. Raises AssertionError or `grpc.RpcError`."""
+    """Run a plan and return the number of acknowledged writes. Raises AssertionError or
+    `grpc.RpcError`."""
     flags = FLAGS + ((f"--snapshot-count={plan.snapshot_count}",) if plan.snapshot_count else ())
     founders = [command_of(plan.release)] * (MEMBERS - plan.promoted + plan.has_removed_member)
     with cluster_of(directory, *founders, flags=flags, starts=False) as cluster:
@@ -56,8 +57,8 @@ def command_of(release: str) -> tuple[str, ...]:
 
 def member_list(member: ClusterMember) -> MemberList:
     return sorted(
-        (each.ID, each.name, list(each.peerURLs), list(each.clientURLs), each.isLearner)
-        for each in member.members()
+        (listed.ID, listed.name, list(listed.peerURLs), list(listed.clientURLs), listed.isLearner)
+        for listed in member.members()
     )
 
 
@@ -72,7 +73,7 @@ class Run:
         self._step = "the start"
 
     def _wait(self, condition: Callable[[], object], what: str) -> None:
-        """Fails at once if a member has ended."""
+        """Wait for a condition. Fails immediately if a member has exited."""
 
         def holds() -> bool:
             for member in self._cluster.members:
@@ -84,7 +85,7 @@ class Run:
                 return False
             except grpc.RpcError as error:
                 # A promoted learner may not have applied its promotion yet.
-                if not is_passing(error) and "for learner" not in error.details():
+                if not is_transient(error) and "for learner" not in error.details():
                     raise
                 return False
 
@@ -146,7 +147,9 @@ class Run:
         for voter in voters:  # the learner asks any of them
             wait_until(lambda of=voter: len(of.members()) > len(voters), SECONDS_MAX, "it is known")
         learner.process.spawn()
-        self._wait(lambda: all(each.clientURLs for each in cluster[0].members()), "it has started")
+        self._wait(
+            lambda: all(listed.clientURLs for listed in cluster[0].members()), "it has started"
+        )
         return int(added.member.ID)
 
     def _id_of(self, member: ClusterMember) -> int:
@@ -256,12 +259,12 @@ class Run:
             )
 
     def _check_new_user(self, through: ClusterMember) -> None:
-        """A user that Keydeck adds has the same password on all members."""
+        """Check that a user added through Keydeck has the same password on all members."""
         if not self._plan.has_auth:
             return
         _once(through.auth.UserAdd, rpc.AuthUserAddRequest(name="new", password="new"))
         for member in self._cluster.members:
-            member.get(b"k")  # has applied it
+            member.get(b"k")  # waits until the member has applied the change
             plain = ClusterMember(member.process)
             _once(plain.auth.Authenticate, rpc.AuthenticateRequest(name="new", password="new"))
             plain.close()
@@ -273,16 +276,16 @@ class Run:
         for member in self._cluster.members:
             name = member.process.name
             found = _once(member.kv.Range, request).kvs
-            lost = wanted - {each.key for each in found if each.value == each.key}
+            lost = wanted - {kv.key for kv in found if kv.value == kv.key}
             assert not lost, f"{name} has lost acknowledged writes: {sorted(lost)[:5]}"
-            twice = [each.key for each in found if each.version != 1]
+            twice = [kv.key for kv in found if kv.version != 1]
             assert not twice, f"{name} has applied writes twice: {twice[:5]}"
             assert member.get(b"restored") == (b"v" if self._plan.is_restored else None)
         assert len(self._cluster.wait_equal(revision)) == 1, f"hashes differ after {self._step}"
 
 
 def _once(method: Callable[..., Any], request: object) -> Any:
-    """Make a request take effect, even if an election loses its response."""
+    """Retry a request until it has taken effect, even if an election loses its response."""
 
     def call() -> Any:
         try:

@@ -13,7 +13,7 @@ from console.domain.roles import Role
 from console.models import Cluster
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.users import try_to_disable_auth
-from tests.support.auth import Hands
+from tests.support.auth import AuthAdmin
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
 
@@ -41,9 +41,9 @@ def key_file(tmp_path, settings) -> Iterator[None]:
 
 
 @pytest.fixture
-def hands(kind: str, member: ServerProcess) -> Iterator[Hands]:
+def hands(kind: str, member: ServerProcess) -> Iterator[AuthAdmin]:
     client = member.client()
-    one = Hands(client)
+    one = AuthAdmin(client)
     one.clear()
     yield one
     if kind == KEYDECK:
@@ -54,7 +54,7 @@ def hands(kind: str, member: ServerProcess) -> Iterator[Hands]:
 
 
 @pytest.fixture
-def cluster(db: None, member: ServerProcess, hands: Hands, key_file: None) -> Cluster:
+def cluster(db: None, member: ServerProcess, hands: AuthAdmin, key_file: None) -> Cluster:
     clients.close()  # ids of connections come again when a test is rolled back
     return Cluster.objects.create(
         slug="one",

@@ -35,13 +35,13 @@ from tests.console.support.pages import (
 )
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.console.support.users import access_of, as_user, last_row, put, url
-from tests.support.auth import Hands
+from tests.support.auth import AuthAdmin
 from tests.support.servers import ServerProcess
 
 REASON = {"reason": "the auditors come on Monday"}
 
 
-def with_root(hands: Hands, password: str = "root's") -> None:
+def with_root(hands: AuthAdmin, password: str = "root's") -> None:
     hands.user("root", "root", password=password)
 
 
@@ -51,7 +51,7 @@ def ticks(text: str) -> list[str]:
 
 def test_connection_works_after_authentication_is_enabled(
     admin: Browser,
-    hands: Hands,
+    hands: AuthAdmin,
     member: ServerProcess,
     cluster: Cluster,
 ) -> None:
@@ -145,7 +145,7 @@ def test_wrong_password_after_enabling_explains_how_to_continue(
 
 
 @pytest.fixture
-def as_rita(admin: Browser, hands: Hands, cluster: Cluster) -> Browser:
+def as_rita(admin: Browser, hands: AuthAdmin, cluster: Cluster) -> Browser:
     """The same pages over a connection that may read /pub/ only."""
     hands.role("reader", (0, b"/pub/", b"/pub0"), (2, b"/mine", b""))
     hands.role("other", (2, b"/secret/", b"/secret0"))
@@ -192,7 +192,7 @@ def readable_ranges(page: Page) -> list[tuple[list[str], int]]:
 
 def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
     root = as_user(member, "root", "root's")
-    behind = Hands(root)
+    behind = AuthAdmin(root)
     behind.role("wide", (0, b"/deep/er/", b"/deep/er0"), (0, b"/q/a", b"/q/c"), (0, b"/r", b"/r/z"))
     behind("UserGrantRole", user="rita", role="wide")
     for key in (b"/pub/a", b"/pub/b", b"/mine", b"/deep/er/x/1"):
@@ -269,7 +269,7 @@ def test_users_with_access_to_a_key_are_listed(admin, hands, cluster) -> None:
 
 
 @pytest.fixture
-def own_cluster(hands: Hands, cluster: Cluster) -> Cluster:
+def own_cluster(hands: AuthAdmin, cluster: Cluster) -> Cluster:
     """A connection that requires personal credentials; its stored ones aren't used."""
     hands.role("reader", (0, b"/pub/", b"/pub0"))
     hands.user("rita", "reader", password="rita's own")
@@ -406,13 +406,13 @@ def test_own_password_change_keeps_the_session(admin, own_cluster) -> None:
 
 def test_password_changed_elsewhere_requires_a_new_login(
     vera: Browser,
-    hands: Hands,
+    hands: AuthAdmin,
     member: ServerProcess,
 ) -> None:
     sign_in(vera, "rita", "rita's own")
     assert vera.get(url("keys", prefix="/pub/")).status_code == 200
     root = as_user(member, "root", "root's")
-    Hands(root)("UserChangePassword", name="rita", password="another")
+    AuthAdmin(root)("UserChangePassword", name="rita", password="another")
     root.close()
     answer = vera.get(url("key", key="/pub/a"))
     assert answer.status_code == 403

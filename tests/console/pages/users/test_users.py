@@ -38,7 +38,7 @@ from tests.console.support.users import (
     put,
     url,
 )
-from tests.support.auth import Hands
+from tests.support.auth import AuthAdmin
 from tests.support.servers import ServerProcess
 
 HOSTILE = "<script>\u202e'\"&/x"
@@ -58,7 +58,7 @@ def role_links(page: Page, *, is_held: bool) -> set[tuple[str, str]]:
 
 
 def test_role_is_created_tested_and_used_for_a_login(
-    admin: Browser, hands: Hands, member: ServerProcess, cluster: Cluster
+    admin: Browser, hands: AuthAdmin, member: ServerProcess, cluster: Cluster
 ) -> None:
     hands.enable()
     admin.post(url("new_role"), {"name": "app"})

@@ -1,4 +1,5 @@
-"""Runs the checks: order first, then the log, known or searched for."""
+"""The checker's entry point. It checks the order of calls, then replays the log or searches for
+one."""
 
 from __future__ import annotations
 
@@ -20,7 +21,8 @@ def check(
     events: Truth | None = None,
     steps_max: int = STEPS_MAX,
 ) -> Report:
-    """Check a history; see the package. `steps_max` limits the search."""
+    """Check a history as the package docstring describes. `steps_max` limits the search for a
+    log."""
     history = list(operations)
     start = start or Start()
     report = Report(len(history), list(order_violations(history, start.revision)))
