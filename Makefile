@@ -62,6 +62,7 @@ alone: tools ## Run the tests that need the machine to themselves (benchmarks, c
 check: $(STAMP) ## Check formatting, lint, types and imports
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/ruff check .
+	$(BIOME) format
 	$(VENV)/bin/mypy
 	PYTHONPATH=. $(VENV)/bin/lint-imports --no-logo
 

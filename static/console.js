@@ -6,11 +6,16 @@
   const all = (selector, root = document) => [...root.querySelectorAll(selector)];
   const isTextInput = (element) =>
     element instanceof HTMLElement &&
-    (element.isContentEditable || element.shadowRoot || /^(INPUT|TEXTAREA|SELECT)$/.test(element.tagName));
+    (element.isContentEditable ||
+      element.shadowRoot ||
+      /^(INPUT|TEXTAREA|SELECT)$/.test(element.tagName));
 
   // --- show the controls that need JavaScript ----------------------------------------------------
   function reveal(root) {
-    all("[data-copy], [data-copy-text], [data-dismiss], [data-live], [data-scripted]", root).forEach((element) => {
+    all(
+      "[data-copy], [data-copy-text], [data-dismiss], [data-live], [data-scripted]",
+      root,
+    ).forEach((element) => {
       element.hidden = false;
     });
     all("[data-countdown]", root).forEach((element) => {
@@ -48,7 +53,9 @@
     } catch {
       label.textContent = "Not allowed";
     }
-    setTimeout(() => { label.textContent = before; }, 1500);
+    setTimeout(() => {
+      label.textContent = before;
+    }, 1500);
   }
 
   document.addEventListener("htmx:afterSwap", (event) => {
@@ -78,7 +85,9 @@
   // identified by its tag, link target and label.
   const FOCUSABLE = "a[href], button, summary, [tabindex]";
   const signature = (element) =>
-    [element.tagName, element.getAttribute("href"), element.ariaLabel ?? element.textContent].join("\n");
+    [element.tagName, element.getAttribute("href"), element.ariaLabel ?? element.textContent].join(
+      "\n",
+    );
   let savedState = null;
   function saveState() {
     const focused = document.activeElement;
@@ -104,10 +113,13 @@
     });
     const locate = savedState.find;
     savedState = null;
-    if (locate && document.activeElement === document.body) locate()?.focus({ preventScroll: true });
+    if (locate && document.activeElement === document.body)
+      locate()?.focus({ preventScroll: true });
   }
-  for (const before of ["htmx:beforeSwap", "htmx:wsBeforeMessage"]) document.addEventListener(before, saveState);
-  for (const after of ["htmx:afterSwap", "htmx:wsAfterMessage"]) document.addEventListener(after, restoreState);
+  for (const before of ["htmx:beforeSwap", "htmx:wsBeforeMessage"])
+    document.addEventListener(before, saveState);
+  for (const after of ["htmx:afterSwap", "htmx:wsAfterMessage"])
+    document.addEventListener(after, restoreState);
 
   // --- theme: changed in place, so that nothing typed on the page is lost -----------------------
   document.addEventListener("submit", async (event) => {
@@ -125,7 +137,9 @@
     const body = new URLSearchParams(new FormData(form, event.submitter));
     // `keepalive` completes the request even if the user leaves the page at once. If it fails, the
     // next page has the previous theme.
-    await fetch(form.action, { method: "POST", body, redirect: "manual", keepalive: true }).catch(() => {});
+    await fetch(form.action, { method: "POST", body, redirect: "manual", keepalive: true }).catch(
+      () => {},
+    );
   });
 
   // --- countdowns ------------------------------------------------------------------------------
@@ -190,7 +204,11 @@
       } else if (isTextInput(event.target)) event.target.blur();
       return;
     }
-    if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && event.target.matches?.("textarea")) {
+    if (
+      event.key === "Enter" &&
+      (event.ctrlKey || event.metaKey) &&
+      event.target.matches?.("textarea")
+    ) {
       event.target.form?.querySelector(".btn.primary")?.click();
       return;
     }
@@ -220,11 +238,15 @@
   });
 
   // Start at the top of the page, even if a button at its end has the focus.
-  addEventListener("load", () => requestAnimationFrame(() => {
-    if (document.activeElement?.autofocus && !location.hash) scrollTo(0, 0);
-  }));
+  addEventListener("load", () =>
+    requestAnimationFrame(() => {
+      if (document.activeElement?.autofocus && !location.hash) scrollTo(0, 0);
+    }),
+  );
 
   // On a phone the navigation is a row that scrolls.
-  document.querySelector(".sidebar [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+  document
+    .querySelector(".sidebar [aria-current]")
+    ?.scrollIntoView({ block: "nearest", inline: "center" });
   reveal(document);
 })();

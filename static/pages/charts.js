@@ -2,7 +2,7 @@
 "use strict";
 
 (() => {
-  const WIDTH = 600;  // of the plot area, in SVG units
+  const WIDTH = 600; // of the plot area, in SVG units
   document.addEventListener("pointermove", (event) => {
     const plot = event.target.closest?.(".plot");
     for (const other of document.querySelectorAll(".chart .tip")) {

@@ -6,10 +6,32 @@
   const field = document.querySelector("textarea[data-code]");
   if (!field || !globalThis.CodeMirror) return;
   const {
-    EditorState, EditorView, HighlightStyle, StreamLanguage, bracketMatching, defaultKeymap, drawSelection,
-    foldGutter, foldKeymap, highlightActiveLine, highlightSelectionMatches, highlightSpecialChars, history,
-    historyKeymap, indentOnInput, json, keymap, lineNumbers, lintGutter, linter, search, searchKeymap,
-    syntaxHighlighting, tags, toml, yaml,
+    EditorState,
+    EditorView,
+    HighlightStyle,
+    StreamLanguage,
+    bracketMatching,
+    defaultKeymap,
+    drawSelection,
+    foldGutter,
+    foldKeymap,
+    highlightActiveLine,
+    highlightSelectionMatches,
+    highlightSpecialChars,
+    history,
+    historyKeymap,
+    indentOnInput,
+    json,
+    keymap,
+    lineNumbers,
+    lintGutter,
+    linter,
+    search,
+    searchKeymap,
+    syntaxHighlighting,
+    tags,
+    toml,
+    yaml,
   } = CodeMirror;
   const CHECKED_LENGTH_MAX = 500_000;
   const FORMAT_BY_EXTENSION = { json: "json", yaml: "yaml", yml: "yaml", toml: "toml" };
@@ -17,7 +39,8 @@
 
   // The name of a new key can still change, so its extension is read again for every check.
   const key = document.getElementById("key");
-  const format = () => field.dataset.code || (FORMAT_BY_EXTENSION[key?.value.split(".").at(-1).toLowerCase()] ?? "");
+  const format = () =>
+    field.dataset.code || (FORMAT_BY_EXTENSION[key?.value.split(".").at(-1).toLowerCase()] ?? "");
 
   const colours = HighlightStyle.define([
     { tag: [tags.propertyName, tags.definition(tags.propertyName)], color: "var(--accent)" },
@@ -28,19 +51,34 @@
     { tag: tags.invalid, color: "var(--danger)" },
   ]);
   const theme = EditorView.theme({
-    "&": { backgroundColor: "var(--surface)", color: "var(--text)", fontSize: "12.5px", height: "100%" },
+    "&": {
+      backgroundColor: "var(--surface)",
+      color: "var(--text)",
+      fontSize: "12.5px",
+      height: "100%",
+    },
     "&.cm-focused": { outline: "none" },
     ".cm-scroller": { fontFamily: "var(--mono)", lineHeight: "1.55" },
     ".cm-content": { caretColor: "var(--text)" },
     ".cm-cursor": { borderLeftColor: "var(--text)" },
     ".cm-gutters": { backgroundColor: "var(--subtle)", color: "var(--text-3)", border: "none" },
-    ".cm-activeLine, .cm-activeLineGutter": { backgroundColor: "color-mix(in srgb, var(--hover) 60%, transparent)" },
-    "&.cm-focused > .cm-scroller > .cm-selectionLayer .cm-selectionBackground, .cm-selectionBackground": {
-      backgroundColor: "color-mix(in srgb, var(--accent) 25%, transparent)",
+    ".cm-activeLine, .cm-activeLineGutter": {
+      backgroundColor: "color-mix(in srgb, var(--hover) 60%, transparent)",
     },
-    ".cm-panels, .cm-tooltip": { backgroundColor: "var(--subtle)", color: "var(--text)", borderColor: "var(--line)" },
+    "&.cm-focused > .cm-scroller > .cm-selectionLayer .cm-selectionBackground, .cm-selectionBackground":
+      {
+        backgroundColor: "color-mix(in srgb, var(--accent) 25%, transparent)",
+      },
+    ".cm-panels, .cm-tooltip": {
+      backgroundColor: "var(--subtle)",
+      color: "var(--text)",
+      borderColor: "var(--line)",
+    },
     ".cm-textfield, .cm-button": {
-      backgroundColor: "var(--surface)", backgroundImage: "none", color: "var(--text)", borderColor: "var(--line-strong)",
+      backgroundColor: "var(--surface)",
+      backgroundImage: "none",
+      color: "var(--text)",
+      borderColor: "var(--line-strong)",
     },
     ".cm-diagnostic": { fontFamily: "var(--sans)", whiteSpace: "pre-wrap" },
   });
@@ -52,8 +90,10 @@
     body.set("format", name);
     body.set("value", view.state.doc.toString());
     const headers = { "X-CSRFToken": field.form.elements.csrfmiddlewaretoken.value };
-    const response = await fetch(field.dataset.check, { method: "POST", body, headers }).catch(() => null);
-    if (!response?.ok) return [];  // it is checked again before it is saved
+    const response = await fetch(field.dataset.check, { method: "POST", body, headers }).catch(
+      () => null,
+    );
+    if (!response?.ok) return []; // it is checked again before it is saved
     const problem = await response.json();
     if (!problem.message) return [];
     const line = view.state.doc.line(Math.min(problem.line, view.state.doc.lines));
@@ -81,11 +121,29 @@
     state: EditorState.create({
       doc: field.value,
       extensions: [
-        lineNumbers(), foldGutter(), lintGutter(), history(), drawSelection(), highlightSpecialChars(),
-        highlightActiveLine(), highlightSelectionMatches(), indentOnInput(), bracketMatching(), search({ top: true }),
-        EditorView.lineWrapping, theme, syntaxHighlighting(colours), linter(problems, { delay: 500 }),
+        lineNumbers(),
+        foldGutter(),
+        lintGutter(),
+        history(),
+        drawSelection(),
+        highlightSpecialChars(),
+        highlightActiveLine(),
+        highlightSelectionMatches(),
+        indentOnInput(),
+        bracketMatching(),
+        search({ top: true }),
+        EditorView.lineWrapping,
+        theme,
+        syntaxHighlighting(colours),
+        linter(problems, { delay: 500 }),
         EditorView.contentAttributes.of({ "aria-label": "Value", spellcheck: "false" }),
-        keymap.of([{ key: "Mod-Enter", run: submit }, ...defaultKeymap, ...historyKeymap, ...searchKeymap, ...foldKeymap]),
+        keymap.of([
+          { key: "Mod-Enter", run: submit },
+          ...defaultKeymap,
+          ...historyKeymap,
+          ...searchKeymap,
+          ...foldKeymap,
+        ]),
         ...(language ? [language()] : []),
         EditorView.updateListener.of((update) => {
           if (!update.docChanged) return;
@@ -111,7 +169,8 @@
   key?.addEventListener("input", showIndent);
   indent.addEventListener("click", () => {
     const text = indented(view.state.doc.toString());
-    if (text !== null) view.dispatch({ changes: { from: 0, to: view.state.doc.length, insert: text } });
+    if (text !== null)
+      view.dispatch({ changes: { from: 0, to: view.state.doc.length, insert: text } });
     view.focus();
   });
 

@@ -10,7 +10,7 @@
       sessionStorage.setItem(storageKey(name), JSON.stringify(draft));
       return true;
     } catch {
-      return false;  // the storage quota is exceeded
+      return false; // the storage quota is exceeded
     }
   };
 
@@ -26,7 +26,8 @@
   const review = document.querySelector("form[data-sends]");
   review?.addEventListener("submit", (event) => {
     const draft = read(review.dataset.sends);
-    if (draft && event.submitter?.value === "put") write(review.dataset.sends, { ...draft, isSent: true });
+    if (draft && event.submitter?.value === "put")
+      write(review.dataset.sends, { ...draft, isSent: true });
   });
 
   const form = document.querySelector("form[data-draft]");

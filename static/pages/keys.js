@@ -12,7 +12,9 @@
 
   // --- the tree is a single tab stop -------------------------------------------------------------
   function setTabStop(item) {
-    items().forEach((node) => { node.tabIndex = node === item ? 0 : -1; });
+    items().forEach((node) => {
+      node.tabIndex = node === item ? 0 : -1;
+    });
   }
   function resetTabStop() {
     if (!tree()) return;
@@ -37,7 +39,7 @@
   async function open(item) {
     if (item.getAttribute("aria-expanded") !== "false") return;
     let rows = group(item);
-    if (item.matches(".busy")) return;  // already requested
+    if (item.matches(".busy")) return; // already requested
     if (!rows) {
       rows = document.createElement("ul");
       rows.setAttribute("role", "group");
@@ -81,31 +83,37 @@
     focus(first);
   }
 
-  document.addEventListener("click", (event) => {
-    if (event.ctrlKey || event.metaKey || event.shiftKey || event.button) return;
-    const item = event.target.closest("#tree [role=treeitem]");
-    if (!item) return;
-    setTabStop(item);
-    if (item.hasAttribute("data-more")) {
-      event.preventDefault();
-      loadMore(item);
-    } else if (event.target.closest(".tw") && item.hasAttribute("aria-expanded")) {
-      // A click on the triangle only toggles the branch. A click on the name also navigates.
-      event.preventDefault();
-      event.stopImmediatePropagation();
-      if (item.ariaExpanded === "true") close(item);
-      else open(item);
-    } else if (item.hasAttribute("hx-get")) {
-      open(item);
-      markCurrent(item);
-    }
-  }, true);
+  document.addEventListener(
+    "click",
+    (event) => {
+      if (event.ctrlKey || event.metaKey || event.shiftKey || event.button) return;
+      const item = event.target.closest("#tree [role=treeitem]");
+      if (!item) return;
+      setTabStop(item);
+      if (item.hasAttribute("data-more")) {
+        event.preventDefault();
+        loadMore(item);
+      } else if (event.target.closest(".tw") && item.hasAttribute("aria-expanded")) {
+        // A click on the triangle only toggles the branch. A click on the name also navigates.
+        event.preventDefault();
+        event.stopImmediatePropagation();
+        if (item.ariaExpanded === "true") close(item);
+        else open(item);
+      } else if (item.hasAttribute("hx-get")) {
+        open(item);
+        markCurrent(item);
+      }
+    },
+    true,
+  );
 
   function markCurrent(item) {
-    tree().querySelectorAll(".current").forEach((node) => {
-      node.classList.remove("current");
-      node.removeAttribute("aria-current");
-    });
+    tree()
+      .querySelectorAll(".current")
+      .forEach((node) => {
+        node.classList.remove("current");
+        node.removeAttribute("aria-current");
+      });
     item.classList.add("current");
     item.setAttribute("aria-current", "true");
   }
@@ -120,7 +128,11 @@
     const from = all.indexOf(item) + (typed.length > 1 ? 0 : 1);
     const candidates = [...all.slice(from), ...all.slice(0, from)];
     const name = (node) => (node.querySelector(".nm") ?? node).textContent.toLowerCase();
-    focus(candidates.find((node) => name(node).replace(/^\W/, "").startsWith(typed) || name(node).startsWith(typed)));
+    focus(
+      candidates.find(
+        (node) => name(node).replace(/^\W/, "").startsWith(typed) || name(node).startsWith(typed),
+      ),
+    );
   }
   const KEYS = {
     ArrowDown: (item, all) => focus(all[all.indexOf(item) + 1]),
@@ -141,19 +153,23 @@
     },
     " ": (item) => item.click(),
   };
-  document.addEventListener("keydown", (event) => {
-    const item = event.target.closest?.("#tree [role=treeitem]");
-    if (!item || event.ctrlKey || event.metaKey || event.altKey) return;
-    const handler = KEYS[event.key];
-    if (handler) {
-      typed = "";
-      handler(item, items());
-    }
-    else if (event.key.length === 1 && event.key !== "/" && event.key !== "?") typeAhead(item, event.key.toLowerCase());
-    else return;
-    event.preventDefault();
-    event.stopPropagation();
-  }, true);
+  document.addEventListener(
+    "keydown",
+    (event) => {
+      const item = event.target.closest?.("#tree [role=treeitem]");
+      if (!item || event.ctrlKey || event.metaKey || event.altKey) return;
+      const handler = KEYS[event.key];
+      if (handler) {
+        typed = "";
+        handler(item, items());
+      } else if (event.key.length === 1 && event.key !== "/" && event.key !== "?")
+        typeAhead(item, event.key.toLowerCase());
+      else return;
+      event.preventDefault();
+      event.stopPropagation();
+    },
+    true,
+  );
 
   // --- update the pane after a click in the tree -------------------------------------------------
   document.addEventListener("htmx:afterSettle", (event) => {
@@ -183,7 +199,10 @@
     document.querySelector("[data-selected]").textContent = `${count} selected`;
   }
   document.addEventListener("change", (event) => {
-    if (event.target.matches("[data-select-all]")) boxes().forEach((box) => { box.checked = event.target.checked; });
+    if (event.target.matches("[data-select-all]"))
+      boxes().forEach((box) => {
+        box.checked = event.target.checked;
+      });
     if (event.target.closest(".pick")) countSelected();
   });
   document.addEventListener("reset", (event) => {
@@ -221,7 +240,8 @@
     if (area.dataset.next) button.textContent = "Scan to the end";
     else {
       button.remove();
-      if (!rows.querySelector("tr:not(.none)")) rows.querySelector("td").textContent = "No matches.";
+      if (!rows.querySelector("tr:not(.none)"))
+        rows.querySelector("td").textContent = "No matches.";
     }
   }
   document.addEventListener("click", (event) => {

@@ -49,7 +49,9 @@
     isEnterPending = false;
     active()?.click();
   }).observe(list, { childList: true, subtree: true });
-  input.addEventListener("input", () => { hasMovedSelection = isEnterPending = false; });
+  input.addEventListener("input", () => {
+    hasMovedSelection = isEnterPending = false;
+  });
   input.addEventListener("keydown", (event) => {
     const all = options();
     const at = all.indexOf(active());
@@ -106,11 +108,14 @@
     return [
       ["On this page", keys],
       ["Go to", go],
-      ["Everywhere", [
-        [["Ctrl", "K"], "Go to anything by name"],
-        [["?"], "Keyboard shortcuts"],
-        [["Esc"], "Close a dialog or menu, leave a field"],
-      ]],
+      [
+        "Everywhere",
+        [
+          [["Ctrl", "K"], "Go to anything by name"],
+          [["?"], "Keyboard shortcuts"],
+          [["Esc"], "Close a dialog or menu, leave a field"],
+        ],
+      ],
     ];
   }
   function showShortcuts() {
@@ -142,7 +147,9 @@
 
   const isTextInput = (element) =>
     element instanceof HTMLElement &&
-    (element.isContentEditable || element.shadowRoot || /^(INPUT|TEXTAREA|SELECT)$/.test(element.tagName));
+    (element.isContentEditable ||
+      element.shadowRoot ||
+      /^(INPUT|TEXTAREA|SELECT)$/.test(element.tagName));
   document.addEventListener("keydown", (event) => {
     if ((event.ctrlKey || event.metaKey) && !event.altKey && event.key.toLowerCase() === "k") {
       event.preventDefault();

@@ -23,10 +23,12 @@
   let socket = null;
   let lastPosition = null;
 
-  htmx.config.wsReconnectDelay = (attempts) => Math.min(250 * 2 ** attempts, 8000) * (0.5 + Math.random() / 2);
+  htmx.config.wsReconnectDelay = (attempts) =>
+    Math.min(250 * 2 ** attempts, 8000) * (0.5 + Math.random() / 2);
 
   const all = (selector) => [...document.querySelectorAll(selector)];
-  const isWatchEvent = (event) => event.target instanceof Element && event.target.matches("[data-watch]");
+  const isWatchEvent = (event) =>
+    event.target instanceof Element && event.target.matches("[data-watch]");
   const counts = () => document.getElementById("watch-counts");
   const rows = () => document.getElementById("watch-rows");
   const isPaused = () => all('[data-watch-pause][aria-pressed="true"]').length > 0;
@@ -44,8 +46,12 @@
     if (!isWatchEvent(event)) return;
     socket = event.detail.socketWrapper;
     if (!isFull) showStatus("poll", "connecting");
-    all("[data-without-script]").forEach((element) => { element.hidden = true; });
-    socket.send(JSON.stringify({ page: counts().dataset.position, had: lastPosition, pause: isPaused() }));
+    all("[data-without-script]").forEach((element) => {
+      element.hidden = true;
+    });
+    socket.send(
+      JSON.stringify({ page: counts().dataset.position, had: lastPosition, pause: isPaused() }),
+    );
   });
   document.addEventListener("htmx:wsClose", (event) => {
     if (!isWatchEvent(event) || !event.target.isConnected) return;
@@ -60,7 +66,9 @@
       setTimeout(event.detail.socketWrapper.reconnect, RETRY_FULL_MS);
       return;
     }
-    const from = JSON.parse(lastPosition || counts().dataset.position).at.map(([, , revision]) => BigInt(revision));
+    const from = JSON.parse(lastPosition || counts().dataset.position).at.map(([, , revision]) =>
+      BigInt(revision),
+    );
     showStatus("poll", `resuming from ${from.reduce((a, b) => (a < b ? a : b))}`);
     if (!RETRIED.includes(code)) setTimeout(event.detail.socketWrapper.reconnect, RETRY_MS);
   });
