@@ -43,7 +43,7 @@ def recorded(
     revision_before: int | None = None,
 ) -> Iterator[AuditRow]:
     """A write to `request.cluster`. It is done unless the body raises or sets an outcome."""
-    row = begun(request, action, target, command=command, revision_before=revision_before)
+    row = start_row(request, action, target, command=command, revision_before=revision_before)
     try:
         yield row
         if row.outcome == Outcome.SENT:
@@ -60,7 +60,7 @@ def recorded(
         row.save()
 
 
-def begun(
+def start_row(
     request: HttpRequest,
     action: str,
     target: str,

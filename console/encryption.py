@@ -20,14 +20,14 @@ class SecretLost(Exception):
 
 def encrypt(text: str) -> str:
     """The encrypted text; an empty one stays empty."""
-    return _box().encrypt(text.encode()).decode() if text else ""
+    return _fernet().encrypt(text.encode()).decode() if text else ""
 
 
 def decrypt(stored: str) -> str:
     if not stored:
         return ""
     try:
-        return _box().decrypt(stored.encode()).decode()
+        return _fernet().decrypt(stored.encode()).decode()
     except InvalidToken:
         raise SecretLost(
             "a stored secret was encrypted with another key: enter it again on the connection"
@@ -50,7 +50,7 @@ def write_secret(path: Path, text: str) -> None:
 
 
 @cache
-def _box() -> Fernet:
+def _fernet() -> Fernet:
     key = os.environ.get("KEYDECK_ENCRYPTION_KEY")
     if not key:
         create_key(settings.ENCRYPTION_KEY_FILE)

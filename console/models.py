@@ -101,7 +101,7 @@ class Cluster(models.Model):
     class Meta:
         ordering: ClassVar = ["name"]
 
-    own: PersonalCredentials | None = None
+    credentials: PersonalCredentials | None = None
     """The user's own credentials, if the connection requires them. Not a database field: set when
     access is granted (access.py, live.py)."""
 
@@ -117,7 +117,7 @@ class Cluster(models.Model):
     def user_name(self) -> str:
         """The etcd user that calls are made as; "" for none."""
         if self.asks_sign_in:
-            return self.own.user if self.own else ""
+            return self.credentials.user if self.credentials else ""
         return self.etcd_user
 
     @property

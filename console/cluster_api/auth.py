@@ -84,20 +84,22 @@ def role(reader: Reader, name: str) -> EtcdRole:
     answer = reader._read(lambda s: s.auth.RoleGet, rpc_pb2.AuthRoleGetRequest(role=name))
     return EtcdRole(
         name,
-        tuple(Permission(KIND_OF[one.permType], one.key, one.range_end) for one in answer.perm),
+        tuple(Permission(KIND_OF[perm.permType], perm.key, perm.range_end) for perm in answer.perm),
     )
 
 
 def users(reader: Reader, names: list[str]) -> list[EtcdUser]:
     """Each of them that is still there."""
-    return [one for one in (if_there(user, reader, name) for name in names) if one]
+    return [entry for entry in (get_or_none(user, reader, name) for name in names) if entry]
 
 
 def roles(reader: Reader, names: list[str] | tuple[str, ...]) -> list[EtcdRole]:
     """Each of them that is still there. Role root may be held without ever having been added."""
-    found = [if_there(role, reader, name) for name in names]
+    entries = [get_or_none(role, reader, name) for name in names]
     return [
-        one or EtcdRole(name) for one, name in zip(found, names, strict=True) if one or name == ROOT
+        entry or EtcdRole(name)
+        for entry, name in zip(entries, names, strict=True)
+        if entry or name == ROOT
     ]
 
 
@@ -113,7 +115,7 @@ def try_empty_password(writer: Writer, name: str) -> str:
     return "open"
 
 
-def if_there(get: Any, reader: Reader, name: str) -> Any:
+def get_or_none(get: Any, reader: Reader, name: str) -> Any:
     """The result of `get`, or None if there is no such user or role."""
     try:
         return get(reader, name)
@@ -180,9 +182,9 @@ def disable(writer: Writer) -> None:
     _change(writer, lambda s: s.auth.AuthDisable, rpc_pb2.AuthDisableRequest())
 
 
-def _change(writer: Writer, pick: Any, request: Any) -> None:
+def _change(writer: Writer, method: Any, request: Any) -> None:
     try:
-        writer._write(pick, request)
+        writer._write(method, request)
     finally:
         _changes[writer.cluster.pk] += 1
         # Each change makes older signed tokens worthless (spec/auth.md §2), and a changed

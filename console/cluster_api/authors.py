@@ -17,13 +17,13 @@ CALL_SECONDS = 1.0
 OTHERS_SECONDS = 0.1
 """A page doesn't wait longer for a member that hangs."""
 REVISIONS_MAX = 1000
-ASK_AGAIN_SECONDS = 300.0
+RETRY_SECONDS = 300.0
 """After all members have said that they don't know this, or may not say it."""
 REFUSALS = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
 
 
 @dataclass(frozen=True, slots=True)
-class Recorded:
+class RecordedAuthor:
     """`address` is that of the client, without its port. It and `user` may be empty."""
 
     at: datetime
@@ -36,7 +36,7 @@ _refused_until: dict[tuple[int, datetime], float] = {}
 _lock = threading.Lock()
 
 
-def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Recorded]:
+def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:
     """Empty if the members don't know or don't answer quickly: it is an addition to a page."""
     connection = cluster.pk, cluster.changed_at
     with _lock:
@@ -53,12 +53,12 @@ def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Re
     )
     if all(answer.failure and answer.failure.code in REFUSALS for answer in answers):
         with _lock:
-            _refused_until[connection] = time.monotonic() + ASK_AGAIN_SECONDS
-    found: dict[int, Recorded] = {}
+            _refused_until[connection] = time.monotonic() + RETRY_SECONDS
+    found: dict[int, RecordedAuthor] = {}
     for answer in answers:
         for author in answer.response.authors if answer.response else ():
             if author.address or author.revision not in found:
                 host = author.address.rpartition(":")[0].strip("[]")
                 at = datetime.fromtimestamp(author.time, UTC)
-                found[author.revision] = Recorded(at, author.user, host)
+                found[author.revision] = RecordedAuthor(at, author.user, host)
     return found

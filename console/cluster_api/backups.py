@@ -14,12 +14,12 @@ __all__ = ["BackupEntry", "BackupError", "key_at", "read"]
 
 @dataclass(frozen=True, slots=True)
 class BackupEntry:
-    """One record of a file: a version of a key, or its deletion (`held` is None)."""
+    """One record of a file: a version of a key, or its deletion (`kv` is None)."""
 
     revision_key: bytes
     key: bytes
     revision: int
-    held: Key | None
+    kv: Key | None
 
 
 def read(path: str) -> Iterator[list[BackupEntry]]:
@@ -35,5 +35,5 @@ def key_at(path: str, revision_key: bytes) -> Key | None:
 
 
 def _entry_of(record: BackupRecord) -> BackupEntry:
-    held = None if record.is_tombstone else conversion.key(record.kv, has_value=True)
-    return BackupEntry(record.revision_key, record.kv.key, record.revision, held)
+    kv = None if record.is_tombstone else conversion.key(record.kv, has_value=True)
+    return BackupEntry(record.revision_key, record.kv.key, record.revision, kv)

@@ -31,18 +31,23 @@ class Certificates:
         self._pool = ThreadPoolExecutor(4, thread_name_prefix="certificates")
         self._lock = threading.Lock()
         self._ends: dict[str, float] = {}
-        self._asked_at: dict[str, float] = {}
+        self._checked_at: dict[str, float] = {}
 
     def ends(self, members: Iterable[Member]) -> dict[str, float]:
         """Unix times by address, as far as they are known yet."""
         urls = {
-            url for one in members for url in ([one.reached_at] if one.status else one.endpoints)
+            url
+            for member in members
+            for url in ([member.reached_at] if member.status else member.endpoints)
         }
         addresses = {url for url in urls if url.startswith("https://")}
         with self._lock:
             for address in addresses:
-                if time.monotonic() - self._asked_at.get(address, float("-inf")) > REFRESH_SECONDS:
-                    self._asked_at[address] = time.monotonic()
+                if (
+                    time.monotonic() - self._checked_at.get(address, float("-inf"))
+                    > REFRESH_SECONDS
+                ):
+                    self._checked_at[address] = time.monotonic()
                     self._pool.submit(self._refresh, address)
             return {address: self._ends[address] for address in addresses & self._ends.keys()}
 

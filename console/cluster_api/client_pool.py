@@ -40,21 +40,21 @@ class ClientPool:
     def _entry(self, cluster: Cluster) -> _Entry:
         now = time.monotonic()
         with self._lock:
-            entry = self._clients.get((cluster.pk, cluster.own))
+            entry = self._clients.get((cluster.pk, cluster.credentials))
             if entry is None or entry.stamp != cluster.changed_at:
                 if entry is not None:
                     entry.client.close()
                 self._drop_unused(now)
                 client = Client(client_config(cluster))
                 entry = _Entry(cluster.changed_at, client, Observer(client), now)
-                self._clients[cluster.pk, cluster.own] = entry
+                self._clients[cluster.pk, cluster.credentials] = entry
             entry.used_at = now
             return entry
 
     def forget(self, cluster: Cluster) -> None:
         """Drop the client that has this person's password. A call in progress can finish."""
         with self._lock:
-            self._clients.pop((cluster.pk, cluster.own), None)
+            self._clients.pop((cluster.pk, cluster.credentials), None)
 
     def _drop_unused(self, now: float) -> None:
         """Clients of sessions that ended without a sign-out."""

@@ -17,13 +17,13 @@ def key(kv: kv_pb2.KeyValue, *, has_value: bool) -> Key:
     )
 
 
-def event(one: kv_pb2.Event) -> Event:
+def event(message: kv_pb2.Event) -> Event:
     """On the wire a deleted key has nothing but its name and the revision (spec/watch.md V2)."""
-    is_delete = one.type == kv_pb2.Event.DELETE
+    is_delete = message.type == kv_pb2.Event.DELETE
     return Event(
-        revision=one.kv.mod_revision,
-        key=one.kv.key,
+        revision=message.kv.mod_revision,
+        key=message.kv.key,
         is_delete=is_delete,
-        now=None if is_delete else key(one.kv, has_value=True),
-        prev=key(one.prev_kv, has_value=True) if one.HasField("prev_kv") else None,
+        now=None if is_delete else key(message.kv, has_value=True),
+        prev=key(message.prev_kv, has_value=True) if message.HasField("prev_kv") else None,
     )

@@ -31,12 +31,12 @@ DIRECTORIES_MAX = 32
 
 
 @dataclass(slots=True)
-class _Known:
+class _CachedDirectory:
     """The known users and roles of one connection, at one revision."""
 
     revision: tuple[int | None, int]
     began_at: float
-    is_whole: bool = False
+    is_complete: bool = False
     lock: threading.Lock = field(default_factory=threading.Lock)
     users: dict[str, EtcdUser | None] = field(default_factory=dict)
     roles: dict[str, EtcdRole | None] = field(default_factory=dict)
@@ -47,7 +47,7 @@ class DirectoryCache:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._known: dict[tuple[object, ...], _Known] = {}
+        self._known: dict[tuple[object, ...], _CachedDirectory] = {}
 
     def read(self, reader: Reader, *, calls_max: int | None = None) -> Directory:
         """All users and roles that are known after at most `calls_max` more calls (CALLS_MAX where
@@ -58,15 +58,17 @@ class DirectoryCache:
         known = self._of(reader, revision)
         with known.lock:
             left = _fill(
-                known.roles, role_names, calls_max, partial(auth.if_there, auth.role, reader)
+                known.roles, role_names, calls_max, partial(auth.get_or_none, auth.role, reader)
             )
-            left = _fill(known.users, user_names, left, partial(auth.if_there, auth.user, reader))
-            known.is_whole = left > 0
+            left = _fill(
+                known.users, user_names, left, partial(auth.get_or_none, auth.user, reader)
+            )
+            known.is_complete = left > 0
             users = [known.users[name] for name in user_names if name in known.users]
             roles = [known.roles[name] for name in role_names if name in known.roles]
         return Directory(
-            users=tuple(one for one in users if one),
-            roles=tuple(one for one in roles if one),
+            users=tuple(entry for entry in users if entry),
+            roles=tuple(entry for entry in roles if entry),
             users_left_out=len(user_names) - len(users),
             roles_left_out=len(role_names) - len(roles),
         )
@@ -75,23 +77,23 @@ class DirectoryCache:
         with self._lock:
             self._known.clear()
 
-    def _of(self, reader: Reader, revision: tuple[int | None, int]) -> _Known:
+    def _of(self, reader: Reader, revision: tuple[int | None, int]) -> _CachedDirectory:
         cluster, now = reader.cluster, time.monotonic()
-        whose = (cluster.pk, cluster.user_name, cluster.changed_at)
+        cache_key = (cluster.pk, cluster.user_name, cluster.changed_at)
         with self._lock:
-            known = self._known.pop(whose, None)
+            known = self._known.pop(cache_key, None)
             if known is None or known.revision != revision or _is_stale(known, now):
-                known = _Known(revision, now)
-            self._known[whose] = known  # the one used last stands last
+                known = _CachedDirectory(revision, now)
+            self._known[cache_key] = known  # the one used last stands last
             while len(self._known) > DIRECTORIES_MAX:
                 del self._known[next(iter(self._known))]
             return known
 
 
-def _is_stale(known: _Known, now: float) -> bool:
+def _is_stale(known: _CachedDirectory, now: float) -> bool:
     """Without an auth revision, only an incomplete result is continued."""
     has_revision = known.revision[0] is not None
-    return not has_revision and (known.is_whole or now - known.began_at > KEPT_SECONDS)
+    return not has_revision and (known.is_complete or now - known.began_at > KEPT_SECONDS)
 
 
 def _fill(

@@ -106,7 +106,7 @@ class Feed:
         self._total = EventCounts()
         self._gaps: deque[CompactedGap] = deque(maxlen=GAPS_MAX)
         self.kept_max = kept_max
-        self.arrived = self.passed_over = 0
+        self.arrived = self.filtered_out = 0
         """Total numbers of events that were wanted, and of those that were not."""
         self.parts: list[Part] = []
 
@@ -140,7 +140,7 @@ class Feed:
         with self._lock:
             for event in events:
                 if not self.wants(event.kv.key):
-                    self.passed_over += 1
+                    self.filtered_out += 1
                 elif self.is_new(event.kv.key, event.kv.mod_revision):
                     self._keep(event)
             part.next_revision = next_revision
@@ -160,10 +160,10 @@ class Feed:
         self.arrived += 1
         self._total.add(event)
         self._kept.append(event)
-        self._kept_bytes += _weight(event)
+        self._kept_bytes += _memory_bytes(event)
         while len(self._kept) > self.kept_max or self._kept_bytes > KEPT_BYTES_MAX:
             oldest = self._kept.popleft()
-            self._kept_bytes -= _weight(oldest)
+            self._kept_bytes -= _memory_bytes(oldest)
             self._left_out.add(oldest)
 
 
@@ -220,5 +220,5 @@ def feed_of(
     return feed
 
 
-def _weight(event: Any) -> int:
+def _memory_bytes(event: Any) -> int:
     return EVENT_BYTES + len(event.kv.key) + len(event.kv.value) + len(event.prev_kv.value)

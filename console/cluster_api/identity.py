@@ -8,7 +8,7 @@ from cryptography.x509.oid import NameOID
 from console.models import Cluster
 
 
-def own_name(cluster: Cluster) -> str:
+def connection_user(cluster: Cluster) -> str:
     """The etcd user of a connection, or the name in its client certificate; "" without one."""
     if cluster.asks_sign_in:
         return cluster.user_name

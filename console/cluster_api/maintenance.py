@@ -31,14 +31,14 @@ HASH_SECONDS_MAX = 60.0
 def defragment(writer: Writer, member: Member) -> Sizes:
     """Rewrite one member's database; its sizes afterwards."""
     endpoint = Endpoint.parse(member.reached_at)
-    check_is(writer, endpoint, member)
+    verify_member(writer, endpoint, member)
     request, seconds = rpc_pb2.DefragmentRequest(), DEFRAGMENT_SECONDS_MAX
     with cluster_errors():
         writer._client.write_to(endpoint, lambda s: s.maintenance.Defragment, request, seconds)
-    return Sizes.of(check_is(writer, endpoint, member))
+    return Sizes.of(verify_member(writer, endpoint, member))
 
 
-def check_is(reader: Reader, endpoint: Endpoint, member: Member) -> MemberStatus:
+def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberStatus:
     """The Status of the intended member. Raises an error if another one answers, because an address
     may have a new owner."""
     [answer] = reader._client.fan_out(
@@ -89,11 +89,13 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
                 member.label, response.hash, response.compact_revision
             )
         else:
-            why = f"{answer.failure.code.name}: {answer.failure.message}" if answer.failure else ""
-            by_member[member.id] = MemberHash(member.label, None, 0, why)
-    silent = [m for m in members if not m.reached_at]
+            reason = (
+                f"{answer.failure.code.name}: {answer.failure.message}" if answer.failure else ""
+            )
+            by_member[member.id] = MemberHash(member.label, None, 0, reason)
+    unreachable = [m for m in members if not m.reached_at]
     return [by_member[m.id] for m in reached] + [
-        MemberHash(m.label, None, 0, m.failure or "no answer") for m in silent
+        MemberHash(m.label, None, 0, m.failure or "no answer") for m in unreachable
     ]
 
 

@@ -19,19 +19,19 @@ def read_on_members(
     reader: Reader, members: Sequence[Member], key: bytes
 ) -> tuple[list[Reading], int]:
     """A row for every member, in their order, and the revision all were compared at."""
-    asked = [Endpoint.parse(member.reached_at) for member in members if member.reached_at]
-    linearizable = _ask(reader, asked, rpc_pb2.RangeRequest(key=key))
-    serializable = _ask(reader, asked, rpc_pb2.RangeRequest(key=key, serializable=True))
+    endpoints = [Endpoint.parse(member.reached_at) for member in members if member.reached_at]
+    linearizable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key))
+    serializable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True))
     at = min((answer.revision for answer in serializable if answer.is_answer), default=0)
-    pinned = _ask(reader, asked, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at))
+    pinned = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at))
     answers = zip(linearizable, serializable, pinned, strict=True)
     readings = []
     for member in members:
         if member.reached_at:
             readings.append(Reading(member.label, *next(answers)))
         else:
-            silent = MemberAnswer(failure=member.failure or "no answer")
-            readings.append(Reading(member.label, silent, silent, silent))
+            no_response = MemberAnswer(failure=member.failure or "no answer")
+            readings.append(Reading(member.label, no_response, no_response, no_response))
     return readings, at
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from console.cluster_api import ClusterError, Denied, Reader, auth
-from console.cluster_api.identity import own_name
+from console.cluster_api.identity import connection_user
 from console.domain.byte_text import show
 from console.domain.users.directory import WRITE, EtcdRole, EtcdUser, decide, readable
 from console.domain.users.roots import Root, roots_of
@@ -27,13 +27,13 @@ class OwnAccess:
     refusal: ClusterError | None = None
 
     @property
-    def may_everything(self) -> bool:
+    def has_full_access(self) -> bool:
         return not self.is_enabled or bool(self.user and self.user.is_admin)
 
 
 def own_access(reader: Reader) -> OwnAccess:
     """Every user may read their own user and roles (spec/auth.md §3, UserGet, RoleGet)."""
-    name = own_name(reader.cluster)
+    name = connection_user(reader.cluster)
     is_enabled = auth.is_enabled(reader)
     if not name:
         return OwnAccess(name, is_enabled)
@@ -57,31 +57,31 @@ def recent_access(reader: Reader) -> OwnAccess:
     """The same, a few seconds old at most: for what pages about keys hint at. Whether something
     may be done is the server's to say, when it is done."""
     cluster = reader.cluster
-    whose, now = (cluster.pk, own_name(cluster), cluster.changed_at), time.monotonic()
-    taken_at, found = _remembered.get(whose, (float("-inf"), None))
-    if found is None or now - taken_at > REMEMBERED_SECONDS:
+    cache_key, now = (cluster.pk, connection_user(cluster), cluster.changed_at), time.monotonic()
+    taken_at, access = _remembered.get(cache_key, (float("-inf"), None))
+    if access is None or now - taken_at > REMEMBERED_SECONDS:
         if len(_remembered) >= REMEMBERED_MAX:
             _remembered.clear()
-        found = own_access(reader)
-        _remembered[whose] = (now, found)
-    return found
+        access = own_access(reader)
+        _remembered[cache_key] = (now, access)
+    return access
 
 
 def write_limits(reader: Reader, span: Span, *, whole: bool = True) -> dict[str, Any]:
     """The message that replaces the buttons of a page about `span` if the connection's user may not
     write all of it, or with `whole` False any of it."""
-    if not own_name(reader.cluster):
+    if not connection_user(reader.cluster):
         return {}
     try:
-        found = recent_access(reader)
+        access = recent_access(reader)
     except ClusterError:
         return {}
-    if found.may_everything or found.user is None:
+    if access.has_full_access or access.user is None:
         return {}
-    decision = decide(found.roles, WRITE, span)
-    if decision.is_allowed or (decision.is_partly and not whole):
+    decision = decide(access.roles, WRITE, span)
+    if decision.is_allowed or (decision.is_partly_allowed and not whole):
         return {}
-    why = f"The etcd user {show(found.name.encode())} may not write here"
+    why = f"The etcd user {show(access.name.encode())} may not write here"
     return {"may_edit": False, "why_not_edit": why}
 
 
@@ -92,13 +92,13 @@ def roots_within(reader: Reader, keys: KeyRange) -> list[tuple[Root, int | None]
     """Starting points of the key browser for a connection that may not read all of `keys`: the
     union of its user's ranges, each with its number of keys if there is time."""
     try:
-        found = own_access(reader)
+        access = own_access(reader)
     except ClusterError:
         return []
-    if found.may_everything:
+    if access.has_full_access:
         return []
     deadline = time.monotonic() + COUNT_SECONDS_MAX
-    roots = roots_of(readable(found.roles), span_of(keys.start, keys.end))
+    roots = roots_of(readable(access.roles), span_of(keys.start, keys.end))
     return [
         (root, count_keys(reader, root.span) if time.monotonic() <= deadline else None)
         for root in roots

@@ -1,7 +1,7 @@
 """A person's own etcd credentials, where a connection asks for them.
 
 They are kept for the session only: encrypted in it, so that the database never holds them in
-clear, and gone with it. `Cluster.own` carries them on the way from the session to the client.
+clear, and gone with it. `Cluster.credentials` carries them from the session to the client.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from console.models import Cluster, PersonalCredentials
 PREFIX = "etcd:"
 
 
-def remember(session: Any, cluster: Cluster, own: PersonalCredentials) -> None:
+def remember(session: Any, cluster: Cluster, credentials: PersonalCredentials) -> None:
     session[f"{PREFIX}{cluster.pk}"] = encrypt(
-        json.dumps([own.user, own.password, cluster.changed_at.isoformat()])
+        json.dumps([credentials.user, credentials.password, cluster.changed_at.isoformat()])
     )
 
 
@@ -45,5 +45,5 @@ def forget(session: Any, cluster: Cluster) -> None:
 def password_of(cluster: Cluster) -> str:
     """The password that belongs to `cluster.user_name`."""
     if cluster.asks_sign_in:
-        return cluster.own.password if cluster.own else ""
+        return cluster.credentials.password if cluster.credentials else ""
     return decrypt(cluster.etcd_password_encrypted)

@@ -63,12 +63,16 @@ class Probe:
 
     @property
     def is_good(self) -> bool:
-        return all(one.is_good for one in self.endpoints) and not self.reading and not self.splits
+        return (
+            all(result.is_good for result in self.endpoints)
+            and not self.reading
+            and not self.splits
+        )
 
     @property
     def splits(self) -> bool:
         """Whether the endpoints belong to different clusters."""
-        return len({one.cluster_id for one in self.endpoints if one.cluster_id}) > 1
+        return len({result.cluster_id for result in self.endpoints if result.cluster_id}) > 1
 
 
 def probe(cluster: Cluster) -> Probe:
@@ -107,8 +111,8 @@ def _result(answer: EndpointResult) -> ProbeResult:
         # It speaks etcd and does not want this user: the connection itself is good.
         return ProbeResult(endpoint, True, f"answers, and refuses: {answer.failure.message}")
     description = failure_reason(answer.failure)
-    whole = f"{answer.failure.message} {description}"
-    hint = next((words for part, words in HINTS if part in whole), "")
+    full_text = f"{answer.failure.message} {description}"
+    hint = next((text for part, text in HINTS if part in full_text), "")
     return ProbeResult(endpoint, False, description, hint)
 
 

@@ -136,7 +136,7 @@ class Reader:
                 raise
             half = len(keys) // 2
             return self.keys_at(keys[:half], revision) + self.keys_at(keys[half:], revision)
-        found = [one.response_range.kvs for one in answer.responses]
+        found = [response.response_range.kvs for response in answer.responses]
         return [conversion.key(kvs[0], has_value=True) if kvs else None for kvs in found]
 
     def newest_revision(self, keys: KeyRange) -> int:
@@ -185,12 +185,12 @@ class Reader:
         unseen, why = 0, ""
         for lease in ids[skip : skip + limit]:
             try:
-                one = self.lease_time(lease, has_keys=True)
+                lease_time = self.lease_time(lease, has_keys=True)
             except Denied as error:
                 unseen, why = unseen + 1, error.message
                 continue
-            if not one.is_gone:
-                found.append(one)
+            if not lease_time.is_gone:
+                found.append(lease_time)
         return LeaseList(tuple(found), len(ids), unseen, why)
 
     def health(self) -> Health:

@@ -21,7 +21,7 @@ SEARCH_SECONDS = 0.7
 
 
 @dataclass(frozen=True, slots=True)
-class Recent:
+class RecentChanges:
     """`events`: all changes from revision `start` on, newest first. `older`: keys that changed last
     before that, newest first; empty if the events fill the page."""
 
@@ -30,7 +30,7 @@ class Recent:
     older: tuple[Key, ...]
 
 
-def recent_changes(reader: Reader, keys: KeyRange, *, compacted: int, until: int) -> Recent:
+def recent_changes(reader: Reader, keys: KeyRange, *, compacted: int, until: int) -> RecentChanges:
     began = time.monotonic()
     found: list[Event] = []
     window, start = FIRST_WINDOW_REVISIONS, until + 1
@@ -50,7 +50,7 @@ def recent_changes(reader: Reader, keys: KeyRange, *, compacted: int, until: int
     if len(found) < CHANGES_WANTED and start > compacted + 1:
         latest = reader.changed_last(keys, CHANGES_WANTED)
         older = tuple(key for key in latest if key.mod_revision < start)
-    return Recent(tuple(found), start, older[: CHANGES_WANTED - len(found)])
+    return RecentChanges(tuple(found), start, older[: CHANGES_WANTED - len(found)])
 
 
 @dataclass(slots=True)
@@ -73,7 +73,7 @@ class KeyChanges:
         return bool(self.events) and self.events[0].is_delete
 
 
-def grouped(found: Recent) -> list[KeyChanges]:
+def grouped(found: RecentChanges) -> list[KeyChanges]:
     """By key, the key that changed last first."""
     groups: dict[bytes, KeyChanges] = {}
     for event in found.events:

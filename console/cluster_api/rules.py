@@ -70,7 +70,7 @@ def _limits(rule: Rule) -> Iterator[str]:
         yield "matches a JSON Schema"
     elif rule.format:
         yield f"valid {rule.format.upper()}"
-    for limit, words in (
+    for limit, template in (
         (rule.max_value_bytes, "at most {} bytes"),
         (rule.max_keys, "at most {} keys"),
         (rule.max_deletes, "at most {} deletions at once"),
@@ -78,6 +78,6 @@ def _limits(rule: Rule) -> Iterator[str]:
         (rule.max_reads_per_second, "at most {} reads per second"),
     ):
         if limit is not None:
-            yield words.format(limit)
+            yield template.format(limit)
     if rule.user:
         yield f"for requests of {rule.user}"

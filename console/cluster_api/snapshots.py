@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from console.cluster_api.errors import cluster_errors
-from console.cluster_api.maintenance import check_is
+from console.cluster_api.maintenance import verify_member
 from console.cluster_api.reader import Reader
 from kvserver.client import Endpoint
 from kvserver.client.backup import BackupError, BackupStatus, backup_status
@@ -22,7 +22,7 @@ class SnapshotStream(SnapshotDownload):
 
     def __init__(self, reader: Reader, member: Member) -> None:
         endpoint = Endpoint.parse(member.reached_at)
-        self.revision = check_is(reader, endpoint, member).revision
+        self.revision = verify_member(reader, endpoint, member).revision
         """The member's revision just before; the snapshot has this one or a later one."""
         with cluster_errors():
             super().__init__(reader._client, endpoint, SNAPSHOT_SECONDS_MAX)

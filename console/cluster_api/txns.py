@@ -9,16 +9,17 @@ from kvserver.proto import rpc_pb2
 
 
 def txn_result(txn: Txn, response: rpc_pb2.TxnResponse) -> TxnResult:
-    done = txn.then if response.succeeded else txn.otherwise
+    executed = txn.then if response.succeeded else txn.otherwise
     answers = [
-        _answer(one, op_response) for one, op_response in zip(done, response.responses, strict=True)
+        _answer(operation, op_response)
+        for operation, op_response in zip(executed, response.responses, strict=True)
     ]
     return TxnResult(response.succeeded, response.header.revision, tuple(answers))
 
 
-def _answer(one: Operation, op_response: rpc_pb2.ResponseOp) -> Answer:
-    if isinstance(one, Get):
+def _answer(operation: Operation, op_response: rpc_pb2.ResponseOp) -> Answer:
+    if isinstance(operation, Get):
         found = op_response.response_range
-        keys = tuple(conversion.key(kv, has_value=not one.keys_only) for kv in found.kvs)
-        return Answer(one, keys, found.count)
-    return Answer(one, (), op_response.response_delete_range.deleted)
+        keys = tuple(conversion.key(kv, has_value=not operation.keys_only) for kv in found.kvs)
+        return Answer(operation, keys, found.count)
+    return Answer(operation, (), op_response.response_delete_range.deleted)

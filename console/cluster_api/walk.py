@@ -12,7 +12,7 @@ from kvserver.client.key_ranges import FROM_NUL, after
 from kvserver.proto import rpc_pb2
 
 PAGE_KEYS_MAX = 1_000
-PAGE_BYTES_AIM = 4 * 1024 * 1024
+PAGE_BYTES_TARGET = 4 * 1024 * 1024
 """Aimed size of a page: less than the maximum of a gRPC message, and little work for a member."""
 
 
@@ -58,7 +58,7 @@ class Walk:
             self._adapt(answer.ByteSize(), len(keys))
 
     def _adapt(self, size_bytes: int, keys: int) -> None:
-        fitting = PAGE_BYTES_AIM * keys // max(1, size_bytes)
+        fitting = PAGE_BYTES_TARGET * keys // max(1, size_bytes)
         self._limit = max(1, min(PAGE_KEYS_MAX, fitting))
 
     def _page(self, start: bytes, *, keys_only: bool) -> rpc_pb2.RangeResponse:

@@ -45,10 +45,10 @@ class Command(str):
         user: str = "",
         without_values: str = "",
     ) -> Command:
-        made = super().__new__(cls, text)
-        made.without_values = without_values or text
-        made.calls, made.endpoint, made.user = tuple(calls), endpoint, user
-        return made
+        command = super().__new__(cls, text)
+        command.without_values = without_values or text
+        command.calls, command.endpoint, command.user = tuple(calls), endpoint, user
+        return command
 
     def under(self, comment: str) -> Command:
         """The same with a line of comment before it."""
@@ -129,14 +129,16 @@ def watch_call(keys: KeyRange, revision: int) -> Call:
 
 def _set_fields(**fields: bytes | int) -> Body:
     """The fields that don't have their default value."""
-    return {name: str(it) if type(it) is int else it for name, it in fields.items() if it}
+    return {
+        name: str(value) if type(value) is int else value for name, value in fields.items() if value
+    }
 
 
 def txn_call(txn: Txn) -> Call:
     body: Body = {"compare": [_compare(guard) for guard in txn.guards]} if txn.guards else {}
-    body["success"] = [_operation(one) for one in txn.then]
+    body["success"] = [_operation(operation) for operation in txn.then]
     if txn.otherwise:
-        body["failure"] = [_operation(one) for one in txn.otherwise]
+        body["failure"] = [_operation(operation) for operation in txn.otherwise]
     return Call("/v3/kv/txn", body)
 
 
@@ -151,14 +153,19 @@ def _compare(guard: Guard) -> Body:
     return body | _set_fields(range_end=guard.end)
 
 
-def _operation(one: Operation) -> Body:
-    if isinstance(one, Put):
-        body: Body = {"key": one.key, "value": shown_value(one.value)}
-        return {"request_put": body | _set_fields(lease=one.lease, ignore_lease=one.keeps_lease)}
-    body = {"key": one.key} | _set_fields(range_end=one.end)
-    if isinstance(one, Delete):
+def _operation(operation: Operation) -> Body:
+    if isinstance(operation, Put):
+        body: Body = {"key": operation.key, "value": shown_value(operation.value)}
+        return {
+            "request_put": body
+            | _set_fields(lease=operation.lease, ignore_lease=operation.keeps_lease)
+        }
+    body = {"key": operation.key} | _set_fields(range_end=operation.end)
+    if isinstance(operation, Delete):
         return {"request_delete_range": body}
-    return {"request_range": body | _set_fields(limit=one.limit, keys_only=one.keys_only)}
+    return {
+        "request_range": body | _set_fields(limit=operation.limit, keys_only=operation.keys_only)
+    }
 
 
 def shown_value(value: bytes) -> bytes | str:

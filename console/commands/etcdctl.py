@@ -87,7 +87,7 @@ class Etcdctl:
     ) -> Command:
         """The subcommand `name` in all forms. A number is the ID of a lease or a member. `body`
         has the fields of the gateway's request that ROUTES and FLAG_FIELDS don't give."""
-        texts = [f"{each:x}" if isinstance(each, int) else each for each in operands]
+        texts = [f"{operand:x}" if isinstance(operand, int) else operand for operand in operands]
         data = [text.encode() if isinstance(text, str) else text for text in texts]
         if any(b"\0" in word for word in data):
             return Command(NO_SHELL_WORD)
@@ -180,9 +180,9 @@ class Etcdctl:
                 f"{self._start()} txn <<'END'",
                 *(_compare(guard, value) for guard in supported),
                 "",
-                *(_operation(one, value) for one in txn.then),
+                *(_operation(operation, value) for operation in txn.then),
                 "",
-                *(_operation(one, value) for one in txn.otherwise),
+                *(_operation(operation, value) for operation in txn.otherwise),
                 "",
                 "END",
             ]
@@ -220,22 +220,22 @@ def _compare(guard: Guard, value: Callable[[bytes], str]) -> str:
     return f"{guard.target}({go_string(guard.key)}) {guard.sign} {given}"
 
 
-def _operation(one: Operation, value: Callable[[bytes], str]) -> str:
-    if isinstance(one, Put):
-        flags = ["--ignore-lease"] if one.keeps_lease else []
-        flags += [f"--lease={one.lease:x}"] if one.lease else []
-        flags += _dashes(one.key, one.value)
-        return " ".join(["put", *flags, go_string(one.key), value(one.value)])
+def _operation(operation: Operation, value: Callable[[bytes], str]) -> str:
+    if isinstance(operation, Put):
+        flags = ["--ignore-lease"] if operation.keeps_lease else []
+        flags += [f"--lease={operation.lease:x}"] if operation.lease else []
+        flags += _dashes(operation.key, operation.value)
+        return " ".join(["put", *flags, go_string(operation.key), value(operation.value)])
     flags = []
-    if isinstance(one, Get):
-        flags += [f"--limit={one.limit}"] if one.limit else []
-        flags += ["--keys-only"] if one.keys_only else []
-    bounds = [one.key]
-    if one.end == FROM_NUL:
+    if isinstance(operation, Get):
+        flags += [f"--limit={operation.limit}"] if operation.limit else []
+        flags += ["--keys-only"] if operation.keys_only else []
+    bounds = [operation.key]
+    if operation.end == FROM_NUL:
         flags.append("--from-key")
-    elif one.end:
-        bounds.append(one.end)
-    verb = "get" if isinstance(one, Get) else "del"
+    elif operation.end:
+        bounds.append(operation.end)
+    verb = "get" if isinstance(operation, Get) else "del"
     return " ".join([verb, *flags, *_dashes(*bounds), *map(go_string, bounds)])
 
 

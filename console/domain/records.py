@@ -117,7 +117,7 @@ class Event:
 
     @property
     def size_bytes(self) -> int:
-        return sum(one.size_bytes or 0 for one in (self.now, self.prev) if one)
+        return sum(key.size_bytes or 0 for key in (self.now, self.prev) if key)
 
     @property
     def kind(self) -> str:

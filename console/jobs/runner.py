@@ -49,13 +49,15 @@ def launch_and_wait(job: Job) -> None:
 def _thread(job: Job) -> None:
     try:
         # Personal credentials are never stored: they are passed to the thread and end with it.
-        execute(job.pk, own=job.cluster.own)
+        execute(job.pk, credentials=job.cluster.credentials)
     finally:
         connections.close_all()
 
 
-def execute(pk: int, dependencies: Any = None, own: PersonalCredentials | None = None) -> None:
+def execute(
+    pk: int, dependencies: Any = None, credentials: PersonalCredentials | None = None
+) -> None:
     """Run the job now, in this thread."""
     job = Job.objects.select_related("cluster", "account").get(pk=pk)
-    job.cluster.own = own
+    job.cluster.credentials = credentials
     WORKERS[job.kind](job, dependencies).run()

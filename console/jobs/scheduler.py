@@ -31,15 +31,15 @@ def scheduler() -> Ticker:
 
     def run_tasks() -> None:
         start_due_snapshots()
-        remove_past_uploads()
+        remove_expired_uploads()
 
     return Ticker("scheduler", lambda: TICK_SECONDS, run_tasks)
 
 
-def remove_past_uploads(at: datetime | None = None) -> int:
+def remove_expired_uploads(at: datetime | None = None) -> int:
     """Deletes expired uploads; returns their number."""
-    there, removed = archive(), 0
-    for path in uploads.expired(there.directory, at or now()):
+    snapshots, removed = archive(), 0
+    for path in uploads.expired(snapshots.directory, at or now()):
         backup_index.drop(path)
         path.unlink(missing_ok=True)
         log.info("removed %s of %s: its days are over", path.name, path.parent.name)
@@ -50,7 +50,7 @@ def remove_past_uploads(at: datetime | None = None) -> int:
 def start_due_snapshots(at: datetime | None = None) -> list[Job]:
     """Start every snapshot that is due. Each runs in its own thread."""
     at = at or now()
-    begun = []
+    started = []
     for schedule in SnapshotSchedule.objects.filter(is_on=True, next_at__lte=at):
         following = at + timedelta(minutes=schedule.every_minutes)
         won = SnapshotSchedule.objects.filter(pk=schedule.pk, next_at=schedule.next_at).update(
@@ -59,11 +59,11 @@ def start_due_snapshots(at: datetime | None = None) -> list[Job]:
         if not won:
             continue
         try:
-            begun.append(start_snapshot(schedule.cluster, None, is_scheduled=True))
+            started.append(start_snapshot(schedule.cluster, None, is_scheduled=True))
         except worker.Busy:
             again = at + timedelta(seconds=BUSY_SECONDS)
             SnapshotSchedule.objects.filter(pk=schedule.pk).update(next_at=again)
-    return begun
+    return started
 
 
 def start_snapshot(

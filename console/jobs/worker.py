@@ -139,7 +139,7 @@ def _unfinished(job: Job) -> tuple[str, str]:
     return "unknown", "the console stopped meanwhile: the member may have finished"
 
 
-def is_silent(job: Job) -> bool:
+def has_lost_heartbeat(job: Job) -> bool:
     age = (now() - job.heartbeat_at).total_seconds()
     return job.state == Job.State.RUNNING and age > SILENT_SECONDS_MAX
 

@@ -57,10 +57,10 @@ class Sampler:
         """The members' state now, at most a second old."""
         with self._lock:
             # With personal credentials, each user has separate results.
-            whose = (cluster.pk, cluster.user_name)
-            slot = self._slots.get(whose)
+            cache_key = (cluster.pk, cluster.user_name)
+            slot = self._slots.get(cache_key)
             if slot is None or slot.stamp != cluster.changed_at:
-                slot = self._slots[whose] = _Slot(stamp=cluster.changed_at)
+                slot = self._slots[cache_key] = _Slot(stamp=cluster.changed_at)
         with slot.lock:
             now = time.monotonic()
             if slot.snapshot is None or now - slot.taken_at > SHARED_SECONDS:
@@ -124,7 +124,9 @@ class Sampler:
             if member.status:
                 slot.seen_at[member.id] = now
                 slot.last[member.id] = member
-        slot.last = {one.id: slot.last[one.id] for one in members if one.id in slot.last}
+        slot.last = {
+            member.id: slot.last[member.id] for member in members if member.id in slot.last
+        }
         seen = {
             member.id: now - slot.seen_at[member.id] if member.id in slot.seen_at else None
             for member in members

@@ -89,7 +89,7 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
         )
         for cluster, snapshot in zip(clusters, snapshots, strict=True)
     ]
-    return sorted(found, key=lambda one: (-one.verdict.severity, one.cluster.name))
+    return sorted(found, key=lambda summary: (-summary.verdict.severity, summary.cluster.name))
 
 
 def verdict_of(snapshot: Snapshot | None) -> Verdict:

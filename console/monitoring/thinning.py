@@ -15,7 +15,7 @@ FINE_SECONDS = 10
 COARSE_SECONDS = 300
 FINE_KEPT_SECONDS = 24 * 3600
 COARSE_KEPT_SECONDS = 90 * 24 * 3600
-SLOTS_A_TURN = 200
+SLOTS_PER_TRANSACTION = 200
 """Five-minute slots thinned in one transaction: the database is not held for long."""
 MAXIMA = (
     *("name", "db_size_bytes", "db_in_use_bytes", "db_quota_bytes", "revision", "applied_lag"),
@@ -27,16 +27,16 @@ MAXIMA = (
 def thin(now: int) -> int:
     """Thin out and delete old samples; returns the number of deleted ten-second rows."""
     Sample.objects.filter(second__lt=now - COARSE_KEPT_SECONDS).delete()
-    gone = 0
+    deleted = 0
     before = (now - FINE_KEPT_SECONDS) // COARSE_SECONDS * COARSE_SECONDS
     while True:
         fine = Sample.objects.filter(grain_seconds=FINE_SECONDS, second__lt=before)
         oldest = fine.order_by("second").values_list("second", flat=True).first()
         if oldest is None:
-            return gone
+            return deleted
         first = oldest // COARSE_SECONDS * COARSE_SECONDS
-        until = min(before, first + SLOTS_A_TURN * COARSE_SECONDS)
-        gone += _thin_span(first, until)
+        until = min(before, first + SLOTS_PER_TRANSACTION * COARSE_SECONDS)
+        deleted += _thin_span(first, until)
 
 
 def _thin_span(first: int, until: int) -> int:

@@ -25,10 +25,10 @@ class NoRevisionAtTime(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RevisionAtTime:
-    """At `asked` the store was at `revision` or later, but not beyond `latest`. `seen_at`: when
+    """At `requested` the store was at `revision` or later, but not beyond `latest`. `seen_at`: when
     the console had last seen it by then."""
 
-    asked: datetime
+    requested: datetime
     revision: int
     latest: int
     seen_at: datetime
@@ -39,7 +39,7 @@ class RevisionAtTime:
 
     @property
     def description(self) -> str:
-        text = f"{utc_text(self.asked)} is revision {self.revision}"
+        text = f"{utc_text(self.requested)} is revision {self.revision}"
         if self.is_exact:
             return f"{text}: nothing was written between the samples around it."
         more = self.latest - self.revision
@@ -51,13 +51,13 @@ class RevisionAtTime:
 
 
 def revision_at_time(
-    cluster: Cluster, asked: datetime, now: datetime, *, newest: int, compacted: int
+    cluster: Cluster, requested: datetime, now: datetime, *, newest: int, compacted: int
 ) -> RevisionAtTime:
     """`newest` and `compacted`: the window the store keeps now. Raises NoRevisionAtTime."""
-    if asked > now:
-        raise NoRevisionAtTime(f"{utc_text(asked)} has not come yet: it is {utc_text(now)}.")
+    if requested > now:
+        raise NoRevisionAtTime(f"{utc_text(requested)} has not come yet: it is {utc_text(now)}.")
     samples = _samples(cluster)
-    before = _ended_by(cluster, int(asked.timestamp()))
+    before = _ended_by(cluster, int(requested.timestamp()))
     if before is None:
         first = samples.order_by("second").first()
         since = (
@@ -66,17 +66,17 @@ def revision_at_time(
             else "No sample was taken of this cluster yet, and none is of a connection that asks "
             "people for their own credentials."
         )
-        raise NoRevisionAtTime(f"What the store was at {utc_text(asked)} is not known. {since}")
+        raise NoRevisionAtTime(f"What the store was at {utc_text(requested)} is not known. {since}")
     if before.revision < compacted:
         raise NoRevisionAtTime(
-            f"At {utc_text(asked)} the store was at revision {before.revision} or a little later, "
-            f"which is compacted: it keeps what was from revision {compacted} on"
+            f"At {utc_text(requested)} the store was at revision {before.revision} or a little "
+            f"later, which is compacted: it keeps what was from revision {compacted} on"
             f"{_kept_since(cluster, compacted)}."
         )
-    surely_later = math.ceil(asked.timestamp()) + SAMPLE_AGE_SECONDS_MAX
+    surely_later = math.ceil(requested.timestamp()) + SAMPLE_AGE_SECONDS_MAX
     later = samples.filter(second__gte=surely_later).order_by("second", "-revision").first()
     latest = later.revision if later else newest
-    return RevisionAtTime(asked, before.revision, max(before.revision, latest), _ends(before))
+    return RevisionAtTime(requested, before.revision, max(before.revision, latest), _ends(before))
 
 
 def _ended_by(cluster: Cluster, second: int) -> Sample | None:
@@ -84,8 +84,8 @@ def _ended_by(cluster: Cluster, second: int) -> Sample | None:
     interval, which may have been reached at the very end."""
     found = None
     for grain in set(_samples(cluster).values_list("grain_seconds", flat=True).distinct()):
-        over = _samples(cluster).filter(grain_seconds=grain, second__lte=second - grain)
-        last = over.order_by("-second", "-revision").first()
+        ended = _samples(cluster).filter(grain_seconds=grain, second__lte=second - grain)
+        last = ended.order_by("-second", "-revision").first()
         if last and (found is None or _ends(last) > _ends(found)):
             found = last
     return found

@@ -49,7 +49,7 @@ class ConsoleServer(Server):
         return self._http_factory
 
     @http_factory.setter
-    def http_factory(self, made: HTTPFactory) -> None:
+    def http_factory(self, factory: HTTPFactory) -> None:
         """daphne makes one while it starts; ours takes its place."""
         self._http_factory = BodyFactory(self)
 
@@ -59,7 +59,7 @@ class ConsoleServer(Server):
         queue = super().create_application(protocol, scope)
         task = self.connections.get(protocol, {}).get("application_instance")
         if task is not None and scope["type"] == "http":
-            task.add_done_callback(partial(_break_off, protocol))
+            task.add_done_callback(partial(_abort_failed_response, protocol))
         return queue
 
     async def handle_reply(self, protocol: Any, message: dict[str, Any]) -> None:
@@ -78,7 +78,7 @@ class ConsoleServer(Server):
             await details["flow"].wait()
 
 
-def _break_off(protocol: Any, task: asyncio.Future[Any]) -> None:
+def _abort_failed_response(protocol: Any, task: asyncio.Future[Any]) -> None:
     """Close the connection if a response fails after it has begun."""
     if task.cancelled() or task.exception() is None:
         return

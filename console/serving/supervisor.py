@@ -121,7 +121,7 @@ class Child:
         assert self._process is not None
         return self._process.poll()
 
-    def ask_to_stop(self) -> None:
+    def terminate(self) -> None:
         """SIGTERM."""
         if self._process is not None and self._process.poll() is None:
             self._process.terminate()
@@ -129,7 +129,7 @@ class Child:
     def stop(self) -> None:
         """SIGTERM, wait; SIGKILL for one that does not listen."""
         process = self._process
-        self.ask_to_stop()
+        self.terminate()
         if process is None or process.poll() is not None:
             return
         try:
@@ -194,7 +194,7 @@ class Supervisor:
         running = list(self._members)
         while True:
             time.sleep(WATCH_SECONDS)
-            for member in [one for one in running if one.status() is not None]:
+            for member in [child for child in running if child.status() is not None]:
                 running.remove(member)
                 ended = f"{member.name} ended by itself with status {member.status()}"
                 if not running:
@@ -212,7 +212,7 @@ class Supervisor:
             self._compiler.terminate()
         self._console.stop()
         for member in self._members:
-            member.ask_to_stop()
+            member.terminate()
         for member in self._members:
             member.stop()
 

@@ -146,8 +146,8 @@ def enter_cluster(
             raise ReadOnly(f"The connection {cluster.name} is read-only.")
         request.writer = Writer(cluster)  # type: ignore[attr-defined]
     if cluster.asks_sign_in:
-        cluster.own = recall(request.session, cluster)
-        if cluster.own is None and not rule.before_etcd_sign_in:
+        cluster.credentials = recall(request.session, cluster)
+        if cluster.credentials is None and not rule.before_etcd_sign_in:
             return to_etcd_sign_in(request, slug)
     return None
 

@@ -18,7 +18,7 @@ from django.http.response import HttpResponseBase
 Response = TypeVar("Response", bound=HttpResponseBase)
 BLOCK_BYTES = 256 * 1024
 
-WENT_AWAY = "the browser went away"
+DISCONNECTED = "the browser went away"
 
 
 class FileDownload(StreamingHttpResponse):
@@ -34,7 +34,7 @@ class FileDownload(StreamingHttpResponse):
 
     def close(self) -> None:
         """Django's, at the end of the response however it came."""
-        self._ending(WENT_AWAY)
+        self._ending(DISCONNECTED)
         super().close()
 
 
@@ -46,22 +46,22 @@ class _Once:
         self._lock = threading.Lock()
         self._is_over = False
 
-    def __call__(self, why: str) -> None:
+    def __call__(self, reason: str) -> None:
         with self._lock:
             if self._is_over:
                 return
             self._is_over = True
-        self._call(why)
+        self._call(reason)
 
 
-async def _blocks(chunks: Iterator[bytes], ending: _Once) -> AsyncIterator[bytes]:
+async def _blocks(chunks: Iterator[bytes], on_end: _Once) -> AsyncIterator[bytes]:
     try:
         while block := await asyncio.to_thread(_next_block, chunks):
             yield block
     except Exception as error:
-        await sync_to_async(ending)(str(error) or type(error).__name__)
+        await sync_to_async(on_end)(str(error) or type(error).__name__)
         raise
-    await sync_to_async(ending)("")
+    await sync_to_async(on_end)("")
 
 
 def _next_block(chunks: Iterator[bytes]) -> bytes:

@@ -109,7 +109,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
         **editing(cluster, role),
         "is_admin": account.is_admin,
         "sidebar": sidebar(account, cluster, role),
-        "cluster_crumbs": [name for _, some in CLUSTER_PAGES for name, _, _ in some],
+        "cluster_crumbs": [name for _, pages in CLUSTER_PAGES for name, _, _ in pages],
     }
 
 
@@ -156,11 +156,11 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
                 label,
                 tuple(
                     Entry(n, t, reverse(n, args=[cluster.slug]), k)
-                    for n, t, k in some
+                    for n, t, k in pages
                     if role is not None and role >= NEEDS.get(n, Role.VIEWER)
                 ),
             )
-            for label, some in CLUSTER_PAGES
+            for label, pages in CLUSTER_PAGES
         ]
     allowed = CONSOLE_PAGES if account.is_admin else CONSOLE_PAGES[:1]
     console = [Entry(route, label, reverse(route), key) for route, label, key in allowed]

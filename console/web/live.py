@@ -41,7 +41,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
     async def connect(self) -> None:
         self._tasks: list[asyncio.Task[None]] = []
         await self.accept()
-        if not origin_is_ours(self.scope):
+        if not is_trusted_origin(self.scope):
             await self.close(CLOSE_FORBIDDEN)
             return
         refusal = await self._check_access()
@@ -110,8 +110,8 @@ def admit(session_key: str | None, slug: str, needs: Role) -> tuple[int | None, 
     if role is None or role < needs:
         return CLOSE_FORBIDDEN, None
     if cluster is not None and cluster.asks_sign_in:
-        cluster.own = recall(session_of(session_key), cluster)
-        if cluster.own is None:
+        cluster.credentials = recall(session_of(session_key), cluster)
+        if cluster.credentials is None:
             return CLOSE_SIGN_IN, None
     return None, cluster
 
@@ -130,7 +130,7 @@ def session_of(session_key: str | None) -> Any:
     return import_module(settings.SESSION_ENGINE).SessionStore(session_key)
 
 
-def origin_is_ours(scope: dict[str, Any]) -> bool:
+def is_trusted_origin(scope: dict[str, Any]) -> bool:
     """Whether the page that opened the WebSocket came from this host. Browsers always send the
     origin."""
     headers = {name: value.decode("latin-1") for name, value in scope["headers"]}

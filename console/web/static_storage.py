@@ -16,11 +16,11 @@ class FingerprintedStorage(StaticFilesStorage):
 
     def url(self, name: str | None) -> str:
         address = super().url(name)
-        mark = _mark(name or "") if settings.DEBUG is False else ""
-        return f"{address}?v={mark}" if mark else address
+        fingerprint = _fingerprint(name or "") if settings.DEBUG is False else ""
+        return f"{address}?v={fingerprint}" if fingerprint else address
 
 
 @cache
-def _mark(name: str) -> str:
+def _fingerprint(name: str) -> str:
     path = finders.find(name)
     return hashlib.sha256(Path(path).read_bytes()).hexdigest()[:10] if path else ""

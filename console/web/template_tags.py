@@ -54,8 +54,8 @@ def highlight(found: Excerpt) -> SafeString:
         "…" if found.is_cut_before else "",
         part(found.before),
         part(found.hit),
-        part(found.behind),
-        "…" if found.is_cut_behind else "",
+        part(found.after),
+        "…" if found.is_cut_after else "",
     )
 
 

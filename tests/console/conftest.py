@@ -21,7 +21,7 @@ from kvserver.client import Client, ClientConfig, Endpoint
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.browser import Visit, running_chromium, sign_in, visit
 from tests.console.support.hostile import KEYS
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, kinds, program
@@ -51,13 +51,13 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 @pytest.fixture(scope="session")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], ServerProcess]]:
     """One member of each kind that is asked for, kept: modules take turns with them."""
-    with ExitStack() as until_the_end:
+    with ExitStack() as stack:
 
         @cache
         def of_kind(kind: str) -> ServerProcess:
             directory = tmp_path_factory.mktemp(kind)
-            [one] = until_the_end.enter_context(running_cluster(kind, directory))
-            return one
+            [server] = stack.enter_context(running_cluster(kind, directory))
+            return server
 
         yield of_kind
 
@@ -149,16 +149,16 @@ def chromium() -> Iterator[Chromium]:
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServeProcess]:
     """The console as `manage.py serve` starts it, with a member that holds `KEYS`."""
-    one = Served(tmp_path_factory.mktemp("served") / "data", member=program(KEYDECK))
-    one.start()
-    fill(one)
-    yield one
-    one.stop()
+    process = ServeProcess(tmp_path_factory.mktemp("served") / "data", member=program(KEYDECK))
+    process.start()
+    fill(process)
+    yield process
+    process.stop()
 
 
-def fill(served: Served) -> None:
+def fill(served: ServeProcess) -> None:
     client = Client(ClientConfig((Endpoint.parse(served.client_url),)))
     store = Store(client)
     for key, value in KEYS.items():
@@ -168,7 +168,7 @@ def fill(served: Served) -> None:
 
 
 @pytest.fixture(scope="module")
-def served_store(served: Served) -> Iterator[Store]:
+def served_store(served: ServeProcess) -> Iterator[Store]:
     """The cluster of `served`, changed without the console."""
     client = Client(ClientConfig((Endpoint.parse(served.client_url),)))
     yield Store(client)
@@ -176,17 +176,17 @@ def served_store(served: Served) -> Iterator[Store]:
 
 
 @pytest.fixture(scope="module")
-def signed_in(chromium: Chromium, served: Served) -> dict[str, object]:
+def signed_in(chromium: Chromium, served: ServeProcess) -> dict[str, object]:
     """The cookies and storage of a signed-in admin. `served` is the module's console."""
     return sign_in(chromium, served.base, served.password or "")
 
 
 @pytest.fixture
-def at(chromium: Chromium, served: Served, signed_in: dict[str, object]) -> Iterator[Visit]:
+def at(chromium: Chromium, served: ServeProcess, signed_in: dict[str, object]) -> Iterator[Visit]:
     """A page that nothing may be complained of on."""
-    with visit(chromium, served.base, storage_state=signed_in) as one:
-        yield one
-        one.assert_no_errors()
+    with visit(chromium, served.base, storage_state=signed_in) as page_visit:
+        yield page_visit
+        page_visit.assert_no_errors()
 
 
 @pytest.fixture

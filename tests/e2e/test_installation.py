@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.support.etcd_binaries import REPOSITORY
 
 pytestmark = pytest.mark.processes
@@ -46,7 +46,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_installed_server_and_console_start(installed: Path, tmp_path: Path) -> None:
-    served = Served(
+    served = ServeProcess(
         tmp_path / "data",
         environment={"PYTHONPATH": str(installed)},
         command=[sys.executable, str(installed / "bin" / "keydeck")],

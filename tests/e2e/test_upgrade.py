@@ -23,7 +23,7 @@ import pytest
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.fixtures.write_data_directory import LEASE, PASSWORD, describe
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import KEYDECK_COMMAND, keydeck_server, running
@@ -107,7 +107,7 @@ def test_console_rejects_a_database_older_than_the_initial_migration(tmp_path: P
 def test_console_on_old_data_directory_keeps_accounts_connections_and_audit(
     old_data: Path, expected: dict[str, Any]
 ) -> None:
-    console = Served(old_data, member=KEYDECK_COMMAND)
+    console = ServeProcess(old_data, member=KEYDECK_COMMAND)
     try:
         console.start()
         assert console.password is None, "an account exists"

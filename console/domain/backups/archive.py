@@ -39,10 +39,10 @@ class Archive:
 
     def free_bytes(self) -> int:
         """On the disk the directory is on, or will be on."""
-        there = self.directory
-        while not there.exists():
-            there = there.parent
-        return shutil.disk_usage(there).free
+        existing = self.directory
+        while not existing.exists():
+            existing = existing.parent
+        return shutil.disk_usage(existing).free
 
     def check_space(self, wanted_bytes: int) -> None:
         free = self.free_bytes()
@@ -67,7 +67,7 @@ class Archive:
             raise ArchiveError(f"{part.name}: {error.strerror or error}") from None
         return part
 
-    def give_name(self, part: Path, file: str) -> Path:
+    def rename_part(self, part: Path, file: str) -> Path:
         path = self.path(file)
         try:
             os.rename(part, path)
@@ -109,20 +109,25 @@ def read_file(path: Path) -> Iterator[bytes]:
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class SavedSnapshot:
     """A verified snapshot as retention sees it."""
 
     id: int
     taken_at: datetime
 
 
-def to_remove(kept: list[Kept], keep_count: int, keep_days: int, now: datetime) -> list[int]:
+def to_remove(
+    snapshots: list[SavedSnapshot], keep_count: int, keep_days: int, now: datetime
+) -> list[int]:
     """Snapshots beyond the newest `keep_count`, or older than `keep_days` (0: any age). The newest
     one is never deleted."""
-    newest_first = sorted(kept, key=lambda one: (one.taken_at, one.id), reverse=True)
+    newest_first = sorted(
+        snapshots, key=lambda snapshot: (snapshot.taken_at, snapshot.id), reverse=True
+    )
     limit = now - timedelta(days=keep_days) if keep_days else None
     return [
-        one.id
-        for rank, one in enumerate(newest_first)
-        if rank and (rank >= max(1, keep_count) or (limit is not None and one.taken_at < limit))
+        snapshot.id
+        for rank, snapshot in enumerate(newest_first)
+        if rank
+        and (rank >= max(1, keep_count) or (limit is not None and snapshot.taken_at < limit))
     ]

@@ -73,13 +73,13 @@ def build(
             database.execute("BEGIN")
             records = revision = 0
             for page in pages:
-                for main, one, key in page:
+                for main, entry, key in page:
                     records, revision = records + 1, main
-                    if one is None:
+                    if entry is None:
                         database.execute("DELETE FROM keys WHERE key = ?", (key,))
                     else:
                         database.execute(
-                            "REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", _row(one)
+                            "REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", _row(entry)
                         )
                 on_progress(records)
             database.execute("INSERT INTO facts VALUES (?, ?)", (revision, records))
@@ -90,9 +90,9 @@ def build(
         part.unlink(missing_ok=True)
 
 
-def _row(one: Entry) -> tuple[object, ...]:
-    revisions = (one.create_revision, one.mod_revision, one.version)
-    return (one.key, one.revision_key, *revisions, one.lease, one.size_bytes)
+def _row(entry: Entry) -> tuple[object, ...]:
+    revisions = (entry.create_revision, entry.mod_revision, entry.version)
+    return (entry.key, entry.revision_key, *revisions, entry.lease, entry.size_bytes)
 
 
 def drop(snapshot: Path) -> None:

@@ -14,11 +14,11 @@ NAME_CHARACTERS_MAX = 60
 NAME = re.compile(rf"{PREFIX}(\d{{8}}T\d{{6}}Z)-[\w.-]*\.db", re.ASCII)
 
 
-def name_for(sent: str, at: datetime) -> str:
+def name_for(original_name: str, at: datetime) -> str:
     """The file name of an upload, with safe characters only."""
-    bare = re.sub(r"[^\w.-]+", "-", Path(sent).name, flags=re.ASCII).strip(".-")
-    bare = bare.removesuffix(".db")[:NAME_CHARACTERS_MAX] or "backup"
-    return f"{PREFIX}{at:%Y%m%dT%H%M%SZ}-{bare}.db"
+    stem = re.sub(r"[^\w.-]+", "-", Path(original_name).name, flags=re.ASCII).strip(".-")
+    stem = stem.removesuffix(".db")[:NAME_CHARACTERS_MAX] or "backup"
+    return f"{PREFIX}{at:%Y%m%dT%H%M%SZ}-{stem}.db"
 
 
 def is_upload(name: str) -> bool:

@@ -21,7 +21,7 @@ class Mark:
     """Something that happened at a moment: an audit row, a change of leader."""
 
     x: float
-    words: str
+    text: str
     kind: str
     url: str = ""
 
@@ -29,11 +29,11 @@ class Mark:
 @dataclass(frozen=True, slots=True)
 class Tick:
     at: float
-    words: str
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Drawn:
+class DrawnLine:
     name: str
     path: str
     newest: str
@@ -44,13 +44,13 @@ class Drawn:
 @dataclass(frozen=True, slots=True)
 class Threshold:
     y: float
-    words: str
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Chart:
     title: str
-    lines: tuple[Drawn, ...]
+    lines: tuple[DrawnLine, ...]
     ticks: tuple[Tick, ...]
     """Marks on the value axis."""
     thresholds: tuple[Threshold, ...]
@@ -75,7 +75,7 @@ def draw(
     so far above the values that they would lie flat on the floor."""
     shown = list(lines)[:LINES_MAX]
     largest = max((line.largest for line in shown), default=0.0)
-    near = [(value, words) for value, words in thresholds if value <= 4 * largest]
+    near = [(value, text) for value, text in thresholds if value <= 4 * largest]
     top = max([largest, *(value for value, _ in near)]) or 1.0
     step, top = scale(top, is_binary=is_binary)
 
@@ -86,7 +86,7 @@ def draw(
     return Chart(
         title=title,
         lines=tuple(
-            Drawn(
+            DrawnLine(
                 line.name,
                 path_of(line.points, span, y),
                 _label(line.newest, format_value),
@@ -95,7 +95,7 @@ def draw(
             for line in shown
         ),
         ticks=tuple(ticks),
-        thresholds=tuple(Threshold(y(value), words) for value, words in near),
+        thresholds=tuple(Threshold(y(value), text) for value, text in near),
         rows=_table(shown, span, format_value),
         is_empty=not any(value is not None for line in shown for _, value in line.points),
     )

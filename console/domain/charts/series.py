@@ -82,16 +82,16 @@ class Line:
 
 
 def by_member(
-    seen: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float | None]
+    samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float | None]
 ) -> list[Line]:
     """A line a member, in the order of their names."""
     found: dict[str, dict[int, float]] = defaultdict(dict)
     names: dict[str, str] = {}
-    for one in seen:
-        names[one.member] = one.name
-        value = pick(one) if one.is_up else None
+    for sample in samples:
+        names[sample.member] = sample.name
+        value = pick(sample) if sample.is_up else None
         if value is not None:
-            found[one.member][one.second] = value
+            found[sample.member][sample.second] = value
     return [
         Line(names[member], tuple((slot, found[member].get(slot)) for slot in span.slots))
         for member in sorted(names, key=lambda member: (names[member], member))
@@ -99,26 +99,28 @@ def by_member(
 
 
 def over_members(
-    name: str, seen: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float]
+    name: str, samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float]
 ) -> Line:
     """The largest of all members, slot by slot."""
     worst: dict[int, float] = {}
-    for one in seen:
-        if one.is_up:
-            worst[one.second] = max(pick(one), worst.get(one.second, 0.0))
+    for sample in samples:
+        if sample.is_up:
+            worst[sample.second] = max(pick(sample), worst.get(sample.second, 0.0))
     return Line(name, tuple((slot, worst.get(slot)) for slot in span.slots))
 
 
-def free_percent(one: SlotSample) -> float:
+def free_percent(sample: SlotSample) -> float:
     """The share of free pages in the file."""
-    return 100 * max(0, one.db_size_bytes - one.db_in_use_bytes) / max(1, one.db_size_bytes)
+    return (
+        100 * max(0, sample.db_size_bytes - sample.db_in_use_bytes) / max(1, sample.db_size_bytes)
+    )
 
 
-def answering(name: str, seen: Iterable[SlotSample], span: Span) -> Line:
+def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
     """The number of members that always answered, per slot."""
     found: dict[int, int] = defaultdict(int)
-    for one in seen:
-        found[one.second] += one.is_up and not one.was_down
+    for sample in samples:
+        found[sample.second] += sample.is_up and not sample.was_down
     return Line(name, tuple((slot, found.get(slot)) for slot in span.slots))
 
 
@@ -157,47 +159,49 @@ class Finding:
     """The result of a rule. `rule` is its name in the official alerts."""
 
     rule: str
-    words: str
+    text: str
     page: str = ""
     """The page that helps."""
 
 
 def findings(
-    seen: Sequence[SlotSample], span: Span, leader_changes: Sequence[int]
+    samples: Sequence[SlotSample], span: Span, leader_changes: Sequence[int]
 ) -> list[Finding]:
     """The rules that hold at the end of the span."""
-    newest = _newest(seen)
-    found = [*_down(seen), *_full(newest), *_fragmented(newest)]
-    size = over_members("size", seen, span, lambda one: one.db_size_bytes)
-    quota = max((one.db_quota_bytes for one in newest), default=0)
+    newest = _newest(samples)
+    found = [*_down(samples), *_full(newest), *_fragmented(newest)]
+    size = over_members("size", samples, span, lambda sample: sample.db_size_bytes)
+    quota = max((sample.db_quota_bytes for sample in newest), default=0)
     ahead = predicted(size, GROWTH_WINDOW_SECONDS)
     if quota > 0 and ahead is not None and ahead > quota and not _full(newest):
-        words = "At the growth of the last hours the database reaches its quota within 4 hours."
-        found.append(Finding("etcdExcessiveDatabaseGrowth", words, "maintenance"))
+        text = "At the growth of the last hours the database reaches its quota within 4 hours."
+        found.append(Finding("etcdExcessiveDatabaseGrowth", text, "maintenance"))
     end = span.until
     recent = [second for second in leader_changes if second > end - LEADER_CHANGES_SECONDS]
     if len(recent) >= LEADER_CHANGES_MAX:
-        words = f"The leader changed {len(recent)} times within 15 minutes."
-        found.append(Finding("etcdHighNumberOfLeaderChanges", words, "members"))
+        text = f"The leader changed {len(recent)} times within 15 minutes."
+        found.append(Finding("etcdHighNumberOfLeaderChanges", text, "members"))
     return found
 
 
-def _down(seen: Sequence[SlotSample]) -> list[Finding]:
+def _down(samples: Sequence[SlotSample]) -> list[Finding]:
     """etcdMembersDown, by the last sample."""
-    last = max((one.second for one in seen), default=0)
-    names = [one.name for one in seen if one.second == last and not one.is_up]
+    last = max((sample.second for sample in samples), default=0)
+    names = [sample.name for sample in samples if sample.second == last and not sample.is_up]
     if not names:
         return []
     verb = "does" if len(names) == 1 else "do"
-    words = f"{', '.join(names)} {verb} not respond."
-    return [Finding("etcdMembersDown", words, "members")]
+    text = f"{', '.join(names)} {verb} not respond."
+    return [Finding("etcdMembersDown", text, "members")]
 
 
-def _newest(seen: Iterable[SlotSample]) -> list[SlotSample]:
+def _newest(samples: Iterable[SlotSample]) -> list[SlotSample]:
     last: dict[str, SlotSample] = {}
-    for one in seen:
-        if one.is_up and (one.member not in last or last[one.member].second < one.second):
-            last[one.member] = one
+    for sample in samples:
+        if sample.is_up and (
+            sample.member not in last or last[sample.member].second < sample.second
+        ):
+            last[sample.member] = sample
     return list(last.values())
 
 
@@ -205,12 +209,13 @@ def _full(newest: Iterable[SlotSample]) -> list[Finding]:
     return [
         Finding(
             "etcdDatabaseQuotaLowSpace",
-            f"{one.name}: the database is at {100 * one.db_size_bytes // one.db_quota_bytes} % of "
+            f"{sample.name}: the database is at "
+            f"{100 * sample.db_size_bytes // sample.db_quota_bytes} % of "
             "its quota.",
             "maintenance",
         )
-        for one in newest
-        if one.db_quota_bytes > 0 and one.db_size_bytes > QUOTA_SHARE * one.db_quota_bytes
+        for sample in newest
+        if sample.db_quota_bytes > 0 and sample.db_size_bytes > QUOTA_SHARE * sample.db_quota_bytes
     ]
 
 
@@ -218,10 +223,10 @@ def _fragmented(newest: Iterable[SlotSample]) -> list[Finding]:
     return [
         Finding(
             "etcdDatabaseHighFragmentationRatio",
-            f"{one.name}: less than half of the database file is in use.",
+            f"{sample.name}: less than half of the database file is in use.",
             "defragment_all",
         )
-        for one in newest
-        if one.db_in_use_bytes > FRAGMENTED_BYTES_MIN
-        and one.db_in_use_bytes < FRAGMENTED_SHARE * one.db_size_bytes
+        for sample in newest
+        if sample.db_in_use_bytes > FRAGMENTED_BYTES_MIN
+        and sample.db_in_use_bytes < FRAGMENTED_SHARE * sample.db_size_bytes
     ]

@@ -58,7 +58,7 @@ class Check:
 
     name: str
     is_met: bool
-    words: str
+    text: str
     is_required: bool = True
     remedy: str = ""
     """The name of a page that helps."""
@@ -94,11 +94,11 @@ def start_flags(
         if member.id != added.id
         for url in member.peer_urls
     ]
-    own = [f"{name}={url}" for url in peer_urls]
+    new_member = [f"{name}={url}" for url in peer_urls]
     urls = ",".join(peer_urls)
     return {
         "name": name,
-        "initial-cluster": ",".join([*others, *own]),
+        "initial-cluster": ",".join([*others, *new_member]),
         "initial-cluster-state": "existing",
         "initial-advertise-peer-urls": urls,
         "listen-peer-urls": urls,
@@ -141,7 +141,7 @@ def plan_add(
         Check(
             "has-quorum",
             before.survives >= 0,
-            "A quorum of the voters answers" if before.survives >= 0 else _short(before),
+            "A quorum of the voters answers" if before.survives >= 0 else _no_quorum_text(before),
         ),
         Check(
             "all-started",
@@ -230,7 +230,7 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
         Check(
             "has-quorum",
             before.survives >= 0,
-            "A quorum of the voters answers" if before.survives >= 0 else _short(before),
+            "A quorum of the voters answers" if before.survives >= 0 else _no_quorum_text(before),
         ),
         Check(
             "keeps-voter",
@@ -327,15 +327,15 @@ def _leadership(health: Health) -> list[Check]:
     leader = health.leader
     checks = [Check("has-leader", leader is not None, "There is a leader")]
     if leader is not None and leader.status is None:
-        words = (
+        text = (
             f"{leader.label} leads and does not answer: if it has died, the others elect another "
             "within seconds, and what is sent before may be lost"
         )
-        checks.append(Check("leader-is-up", False, words, is_required=False))
+        checks.append(Check("leader-is-up", False, text, is_required=False))
     return checks
 
 
-def _short(count: Quorum) -> str:
+def _no_quorum_text(count: Quorum) -> str:
     return f"Only {count.up} of {count.voters} voters are known to run; {count.needed} are required"
 
 

@@ -21,7 +21,7 @@ from kvserver.client.observation import Member
 @dataclass(frozen=True, slots=True)
 class Step:
     name: str
-    words: str
+    text: str
     is_done: bool
     is_next: bool = False
 
@@ -58,7 +58,7 @@ def follow(health: Health, old_id: int, name: str, peer_urls: Sequence[str]) -> 
         ("promote", "Promote it, once it has caught up", bool(member and _is_voter(member))),
     )
     first = next((key for key, _, is_done in states if not is_done), "")
-    steps = tuple(Step(key, words, is_done, key == first) for key, words, is_done in states)
+    steps = tuple(Step(key, text, is_done, key == first) for key, text, is_done in states)
     return Replacement(old, new, steps)
 
 

@@ -44,24 +44,24 @@ class Position:
     @property
     def last(self) -> int:
         """The last revision that any range has reached."""
-        return max((one.revision for one in self.cursors), default=1) - 1
+        return max((cursor.revision for cursor in self.cursors), default=1) - 1
 
 
 def union(ranges: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
     """The same keys as ranges that share none, in order: no event is shown twice."""
     merged: list[KeyRange] = []
-    for one in sorted(ranges, key=lambda each: each.start):
+    for keys in sorted(ranges, key=lambda item: item.start):
         last = merged[-1] if merged else None
-        if last is None or not overlap(last, one):
-            merged.append(one)
-        elif last.has_end and (not one.has_end or one.end > last.end):
-            merged[-1] = KeyRange(last.start, one.end)
+        if last is None or not overlap(last, keys):
+            merged.append(keys)
+        elif last.has_end and (not keys.has_end or keys.end > last.end):
+            merged[-1] = KeyRange(last.start, keys.end)
     return tuple(merged)
 
 
-def overlap(one: KeyRange, other: KeyRange) -> bool:
-    return (not one.has_end or other.start < one.end) and (
-        not other.has_end or one.start < other.end
+def overlap(first: KeyRange, second: KeyRange) -> bool:
+    return (not first.has_end or second.start < first.end) and (
+        not second.has_end or first.start < second.end
     )
 
 
@@ -73,8 +73,8 @@ def starts(
     seen, fresh = tuple(seen), tuple(fresh)
     found = []
     for keys in ranges:
-        left = [one.revision for one in seen if overlap(one.keys, keys)]
-        page = [one.revision for one in fresh if overlap(one.keys, keys)]
+        left = [cursor.revision for cursor in seen if overlap(cursor.keys, keys)]
+        page = [cursor.revision for cursor in fresh if overlap(cursor.keys, keys)]
         revision = min(left or page, default=0)
         if revision:
             found.append(Cursor(keys, revision))
@@ -82,7 +82,7 @@ def starts(
 
 
 def was_seen(key: bytes, revision: int, seen: Iterable[Cursor]) -> bool:
-    return any(revision < one.revision and key in one.keys for one in seen)
+    return any(revision < cursor.revision and key in cursor.keys for cursor in seen)
 
 
 def pack(position: Position) -> str:

@@ -15,14 +15,14 @@ TICKS_MAX = 400
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One row. `held` is the value from `revision` on, None if the key was deleted. `state` is
+    """One row. `kv` is the value from `revision` on, None if the key was deleted. `state` is
     current, old or deleted; `kind` is create, put, delete, or kept: the value when the store was
     compacted."""
 
     revision: int
     kind: str
     state: str
-    held: Key | None
+    kv: Key | None
     older: int
     """The revision of the version before, 0 when that is not known."""
 

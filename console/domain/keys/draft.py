@@ -26,7 +26,7 @@ class Draft:
     attaches: bool = False
     lease_text: str = ""
     """The lease to attach, in hex as etcdctl writes it; of an edit only if it `attaches`."""
-    lasts_text: str = ""
+    duration_text: str = ""
     """The duration of a lease that is granted for a new key."""
 
     @classmethod
@@ -39,7 +39,7 @@ class Draft:
             detaches=bool(post.get("detach")) or post.get("choice") == "detach",
             attaches=post.get("choice") == "attach",
             lease_text=post.get("lease", "").strip(),
-            lasts_text=post.get("lasts", "").strip(),
+            duration_text=post.get("lasts", "").strip(),
         )
 
     @property
@@ -86,9 +86,9 @@ class Draft:
         if self.attaches or (self.lease_text and not self.base):
             why = lease_error(self.lease_text)
             found |= {"lease": why} if why else {}
-        if self.lasts_text and not parse_seconds(self.lasts_text):
+        if self.duration_text and not parse_seconds(self.duration_text):
             found["lasts"] = "Seconds, or a number with m, h or d."
-        elif self.lasts_text and self.lease_text:
+        elif self.duration_text and self.lease_text:
             found["lasts"] = "Choose either a lease or a duration."
         return found
 

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from console.domain.records import Key, ReadPart
 from kvserver.client.key_ranges import KeyRange, after
 
-KEYS_A_CALL, CALLS_A_STEP = 1000, 20
-VALUES_A_CALL, VALUE_CALLS_A_STEP = 100, 40
-BYTES_A_STEP = 64 * 1024 * 1024
+KEYS_PER_CALL, CALLS_PER_STEP = 1000, 20
+VALUES_PER_CALL, VALUE_CALLS_PER_STEP = 100, 40
+BYTES_PER_STEP = 64 * 1024 * 1024
 """A step ends after it has read values of this size."""
 
-MATCHES_A_STEP = 200
+MATCHES_PER_STEP = 200
 EXCERPT_BYTES = 48
 """Shown on either side of a hit in a value."""
 
@@ -30,15 +30,25 @@ class Needle:
     in_values: bool = False
 
     def find(self, key: Key) -> Excerpt | None:
-        hay = (key.value or b"") if self.in_values else key.key
-        at = hay.lower().find(self.data.lower()) if self.ignores_case else hay.find(self.data)
+        haystack = (key.value or b"") if self.in_values else key.key
+        at = (
+            haystack.lower().find(self.data.lower())
+            if self.ignores_case
+            else haystack.find(self.data)
+        )
         if at == -1:
             return None
         end = at + len(self.data)
         if not self.in_values:
-            return Excerpt(hay[:at], hay[at:end], hay[end:])
+            return Excerpt(haystack[:at], haystack[at:end], haystack[end:])
         start, stop = max(0, at - EXCERPT_BYTES), end + EXCERPT_BYTES
-        return Excerpt(hay[start:at], hay[at:end], hay[end:stop], start > 0, stop < len(hay))
+        return Excerpt(
+            haystack[start:at],
+            haystack[at:end],
+            haystack[end:stop],
+            start > 0,
+            stop < len(haystack),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +57,9 @@ class Excerpt:
 
     before: bytes
     hit: bytes
-    behind: bytes
+    after: bytes
     is_cut_before: bool = False
-    is_cut_behind: bool = False
+    is_cut_after: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +91,8 @@ def scan(
     is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> Step:
     """One step of a search, which starts after `last_key`."""
-    limit = VALUES_A_CALL if needle.in_values else KEYS_A_CALL
-    calls_max = VALUE_CALLS_A_STEP if needle.in_values else CALLS_A_STEP
+    limit = VALUES_PER_CALL if needle.in_values else KEYS_PER_CALL
+    calls_max = VALUE_CALLS_PER_STEP if needle.in_values else CALLS_PER_STEP
     matches: list[Match] = []
     scanned = left = size = 0
     for calls in range(1, calls_max + 1):
@@ -97,10 +107,10 @@ def scan(
             excerpt = needle.find(key)
             if excerpt:
                 matches.append(Match(key, excerpt))
-                if len(matches) == MATCHES_A_STEP:
+                if len(matches) == MATCHES_PER_STEP:
                     break
         if scanned >= left or not part.keys:
             return Step(tuple(matches), scanned, left, None, revision, calls)
-        if len(matches) == MATCHES_A_STEP or size > BYTES_A_STEP or is_out_of_time():
+        if len(matches) == MATCHES_PER_STEP or size > BYTES_PER_STEP or is_out_of_time():
             break
     return Step(tuple(matches), scanned, left, last_key, revision, calls)

@@ -116,8 +116,8 @@ class _Level:
             if folder is None:
                 self.nodes.append(Node(key.key, key.key[self._base :], False, key))
             else:
-                its_key = key if key.key == folder else None
-                self.nodes.append(Node(folder, folder[self._base :], True, its_key))
+                folder_key = key if key.key == folder else None
+                self.nodes.append(Node(folder, folder[self._base :], True, folder_key))
                 self._open_count = left
         if not part.keys:
             self._close(0)

@@ -68,31 +68,32 @@ class TxnForm:
         compare = {"target": "mod", "key": "", "sign": "=", "given": ""}
         operation = {"op": "put", "key": "", "span": "key", "value": "", "lease": ""}
         return TxnForm(
-            [*_typed(self.compares), Row(dict(compare))],
-            [*_typed(self.then), Row(dict(operation))],
-            [*_typed(self.otherwise), Row(dict(operation))],
+            [*_filled_rows(self.compares), Row(dict(compare))],
+            [*_filled_rows(self.then), Row(dict(operation))],
+            [*_filled_rows(self.otherwise), Row(dict(operation))],
         )
 
     def txn(self) -> Txn:
         """The parsed transaction; invalid rows get an error and are left out."""
-        guards = [_read(row, _guard) for row in _typed(self.compares)]
+        guards = [_read(row, _guard) for row in _filled_rows(self.compares)]
         then, otherwise = (
-            [_read(row, _operation) for row in _typed(rows)] for rows in (self.then, self.otherwise)
+            [_read(row, _operation) for row in _filled_rows(rows)]
+            for rows in (self.then, self.otherwise)
         )
-        return Txn(_all(guards), _all(then), _all(otherwise))
+        return Txn(_without_none(guards), _without_none(then), _without_none(otherwise))
 
 
-def _typed(rows: list[Row]) -> list[Row]:
+def _filled_rows(rows: list[Row]) -> list[Row]:
     return [row for row in rows if not row.is_blank]
 
 
-def _all(found: list[object]) -> tuple:  # type: ignore[type-arg]
-    return tuple(one for one in found if one is not None)
+def _without_none(found: list[object]) -> tuple:  # type: ignore[type-arg]
+    return tuple(item for item in found if item is not None)
 
 
-def _read(row: Row, meaning: Callable[[dict[str, str]], object]) -> object:
+def _read(row: Row, parse_row: Callable[[dict[str, str]], object]) -> object:
     try:
-        return meaning(row.fields)
+        return parse_row(row.fields)
     except ValueError as error:
         row.error = f"{str(error)[:1].upper()}{str(error)[1:]}."
         return None

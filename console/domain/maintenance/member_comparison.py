@@ -46,7 +46,7 @@ class Reading:
 
 
 @dataclass(frozen=True, slots=True)
-class Marked:
+class ComparedReading:
     """A value and its deviation from the others."""
 
     reading: Reading
@@ -56,32 +56,34 @@ class Marked:
     """Revisions its serializable answer is older than the newest answer."""
 
 
-def marked(readings: Sequence[Reading]) -> list[Marked]:
+def compare_readings(readings: Sequence[Reading]) -> list[ComparedReading]:
     newest = max(
         (answer for r in readings for answer in (r.linearizable, r.serializable)),
         key=lambda answer: answer.revision,
         default=MemberAnswer(),
     )
     answered = [r.pinned.state for r in readings if r.pinned.is_answer]
-    most = max(answered, key=answered.count, default=None)
-    return [_mark(r, newest, most) for r in readings]
+    majority = max(answered, key=answered.count, default=None)
+    return [_mark(r, newest, majority) for r in readings]
 
 
-def _mark(reading: Reading, newest: MemberAnswer, most: tuple[object, ...] | None) -> Marked:
+def _mark(
+    reading: Reading, newest: MemberAnswer, majority: tuple[object, ...] | None
+) -> ComparedReading:
     answer = reading.serializable
     behind = newest.revision - answer.revision if answer.is_answer else 0
-    return Marked(
+    return ComparedReading(
         reading=reading,
-        differs=reading.pinned.is_answer and reading.pinned.state != most,
+        differs=reading.pinned.is_answer and reading.pinned.state != majority,
         is_old=behind > 0 and answer.state != newest.state,
         behind=behind,
     )
 
 
-def judged(rows: Sequence[Marked], pinned_at: int) -> tuple[str, str]:
+def summarize(rows: Sequence[ComparedReading], pinned_at: int) -> tuple[str, str]:
     """The result as a level and a sentence."""
     answered = [row for row in rows if row.reading.pinned.is_answer]
-    silent = [row.reading.label for row in rows if not row.reading.serializable.is_answer]
+    unreachable = [row.reading.label for row in rows if not row.reading.serializable.is_answer]
     unconfirmed = [
         row.reading.label
         for row in rows
@@ -94,17 +96,17 @@ def judged(rows: Sequence[Marked], pinned_at: int) -> tuple[str, str]:
             f"The members tell different things about this key at revision {pinned_at}. "
             "Compare the hashes before anything else."
         )
-    level, words = "ok", [f"At revision {pinned_at} all {len(answered)} members tell the same."]
+    level, sentences = "ok", [f"At revision {pinned_at} all {len(answered)} members tell the same."]
     if len(answered) == 1:
-        words = [f"One member told of this key at revision {pinned_at}."]
+        sentences = [f"One member told of this key at revision {pinned_at}."]
     old = [row.reading.label for row in rows if row.is_old]
     if old:
         level = "warn"
-        words.append(f"Serializable reads from {', '.join(old)} still give an older version.")
+        sentences.append(f"Serializable reads from {', '.join(old)} still give an older version.")
     if unconfirmed:
         level = "warn"
-        words.append(f"No linearizable read from {', '.join(unconfirmed)}.")
-    if silent:
+        sentences.append(f"No linearizable read from {', '.join(unconfirmed)}.")
+    if unreachable:
         level = "warn"
-        words.append(f"{', '.join(silent)} did not answer.")
-    return level, " ".join(words)
+        sentences.append(f"{', '.join(unreachable)} did not answer.")
+    return level, " ".join(sentences)

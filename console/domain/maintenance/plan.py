@@ -62,7 +62,7 @@ def next_of(health: Health, waiting: Collection[int]) -> MemberHealth | None:
 def successor(health: Health, leader: Member) -> Member | None:
     """The best new leader while the current one is defragmented: a healthy voter with the smallest
     lag."""
-    fit = [
+    candidates = [
         row
         for row in health.rows
         if row.member.id != leader.id
@@ -70,7 +70,7 @@ def successor(health: Health, leader: Member) -> Member | None:
         and row.member.status
         and row.state in {State.HEALTHY, State.NEAR_QUOTA, State.NOSPACE}
     ]
-    return min(fit, key=lambda row: row.raft_lag).member if fit else None
+    return min(candidates, key=lambda row: row.raft_lag).member if candidates else None
 
 
 def blockers(health: Health) -> tuple[str, ...]:
@@ -117,12 +117,12 @@ class MemberHash:
 def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
     """A level and a sentence. Hashes compare only at one compact revision (spec/maintenance.md
     §5), so members elsewhere are undecided, not different."""
-    answered = [one for one in hashes if one.hash is not None]
+    answered = [result for result in hashes if result.hash is not None]
     if not answered:
         return "danger", "No member gave a hash."
-    if len({one.compacted for one in answered}) > 1:
+    if len({result.compacted for result in answered}) > 1:
         return "warn", "Members compacted at different revisions: their hashes do not compare yet."
-    if len({one.hash for one in answered}) > 1:
+    if len({result.hash for result in answered}) > 1:
         return "danger", "The members hold different data."
     if len(answered) < len(hashes):
         return "warn", f"{len(answered)} of {len(hashes)} members gave a hash; those agree."

@@ -66,8 +66,8 @@ def rolled_up(
 ) -> dict[bytes, Sum]:
     """The same sums for coarser groups."""
     coarse: dict[bytes, Sum] = {}
-    for group, one in sums.items():
-        merge(coarse.setdefault(group_of(group, depth), new()), one)
+    for group, group_sum in sums.items():
+        merge(coarse.setdefault(group_of(group, depth), new()), group_sum)
     return coarse
 
 

@@ -46,7 +46,7 @@ class Freed:
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
+class DeletedKey:
     """A key that is deleted as of C. `size_bytes` of its last value, None where compacted."""
 
     key: bytes
@@ -61,9 +61,9 @@ class Reclaim:
     depth: int = 2
     total: Freed = field(default_factory=Freed)
     events: int = 0
-    unremembered: int = 0
+    unlisted: int = 0
     """Deleted keys beyond LOST_KEYS_MAX: some of them may be back."""
-    _lost: dict[bytes, Lost] = field(default_factory=dict)
+    _lost: dict[bytes, DeletedKey] = field(default_factory=dict)
     _groups: Groups[Freed] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -75,21 +75,21 @@ class Reclaim:
 
     def add(self, event: Event) -> None:
         self.events += 1
-        one = Freed()
+        freed = Freed()
         if event.kind != "create" and not (event.is_delete and event.prev is None):
-            one.versions = 1
-            one.size_bytes = record_bytes(event.key, event.prev.size_bytes if event.prev else 0)
+            freed.versions = 1
+            freed.size_bytes = record_bytes(event.key, event.prev.size_bytes if event.prev else 0)
         self._lost.pop(event.key, None)
         if event.is_delete:
-            one.tombstones = 1
-            one.size_bytes += record_bytes(event.key, 0)
+            freed.tombstones = 1
+            freed.size_bytes += record_bytes(event.key, 0)
             size = event.prev.size_bytes if event.prev else None
-            self._lost[event.key] = Lost(event.key, event.revision, size)
+            self._lost[event.key] = DeletedKey(event.key, event.revision, size)
             if len(self._lost) > LOST_KEYS_MAX:
                 del self._lost[next(iter(self._lost))]
-                self.unremembered += 1
-        self.total.add(one)
-        self._groups.of(event.key).add(one)
+                self.unlisted += 1
+        self.total.add(freed)
+        self._groups.of(event.key).add(freed)
 
     @property
     def groups(self) -> dict[bytes, Freed]:
@@ -97,9 +97,9 @@ class Reclaim:
 
     @property
     def lost_count(self) -> int:
-        return len(self._lost) + self.unremembered
+        return len(self._lost) + self.unlisted
 
-    def lost(self, count: int) -> list[Lost]:
+    def lost(self, count: int) -> list[DeletedKey]:
         """The most recently deleted keys, which someone may still want to restore."""
         return list(self._lost.values())[: -count - 1 : -1]
 
@@ -108,15 +108,15 @@ class Reclaim:
 class Suggestion:
     """A revision to compact at, and in words what stays."""
 
-    words: str
+    text: str
     revision: int
 
 
 def suggestions(newest: int, compacted: int, before: Iterable[tuple[str, int]]) -> list[Suggestion]:
     """`before`: words and the revision the store was at some time ago, where that is known."""
-    asked = [*before]
-    asked += [(f"keep {kept:,} revisions".replace(",", " "), newest - kept) for kept in KEEPS]
-    return [Suggestion(words, at) for words, at in asked if compacted < at <= newest]
+    candidates = [*before]
+    candidates += [(f"keep {kept:,} revisions".replace(",", " "), newest - kept) for kept in KEEPS]
+    return [Suggestion(text, at) for text, at in candidates if compacted < at <= newest]
 
 
 KEEPS = (10_000, 1_000)

@@ -23,12 +23,12 @@ CHURN_MIN = 10
 """Retained versions for each live key beyond which a prefix is written too often to be kept."""
 UNTOUCHED_SHARE = 0.3
 FORECAST_SPAN_MIN = timedelta(hours=1)
-FEW = 100
+RECORDS_MIN = 100
 """Below this many records or keys a prefix explains nothing."""
 
 
 @dataclass(slots=True)
-class Weight:
+class PrefixUsage:
     """Of one prefix. `untouched_keys`: written once and without a lease, so nothing removes them
     by itself. `writes`: changes in the retained window."""
 
@@ -41,7 +41,7 @@ class Weight:
     old_bytes: int = 0
     writes: int = 0
 
-    def add(self, other: Weight) -> None:
+    def add(self, other: PrefixUsage) -> None:
         self.live_keys += other.live_keys
         self.live_bytes += other.live_bytes
         self.leased_keys += other.leased_keys
@@ -76,11 +76,11 @@ class Weight:
             self.old_bytes += record_bytes(event.key, 0)
 
 
-def total(weights: Iterable[Weight]) -> Weight:
-    whole = Weight()
-    for one in weights:
-        whole.add(one)
-    return whole
+def total(usages: Iterable[PrefixUsage]) -> PrefixUsage:
+    overall = PrefixUsage()
+    for usage in usages:
+        overall.add(usage)
+    return overall
 
 
 LARGEST_PERCENT_MIN = 30
@@ -118,25 +118,25 @@ class Finding:
 
 
 def findings(
-    files: Sequence[FileSizes], groups: Sequence[tuple[bytes, Weight]], window_revisions: int
+    files: Sequence[FileSizes], groups: Sequence[tuple[bytes, PrefixUsage]], window_revisions: int
 ) -> list[Finding]:
     """The most serious finding first. `groups`: prefix and weight, the largest first."""
     found = [*_largest(groups), *_of_files(files), *_of_history(groups, window_revisions)]
-    found += [one for prefix, weight in groups for one in _of_prefix(prefix, weight, groups)]
+    found += [finding for prefix, usage in groups for finding in _of_prefix(prefix, usage, groups)]
     order = {"danger": 0, "warn": 1, "info": 2}
-    return sorted(found, key=lambda one: order[one.level])
+    return sorted(found, key=lambda finding: order[finding.level])
 
 
-def _largest(groups: Sequence[tuple[bytes, Weight]]) -> list[Finding]:
+def _largest(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
     """The prefix that takes most of the records, if one stands out."""
-    whole = total(weight for _, weight in groups)
-    if len(groups) < 2 or not whole.all_bytes:
+    overall = total(usage for _, usage in groups)
+    if len(groups) < 2 or not overall.all_bytes:
         return []
-    prefix, weight = groups[0]
-    percent = 100 * weight.all_bytes // whole.all_bytes
+    prefix, usage = groups[0]
+    percent = 100 * usage.all_bytes // overall.all_bytes
     if percent < LARGEST_PERCENT_MIN:
         return []
-    description = f"has {percent} % of the data, in {weight.live_keys} keys."
+    description = f"has {percent} % of the data, in {usage.live_keys} keys."
     return [Finding("warn", description, "keys", prefix)]
 
 
@@ -148,55 +148,59 @@ def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
                 f"{file.label} is at {file.quota_percent} % of its quota: at 100 % writes stop."
             )
             found.append(Finding("danger", description, "compact"))
-    loose = [
+    fragmented = [
         file
         for file in files
         if file.sizes.free_percent >= FRAGMENTED_PERCENT
         and file.sizes.free_bytes >= FRAGMENTED_BYTES_MIN
     ]
-    if loose:
-        most = max(loose, key=lambda file: file.sizes.free_bytes)
+    if fragmented:
+        most = max(fragmented, key=lambda file: file.sizes.free_bytes)
         description = (
             f"{most.sizes.free_percent} % of the file of {most.label} is free space"
-            f"{f', and {len(loose) - 1} more files are loose' if len(loose) > 1 else ''}: "
-            "it is freed to the disk by a defragmentation only."
+            f"{f', and {len(fragmented) - 1} more files are loose' if len(fragmented) > 1 else ''}"
+            ": it is freed to the disk by a defragmentation only."
         )
         found.append(Finding("warn", description, "defragment_all"))
     return found
 
 
-def _of_history(groups: Sequence[tuple[bytes, Weight]], window_revisions: int) -> list[Finding]:
-    whole = total(weight for _, weight in groups)
-    if whole.retained < FEW or whole.old_bytes < HISTORY_SHARE * whole.all_bytes:
+def _of_history(
+    groups: Sequence[tuple[bytes, PrefixUsage]], window_revisions: int
+) -> list[Finding]:
+    overall = total(usage for _, usage in groups)
+    if overall.retained < RECORDS_MIN or overall.old_bytes < HISTORY_SHARE * overall.all_bytes:
         return []
-    percent = 100 * whole.old_bytes // whole.all_bytes
+    percent = 100 * overall.old_bytes // overall.all_bytes
     description = (
-        f"{percent} % of the records are history: {whole.old_versions} old versions and "
-        f"{whole.tombstones} tombstones in {window_revisions} retained revisions. "
+        f"{percent} % of the records are history: {overall.old_versions} old versions and "
+        f"{overall.tombstones} tombstones in {window_revisions} retained revisions. "
         "A compaction frees it; auto-compaction keeps it short."
     )
     return [Finding("warn", description, "compact")]
 
 
 def _of_prefix(
-    prefix: bytes, weight: Weight, groups: Sequence[tuple[bytes, Weight]]
+    prefix: bytes, usage: PrefixUsage, groups: Sequence[tuple[bytes, PrefixUsage]]
 ) -> list[Finding]:
-    whole = total(one for _, one in groups)
+    overall = total(other for _, other in groups)
     found = []
-    if weight.old_versions >= FEW and weight.old_versions >= CHURN_MIN * max(1, weight.live_keys):
-        each = weight.old_versions // max(1, weight.live_keys)
+    if usage.old_versions >= RECORDS_MIN and usage.old_versions >= CHURN_MIN * max(
+        1, usage.live_keys
+    ):
+        per_key = usage.old_versions // max(1, usage.live_keys)
         description = (
-            f"is rewritten often: {weight.old_versions} old versions of {weight.live_keys} keys"
-            f"{f', {each} each' if weight.live_keys else ''}. Write less often, or retain less."
+            f"is rewritten often: {usage.old_versions} old versions of {usage.live_keys} keys"
+            f"{f', {per_key} each' if usage.live_keys else ''}. Write less often, or retain less."
         )
         found.append(Finding("info", description, "compact", prefix))
     if (
-        weight.untouched_keys >= FEW
-        and weight.untouched_keys >= UNTOUCHED_SHARE * whole.live_keys
-        and weight.untouched_keys * 2 > weight.live_keys
+        usage.untouched_keys >= RECORDS_MIN
+        and usage.untouched_keys >= UNTOUCHED_SHARE * overall.live_keys
+        and usage.untouched_keys * 2 > usage.live_keys
     ):
         description = (
-            f"holds {weight.untouched_keys} keys that were written once and have no lease: "
+            f"holds {usage.untouched_keys} keys that were written once and have no lease: "
             "if they are temporary, a lease would remove them."
         )
         found.append(Finding("info", description, "keys", prefix))
@@ -221,11 +225,11 @@ def forecast(points: Sequence[tuple[datetime, int]], quota_bytes: int) -> Foreca
         return None
     (began, first), (ended, last) = points[0], points[-1]
     seconds = (ended - began).total_seconds()
-    a_day = int((last - first) * 86400 / seconds)
+    per_day = int((last - first) * 86400 / seconds)
     left = None
-    if quota_bytes > 0 and a_day > 0:
-        left = max(0, quota_bytes - last) // a_day
-    return Forecast(a_day, seconds, left)
+    if quota_bytes > 0 and per_day > 0:
+        left = max(0, quota_bytes - last) // per_day
+    return Forecast(per_day, seconds, left)
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,11 +241,11 @@ class Segment:
     width: int
 
 
-def bar(parts: Sequence[tuple[str, int]], whole: int) -> list[Segment]:
+def bar(parts: Sequence[tuple[str, int]], total_amount: int) -> list[Segment]:
     """Widths in proportion; every part that isn't zero is visible."""
     segments, x = [], 0
     for kind, amount in parts:
-        width = 1000 * amount // whole if whole > 0 else 0
+        width = 1000 * amount // total_amount if total_amount > 0 else 0
         width = min(1000 - x, max(width, 2 if amount > 0 else 0))
         segments.append(Segment(kind, x, width))
         x += width

@@ -16,7 +16,7 @@ VALUE_BYTES_MAX = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Sampled:
+class SampledKey:
     """One key of the sample. `change` as it would be written, where that is known: a rewind reads
     values only when it writes them."""
 
@@ -31,7 +31,7 @@ class Plan:
 
     base: int
     counts: Counter[str] = field(default_factory=Counter)
-    sample: list[Sampled] = field(default_factory=list)
+    sample: list[SampledKey] = field(default_factory=list)
     with_lease: int = 0
     """Entries of a file that note a lease."""
 
@@ -42,16 +42,16 @@ class Plan:
     def add(self, key: bytes, kind: str, change: Change | None = None) -> None:
         self.counts[kind] += 1
         if len(self.sample) < SAMPLE:
-            self.sample.append(Sampled(key, kind, change))
+            self.sample.append(SampledKey(key, kind, change))
 
     @property
     def first_batch(self) -> list[Change]:
         """As many of the first changes as are known whole."""
         known: list[Change] = []
-        for one in self.sample:
-            if one.change is None:
+        for sampled in self.sample:
+            if sampled.change is None:
                 break
-            known.append(one.change)
+            known.append(sampled.change)
         return known
 
     def to_json(self) -> dict[str, Any]:
@@ -59,22 +59,22 @@ class Plan:
             "base": str(self.base),  # no 64-bit number goes through JSON as one
             "counts": dict(self.counts),
             "with_lease": self.with_lease,
-            "sample": [_sampled_to_json(one) for one in self.sample],
+            "sample": [_sampled_to_json(sampled) for sampled in self.sample],
         }
 
     @classmethod
-    def from_json(cls, kept: dict[str, Any]) -> Plan:
+    def from_json(cls, data: dict[str, Any]) -> Plan:
         return cls(
-            int(kept["base"]),
-            Counter(kept["counts"]),
-            [_sampled_from_json(one) for one in kept["sample"]],
-            kept["with_lease"],
+            int(data["base"]),
+            Counter(data["counts"]),
+            [_sampled_from_json(sampled) for sampled in data["sample"]],
+            data["with_lease"],
         )
 
 
-def _sampled_to_json(one: Sampled) -> dict[str, Any]:
-    found: dict[str, Any] = {"key": _text(one.key), "kind": one.kind}
-    change = one.change
+def _sampled_to_json(sampled: SampledKey) -> dict[str, Any]:
+    found: dict[str, Any] = {"key": _text(sampled.key), "kind": sampled.kind}
+    change = sampled.change
     if change is not None and len(change.value or b"") <= VALUE_BYTES_MAX:
         found["change"] = {
             "base": str(change.base),
@@ -85,16 +85,16 @@ def _sampled_to_json(one: Sampled) -> dict[str, Any]:
     return found
 
 
-def _sampled_from_json(kept: dict[str, Any]) -> Sampled:
-    key = base64.b64decode(kept["key"])
+def _sampled_from_json(data: dict[str, Any]) -> SampledKey:
+    key = base64.b64decode(data["key"])
     change = None
-    if "change" in kept:
-        held = kept["change"]
-        value = None if held["value"] is None else base64.b64decode(held["value"])
+    if "change" in data:
+        fields = data["change"]
+        value = None if fields["value"] is None else base64.b64decode(fields["value"])
         change = Change(
-            key, int(held["base"]), value, int(held["lease"]), keeps_lease=held["keeps_lease"]
+            key, int(fields["base"]), value, int(fields["lease"]), keeps_lease=fields["keeps_lease"]
         )
-    return Sampled(key, kept["kind"], change)
+    return SampledKey(key, data["kind"], change)
 
 
 def _text(data: bytes) -> str:

@@ -16,7 +16,7 @@ from console.domain.records import Key, LeaseTime, Part, ReadPart, read_parts
 from kvserver.client.batches import Change
 from kvserver.client.key_ranges import KeyRange
 
-KEYS_A_CALL = 1000
+KEYS_PER_CALL = 1000
 VALUES_AT_ONCE = 32
 """Values may be a megabyte each."""
 
@@ -30,9 +30,9 @@ class Difference:
 
     @property
     def key(self) -> bytes:
-        one = self.old or self.now
-        assert one is not None
-        return one.key
+        kv = self.old or self.now
+        assert kv is not None
+        return kv.key
 
     @property
     def kind(self) -> str:
@@ -43,7 +43,7 @@ class Difference:
 
 def walk(read: ReadPart, keys: KeyRange, revision: int) -> Iterator[Key]:
     """Every key of a range at a revision, in order."""
-    return chain.from_iterable(read_parts(lambda rest: read(rest, KEYS_A_CALL, revision), keys))
+    return chain.from_iterable(read_parts(lambda rest: read(rest, KEYS_PER_CALL, revision), keys))
 
 
 def differences(old: Iterator[Key], now: Iterator[Key]) -> Iterator[Difference | None]:
@@ -85,8 +85,8 @@ class Rewind:
         return {"start": show(self.keys.start), "end": show(self.keys.end), "to": str(self.to)}
 
     @classmethod
-    def from_json(cls, kept: dict[str, Any]) -> Rewind:
-        return cls(KeyRange(parse(kept["start"]), parse(kept["end"])), int(kept["to"]))
+    def from_json(cls, data: dict[str, Any]) -> Rewind:
+        return cls(KeyRange(parse(data["start"]), parse(data["end"])), int(data["to"]))
 
     def differences(self, read: ReadPart, base: int) -> Iterator[Difference | None]:
         return differences(walk(read, self.keys, self.to), walk(read, self.keys, base))
@@ -102,18 +102,22 @@ class Rewind:
                 alive[lease] = not values.lease_time(lease).is_gone
             return lease if alive.get(lease) else 0
 
-        changed = (one for one in self.differences(values.part, base) if one is not None)
+        changed = (
+            difference
+            for difference in self.differences(values.part, base)
+            if difference is not None
+        )
         while block := list(islice(changed, VALUES_AT_ONCE)):
-            wanted = [one.key for one in block if one.old is not None]
+            wanted = [difference.key for difference in block if difference.old is not None]
             old = dict(zip(wanted, values.keys_at(wanted, self.to), strict=True)) if wanted else {}
-            for one in block:
-                now = one.now.mod_revision if one.now else 0
-                held = old.get(one.key)
-                if held is None:
-                    yield Change(one.key, now, None)
+            for difference in block:
+                now = difference.now.mod_revision if difference.now else 0
+                old_kv = old.get(difference.key)
+                if old_kv is None:
+                    yield Change(difference.key, now, None)
                     continue
-                lease = lease_of(held)
+                lease = lease_of(old_kv)
                 # Whether a key has a lease that the listing doesn't contain: from 3.7 on, keys
                 # without values are returned without their lease (spec/kv.md R11).
-                keeps = one.now is not None and not lease
-                yield Change(one.key, now, held.value, lease, keeps_lease=keeps)
+                keeps = difference.now is not None and not lease
+                yield Change(difference.key, now, old_kv.value, lease, keeps_lease=keeps)

@@ -77,7 +77,7 @@ class Directory:
     roles_left_out: int = 0
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         return not self.users_left_out and not self.roles_left_out
 
     @property
@@ -135,7 +135,7 @@ class Decision:
         return next(iter(self.missing), None)
 
     @property
-    def is_partly(self) -> bool:
+    def is_partly_allowed(self) -> bool:
         return not self.is_allowed and any(piece.grant for piece in self.pieces)
 
     @property
@@ -148,18 +148,18 @@ def decide(roles: Sequence[EtcdRole], right: str, span: Span) -> Decision:
     """Whether these roles have the permission on the whole of `span`."""
     if any(role.is_root for role in roles):
         return Decision(right, span, True, is_root=True)
-    every = [Grant(role.name, one) for role in roles for one in role.permissions]
-    given = [grant for grant in every if right in grant.permission.rights]
-    others = [grant for grant in every if right not in grant.permission.rights]
+    grants = [Grant(role.name, permission) for role in roles for permission in role.permissions]
+    matching = [grant for grant in grants if right in grant.permission.rights]
+    others = [grant for grant in grants if right not in grant.permission.rights]
     pieces = tuple(
         piece if piece.grant else Piece(piece.span, None, _near(piece.span, others))
-        for piece in cut(span, given)
+        for piece in cut(span, matching)
     )
     return Decision(right, span, all(piece.grant for piece in pieces), False, pieces)
 
 
 def _near(span: Span, others: Sequence[Grant]) -> tuple[Grant, ...]:
-    return tuple(grant for grant in others if grant.permission.span.meets(span))
+    return tuple(grant for grant in others if grant.permission.span.overlaps(span))
 
 
 def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
@@ -171,8 +171,16 @@ def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
         if best is not None:
             end = earlier(best.permission.span.end, span.end)
         else:
-            starts = [one for one in (grant.permission.span for grant in grants) if one.start > at]
-            inside = [one.start for one in starts if one.start in rest and not one.is_empty]
+            starts = [
+                granted
+                for granted in (grant.permission.span for grant in grants)
+                if granted.start > at
+            ]
+            inside = [
+                granted.start
+                for granted in starts
+                if granted.start in rest and not granted.is_empty
+            ]
             end = min(inside, default=span.end)
         yield Piece(Span(at, end), best)
         if end is None:
@@ -198,11 +206,16 @@ def readable(roles: Sequence[EtcdRole]) -> tuple[Span, ...]:
     """Everything these roles may read, as the smallest number of spans."""
     if any(role.is_root for role in roles):
         return (Span(b"", None),)
-    return union(one.span for role in roles for one in role.permissions if READ in one.rights)
+    return union(
+        permission.span
+        for role in roles
+        for permission in role.permissions
+        if READ in permission.rights
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class Touch:
+class RangeAccess:
     """The permissions of one user or role on a range. `reads` and `writes` are decisions."""
 
     name: str
@@ -215,29 +228,33 @@ class Touch:
 
     @property
     def is_any(self) -> bool:
-        return any(one.is_allowed or one.is_partly for one in self.decisions)
+        return any(decision.is_allowed or decision.is_partly_allowed for decision in self.decisions)
 
     @property
     def deciding(self) -> tuple[Grant, ...]:
         """The grants that allow it or a part of it, each once."""
-        return tuple(dict.fromkeys(grant for one in self.decisions for grant in one.deciding))
+        return tuple(
+            dict.fromkeys(grant for decision in self.decisions for grant in decision.deciding)
+        )
 
 
-def touch(name: str, roles: Sequence[EtcdRole], span: Span) -> Touch:
-    return Touch(name, decide(roles, READ, span), decide(roles, WRITE, span))
+def range_access(name: str, roles: Sequence[EtcdRole], span: Span) -> RangeAccess:
+    return RangeAccess(name, decide(roles, READ, span), decide(roles, WRITE, span))
 
 
 def principals_with_access(
     directory: Directory, span: Span
-) -> tuple[tuple[Touch, ...], tuple[Touch, ...]]:
+) -> tuple[tuple[RangeAccess, ...], tuple[RangeAccess, ...]]:
     """Users, then roles, that may read or write at least a part of `span`."""
-    users = [touch(user.name, directory.roles_of(user), span) for user in directory.users]
-    roles = [touch(role.name, [role], span) for role in directory.roles]
-    return tuple(one for one in users if one.is_any), tuple(one for one in roles if one.is_any)
+    users = [range_access(user.name, directory.roles_of(user), span) for user in directory.users]
+    roles = [range_access(role.name, [role], span) for role in directory.roles]
+    return tuple(access for access in users if access.is_any), tuple(
+        access for access in roles if access.is_any
+    )
 
 
 def reach(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:
     """The ranges that these roles may read and those that they may write, each as few ranges as
     possible."""
-    every = [one for role in roles for one in role.permissions]
-    return [(right, union(p.span for p in every if right in p.rights)) for right in RIGHTS]
+    permissions = [permission for role in roles for permission in role.permissions]
+    return [(right, union(p.span for p in permissions if right in p.rights)) for right in RIGHTS]

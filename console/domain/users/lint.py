@@ -49,20 +49,20 @@ def lint(directory: Directory, *, is_enabled: bool) -> list[Finding]:
         what = "Authentication is off: every client that reaches the cluster may do everything."
         remedy = "Enable authentication once users and roles are complete."
         found.append(Finding("auth-off", WARN, what, remedy))
-    return sorted(found, key=lambda one: LEVELS.index(one.level))
+    return sorted(found, key=lambda finding: LEVELS.index(finding.level))
 
 
 def _of_ranges(directory: Directory) -> Iterator[Finding]:
     for role in directory.roles:
         for permission in role.permissions:
-            odd = odd_range(permission)
-            if odd:
-                rule, level, what, remedy = odd
+            unusual = unusual_range(permission)
+            if unusual:
+                rule, level, what, remedy = unusual
                 yield Finding(rule, level, what, remedy, role=role.name, permission=permission)
         yield from _redundant(role)
 
 
-def odd_range(permission: Permission) -> tuple[str, str, str, str] | None:
+def unusual_range(permission: Permission) -> tuple[str, str, str, str] | None:
     """Rule, level, what it does and what to do, for bounds that are seldom meant."""
     key, end = permission.key, permission.range_end
     shape = shape_of(key, end)
@@ -81,23 +81,23 @@ def odd_range(permission: Permission) -> tuple[str, str, str, str] | None:
             f"If you mean the folder, grant the prefix {show(key)}/ and, if it is also a key, "
             f"the key {show(key)}.",
         )
-    return _odd_end(key, end) if shape == "range" else None
+    return _unusual_end(key, end) if shape == "range" else None
 
 
-def _odd_end(key: bytes, end: bytes) -> tuple[str, str, str, str] | None:
-    whole = prefix_end(key)
-    remedy = f"To cover all keys that begin with {show(key)}, use the end {show(whole)}."
+def _unusual_end(key: bytes, end: bytes) -> tuple[str, str, str, str] | None:
+    bound = prefix_end(key)
+    remedy = f"To cover all keys that begin with {show(key)}, use the end {show(bound)}."
     if end.startswith(key):
         what = f"The end {show(end)} is inside the prefix {show(key)}, so only a part is covered."
         return "ends-inside", WARN, what, remedy
     if key[-1] in SEPARATORS and end[-1] == key[-1]:
         what = (
             f"The bounds are two folders. It covers {show(key)} and all names up to {show(end)}, "
-            f"such as {show(whole)}."
+            f"such as {show(bound)}."
         )
         return "two-folders", WARN, what, remedy
-    if len(end) == len(whole) and end[:-1] == whole[:-1] and abs(end[-1] - whole[-1]) == 1:
-        what = f"The end {show(end)} is close to {show(whole)}, which ends the prefix {show(key)}."
+    if len(end) == len(bound) and end[:-1] == bound[:-1] and abs(end[-1] - bound[-1]) == 1:
+        what = f"The end {show(end)} is close to {show(bound)}, which ends the prefix {show(key)}."
         return "adjacent-end", NOTE, what, remedy
     return None
 
@@ -106,7 +106,7 @@ def _redundant(role: EtcdRole) -> Iterator[Finding]:
     """Permissions of one role that its others already give, whole or in part."""
     for permission in role.permissions:
         span = permission.span
-        others = tuple(one for one in role.permissions if one is not permission)
+        others = tuple(other for other in role.permissions if other is not permission)
         if span.is_empty or role.is_root:
             continue
         rest = EtcdRole(role.name, others)
@@ -115,28 +115,28 @@ def _redundant(role: EtcdRole) -> Iterator[Finding]:
             remedy = "Revoke it, or revoke the others if you only need this one."
             yield Finding("redundant", NOTE, what, remedy, role=role.name, permission=permission)
             continue
-        across = [one for one in others if _crosses(permission, one)]
-        if across:
+        overlapping = [other for other in others if _crosses(permission, other)]
+        if overlapping:
             what = (
-                f"It overlaps with {show(across[0].key)} of the same role. If you revoke one, the "
-                "shared keys are still allowed."
+                f"It overlaps with {show(overlapping[0].key)} of the same role. If you revoke one, "
+                "the shared keys are still allowed."
             )
             remedy = "Change the ranges so that each key is covered by only one of them."
             yield Finding("overlap", NOTE, what, remedy, role=role.name, permission=permission)
 
 
-def _crosses(one: Permission, other: Permission) -> bool:
+def _crosses(first: Permission, second: Permission) -> bool:
     """They share keys and a right, and neither is inside the other."""
-    if not set(one.rights) & set(other.rights) or not one.span.meets(other.span):
+    if not set(first.rights) & set(second.rights) or not first.span.overlaps(second.span):
         return False
-    return not one.span.covers(other.span) and not other.span.covers(one.span)
+    return not first.span.covers(second.span) and not second.span.covers(first.span)
 
 
 def _of_roles(directory: Directory) -> Iterator[Finding]:
     for role in directory.roles:
         name = show(role.name.encode())
         if role.is_root:
-            if role.permissions and any(one.key for one in role.permissions):
+            if role.permissions and any(item.key for item in role.permissions):
                 what = "The role root may do everything, so its permissions have no effect."
                 yield Finding("root-permissions", NOTE, what, "Revoke them.", role=role.name)
             continue
@@ -150,7 +150,7 @@ def _of_roles(directory: Directory) -> Iterator[Finding]:
             what = "It may write every key. Only users and members are managed by root alone."
             remedy = "Grant the prefixes that are needed instead."
             yield Finding("writes-everything", WARN, what, remedy, role=role.name)
-        elif any(one.covers(EVERYTHING) for one in readable([role])):
+        elif any(item.covers(EVERYTHING) for item in readable([role])):
             what = "It may read every key, including the secrets of others."
             remedy = "Grant the prefixes that are needed instead."
             yield Finding("reads-everything", NOTE, what, remedy, role=role.name)

@@ -17,24 +17,26 @@ class Check:
     """One thing that has to be so. `remedy` names what helps when it is not."""
 
     is_met: bool
-    words: str
+    text: str
     remedy: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """As whom a connection would come: `way` is password, certificate or nothing."""
+    """As whom a connection would come: `method` is password, certificate or nothing."""
 
     name: str
-    way: str
+    method: str
     user: EtcdUser | None
 
 
-def before_enabling(root: EtcdUser | None, own: Identity) -> list[Check]:
+def before_enabling(root: EtcdUser | None, identity: Identity) -> list[Check]:
     """The server's two conditions, then what keeps the console able to manage and to switch
     off again."""
-    way = "its client certificate" if own.way == "certificate" else "the password it holds"
-    who = f"The user {own.name}" if own.name else "The connection's user"
+    method = (
+        "its client certificate" if identity.method == "certificate" else "the password it holds"
+    )
+    subject = f"The user {identity.name}" if identity.name else "The connection's user"
     return [
         Check(root is not None, "The user root exists", "create-root"),
         Check(
@@ -43,25 +45,25 @@ def before_enabling(root: EtcdUser | None, own: Identity) -> list[Check]:
             "grant-root" if root else "",
         ),
         Check(
-            own.way != "nothing",
-            f"This connection comes as {own.name}, by {way}"
-            if own.way != "nothing"
+            identity.method != "nothing",
+            f"This connection comes as {identity.name}, by {method}"
+            if identity.method != "nothing"
             else "This connection has a user and a password, or a client certificate",
             "connection",
         ),
-        Check(own.user is not None, f"{who} exists in etcd", "create-own"),
+        Check(identity.user is not None, f"{subject} exists in etcd", "create-own"),
         Check(
-            bool(own.user and own.user.is_admin),
-            f"{who} has the role root, so that the console can manage users and disable "
+            bool(identity.user and identity.user.is_admin),
+            f"{subject} has the role root, so that the console can manage users and disable "
             "authentication again",
-            "grant-own" if own.user else "",
+            "grant-own" if identity.user else "",
         ),
     ]
 
 
-def before_disabling(own: Identity) -> list[Check]:
-    who = f"The user {own.name}" if own.name else "The connection's user"
-    return [Check(bool(own.user and own.user.is_admin), f"{who} has the role root")]
+def before_disabling(identity: Identity) -> list[Check]:
+    subject = f"The user {identity.name}" if identity.name else "The connection's user"
+    return [Check(bool(identity.user and identity.user.is_admin), f"{subject} has the role root")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +80,12 @@ def losses(directory: Directory) -> Losses:
         return tuple(user.name for user in users)
 
     users = directory.users
-    limited = [one for one in users if not one.is_admin and _may_anything(directory, one)]
-    without = [one for one in users if not one.is_admin and one not in limited]
-    return Losses(named([one for one in users if one.is_admin]), named(limited), named(without))
+    limited = [user for user in users if not user.is_admin and _has_any_permission(directory, user)]
+    without = [user for user in users if not user.is_admin and user not in limited]
+    return Losses(named([user for user in users if user.is_admin]), named(limited), named(without))
 
 
-def _may_anything(directory: Directory, user: EtcdUser) -> bool:
+def _has_any_permission(directory: Directory, user: EtcdUser) -> bool:
     return any(
         not permission.span.is_empty
         for role in directory.roles_of(user)

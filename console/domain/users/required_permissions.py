@@ -17,7 +17,7 @@ LINES_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Demand:
+class Requirement:
     """One right on one span, and what in the request takes it."""
 
     right: str
@@ -27,7 +27,7 @@ class Demand:
 
 @dataclass(frozen=True, slots=True)
 class Verb:
-    words: str
+    text: str
     right: str
     why: str
 
@@ -56,26 +56,26 @@ def checks_whole_watch(version: str) -> bool:
     return patch >= WATCH_CHECKED_WHOLE.get((major, minor), 0 if (major, minor) > (3, 7) else 10**9)
 
 
-def demands_of(
+def requirements_of(
     verb: str,
     span: Span,
     *,
     sees_previous: bool = False,
     lease_keys: Iterable[bytes] = (),
     watches_whole: bool = True,
-) -> list[Demand]:
+) -> list[Requirement]:
     """`sees_previous`: the previous value is requested (prev_kv). `lease_keys`: the keys that are
     already attached to the lease and protect it (spec/auth.md §3, KV.Put). `watches_whole`: see
     `checks_whole_watch`."""
     if verb == "watch" and span.end is None and not watches_whole:
         why = "a watch without an end, of which this release checks the first key only"
-        return [Demand(READ, span_of(span.start, b""), why)]
-    found = [Demand(VERBS[verb].right, span, VERBS[verb].why)]
+        return [Requirement(READ, span_of(span.start, b""), why)]
+    found = [Requirement(VERBS[verb].right, span, VERBS[verb].why)]
     if sees_previous and VERBS[verb].right == WRITE:
-        found.append(Demand(READ, span, "the value before, which is asked for too (prev_kv)"))
+        found.append(Requirement(READ, span, "the value before, which is asked for too (prev_kv)"))
     if verb == "attach":
         why = "a key that is attached to the lease already"
-        found += [Demand(WRITE, span_of(key, b""), why) for key in lease_keys]
+        found += [Requirement(WRITE, span_of(key, b""), why) for key in lease_keys]
     return found
 
 
@@ -91,7 +91,7 @@ TXN_VERBS = {
 }
 
 
-def demands_of_txn(text: str) -> list[Demand]:
+def requirements_of_txn(text: str) -> list[Requirement]:
     """One operation a line, `VERB [--prev-kv] KEY [RANGE_END]`, keys as byte text. Whether a
     line stands in a branch or is a compare, it has to be allowed."""
     lines = [(number, line.split()) for number, line in enumerate(text.splitlines(), 1)]
@@ -100,10 +100,10 @@ def demands_of_txn(text: str) -> list[Demand]:
         raise NotATransaction("a transaction without operations is allowed to everybody")
     if len(lines) > LINES_MAX:
         raise NotATransaction(f"at most {LINES_MAX} operations")
-    return [demand for number, words in lines for demand in _line(number, words)]
+    return [requirement for number, words in lines for requirement in _line(number, words)]
 
 
-def _line(number: int, words: list[str]) -> list[Demand]:
+def _line(number: int, words: list[str]) -> list[Requirement]:
     verb, *operands = words
     sees_previous = "--prev-kv" in operands
     operands = [word for word in operands if word != "--prev-kv"]
@@ -120,9 +120,9 @@ def _line(number: int, words: list[str]) -> list[Demand]:
     if span.is_empty:
         raise NotATransaction(f"line {number}: the range_end has to lie behind the key")
     right, why = TXN_VERBS[verb]
-    found = [Demand(right, span, f"line {number}, {why}")]
+    found = [Requirement(right, span, f"line {number}, {why}")]
     if sees_previous and right == WRITE:
-        found.append(Demand(READ, span, f"line {number}, the value before (--prev-kv)"))
+        found.append(Requirement(READ, span, f"line {number}, the value before (--prev-kv)"))
     return found
 
 
@@ -130,7 +130,7 @@ def _line(number: int, words: list[str]) -> list[Demand]:
 class Answer:
     """A request judged: each demand with its decision."""
 
-    parts: tuple[tuple[Demand, Decision], ...]
+    parts: tuple[tuple[Requirement, Decision], ...]
 
     @property
     def is_allowed(self) -> bool:
@@ -141,12 +141,17 @@ class Answer:
         return any(decision.is_root for _, decision in self.parts)
 
 
-def judge(roles: Sequence[EtcdRole], demands: Iterable[Demand]) -> Answer:
-    return Answer(tuple((one, decide(roles, one.right, one.span)) for one in demands))
+def evaluate(roles: Sequence[EtcdRole], requirements: Iterable[Requirement]) -> Answer:
+    return Answer(
+        tuple(
+            (requirement, decide(roles, requirement.right, requirement.span))
+            for requirement in requirements
+        )
+    )
 
 
 def sufficient_roles(
-    held: Sequence[EtcdRole], others: Iterable[EtcdRole], demands: Sequence[Demand]
+    held: Sequence[EtcdRole], others: Iterable[EtcdRole], requirements: Sequence[Requirement]
 ) -> tuple[str, ...]:
     """Roles that would each make the request allowed."""
-    return tuple(role.name for role in others if judge((*held, role), demands).is_allowed)
+    return tuple(role.name for role in others if evaluate((*held, role), requirements).is_allowed)

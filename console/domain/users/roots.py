@@ -31,9 +31,9 @@ class Root:
 def roots_of(spans: Iterable[Span], within: Span) -> tuple[Root, ...]:
     """The parts of `spans` within `within`, as starting points."""
     shared = (
-        Span(max(one.start, within.start), earlier(one.end, within.end))
-        for one in spans
-        if one.meets(within)
+        Span(max(permitted.start, within.start), earlier(permitted.end, within.end))
+        for permitted in spans
+        if permitted.overlaps(within)
     )
     found = (root for span in shared for root in _cut(span))
     return tuple(islice(found, ROOTS_MAX))
@@ -52,9 +52,9 @@ def pieces_of(span: Span) -> Iterator[Root]:
         return
     while at is not None and not Span(at, span.end).is_empty:
         end = None if (bound := prefix_end(at)) == FROM_NUL else bound
-        whole = Span(at, end)
-        if at and not Span(at, after(at)).covers(span) and span.covers(whole):
-            yield Root(whole, prefix=at)
+        prefix_span = Span(at, end)
+        if at and not Span(at, after(at)).covers(span) and span.covers(prefix_span):
+            yield Root(prefix_span, prefix=at)
             at = end
         else:
             # The end is inside this prefix: its first key, then the rest.

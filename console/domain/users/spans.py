@@ -28,7 +28,7 @@ class Span:
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (self.end is None or key < self.end)
 
-    def meets(self, other: Span) -> bool:
+    def overlaps(self, other: Span) -> bool:
         """Whether the spans have a key in common."""
         start = max(self.start, other.start)
         return not Span(start, earlier(self.end, other.end)).is_empty
@@ -51,17 +51,17 @@ def request_range(span: Span) -> tuple[bytes, bytes]:
     return span.start or FROM_NUL, FROM_NUL if span.end is None else span.end
 
 
-def earlier(one: bytes | None, other: bytes | None) -> bytes | None:
-    if one is None or other is None:
-        return other if one is None else one
-    return min(one, other)
+def earlier(first: bytes | None, second: bytes | None) -> bytes | None:
+    if first is None or second is None:
+        return second if first is None else first
+    return min(first, second)
 
 
 def union(spans: Iterable[Span]) -> tuple[Span, ...]:
     """The same keys in as few spans as there can be, in order: neighbours become one, as the
     server's own test of a range lets them (spec/auth.md §4)."""
     merged: list[Span] = []
-    for span in sorted((one for one in spans if not one.is_empty), key=lambda one: one.start):
+    for span in sorted((item for item in spans if not item.is_empty), key=lambda item: item.start):
         last = merged[-1] if merged else None
         if last is None or (last.end is not None and last.end < span.start):
             merged.append(span)

@@ -128,14 +128,14 @@ class _Shown(dict[int, int | str]):
     def __missing__(self, code: int) -> int | str:
         char = chr(code)
         is_hidden = unicodedata.category(char) in HIDDEN and char not in "\t\n"
-        self[code] = found = _u(char) if is_hidden else code
+        self[code] = found = _escape_char(char) if is_hidden else code
         return found
 
 
 _shown = _Shown()
 
 
-def _u(char: str) -> str:
+def _escape_char(char: str) -> str:
     return f"\\u{ord(char):04x}" if ord(char) < 0x10000 else f"\\U{ord(char):08x}"
 
 

@@ -29,10 +29,10 @@ def stages(file: str) -> list[Step]:
 def file_of(cluster: Cluster, name: str) -> Path:
     """A snapshot in the cluster's own directory, by its file name. Raises ArchiveError if there is
     none, also for names that contain a path."""
-    there: Archive = archive()
+    snapshots: Archive = archive()
     if not name or "/" in name or name.startswith("."):
         raise ArchiveError(f"{name[:80]!r} names no snapshot of this cluster")
-    path = there.path(f"{cluster.snapshot_directory}/{name}")
+    path = snapshots.path(f"{cluster.snapshot_directory}/{name}")
     if not path.is_file():
         raise ArchiveError(f"{name[:80]!r} is not there, or not any more")
     return path
@@ -55,11 +55,11 @@ class OpenBackup(Worker):
                 partial(self.count, step),
             )
         except (ArchiveError, BackupError, OSError) as error:
-            words = f"It cannot be opened: {error}."
+            message = f"It cannot be opened: {error}."
             if isinstance(error, BackupError) and uploads.is_upload(step["member"]):
                 archive().remove(f"{self.job.cluster.snapshot_directory}/{step['member']}")
-                words += " What was sent is removed again."
-            raise Stopped(words) from None
+                message += " What was sent is removed again."
+            raise Stopped(message) from None
         self.finish(step, f"{step['done']} records read")
         return ""
 
@@ -68,16 +68,16 @@ def _entries(
     pages: Iterator[list[BackupEntry]],
 ) -> Iterator[Iterable[tuple[int, Entry | None, bytes]]]:
     for page in pages:
-        yield [(kept.revision, _entry(kept), kept.key) for kept in page]
+        yield [(record.revision, _entry(record), record.key) for record in page]
 
 
-def _entry(kept: BackupEntry) -> Entry | None:
-    key = kept.held
+def _entry(record: BackupEntry) -> Entry | None:
+    key = record.kv
     if key is None:
         return None
     return Entry(
         key.key,
-        kept.revision_key,
+        record.revision_key,
         key.create_revision,
         key.mod_revision,
         key.version,

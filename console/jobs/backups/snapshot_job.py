@@ -14,7 +14,7 @@ from console.audit_log import Outcome, etcdctl_for, note, recorded
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.snapshots import BackupError, BackupStatus, SnapshotStream, backup_status
 from console.domain.backups import backup_index
-from console.domain.backups.archive import Archive, ArchiveError, Kept, to_remove
+from console.domain.backups.archive import Archive, ArchiveError, SavedSnapshot, to_remove
 from console.jobs.worker import Actor, Step, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
@@ -48,7 +48,8 @@ class Dependencies:
 def dependencies_for(cluster: Cluster) -> Dependencies:
     reader = Reader(cluster)
     return Dependencies(
-        lambda: source(sampler.snapshot(cluster).health), lambda one: SnapshotStream(reader, one)
+        lambda: source(sampler.snapshot(cluster).health),
+        lambda member: SnapshotStream(reader, member),
     )
 
 
@@ -105,8 +106,8 @@ class SnapshotJob(Worker):
         try:
             self._save(snapshot, member, save, verify)
         except (ClusterError, ArchiveError, BackupError) as error:
-            self._failed(snapshot, _words(error))
-            raise Stopped(f"Nothing was kept: {_words(error)}.") from None
+            self._failed(snapshot, _error_text(error))
+            raise Stopped(f"Nothing was kept: {_error_text(error)}.") from None
         except Stopped as stopped:
             self._failed(snapshot, stopped.detail)
             raise
@@ -114,7 +115,7 @@ class SnapshotJob(Worker):
             self._failed(snapshot, "an error of the console")
             raise
         self.begin(retain)
-        removed = retain_only(self.job.cluster, Actor.of(self.job))
+        removed = apply_retention(self.job.cluster, Actor.of(self.job))
         self.finish(retain, f"{removed} removed" if removed else "none")
         return ""
 
@@ -152,7 +153,7 @@ class SnapshotJob(Worker):
             self.finish(save, save["detail"])
             self.begin(verify)
             status: BackupStatus = self.with_heartbeat(self.dependencies.inspect, str(part))
-            self.archive.give_name(part, snapshot.file)
+            self.archive.rename_part(part, snapshot.file)
             snapshot.state = Snapshot.State.VERIFIED
             snapshot.size_bytes = stream.total_bytes
             snapshot.sha256 = stream.sha256
@@ -169,13 +170,13 @@ class SnapshotJob(Worker):
             self.count(step, done)
             yield chunk
 
-    def _failed(self, snapshot: Snapshot, words: str) -> None:
+    def _failed(self, snapshot: Snapshot, reason: str) -> None:
         self.archive.discard(snapshot.file)
-        snapshot.state, snapshot.detail = Snapshot.State.FAILED, words
+        snapshot.state, snapshot.detail = Snapshot.State.FAILED, reason
         snapshot.save()
 
 
-def _words(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     if isinstance(error, ClusterError):
         return f"{error.code}: {error.message}"
     return str(error)
@@ -193,20 +194,20 @@ def discard_unfinished(cluster: Cluster | None = None) -> None:
             retry_sooner(row.cluster)
 
 
-def retain_only(cluster: Cluster, actor: Any) -> int:
+def apply_retention(cluster: Cluster, actor: Any) -> int:
     """Remove what the cluster's schedule no longer keeps; how many that were."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     if schedule is None:
         return 0
     verified = Snapshot.objects.filter(cluster=cluster, state=Snapshot.State.VERIFIED)
-    kept = [Kept(row.pk, row.taken_at) for row in verified]
+    kept = [SavedSnapshot(row.pk, row.taken_at) for row in verified]
     removed = 0
     for pk in to_remove(kept, schedule.keep_count, schedule.keep_days, now()):
         row = Snapshot.objects.get(pk=pk)
         backup_index.drop(archive().path(row.file))
-        was_there = archive().remove(row.file)
+        existed = archive().remove(row.file)
         row.state, row.removed_at = Snapshot.State.REMOVED, now()
-        row.detail = "by retention" if was_there else "its file was gone before"
+        row.detail = "by retention" if existed else "its file was gone before"
         row.save()
         detail = f"by retention: keep {schedule.keep_count}"
         detail += f", {schedule.keep_days} days" if schedule.keep_days else ""

@@ -41,7 +41,7 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
     writer = Writer(cluster)
     return Dependencies(
         read_health=writer.health,
-        defragment=lambda one: maintenance.defragment(writer, one),
+        defragment=lambda member: maintenance.defragment(writer, member),
         move=lambda leader, target: membership.move_leader(writer, leader, target),
     )
 
@@ -89,9 +89,9 @@ class Defragmentation(Worker):
             step = next(s for s in waiting if s["id"] == row.member.hex_id)
             target = self._successor(health, row)
             if target is None:
-                self._take(step, row)
+                self._run_step(step, row)
             else:  # the next round waits until all members know the new leader
-                self._hand_over(step, row.member, target)
+                self._transfer_leadership(step, row.member, target)
         if all(step["state"] == "skipped" for step in self.members):
             return "No member was defragmented."
         return ""
@@ -122,17 +122,17 @@ class Defragmentation(Worker):
             return None
         return successor(health, row.member)
 
-    def _hand_over(self, step: Step, leader: Member, target: Member) -> None:
+    def _transfer_leadership(self, step: Step, leader: Member, target: Member) -> None:
         """Transfer the leadership, once per job. If the member becomes the leader again, it is
         defragmented as the leader."""
         self._has_moved = True
-        words = f"{leader.label} to {target.label}"
+        description = f"{leader.label} to {target.label}"
         step["state"], step["detail"] = "blocked", f"hands the leadership over to {target.label}"
         self.save()
         command = etcdctl_for(self.job.cluster).at(leader.reached_at)
         line = command.line("move-leader", target.id)
         try:
-            with recorded(Actor.of(self.job), "move leader", words, command=line) as row:
+            with recorded(Actor.of(self.job), "move leader", description, command=line) as row:
                 self.with_heartbeat(self.dependencies.move, leader, target)
                 row.detail = f"job {self.job.pk}"
         except ClusterError as error:
@@ -143,7 +143,7 @@ class Defragmentation(Worker):
                 f"{leader.label} could not hand the leadership over to {target.label}."
             ) from None
 
-    def _take(self, step: Step, row: MemberHealth) -> None:
+    def _run_step(self, step: Step, row: MemberHealth) -> None:
         """Defragment one member."""
         member = row.member
         if member.status is None:
@@ -181,8 +181,8 @@ class Defragmentation(Worker):
 
 
 def defragment_command(cluster: Cluster, member: Member) -> str:
-    where = member.reached_at or next(iter(member.endpoints), "")
-    return etcdctl_for(cluster).at(where).line("defrag")
+    endpoint = member.reached_at or next(iter(member.endpoints), "")
+    return etcdctl_for(cluster).at(endpoint).line("defrag")
 
 
 def failed_as(error: ClusterError) -> str:

@@ -136,8 +136,8 @@ class FreeSpace(Defragmentation):
         alarms = [alarm for alarm in health.alarms if alarm.kind == "NOSPACE"]
         for alarm in alarms:
             command = etcdctl_for(self.job.cluster).line("alarm disarm")
-            what = f"{alarm.kind} on {alarm.member}"
-            with recorded(Actor.of(self.job), "disarm alarm", what, command=command) as row:
+            target = f"{alarm.kind} on {alarm.member}"
+            with recorded(Actor.of(self.job), "disarm alarm", target, command=command) as row:
                 self.dependencies.disarm(alarm)
                 row.detail = f"job {self.job.pk}"
         return "Writes are allowed again." if alarms else "No alarm was raised."
@@ -160,7 +160,11 @@ class FreeSpace(Defragmentation):
 def _still_full(health: Health) -> int:
     """The fullest member's share of its quota in percent if NOSPACE would be raised again."""
     known = [row.member.status for row in health.rows if row.member.status]
-    shares = [one.db_size_bytes / one.db_quota_bytes for one in known if one.db_quota_bytes > 0]
+    shares = [
+        status.db_size_bytes / status.db_quota_bytes
+        for status in known
+        if status.db_quota_bytes > 0
+    ]
     fullest = max(shares, default=0.0)
     return int(100 * fullest) if fullest > SPACE_SHARE_MAX else 0
 
@@ -168,7 +172,11 @@ def _still_full(health: Health) -> int:
 def days_left(health: Health, growth: Forecast | None) -> dict[str, Any]:
     """Until the quota is reached at this growth: `bytes_a_day`, and `days` if it grows."""
     known = [row.member.status for row in health.rows if row.member.status]
-    free = [one.db_quota_bytes - one.db_in_use_bytes for one in known if one.db_quota_bytes > 0]
+    free = [
+        status.db_quota_bytes - status.db_in_use_bytes
+        for status in known
+        if status.db_quota_bytes > 0
+    ]
     if growth is None or not free:
         return {}
     found = {"bytes_a_day": growth.bytes_a_day}

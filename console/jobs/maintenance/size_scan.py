@@ -10,7 +10,7 @@ from typing import Any
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.walk import Walk
 from console.domain.maintenance.prefixes import Groups, rolled_up
-from console.domain.maintenance.sizes import Weight
+from console.domain.maintenance.sizes import PrefixUsage
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History
 from console.jobs.worker import Step, Stopped, Worker, stage
@@ -68,7 +68,7 @@ class SizeScan(Worker):
     def __init__(self, job: Job, dependencies: Dependencies | None = None) -> None:
         super().__init__(job)
         self.dependencies = dependencies or dependencies_for(job.cluster)
-        self.groups: Groups[Weight] = Groups(Weight, Weight.add)
+        self.groups: Groups[PrefixUsage] = Groups(PrefixUsage, PrefixUsage.add)
 
     def work(self) -> str:
         try:
@@ -80,12 +80,12 @@ class SizeScan(Worker):
         return ""
 
     def _stages(self) -> None:
-        does = (self._files, self._live, self._history, self._leases)
-        for step, do in zip(self.job.steps, does, strict=True):
+        handlers = (self._files, self._live, self._history, self._leases)
+        for step, handler in zip(self.job.steps, handlers, strict=True):
             self.check_allowed()
             self.begin(step)
             try:
-                do(step)
+                handler(step)
             except ClusterError as error:
                 step["detail"] = f"{error.code}: {error.message}"
                 raise Stopped(f"{step['member']} could not be read.") from None
@@ -160,8 +160,8 @@ class SizeScan(Worker):
         PrefixSize.objects.filter(job=self.job).delete()
         PrefixSize.objects.bulk_create(
             [
-                PrefixSize(job=self.job, prefix=prefix, **asdict(weight))
-                for prefix, weight in self.groups.sums.items()
+                PrefixSize(job=self.job, prefix=prefix, **asdict(usage))
+                for prefix, usage in self.groups.sums.items()
             ]
         )
         old = Job.objects.filter(cluster=self.job.cluster, kind=Job.Kind.SIZES)
@@ -169,13 +169,13 @@ class SizeScan(Worker):
             PrefixSize.objects.filter(job_id=pk).delete()
 
 
-FIELDS = tuple(asdict(Weight()))
+FIELDS = tuple(asdict(PrefixUsage()))
 
 
-def weights_of(job: Job, depth: int) -> dict[bytes, Weight]:
+def usage_by_prefix(job: Job, depth: int) -> dict[bytes, PrefixUsage]:
     """The kept sums for groups of this depth."""
-    fine: dict[bytes, Weight] = {}
+    fine: dict[bytes, PrefixUsage] = {}
     for row in PrefixSize.objects.filter(job=job):
         values: dict[str, Any] = {name: getattr(row, name) for name in FIELDS}
-        fine[bytes(row.prefix)] = Weight(**values)
-    return rolled_up(fine, depth, Weight, Weight.add)
+        fine[bytes(row.prefix)] = PrefixUsage(**values)
+    return rolled_up(fine, depth, PrefixUsage, PrefixUsage.add)

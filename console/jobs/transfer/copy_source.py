@@ -27,13 +27,13 @@ def keys_in_backup(path: str, prefix: bytes) -> Iterator[Key]:
     """Keys that existed when the backup was made. Raises `BackupError` and OSError."""
     found: dict[bytes, Key] = {}
     for page in backups.read(path):
-        for one in page:
-            if not one.key.startswith(prefix):
+        for record in page:
+            if not record.key.startswith(prefix):
                 continue
-            if one.held is None:
-                found.pop(one.key, None)
+            if record.kv is None:
+                found.pop(record.key, None)
             else:
-                found[one.key] = one.held
+                found[record.key] = record.kv
     yield from (found[key] for key in sorted(found))
 
 

@@ -98,8 +98,8 @@ def compared(
     seen: set[bytes] = set()
     with source.path.open("rb") as file:
         for block in _blocks(read_entries(file, source.kind), seen):
-            held = reader.keys_at([entry.key for entry in block], base)
-            for entry, now in zip(block, held, strict=True):
+            current = reader.keys_at([entry.key for entry in block], base)
+            for entry, now in zip(block, current, strict=True):
                 lease = entry.lease if source.takes_leases else 0
                 if lease and lease not in alive:
                     alive[lease] = not reader.lease_time(lease).is_gone
@@ -107,7 +107,7 @@ def compared(
                 yield entry, now, _change(entry, now, lease, source.only_new)
     if source.deletes_under is not None:
         for key in walk(reader.part, prefix_range(parse(source.deletes_under)), base):
-            if _mark(key.key) not in seen:
+            if _key_digest(key.key) not in seen:
                 yield Entry(key.key, b"", 0, 0), key, Change(key.key, key.mod_revision, None)
 
 
@@ -122,7 +122,7 @@ def _change(entry: Entry, now: Key | None, lease: int, only_new: bool) -> Change
     return Change(entry.key, now.mod_revision, entry.value, lease, keeps_lease=keeps)
 
 
-def _mark(key: bytes) -> bytes:
+def _key_digest(key: bytes) -> bytes:
     return blake2b(key, digest_size=16).digest()
 
 
@@ -132,12 +132,12 @@ def _blocks(entries: Iterator[Entry], seen: set[bytes]) -> Iterator[list[Entry]]
     block: list[Entry] = []
     size = 0
     for entry in entries:
-        mark = _mark(entry.key)
-        if mark in seen:
+        digest = _key_digest(entry.key)
+        if digest in seen:
             raise KeyFileError(f"line {entry.line}: this key stands in the file twice")
         if len(seen) == ENTRIES_MAX:
             raise KeyFileError(f"more than {ENTRIES_MAX} entries: split the file")
-        seen.add(mark)
+        seen.add(digest)
         block.append(entry)
         size += len(entry.value)
         if len(block) == LOOKED_UP_AT_ONCE or size > 4 * 1024 * 1024:

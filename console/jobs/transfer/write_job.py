@@ -35,13 +35,13 @@ class _RetryingReader(Writer):
     """Repeats failed reads, because a busy member should not end a job. Writes are sent once, as
     always."""
 
-    def _read(self, pick: Any, request: Any) -> Any:
+    def _read(self, method: Any, request: Any) -> Any:
         for _ in range(READS_TRIED - 1):
             try:
-                return super()._read(pick, request)
+                return super()._read(method, request)
             except Unreachable:
                 continue
-        return super()._read(pick, request)
+        return super()._read(method, request)
 
 
 class _KeysJob(Worker):
@@ -49,7 +49,7 @@ class _KeysJob(Worker):
 
     def __init__(self, job: Job, dependencies: Any = None) -> None:
         super().__init__(job)
-        self.about: dict[str, Any] = job.result
+        self.params: dict[str, Any] = job.result
 
     def work(self) -> str:
         self.check_allowed()
@@ -80,12 +80,12 @@ class CompareJob(_KeysJob):
 
     def job_plan(self, step: Step) -> Plan:
         reader = _RetryingReader(self.job.cluster)
-        if "source" in self.about:
-            source = Source(**self.about["source"])
+        if "source" in self.params:
+            source = Source(**self.params["source"])
             base = reader.newest_revision(one_key(import_file.first_entry(source).key))
             found = import_plan(reader, source, base)
         else:
-            rewind = Rewind.from_json(self.about["rewind"])
+            rewind = Rewind.from_json(self.params["rewind"])
             found = rewind_plan(reader, rewind, reader.newest_revision(rewind.keys))
         plan = Plan(0)
         for done, so_far in found:
@@ -117,11 +117,11 @@ def rewind_plan(reader: Reader, rewind: Rewind, base: int) -> Iterator[tuple[int
     """Compares the keys of a range, and reports the progress."""
     plan = Plan(base)
     yield 0, plan
-    for number, one in enumerate(rewind.differences(reader.part, base), 1):
-        if one is None:
+    for number, difference in enumerate(rewind.differences(reader.part, base), 1):
+        if difference is None:
             plan.counts["same"] += 1
         else:
-            plan.add(one.key, one.kind)
+            plan.add(difference.key, difference.kind)
         yield number, plan
 
 
@@ -172,15 +172,15 @@ class ImportJob(_WriteJob):
 
     def run(self) -> None:
         super().run()
-        Source(**self.about["source"]).forget()
+        Source(**self.params["source"]).forget()
 
     @property
     def target(self) -> str:
-        return str(self.about["source"]["name"])
+        return str(self.params["source"]["name"])
 
     def changes(self, reader: Reader) -> Iterator[Change]:
-        source = Source(**self.about["source"])
-        for _, _, change in import_file.compared(reader, source, int(self.about["base"])):
+        source = Source(**self.params["source"])
+        for _, _, change in import_file.compared(reader, source, int(self.params["base"])):
             if change:
                 yield change
 
@@ -190,12 +190,12 @@ class RewindJob(_WriteJob):
 
     @property
     def target(self) -> str:
-        return Rewind.from_json(self.about["rewind"]).description
+        return Rewind.from_json(self.params["rewind"]).description
 
     def changes(self, reader: Reader) -> Iterator[Change]:
-        rewind = Rewind.from_json(self.about["rewind"])
-        return rewind.changes(reader, int(self.about["base"]), takes_leases=self.about["leases"])
+        rewind = Rewind.from_json(self.params["rewind"])
+        return rewind.changes(reader, int(self.params["base"]), takes_leases=self.params["leases"])
 
 
-def stages(words: str, total: int) -> list[Step]:
-    return [stage(words, "keys") | {"total": total}]
+def stages(title: str, total: int) -> list[Step]:
+    return [stage(title, "keys") | {"total": total}]

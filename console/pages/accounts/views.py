@@ -65,8 +65,8 @@ def _refused(
 def sign_out(request: HttpRequest) -> HttpResponse:
     note(request, "sign out", request.user.get_username())
     for cluster in Cluster.objects.filter(asks_sign_in=True):
-        cluster.own = recall(request.session, cluster)
-        if cluster.own:
+        cluster.credentials = recall(request.session, cluster)
+        if cluster.credentials:
             clients.forget(cluster)
     logout(request)
     return redirect("login")

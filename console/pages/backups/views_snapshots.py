@@ -14,7 +14,7 @@ from django.http.response import HttpResponseBase
 from django.shortcuts import redirect, render
 from django.utils.timezone import now
 
-from console.audit_log import Outcome, begun, client_address, etcdctl_for, note
+from console.audit_log import Outcome, client_address, etcdctl_for, note, start_row
 from console.cluster_api.snapshots import SnapshotStream
 from console.domain.backups import uploads
 from console.domain.backups.archive import read_file
@@ -55,7 +55,7 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
             (row, LEVELS.get(row.state, ""), _is_there(row), row.file.rpartition("/")[2])
             for row in rows
         ],
-        "running": running if running and not worker.is_silent(running) else None,
+        "running": running if running and not worker.has_lost_heartbeat(running) else None,
         "schedule": _schedule(request),
         "fields": fields,
         "errors": errors,
@@ -193,7 +193,7 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
         stream = SnapshotStream(request.reader, member)
     name = f"{request.cluster.slug}-{now():%Y%m%dT%H%M%SZ}-rev{stream.revision}.db"
     command = etcdctl_for(request.cluster).at(member.reached_at).line("snapshot save", name)
-    row = begun(request, "download snapshot", f"{name} from {member.label}", command=command)
+    row = start_row(request, "download snapshot", f"{name} from {member.label}", command=command)
 
     def at_end(why: str) -> None:
         stream.cancel()
@@ -212,7 +212,7 @@ def download_saved(request: ConsoleRequest, snapshot: int) -> HttpResponseBase:
     if found is None or not _is_there(found):
         raise Http404("There is no such snapshot, or its file is gone.")
     path = snapshot_job.archive().path(found.file)
-    row = begun(request, "download saved snapshot", found.file)
+    row = start_row(request, "download saved snapshot", found.file)
 
     def at_end(why: str) -> None:
         row.outcome, row.detail = (Outcome.FAILED, why) if why else (Outcome.DONE, "")

@@ -58,7 +58,7 @@ def _keep(request: ConsoleRequest, name: str, sent: File[bytes], size_bytes: int
     there, file = archive(), f"{request.cluster.snapshot_directory}/{name}"
     there.check_space(size_bytes)
     try:
-        there.give_name(there.write(file, sent.chunks(READ_BYTES)), file)
+        there.rename_part(there.write(file, sent.chunks(READ_BYTES)), file)
     except BaseException:
         there.discard(file)
         raise

@@ -53,7 +53,7 @@ def _summaries(request: HttpRequest) -> list[Summary]:
     found = visible_clusters(account)
     for cluster in found:
         if cluster.asks_sign_in:
-            cluster.own = recall(request.session, cluster)
+            cluster.credentials = recall(request.session, cluster)
     return summaries(found)
 
 

@@ -37,7 +37,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         )
     except sign_in_attempts.TooManyAttempts as error:
         return _form(request, name, after, str(error), 429)
-    cluster.own = own = PersonalCredentials(name, request.POST.get("password", ""))
+    cluster.credentials = credentials = PersonalCredentials(name, request.POST.get("password", ""))
     try:
         auth.try_sign_in(cluster)
     except Unreachable as error:
@@ -48,7 +48,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         text = f"{cluster.name} refused: {error.message.removeprefix('etcdserver: ')}."
         return _form(request, name, after, text, 401)
     attempt.succeeded()
-    remember(request.session, cluster, own)
+    remember(request.session, cluster, credentials)
     note(request, "sign in to etcd", name, cluster=cluster)
     return redirect(after) if after else redirect("keys", cluster.slug)
 
@@ -69,8 +69,8 @@ def _form(
 @allow(Role.VIEWER, "POST", before_etcd_sign_in=True)
 def etcd_sign_out(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
-    if cluster.own:
-        note(request, "sign out of etcd", cluster.own.user, cluster=cluster)
+    if cluster.credentials:
+        note(request, "sign out of etcd", cluster.credentials.user, cluster=cluster)
         clients.forget(cluster)
         forget(request.session, cluster)
         messages.info(request, f"Signed out of {cluster.name}.")

@@ -116,7 +116,7 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
 
 def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
     action = "edit key" if draft.base else "put key"
-    if draft.lasts_text:
+    if draft.duration_text:
         try:
             draft = _with_lease(request, draft)
         except ClusterError as error:
@@ -137,12 +137,12 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
 
 def _with_lease(request: WriteRequest, draft: Draft) -> Draft:
     """Grants the lease that ends after the time that was entered."""
-    seconds = parse_seconds(draft.lasts_text)
+    seconds = parse_seconds(draft.duration_text)
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     with recorded(request, "grant lease", "", command=command) as row:
         granted = request.writer.grant_lease(seconds)
         row.target = granted.id_hex
-    return replace(draft, lease_text=granted.id_hex, lasts_text="")
+    return replace(draft, lease_text=granted.id_hex, duration_text="")
 
 
 def _failed(

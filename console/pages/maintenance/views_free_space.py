@@ -30,7 +30,7 @@ class Choice:
     """How much history stays. `revision` is the one to compact at."""
 
     name: str
-    words: str
+    text: str
     revision: int
 
 

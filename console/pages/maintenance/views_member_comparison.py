@@ -10,7 +10,7 @@ from django.shortcuts import render
 from console.audit_log import etcdctl_for
 from console.cluster_api.maintenance import hashes_now
 from console.cluster_api.member_comparison import read_on_members
-from console.domain.maintenance.member_comparison import judged, marked
+from console.domain.maintenance.member_comparison import compare_readings, summarize
 from console.domain.maintenance.plan import verdict
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
@@ -50,8 +50,8 @@ def compare_key(request: ConsoleRequest) -> HttpResponse:
         return render(request, "maintenance/compare_key.html", context)
     members = [row.member for row in sampler.snapshot(request.cluster).health.rows]
     readings, pinned_at = read_on_members(request.reader, members, key)
-    rows = marked(readings)
-    level, sentence = judged(rows, pinned_at)
+    rows = compare_readings(readings)
+    level, sentence = summarize(rows, pinned_at)
     context |= {
         "key": key,
         "rows": rows,

@@ -14,7 +14,7 @@ from console.domain.maintenance.prefixes import DEPTH_MAX, largest
 from console.domain.maintenance.sizes import (
     FileSizes,
     Forecast,
-    Weight,
+    PrefixUsage,
     bar,
     findings,
     forecast,
@@ -22,7 +22,7 @@ from console.domain.maintenance.sizes import (
 )
 from console.domain.roles import Role
 from console.jobs import runner, worker
-from console.jobs.maintenance.size_scan import stages, weights_of
+from console.jobs.maintenance.size_scan import stages, usage_by_prefix
 from console.models import Job
 from console.monitoring.past_samples import sizes_in_use
 from console.web.access import ConsoleRequest, allow
@@ -51,7 +51,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
     running = scans.filter(state=Job.State.RUNNING).first()
     shown = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
     context = page_context("maintenance", "Why is my database big") | {
-        "running": running if running and not worker.is_silent(running) else None,
+        "running": running if running and not worker.has_lost_heartbeat(running) else None,
         "scan": shown,
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True),
     }
@@ -75,7 +75,7 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     depth = _depth(request, scan.result.get("depth", DEPTH_MAX))
     sort = request.GET.get("sort", "all")
     sort = sort if sort in SORTS else "all"
-    groups = weights_of(scan, depth)
+    groups = usage_by_prefix(scan, depth)
     ranked = largest(groups, SORTS[sort][1], len(groups))
     whole = total(groups.values())
     most = max((weight.all_bytes for weight in groups.values()), default=0)
@@ -133,11 +133,11 @@ def _here(request: ConsoleRequest, depth: int, sort: str) -> str:
     return page_url(request.cluster, "sizes", depth=depth, sort=sort)
 
 
-def _parts(weight: Weight) -> list[tuple[str, int]]:
+def _parts(weight: PrefixUsage) -> list[tuple[str, int]]:
     return [("live", weight.live_bytes), ("history", weight.old_bytes)]
 
 
-def _file_parts(file: FileSizes, whole: Weight) -> list[tuple[str, int]]:
+def _file_parts(file: FileSizes, whole: PrefixUsage) -> list[tuple[str, int]]:
     """Live, history, the rest in use, free: a file's pages as far as the scan explains them."""
     used = file.sizes.in_use_bytes
     live = min(whole.live_bytes, used)

@@ -43,7 +43,7 @@ def palette(request: ConsoleRequest) -> HttpResponse:
         "go_cluster": cluster,
     }
     if cluster and cluster.asks_sign_in:
-        cluster.own = recall(request.session, cluster)
+        cluster.credentials = recall(request.session, cluster)
     asks_keys = cluster is not None and bool(query.strip())
     if not request.headers.get("HX-Request"):
         found = _found(account, cluster, query) if cluster and asks_keys else {}

@@ -25,7 +25,7 @@ def fragment(job: Job) -> str:
 
 
 def job_context(job: Job) -> dict[str, Any]:
-    state = str(Job.State.INTERRUPTED) if worker.is_silent(job) else job.state
+    state = str(Job.State.INTERRUPTED) if worker.has_lost_heartbeat(job) else job.state
     [step] = steps_of(job)
     sums = job.batches.values("state").annotate(batches=Count("pk"), keys=Sum("changes"))
     states = {one["state"]: one["batches"] for one in sums.order_by("state")}
@@ -35,14 +35,14 @@ def job_context(job: Job) -> dict[str, Any]:
     shown = sorted([*failed, *newest], key=lambda batch: batch.number)
     for batch in shown:  # some databases give a view of the bytes
         batch.first, batch.last = bytes(batch.first), bytes(batch.last)
-    is_partly = state == Job.State.DONE and bool(failed)
+    is_partly_allowed = state == Job.State.DONE and bool(failed)
     return {
         "job": job,
         "cluster": job.cluster,
         "about": _about(job),
         "state": state,
-        "headline": "partly done" if is_partly else ENDED.get(state, state),
-        "level": "warn" if is_partly else LEVELS.get(state, ""),
+        "headline": "partly done" if is_partly_allowed else ENDED.get(state, state),
+        "level": "warn" if is_partly_allowed else LEVELS.get(state, ""),
         "is_running": state == Job.State.RUNNING,
         "is_compare": job.kind == Job.Kind.COMPARE,
         "step": step,

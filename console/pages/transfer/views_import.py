@@ -252,8 +252,8 @@ def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
         if cluster.pk == request.cluster.pk and prefix == target and not revision:
             raise KeyFileError("source and target are the same keys")
         if cluster.asks_sign_in:
-            cluster.own = recall(request.session, cluster)
-            if cluster.own is None:
+            cluster.credentials = recall(request.session, cluster)
+            if cluster.credentials is None:
                 raise KeyFileError(f"sign in to {cluster.name} first")
         keys = keys_under(Reader(cluster), prefix, revision)
         text = f"{cluster.name}{f' at revision {revision}' if revision else ''}"

@@ -12,7 +12,7 @@ from django.shortcuts import render
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, auth
 from console.cluster_api.directory_cache import directories
-from console.cluster_api.identity import own_name
+from console.cluster_api.identity import connection_user
 from console.commands.etcdctl import Etcdctl
 from console.domain.byte_text import range_words, show
 from console.domain.roles import Role
@@ -39,7 +39,7 @@ def users_context(request: ConsoleRequest, section: str, *titles: str) -> dict[s
         "may_change": is_admin and not cluster.is_read_only,
         "may_list_users": request.role >= Role.OPERATOR,
         "why_not": why,
-        "own": own_name(cluster),
+        "own": connection_user(cluster),
     }
 
 

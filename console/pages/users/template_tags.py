@@ -6,7 +6,7 @@ from django import template
 
 from console.domain.byte_text import range_words, show
 from console.domain.users.directory import Permission
-from console.domain.users.lint import odd_range
+from console.domain.users.lint import unusual_range
 from console.domain.users.spans import Span, shape_fields
 from console.models import Cluster
 from console.pages.users.forms import access_url
@@ -30,7 +30,7 @@ def interval(span: Span) -> str:
 @register.filter
 def oddity(permission: Permission) -> str:
     """A warning about unusual bounds, if there is one."""
-    found = odd_range(permission)
+    found = unusual_range(permission)
     return found[2] if found else ""
 
 

@@ -16,7 +16,7 @@ from django.urls import reverse
 
 from console.audit_log import Outcome, note, recorded
 from console.cluster_api import ClusterError, Denied, auth
-from console.cluster_api.identity import own_name
+from console.cluster_api.identity import connection_user
 from console.cluster_api.personal_credentials import password_of
 from console.commands import users as commands
 from console.domain.roles import Role
@@ -59,7 +59,7 @@ def identity_of(request: ConsoleRequest) -> Identity:
     """As whom the connection comes when it is asked for a name. A password goes before a
     certificate: etcd looks at the token first (spec/auth.md §6)."""
     cluster = request.cluster
-    name = own_name(cluster)
+    name = connection_user(cluster)
     way = "nothing"
     if cluster.user_name:
         way = "password" if password_of(cluster) else "nothing"
@@ -116,7 +116,7 @@ def _confirm_switch(
 
 def _remedy(request: ConsoleRequest, remedy: str) -> tuple[str, str] | None:
     """The page that helps, and its words."""
-    cluster, own = request.cluster, own_name(request.cluster)
+    cluster, own = request.cluster, connection_user(request.cluster)
     new_user, role = (partial(access_url, cluster, route) for route in ("new_user", "user_role"))
     connection = query_url(reverse("edit_cluster", args=[cluster.slug]), next=request.path)
     return {
@@ -164,7 +164,7 @@ def _shut_out(request: ConsoleRequest) -> ClusterError | None:
         note(
             request,
             "sign in to etcd",
-            own_name(request.cluster),
+            connection_user(request.cluster),
             outcome=Outcome.REFUSED,
             detail=error.message,
             cluster=request.cluster,

@@ -9,7 +9,7 @@ from django.shortcuts import render
 from console.cluster_api import Denied
 from console.cluster_api.own_access import own_access as access_of
 from console.domain.roles import Role
-from console.domain.users.directory import reach, readable, touch
+from console.domain.users.directory import range_access, reach, readable
 from console.domain.users.spans import span_of
 from console.pages.keys.context import key_context
 from console.pages.users.forms import ctl, touching, users_context, with_error_pages
@@ -43,7 +43,7 @@ def key_access(request: ConsoleRequest) -> HttpResponse:
     context |= {
         "tab": "access",
         "access": found,
-        "mine": touch(found.name, found.roles, span),
+        "mine": range_access(found.name, found.roles, span),
         "span": span,
         "is_enabled": found.is_enabled,
         "command": ctl(request).line("user list"),

@@ -19,7 +19,7 @@ from console.commands import users as commands
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, Directory, EtcdRole, Permission
-from console.domain.users.lint import odd_range
+from console.domain.users.lint import unusual_range
 from console.domain.users.spans import SHAPES, span_of
 from console.pages.users import by_name
 from console.pages.users.by_name import ROLE
@@ -79,8 +79,8 @@ def _all_holders(request: ConsoleRequest, role: str) -> dict[str, object]:
     """For plans: none or some, only if all users have been read."""
     found = _holders(request, role)
     directory = found["directory"]
-    is_whole = isinstance(directory, Directory) and not directory.users_left_out
-    return found if is_whole else {"holders": None}
+    is_complete = isinstance(directory, Directory) and not directory.users_left_out
+    return found if is_complete else {"holders": None}
 
 
 @allow(Role.OPERATOR)
@@ -174,7 +174,7 @@ def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> 
     same = [one for one in role.permissions if (one.key, one.range_end) == key_and_end]
     return {
         "count": count_keys(request.reader, permission.span),
-        "odd": odd_range(permission),
+        "odd": unusual_range(permission),
         "replaced": next(iter(same), None),
         "is_same": permission in role.permissions,
         **_all_holders(request, role.name),

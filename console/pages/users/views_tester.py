@@ -14,7 +14,7 @@ from django.shortcuts import render
 
 from console.audit_log import recorded
 from console.cluster_api import Denied, auth
-from console.cluster_api.identity import own_name
+from console.cluster_api.identity import connection_user
 from console.commands.etcdctl import Unquoted
 from console.domain.roles import Role
 from console.domain.users.directory import EtcdRole, EtcdUser
@@ -22,12 +22,12 @@ from console.domain.users.lint import LEVELS, lint
 from console.domain.users.required_permissions import (
     VERBS,
     Answer,
-    Demand,
     NotATransaction,
+    Requirement,
     checks_whole_watch,
-    demands_of,
-    demands_of_txn,
-    judge,
+    evaluate,
+    requirements_of,
+    requirements_of_txn,
     sufficient_roles,
 )
 from console.domain.users.spans import SHAPES, Span, span_of
@@ -86,24 +86,24 @@ def tester(request: ConsoleRequest) -> HttpResponse:
     key_and_end = range_of(request.GET, errors)
     if key_and_end and not errors:
         context["span"] = span = span_of(*key_and_end)
-        context["verb_words"] = VERBS[asked.verb].words
-        demands = _demands(request, asked, span, errors)
+        context["verb_words"] = VERBS[asked.verb].text
+        requirements = _requirements(request, asked, span, errors)
         if not errors:
-            context |= _answer(request, asked.who, demands)
+            context |= _answer(request, asked.who, requirements)
             context["watch_hole"] = _watch_hole(request, asked.verb, span)
     return render(request, "users/tester.html", context)
 
 
-def _demands(
+def _requirements(
     request: ConsoleRequest, asked: Asked, span: Span, errors: dict[str, str]
-) -> list[Demand]:
+) -> list[Requirement]:
     keys: tuple[bytes, ...] = ()
     if asked.verb == "attach" and asked.lease:
         try:
             keys = request.reader.lease_time(lease_id(asked.lease), has_keys=True).keys
         except BadAddress as error:
             errors["lease"] = sentence(error)
-    return demands_of(asked.verb, span, sees_previous=asked.sees_previous, lease_keys=keys)
+    return requirements_of(asked.verb, span, sees_previous=asked.sees_previous, lease_keys=keys)
 
 
 def _watch_hole(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
@@ -125,11 +125,11 @@ def txn_tester(request: ConsoleRequest) -> HttpResponse:
         if not who:
             errors["user"] = "Choose whose permission it is about."
         try:
-            demands = demands_of_txn(text)
+            requirements = requirements_of_txn(text)
         except NotATransaction as error:
             errors["txn"] = sentence(error)
         if not errors:
-            context |= _answer(request, who, demands)
+            context |= _answer(request, who, requirements)
     return render(request, "users/txn_tester.html", context)
 
 
@@ -139,7 +139,7 @@ def _page_context(
     try:
         names = auth.user_names(request.reader)
     except Denied:
-        names = [one for one in [own_name(request.cluster)] if one]
+        names = [one for one in [connection_user(request.cluster)] if one]
     return users_context(request, "permissions") | {
         "tab": tab,
         "names": names,
@@ -149,36 +149,38 @@ def _page_context(
     }
 
 
-def _answer(request: ConsoleRequest, name: str, demands: list[Demand]) -> dict[str, Any]:
+def _answer(request: ConsoleRequest, name: str, requirements: list[Requirement]) -> dict[str, Any]:
     reader = request.reader
     held = auth.roles(reader, auth.user(reader, name).roles)
-    answer = judge(held, demands)
+    answer = evaluate(held, requirements)
     return {
         "answer": answer,
         "held": held,
         "pieces_shown": PIECES_SHOWN,
-        "helpful": [] if answer.is_allowed else _helpful(request, held, demands),
+        "helpful": [] if answer.is_allowed else _helpful(request, held, requirements),
         "missing": _missing(answer),
         "is_enabled": auth.is_enabled(reader),
     }
 
 
 def _missing(answer: Answer) -> list[tuple[str, Span]]:
-    """The nearest missing interval of each demand that is not met, with its right."""
+    """The nearest missing interval of each requirement that is not met, with its right."""
     return [
-        (demand.right, decision.nearest_missing)
-        for demand, decision in answer.parts
+        (requirement.right, decision.nearest_missing)
+        for requirement, decision in answer.parts
         if decision.nearest_missing
     ]
 
 
-def _helpful(request: ConsoleRequest, held: list[EtcdRole], demands: list[Demand]) -> list[str]:
+def _helpful(
+    request: ConsoleRequest, held: list[EtcdRole], requirements: list[Requirement]
+) -> list[str]:
     names = {role.name for role in held}
     try:
         others = [one for one in directory_of(request).roles if one.name not in names]
     except Denied:
         return []
-    return list(sufficient_roles(held, others, demands))
+    return list(sufficient_roles(held, others, requirements))
 
 
 @allow(Role.OPERATOR)

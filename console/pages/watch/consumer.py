@@ -147,7 +147,7 @@ class WatchConsumer(LiveConsumer):
                 rate.of(feed.arrived),
                 feed.waiting if self._is_paused else 0,
                 KEPT_WHILE_PAUSED,
-                feed.passed_over,
+                feed.filtered_out,
                 self._is_paused,
             )
             export = export_url(self.cluster, scope, position.since, position.last)

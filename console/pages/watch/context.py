@@ -127,7 +127,7 @@ class Counts:
     rate: int
     waiting: int
     kept: int
-    passed_over: int
+    filtered_out: int
     is_paused: bool
 
 

@@ -18,7 +18,7 @@ from playwright.sync_api import Browser, expect
 from kvserver.proto import auth_pb2
 from tests.console.support.browser import Visit, expect_job, visit
 from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, SCRIPT, rule_of
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 from tests.support.auth import AuthAdmin
 
@@ -40,7 +40,9 @@ def addresses(name: str) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def objects(chromium: Browser, served: Served, signed_in, served_store: Store) -> dict[str, str]:
+def objects(
+    chromium: Browser, served: ServeProcess, signed_in, served_store: Store
+) -> dict[str, str]:
     """The objects that URLs refer to; created once, partly in the console."""
     hands = AuthAdmin(served_store.client)
     hands.role("readers", (auth_pb2.Permission.READ, b"/app/", b"/app0"))
@@ -92,14 +94,14 @@ def import_hostile(one: Visit) -> str:
 
 
 @pytest.fixture(scope="module")
-def admin(chromium: Browser, served: Served, signed_in) -> Iterator[Visit]:
+def admin(chromium: Browser, served: ServeProcess, signed_in) -> Iterator[Visit]:
     """One tab for all pages, so that the browser loads and compiles scripts and styles once."""
     with visit(chromium, served.base, storage_state=signed_in) as one:
         yield one
 
 
 @pytest.fixture(scope="module")
-def anonymous(chromium: Browser, served: Served) -> Iterator[Visit]:
+def anonymous(chromium: Browser, served: ServeProcess) -> Iterator[Visit]:
     with visit(chromium, served.base) as one:
         yield one
 

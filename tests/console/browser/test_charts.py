@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.console.support.browser import running_chromium, sign_in, visit
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.support.servers import KEYDECK, program
 
 pytestmark = pytest.mark.processes
@@ -21,14 +21,14 @@ SHOTS = os.environ.get("KEYDECK_SHOTS", "")
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory) -> Iterator[Served]:
-    one = Served(tmp_path_factory.mktemp("samples") / "data", member=program(KEYDECK))
+def served(tmp_path_factory) -> Iterator[ServeProcess]:
+    one = ServeProcess(tmp_path_factory.mktemp("samples") / "data", member=program(KEYDECK))
     one.start()
     yield one
     one.stop()
 
 
-def test_charts_update_automatically(served: Served) -> None:
+def test_charts_update_automatically(served: ServeProcess) -> None:
     with running_chromium() as browser:
         state = sign_in(browser, served.base, served.password or "")
         with visit(browser, served.base, storage_state=state) as one:

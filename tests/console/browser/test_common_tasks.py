@@ -13,7 +13,7 @@ from playwright.sync_api import Browser, expect
 
 from tests.console.support.browser import Visit, expect_state, expect_success, visit
 from tests.console.support.hostile import KEYS
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
@@ -116,7 +116,7 @@ def test_without_websockets_the_overview_is_polled(at: Visit, served_store: Stor
 
 
 def test_everything_works_without_javascript(
-    chromium: Browser, served: Served, signed_in, served_store: Store
+    chromium: Browser, served: ServeProcess, signed_in, served_store: Store
 ) -> None:
     with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
         page = one.page

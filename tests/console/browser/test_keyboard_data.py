@@ -12,7 +12,7 @@ from playwright.sync_api import Browser, expect
 
 from tests.console.support.browser import expect_facts, expect_job, expect_state, expect_success
 from tests.console.support.keyboard import Keyboard, keyboard_visit
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
@@ -22,14 +22,14 @@ EXPECTED = "409 .Conflict|404 .Not Found"
 
 
 @pytest.fixture
-def keys(chromium: Browser, served: Served, signed_in) -> Iterator[Keyboard]:
+def keys(chromium: Browser, served: ServeProcess, signed_in) -> Iterator[Keyboard]:
     with keyboard_visit(chromium, served.base, signed_in) as one:
         yield one
         one.at.ignore_errors(EXPECTED)
         one.at.assert_no_errors()
 
 
-def test_signing_in_and_out(chromium: Browser, served: Served, served_store: Store) -> None:
+def test_signing_in_and_out(chromium: Browser, served: ServeProcess, served_store: Store) -> None:
     with keyboard_visit(chromium, served.base) as keys:
         keys.open("/c/local/keys")
         keys.field("Name", "admin", exact=True)
@@ -43,7 +43,7 @@ def test_signing_in_and_out(chromium: Browser, served: Served, served_store: Sto
         keys.at.assert_no_errors()
 
 
-def test_cluster_is_added_tested_and_removed(keys: Keyboard, served: Served) -> None:
+def test_cluster_is_added_tested_and_removed(keys: Keyboard, served: ServeProcess) -> None:
     page = keys.page
     keys.open("/c/local")
     keys.go("c", "Clusters")
@@ -351,7 +351,7 @@ def test_lease_is_granted_renewed_and_revoked(keys: Keyboard, served_store: Stor
     assert served_store.get(b"/hand/leased") is None
 
 
-def test_accounts_are_managed_and_audited(keys: Keyboard, served: Served) -> None:
+def test_accounts_are_managed_and_audited(keys: Keyboard, served: ServeProcess) -> None:
     page = keys.page
     keys.open("/accounts")
     keys.link("New account")

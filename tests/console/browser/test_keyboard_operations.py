@@ -17,8 +17,8 @@ from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
 from tests.console.support.browser import expect_job, expect_state, expect_success
 from tests.console.support.keyboard import Keyboard, keyboard_visit
-from tests.console.support.leader import SECONDS_MAX, lead, wait_level
-from tests.console.support.serving import Served, in_front_of
+from tests.console.support.leader import SECONDS_MAX, make_leader, wait_until_in_sync
+from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import join, running_cluster
 from tests.support.ports import free_port
@@ -37,13 +37,13 @@ def base(tmp_path_factory) -> Path:
 @pytest.fixture(scope="module")
 def three(base: Path) -> Iterator[list[ServerProcess]]:
     with running_cluster(KEYDECK, base, size=3, flags=["--bcrypt-cost=4"]) as servers:
-        wait_level(servers)
+        wait_until_in_sync(servers)
         yield servers
 
 
 @pytest.fixture(scope="module")
-def served(three: list[ServerProcess], base: Path) -> Iterator[Served]:
-    with in_front_of(three, base) as one:
+def served(three: list[ServerProcess], base: Path) -> Iterator[ServeProcess]:
+    with console_for(three, base) as one:
         yield one
 
 
@@ -118,7 +118,7 @@ class Operator(Keyboard):
 
 
 @pytest.fixture
-def keys(chromium: Browser, served: Served, signed_in) -> Iterator[Operator]:
+def keys(chromium: Browser, served: ServeProcess, signed_in) -> Iterator[Operator]:
     with keyboard_visit(chromium, served.base, signed_in) as found:
         yield Operator(found.at)
         found.at.assert_no_errors()
@@ -262,7 +262,7 @@ def test_replacement_assistant_works(keys: Operator, page: Page) -> None:
 
 
 def test_one_or_all_members_are_defragmented_and_a_job_is_aborted(keys, page: Page, three) -> None:
-    lead(three, three[0])  # who stands still is not who leads
+    make_leader(three, three[0])  # who stands still is not who leads
     keys.open("/c/local")
     keys.go("m", "Maintenance")
     keys.link("Defragment m1")
@@ -299,7 +299,7 @@ def test_alarm_is_disarmed(keys: Operator, page: Page, store: Store) -> None:
 def test_members_are_compared_scanned_and_compacted(keys, page: Page, store: Store, three) -> None:
     for number in range(5):
         revision = store.put(b"/keyboard/key", b"%d" % number)
-    wait_level(three)
+    wait_until_in_sync(three)
     keys.open("/c/local/maintenance")
     keys.link("Compare a key across members")
     expect(page.locator("input#key")).to_be_visible()
@@ -329,7 +329,7 @@ def test_snapshots_saved_downloaded_opened_and_scheduled(
     keys, page, store, three, tmp_path
 ) -> None:
     store.put(b"/keyboard/key", b"v")
-    wait_level(three)
+    wait_until_in_sync(three)
     keys.open("/c/local/maintenance")
     keys.link("Snapshots")
     keys.button("Save a snapshot now")
@@ -363,7 +363,7 @@ def test_snapshots_saved_downloaded_opened_and_scheduled(
 
 def test_own_backup_is_opened_and_deleted(keys, page, store, three, tmp_path) -> None:
     store.put(b"/keyboard/key", b"v")
-    wait_level(three)
+    wait_until_in_sync(three)
     backup = tmp_path / "mine.db"
     parts = store.client.stream(
         store.client.config.endpoints[0],

@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.console.support.browser import Visit, expect_facts, expect_job, expect_state, visit
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 
 pytestmark = pytest.mark.processes
@@ -127,7 +127,7 @@ def test_earlier_revision_is_selected_in_the_bar(at: Visit, keys: Store) -> None
 
 def test_phone_shows_one_pane_at_a_time(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
     keys: Store,
 ) -> None:
@@ -149,7 +149,7 @@ def test_phone_shows_one_pane_at_a_time(
 
 def test_folders_are_links_without_javascript(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
     keys: Store,
 ) -> None:

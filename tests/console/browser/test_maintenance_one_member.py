@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, expect
 
 from kvserver.client import Client, ClientConfig, Endpoint
 from tests.console.support.browser import Visit, expect_job, expect_state, sign_in, visit
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
 from tests.support.servers import KEYDECK, program
 
@@ -18,15 +18,15 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory) -> Iterator[Served]:
-    one = Served(tmp_path_factory.mktemp("kept") / "data", member=program(KEYDECK))
+def served(tmp_path_factory) -> Iterator[ServeProcess]:
+    one = ServeProcess(tmp_path_factory.mktemp("kept") / "data", member=program(KEYDECK))
     one.start()
     yield one
     one.stop()
 
 
 @pytest.fixture(scope="module")
-def served_store(served: Served) -> Iterator[Store]:
+def served_store(served: ServeProcess) -> Iterator[Store]:
     client = Client(ClientConfig((Endpoint.parse(served.client_url),)))
     store = Store(client)
     for i in range(40):
@@ -37,7 +37,7 @@ def served_store(served: Served) -> Iterator[Store]:
 
 
 @pytest.fixture(scope="module")
-def signed_in(chromium: Browser, served: Served, served_store: Store) -> dict[str, object]:
+def signed_in(chromium: Browser, served: ServeProcess, served_store: Store) -> dict[str, object]:
     return sign_in(chromium, served.base, served.password or "")
 
 
@@ -61,7 +61,9 @@ def test_hashes_are_compared(at: Visit) -> None:
     expect_state(at.page, "ok")
 
 
-def test_without_scripts_a_plain_form_does_it(chromium: Browser, served: Served, signed_in) -> None:
+def test_without_scripts_a_plain_form_does_it(
+    chromium: Browser, served: ServeProcess, signed_in
+) -> None:
     with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
         one.open("/c/local/maintenance")
         one.page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()

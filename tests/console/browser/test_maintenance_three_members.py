@@ -18,8 +18,8 @@ from kvserver.client.backup import backup_status
 from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, expect_job, expect_state, expect_success
 from tests.console.support.free_pages import fill_and_free, wait_until_free
-from tests.console.support.leader import lead, wait_level
-from tests.console.support.serving import Served, in_front_of
+from tests.console.support.leader import make_leader, wait_until_in_sync
+from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
 from tests.support.servers import KEYDECK, ServerProcess
@@ -32,13 +32,13 @@ HERE = "/c/local/maintenance"
 @pytest.fixture(scope="module")
 def three(tmp_path_factory) -> Iterator[list[ServerProcess]]:
     with running_cluster(KEYDECK, tmp_path_factory.mktemp("maintenance"), size=3) as servers:
-        wait_level(servers)
+        wait_until_in_sync(servers)
         yield servers
 
 
 @pytest.fixture(scope="module")
-def served(three: list[ServerProcess], tmp_path_factory) -> Iterator[Served]:
-    with in_front_of(three, tmp_path_factory.mktemp("kept")) as one:
+def served(three: list[ServerProcess], tmp_path_factory) -> Iterator[ServeProcess]:
+    with console_for(three, tmp_path_factory.mktemp("kept")) as one:
         yield one
 
 
@@ -147,7 +147,7 @@ def test_alarm_is_explained_and_disarmed_with_the_mouse(at: Visit, store, reques
 def test_key_is_read_from_every_member(at: Visit, store, three) -> None:
     store.put(b"/compared/key", b"<script>alert(1)</script>")
     page = at.page
-    lead(three, three[0])  # who dies is not who leads, and nobody lags behind
+    make_leader(three, three[0])  # who dies is not who leads, and nobody lags behind
     at.open(HERE)
     page.get_by_role("link", name="Compare a key across members").click()
     page.get_by_role("searchbox", name="Key").fill("/compared/key")
@@ -163,7 +163,7 @@ def test_key_is_read_from_every_member(at: Visit, store, three) -> None:
         expect(page.locator("td .danger-text")).to_have_count(1)
     finally:
         three[2].spawn()
-        wait_level(three)
+        wait_until_in_sync(three)
 
 
 def test_size_scan_explains_a_large_database(at: Visit, store) -> None:
@@ -197,7 +197,7 @@ def save_a_snapshot(at: Visit) -> None:
 
 def test_snapshots_are_saved_and_downloaded_whole(at: Visit, store, three, tmp_path: Path) -> None:
     revision = store.put(b"/snapshot/key", b"x" * 1000)
-    wait_level(three)
+    wait_until_in_sync(three)
     page = at.page
     save_a_snapshot(at)
     expect(page.locator("#saved")).to_contain_text("verified")
@@ -215,7 +215,7 @@ def test_snapshots_are_saved_and_downloaded_whole(at: Visit, store, three, tmp_p
 def test_key_is_restored_from_a_snapshot(at: Visit, store, three) -> None:
     """It is lost and found again."""
     store.put(b"/snapshot/key", b"x" * 1000)
-    wait_level(three)
+    wait_until_in_sync(three)
     page = at.page
     save_a_snapshot(at)
     store.delete(b"/snapshot/key")
@@ -233,7 +233,7 @@ def test_key_is_restored_from_a_snapshot(at: Visit, store, three) -> None:
     assert store.get(b"/snapshot/key").value == b"x" * 1000
 
 
-def test_schedule_survives_a_restart(at: Visit, served: Served) -> None:
+def test_schedule_survives_a_restart(at: Visit, served: ServeProcess) -> None:
     page = at.page
     at.open(f"{HERE}/snapshots")
     saved = page.locator("#saved tbody tr")

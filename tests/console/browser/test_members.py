@@ -15,7 +15,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.console.support.browser import Visit, expect_facts, expect_state, visit
-from tests.console.support.serving import Served, in_front_of
+from tests.console.support.serving import ServeProcess, console_for
 from tests.support.clusters import join, running_cluster
 from tests.support.ports import free_port
 from tests.support.servers import KEYDECK, ServerProcess
@@ -35,8 +35,8 @@ def three(base: Path) -> Iterator[list[ServerProcess]]:
 
 
 @pytest.fixture(scope="module")
-def served(three: list[ServerProcess], base: Path) -> Iterator[Served]:
-    with in_front_of(three, base) as one:
+def served(three: list[ServerProcess], base: Path) -> Iterator[ServeProcess]:
+    with console_for(three, base) as one:
         yield one
 
 
@@ -147,7 +147,9 @@ def confirm_until_accepted(page: Page, button: str) -> None:
     raise AssertionError(f"{button} is refused for ever")
 
 
-def test_without_scripts_the_plan_is_a_form(chromium: Browser, served: Served, signed_in) -> None:
+def test_without_scripts_the_plan_is_a_form(
+    chromium: Browser, served: ServeProcess, signed_in
+) -> None:
     with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
         one.open("/c/local/members")
         one.page.get_by_role("link", name="Add a member").click()

@@ -9,7 +9,7 @@ from playwright.sync_api import Browser, Page, Route, expect
 
 from console.web.help import help_of
 from tests.console.support.browser import Visit, visit
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 
 pytestmark = pytest.mark.processes
 
@@ -34,7 +34,7 @@ def active(page: Page) -> str:
 @pytest.mark.parametrize("path", ["/c/local", "/c/local/key?key=/app/config", "/accounts", "/nope"])
 def test_command_palette_opens_on_every_page(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
     path: str,
 ) -> None:
@@ -103,7 +103,7 @@ def test_hostile_keys_are_found_and_opened(at: Visit) -> None:
 
 def test_palette_works_with_the_mouse_and_without_scripts(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
     at: Visit,
 ) -> None:
@@ -191,7 +191,7 @@ def test_two_key_shortcut_requires_both_keys_in_time(at: Visit) -> None:
 
 def test_error_message_is_scrolled_into_view(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
 ) -> None:
     """A plan that is not taken says why at its beginning; Cancel, at its end, has the focus."""
@@ -224,7 +224,7 @@ def test_typing_in_a_field_triggers_no_shortcut(at: Visit) -> None:
 
 def test_expired_session_returns_to_the_page_after_sign_in(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     served_store,
 ) -> None:
     with visit(chromium, served.base) as one:

@@ -13,7 +13,7 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, expect_facts, expect_state, visit
-from tests.console.support.serving import Served, in_front_of
+from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.auth import AuthAdmin
 from tests.support.clusters import running_cluster
@@ -32,8 +32,8 @@ def three(tmp_path_factory) -> Iterator[list[ServerProcess]]:
 
 
 @pytest.fixture(scope="module")
-def served(three: list[ServerProcess], tmp_path_factory) -> Iterator[Served]:
-    with in_front_of(three, tmp_path_factory.mktemp("console")) as one:
+def served(three: list[ServerProcess], tmp_path_factory) -> Iterator[ServeProcess]:
+    with console_for(three, tmp_path_factory.mktemp("console")) as one:
         yield one
 
 
@@ -184,7 +184,7 @@ def enable_by_mouse(at: Visit) -> None:
 def test_signing_in_to_etcd_as_oneself(
     chromium: Browser,
     hands: AuthAdmin,
-    served: Served,
+    served: ServeProcess,
     three: list[ServerProcess],
     signed_in,
 ) -> None:

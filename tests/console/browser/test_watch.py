@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, WebSocketRoute, expect
 
 from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, expect_state, visit
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 pytestmark = pytest.mark.processes
@@ -113,7 +113,7 @@ def test_adding_and_removing_ranges_keeps_the_list(at: Visit, served_store) -> N
 
 def test_invalid_new_range_keeps_the_watch_running(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
     served_store: Store,
 ) -> None:
@@ -135,7 +135,7 @@ def test_invalid_new_range_keeps_the_watch_running(
 
 def test_expired_session_keeps_the_shown_events(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
     served_store: Store,
 ) -> None:
@@ -153,7 +153,7 @@ def test_expired_session_keeps_the_shown_events(
 
 def test_watch_beyond_the_account_limit_says_why(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
 ) -> None:
     narrow = {"width": 390, "height": 800}
@@ -183,7 +183,7 @@ def test_paused_view_keeps_new_events_in_a_buffer(at: Visit, served_store) -> No
 def test_page_stays_responsive_with_very_many_events(
     at: Visit,
     served_store: Store,
-    served: Served,
+    served: ServeProcess,
 ) -> None:
     """40 000 events and more as fast as they go: 10 000 a second and more on a usual machine."""
     at.open("/c/local/watch?prefix=/flood/")
@@ -224,7 +224,7 @@ def test_reconnected_socket_shows_missed_events(at: Visit, served_store) -> None
 
 def test_without_scripts_it_is_a_page_of_the_newest_events(
     chromium: Browser,
-    served: Served,
+    served: ServeProcess,
     signed_in,
     served_store: Store,
 ) -> None:

@@ -15,81 +15,81 @@ from console.domain.users.directory import EtcdRole, EtcdUser
 READER: Any = SimpleNamespace(cluster=SimpleNamespace(pk=1, user_name="", changed_at=0))
 
 
-class Told:
+class FakeAuth:
     """A fake cluster with any number of users and roles that counts its calls."""
 
     def __init__(self, users: int, roles: int) -> None:
         self.users = [f"u{number}" for number in range(users)]
         self.roles = [f"r{number}" for number in range(roles)]
         self.revision: tuple[int | None, int] = (7, 0)
-        self.asked: list[str] = []
+        self.requested: list[str] = []
 
     def get(self, get: Any, reader: Any, name: str) -> EtcdUser | EtcdRole | None:
-        self.asked.append(name)
+        self.requested.append(name)
         if name == "u1":
             return None  # deleted since it was listed
         return EtcdUser(name) if get is auth.user else EtcdRole(name)
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Told:
-    one = Told(users=25, roles=5)
-    monkeypatch.setattr(auth, "revision", lambda reader: one.revision)
-    monkeypatch.setattr(auth, "user_names", lambda reader: one.users)
-    monkeypatch.setattr(auth, "role_names", lambda reader: one.roles)
-    monkeypatch.setattr(auth, "if_there", one.get)
-    return one
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeAuth:
+    fake_auth = FakeAuth(users=25, roles=5)
+    monkeypatch.setattr(auth, "revision", lambda reader: fake_auth.revision)
+    monkeypatch.setattr(auth, "user_names", lambda reader: fake_auth.users)
+    monkeypatch.setattr(auth, "role_names", lambda reader: fake_auth.roles)
+    monkeypatch.setattr(auth, "get_or_none", fake_auth.get)
+    return fake_auth
 
 
-def test_next_page_continues_reading_users(told: Told) -> None:
+def test_next_page_continues_reading_users(fake: FakeAuth) -> None:
     directories = DirectoryCache()
     first = directories.read(READER, calls_max=10)
     assert (len(first.roles), len(first.users)) == (5, 4)  # u1 is gone
     assert (first.users_left_out, first.users_total) == (20, 24)
-    assert not first.is_whole
+    assert not first.is_complete
     second = directories.read(READER, calls_max=10)
     assert second.users_left_out == 10
-    whole = directories.read(READER, calls_max=10)
-    assert whole.is_whole and len(whole.users) == 24
-    assert len(told.asked) == 30  # each of them once
+    complete = directories.read(READER, calls_max=10)
+    assert complete.is_complete and len(complete.users) == 24
+    assert len(fake.requested) == 30  # each of them once
     directories.read(READER, calls_max=10)
-    assert len(told.asked) == 30
+    assert len(fake.requested) == 30
 
 
 @pytest.mark.parametrize("revision", [(8, 0), (7, 1)])
-def test_change_of_a_user_invalidates_the_cache(told: Told, revision) -> None:
+def test_change_of_a_user_invalidates_the_cache(fake: FakeAuth, revision) -> None:
     directories = DirectoryCache()
     directories.read(READER, calls_max=100)
-    told.revision = revision
+    fake.revision = revision
     directories.read(READER, calls_max=100)
-    assert len(told.asked) == 60
+    assert len(fake.requested) == 60
 
 
-def test_incomplete_results_are_continued_without_an_auth_revision(told: Told) -> None:
+def test_incomplete_results_are_continued_without_an_auth_revision(fake: FakeAuth) -> None:
     """Before 3.5 there is no auth revision (spec/auth.md §3)."""
-    told.revision = (None, 0)
+    fake.revision = (None, 0)
     directories = DirectoryCache()
     directories.read(READER, calls_max=20)
-    assert directories.read(READER, calls_max=20).is_whole
-    assert len(told.asked) == 30
+    assert directories.read(READER, calls_max=20).is_complete
+    assert len(fake.requested) == 30
     directories.read(READER, calls_max=100)
-    assert len(told.asked) == 60
+    assert len(fake.requested) == 60
 
 
-def test_old_incomplete_result_is_discarded(told: Told, monkeypatch) -> None:
-    told.revision = (None, 0)
+def test_old_incomplete_result_is_discarded(fake: FakeAuth, monkeypatch) -> None:
+    fake.revision = (None, 0)
     directories = DirectoryCache()
     directories.read(READER, calls_max=20)
     monkeypatch.setattr(directory, "KEPT_SECONDS", -1.0)
     directories.read(READER, calls_max=20)
-    assert told.asked[20:25] == told.roles  # from the beginning
+    assert fake.requested[20:25] == fake.roles  # from the beginning
 
 
-def test_connections_have_separate_caches_with_a_limit(told: Told, monkeypatch) -> None:
+def test_connections_have_separate_caches_with_a_limit(fake: FakeAuth, monkeypatch) -> None:
     monkeypatch.setattr(directory, "DIRECTORIES_MAX", 2)
     directories = DirectoryCache()
     for number in (1, 2, 3, 1):
         cluster = SimpleNamespace(pk=number, user_name="", changed_at=0)
         reader: Any = SimpleNamespace(cluster=cluster)
         directories.read(reader, calls_max=100)
-    assert len(told.asked) == 120
+    assert len(fake.requested) == 120

@@ -21,12 +21,12 @@ NUMBERS = {"read": 0, "write": 1, "readwrite": 2}
 
 
 @pytest.fixture
-def hands(server: ServerProcess) -> Iterator[AuthAdmin]:
+def admin(server: ServerProcess) -> Iterator[AuthAdmin]:
     client = server.client()
-    one = AuthAdmin(client)
-    one.clear()
-    yield one
-    one.clear()
+    auth_admin = AuthAdmin(client)
+    auth_admin.clear()
+    yield auth_admin
+    auth_admin.clear()
     client.close()
 
 
@@ -35,9 +35,9 @@ def tool(server: ServerProcess) -> Etcdctl:
     return Etcdctl((server.client_url,))
 
 
-def granted(hands: AuthAdmin, role: str) -> list[auth_pb2.Permission]:
+def granted(admin: AuthAdmin, role: str) -> list[auth_pb2.Permission]:
     request = rpc_pb2.AuthRoleGetRequest(role=role)
-    return list(hands.client.read(lambda s: s.auth.RoleGet, request, 5).perm)
+    return list(admin.client.read(lambda s: s.auth.RoleGet, request, 5).perm)
 
 
 @pytest.mark.parametrize(
@@ -54,15 +54,15 @@ def granted(hands: AuthAdmin, role: str) -> list[auth_pb2.Permission]:
         Permission("write", b"\xff", b"\x00"),
     ],
 )
-def test_permission_commands_are_correct(tool, hands, permission: Permission) -> None:
+def test_permission_commands_are_correct(tool, admin, permission: Permission) -> None:
     name = "it's a $role -x"
-    hands("RoleAdd", name=name)
+    admin("RoleAdd", name=name)
     run(commands.grant_permission(tool, name, permission))
-    [found] = granted(hands, name)
+    [found] = granted(admin, name)
     wire = (found.permType, found.key, found.range_end)
     assert wire == (NUMBERS[permission.kind], permission.key, permission.range_end)
     run(commands.revoke_permission(tool, name, permission))
-    assert granted(hands, name) == []
+    assert granted(admin, name) == []
 
 
 def test_bounds_that_a_shell_cannot_pass_are_reported(tool) -> None:
@@ -71,14 +71,14 @@ def test_bounds_that_a_shell_cannot_pass_are_reported(tool) -> None:
 
 
 @pytest.mark.parametrize("name", ["amy", "-dash", "it's $me", "größe"])
-def test_user_and_role_commands_are_correct(tool, hands, name: str) -> None:
+def test_user_and_role_commands_are_correct(tool, admin, name: str) -> None:
     def users() -> list[str]:
         request = rpc_pb2.AuthUserListRequest()
-        return list(hands.client.read(lambda s: s.auth.UserList, request, 5).users)
+        return list(admin.client.read(lambda s: s.auth.UserList, request, 5).users)
 
     def roles_of() -> list[str]:
         request = rpc_pb2.AuthUserGetRequest(name=name)
-        return list(hands.client.read(lambda s: s.auth.UserGet, request, 5).roles)
+        return list(admin.client.read(lambda s: s.auth.UserGet, request, 5).roles)
 
     run(commands.add_user(tool, name, has_password=False))
     run(tool.line("role add", name))
@@ -93,11 +93,11 @@ def test_user_and_role_commands_are_correct(tool, hands, name: str) -> None:
     assert users() == []
 
 
-def test_command_contains_no_password(tool, hands, monkeypatch) -> None:
+def test_command_contains_no_password(tool, admin, monkeypatch) -> None:
     """etcdctl takes a colon in the name for the beginning of a password."""
     monkeypatch.setenv("PASSWORD", "pw")
     command = commands.add_user(tool, "a:b", has_password=True)
     assert "$PASSWORD" in command
     run(command)
     request = rpc_pb2.AuthUserListRequest()
-    assert hands.client.read(lambda s: s.auth.UserList, request, 5).users == ["a:b"]
+    assert admin.client.read(lambda s: s.auth.UserList, request, 5).users == ["a:b"]

@@ -46,32 +46,32 @@ def tool(server: ServerProcess) -> Etcdctl:
     return Etcdctl((server.client_url,))
 
 
-@pytest.mark.parametrize("means", [by_curl, by_python])
+@pytest.mark.parametrize("execute", [by_curl, by_python])
 @pytest.mark.parametrize("name", HOSTILE)
-def test_equivalent_get_command_finds_the_key(tool, store: Store, prefix, means, name) -> None:
+def test_equivalent_get_command_finds_the_key(tool, store: Store, prefix, execute, name) -> None:
     old = store.put(prefix + name, b"one")
     store.put(prefix + name, name)
-    [found] = means(tool.get(prefix + name))
+    [found] = execute(tool.get(prefix + name))
     assert base64.b64decode(found["kvs"][0]["value"]) == name
-    [found] = means(tool.get(prefix + name, old, consistency="s"))
+    [found] = execute(tool.get(prefix + name, old, consistency="s"))
     assert base64.b64decode(found["kvs"][0]["value"]) == b"one"
-    [listed] = means(tool.list(prefix, 10))
+    [listed] = execute(tool.list(prefix, 10))
     assert [base64.b64decode(kv["key"]) for kv in listed["kvs"]] == [prefix + name]
 
 
-@pytest.mark.parametrize("means", [by_curl, by_python])
-def test_guarded_writes_write_and_refuse(tool, store: Store, prefix, means) -> None:
+@pytest.mark.parametrize("execute", [by_curl, by_python])
+def test_guarded_writes_write_and_refuse(tool, store: Store, prefix, execute) -> None:
     value = b"it's \xff\n"
-    assert means(tool.put(prefix, value, base=0))[0]["succeeded"]
+    assert execute(tool.put(prefix, value, base=0))[0]["succeeded"]
     assert store.get(prefix).value == value
-    assert not means(tool.put(prefix, b"again", base=0))[0].get("succeeded")
-    assert means(tool.delete(prefix, base=store.get(prefix).mod_revision))[0]["succeeded"]
+    assert not execute(tool.put(prefix, b"again", base=0))[0].get("succeeded")
+    assert execute(tool.delete(prefix, base=store.get(prefix).mod_revision))[0]["succeeded"]
     assert store.get(prefix) is None
 
 
-@pytest.mark.parametrize("means", [by_curl, by_python])
+@pytest.mark.parametrize("execute", [by_curl, by_python])
 def test_all_operations_and_compares_have_equivalent_calls(
-    tool, store: Store, prefix, means
+    tool, store: Store, prefix, execute
 ) -> None:
     lease = store.grant_lease(3600)
     store.put(prefix + b"a", b"v", lease)
@@ -93,7 +93,7 @@ def test_all_operations_and_compares_have_equivalent_calls(
         ),
         (Get(prefix),),
     )
-    [answer] = means(tool.txn(txn))
+    [answer] = execute(tool.txn(txn))
     assert answer["succeeded"]
     assert store.get(prefix + b"a").lease == store.get(prefix + b"b").lease == lease
 
@@ -156,9 +156,9 @@ def test_commands_without_a_gateway_call_have_no_equivalent() -> None:
 
 
 def test_danger_level_is_that_of_the_worst_operation() -> None:
-    read, put, one, many = Get(b"a"), Put(b"a", b"v"), Delete(b"a"), Delete(b"a", b"b")
+    read, put, single, many = Get(b"a"), Put(b"a", b"v"), Delete(b"a"), Delete(b"a", b"b")
     assert danger(Txn((), (read,))) == 0
     assert danger(Txn((), (read, put))) == 1
-    assert danger(Txn((), (put,), (one,))) == 2  # whichever branch
-    assert danger(Txn((), (put,), (one, many))) == 3
+    assert danger(Txn((), (put,), (single,))) == 2  # whichever branch
+    assert danger(Txn((), (put,), (single, many))) == 3
     assert danger(Txn((), (Delete(b"a", b"a\0"),))) == 2

@@ -18,8 +18,8 @@ def test_text_survives_a_round_trip(data: bytes) -> None:
 
 
 @given(st.binary(max_size=30), st.binary(max_size=30))
-def test_two_byte_strings_never_look_alike(one: bytes, other: bytes) -> None:
-    assert (show(one) == show(other)) == (one == other)
+def test_two_byte_strings_never_look_alike(first: bytes, second: bytes) -> None:
+    assert (show(first) == show(second)) == (first == second)
 
 
 @pytest.mark.parametrize(

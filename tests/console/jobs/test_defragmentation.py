@@ -34,7 +34,7 @@ def status(leader: int, *, is_learner: bool = False, in_use: int = 2 * MIB) -> M
 
 
 @dataclass
-class Three:
+class FakeCluster:
     """Leader 1, follower 2, learner 3; what happens at each member can be set."""
 
     leader: int = 1
@@ -54,9 +54,11 @@ class Three:
 
     def _member(self, i: int) -> Member:
         is_learner = i == 3
-        said = status(self.leader, is_learner=is_learner, in_use=self.in_use.get(i, 2 * MIB))
+        member_status = status(
+            self.leader, is_learner=is_learner, in_use=self.in_use.get(i, 2 * MIB)
+        )
         address = f"http://m{i}:2379"
-        member = Member(i, f"m{i}", is_learner, (address,), said, reached_at=address)
+        member = Member(i, f"m{i}", is_learner, (address,), member_status, reached_at=address)
         return replace(member, status=None, failure="gone") if i in self.down else member
 
     def defragment(self, member: Member) -> Sizes:
@@ -89,118 +91,118 @@ def cluster(db) -> Cluster:
 
 
 @pytest.fixture
-def olga(cluster: Cluster) -> Account:
+def operator(cluster: Cluster) -> Account:
     return make_account("olga", cluster, Role.OPERATOR)
 
 
 @pytest.fixture
-def three() -> Three:
-    return Three()
+def fake() -> FakeCluster:
+    return FakeCluster()
 
 
-def start(cluster: Cluster, olga: Account, three: Three, threshold: int = 20) -> Job:
-    request = SimpleNamespace(cluster=cluster, user=olga, META={"REMOTE_ADDR": "192.0.2.1"})
-    members = [row.member for row in three.read_health().rows]
+def start(cluster: Cluster, operator: Account, fake: FakeCluster, threshold: int = 20) -> Job:
+    request = SimpleNamespace(cluster=cluster, user=operator, META={"REMOTE_ADDR": "192.0.2.1"})
+    members = [row.member for row in fake.read_health().rows]
     steps = defragmentation.steps_of(members)
     return jobs.create(request, Job.Kind.ROLLING, steps, threshold_percent=threshold)
 
 
-def run(job: Job, three: Three) -> dict[str, str]:
+def run(job: Job, fake: FakeCluster) -> dict[str, str]:
     dependencies = defragmentation.Dependencies(
-        three.read_health, three.defragment, three.move, three.pause
+        fake.read_health, fake.defragment, fake.move, fake.pause
     )
     work.execute(job.pk, dependencies)
     job.refresh_from_db()
     return {step["member"]: step["state"] for step in job.steps}
 
 
-def test_learners_and_followers_are_defragmented_before_the_leader(cluster, olga, three) -> None:
-    job = start(cluster, olga, three)
-    assert set(run(job, three).values()) == {"done"}
-    assert three.touched == [3, 2, 1]
+def test_learners_and_followers_are_defragmented_before_the_leader(cluster, operator, fake) -> None:
+    job = start(cluster, operator, fake)
+    assert set(run(job, fake).values()) == {"done"}
+    assert fake.touched == [3, 2, 1]
     assert job.state == "done"
     assert job_context(job)["freed_bytes"] == 3 * 7 * MIB
     done = AuditRow.objects.filter(outcome="done", account_name="olga")
     assert done.filter(action="defragment member").count() == 3
-    assert three.moves == [(1, 2)]  # to a voter: a learner cannot lead
+    assert fake.moves == [(1, 2)]  # to a voter: a learner cannot lead
     assert done.get(action="move leader").target == "m1 to m2"
 
 
-def test_current_leader_is_defragmented_last(cluster, olga, three) -> None:
-    three.at[3] = lambda: setattr(three, "leader", 2)
-    run(start(cluster, olga, three), three)
-    assert three.touched == [3, 1, 2]
+def test_current_leader_is_defragmented_last(cluster, operator, fake) -> None:
+    fake.at[3] = lambda: setattr(fake, "leader", 2)
+    run(start(cluster, operator, fake), fake)
+    assert fake.touched == [3, 1, 2]
 
 
-def test_skipped_leader_keeps_the_leadership(cluster, olga, three) -> None:
-    three.in_use = {1: 9 * MIB}
-    job = start(cluster, olga, three)
-    assert run(job, three) == {"m1": "skipped", "m2": "done", "m3": "done"}
-    assert three.moves == []
+def test_skipped_leader_keeps_the_leadership(cluster, operator, fake) -> None:
+    fake.in_use = {1: 9 * MIB}
+    job = start(cluster, operator, fake)
+    assert run(job, fake) == {"m1": "skipped", "m2": "done", "m3": "done"}
+    assert fake.moves == []
 
 
-def test_leadership_that_returns_is_moved_only_once(cluster, olga, three) -> None:
-    three.move = lambda leader, target: three.moves.append((leader.id, target.id))
-    assert set(run(start(cluster, olga, three), three).values()) == {"done"}
-    assert three.moves == [(1, 2)]
-    assert three.touched == [3, 2, 1]
+def test_leadership_that_returns_is_moved_only_once(cluster, operator, fake) -> None:
+    fake.move = lambda leader, target: fake.moves.append((leader.id, target.id))
+    assert set(run(start(cluster, operator, fake), fake).values()) == {"done"}
+    assert fake.moves == [(1, 2)]
+    assert fake.touched == [3, 2, 1]
 
 
-def test_leader_that_cannot_transfer_is_skipped(cluster, olga, three) -> None:
-    three.at["move"] = ClusterError("FAILED_PRECONDITION", "bad leader transferee", "e")
-    job = start(cluster, olga, three)
-    assert run(job, three) == {"m1": "failed", "m2": "done", "m3": "done"}
+def test_leader_that_cannot_transfer_is_skipped(cluster, operator, fake) -> None:
+    fake.at["move"] = ClusterError("FAILED_PRECONDITION", "bad leader transferee", "e")
+    job = start(cluster, operator, fake)
+    assert run(job, fake) == {"m1": "failed", "m2": "done", "m3": "done"}
     assert job.state == "stopped" and re.findall(r"m\d", job.detail) == ["m1", "m2"]
-    assert three.touched == [3, 2]
+    assert fake.touched == [3, 2]
     assert AuditRow.objects.get(action="move leader").outcome == "refused"
 
 
-def test_sole_member_needs_no_leadership_transfer(cluster, olga, three) -> None:
-    three.down = {2, 3}
-    one = three.read_health().rows[0].member
-    alone = health_of([one])
-    assert plan.successor(alone, one) is None
-    assert plan.successor(three.read_health(), one) is None
+def test_sole_member_needs_no_leadership_transfer(cluster, operator, fake) -> None:
+    fake.down = {2, 3}
+    sole_member = fake.read_health().rows[0].member
+    alone = health_of([sole_member])
+    assert plan.successor(alone, sole_member) is None
+    assert plan.successor(fake.read_health(), sole_member) is None
 
 
-def test_abort_skips_the_remaining_members(cluster, olga, three) -> None:
-    job = start(cluster, olga, three)
-    browser = browser_of(olga)
-    three.at[3] = lambda: Job.objects.filter(pk=job.pk).update(abort_asked=True)
-    assert run(job, three) == {"m1": "not run", "m2": "not run", "m3": "done"}
+def test_abort_skips_the_remaining_members(cluster, operator, fake) -> None:
+    job = start(cluster, operator, fake)
+    browser = browser_of(operator)
+    fake.at[3] = lambda: Job.objects.filter(pk=job.pk).update(abort_asked=True)
+    assert run(job, fake) == {"m1": "not run", "m2": "not run", "m3": "done"}
     assert job.state == "aborted"
     answer = browser.post(reverse("abort_job", args=["far", job.pk]), follow=True)
     assert job.pk in numbers(toast(answer, "info"))
 
 
-def test_job_is_aborted_from_its_page(cluster, olga, three) -> None:
-    job = start(cluster, olga, three)
-    browser_of(olga).post(reverse("abort_job", args=["far", job.pk]))
-    assert set(run(job, three).values()) == {"not run"}
+def test_job_is_aborted_from_its_page(cluster, operator, fake) -> None:
+    job = start(cluster, operator, fake)
+    browser_of(operator).post(reverse("abort_job", args=["far", job.pk]))
+    assert set(run(job, fake).values()) == {"not run"}
     assert job.state == "aborted"
     assert AuditRow.objects.get().action == "abort job"
 
 
-def test_next_member_waits_until_all_members_answer(cluster, olga, three) -> None:
-    three.at[3] = lambda: three.down.add(2)
-    three.at["pause"] = lambda: three.down.clear() if three.pauses == 5 else None
-    assert set(run(start(cluster, olga, three), three).values()) == {"done"}
-    assert three.pauses == 5
+def test_next_member_waits_until_all_members_answer(cluster, operator, fake) -> None:
+    fake.at[3] = lambda: fake.down.add(2)
+    fake.at["pause"] = lambda: fake.down.clear() if fake.pauses == 5 else None
+    assert set(run(start(cluster, operator, fake), fake).values()) == {"done"}
+    assert fake.pauses == 5
 
 
-def test_unhealthy_cluster_ends_the_job(cluster, olga, three) -> None:
-    three.at[3] = lambda: three.down.add(2)
-    job = start(cluster, olga, three)
-    assert run(job, three) == {"m1": "not run", "m2": "not run", "m3": "done"}
+def test_unhealthy_cluster_ends_the_job(cluster, operator, fake) -> None:
+    fake.at[3] = lambda: fake.down.add(2)
+    job = start(cluster, operator, fake)
+    assert run(job, fake) == {"m1": "not run", "m2": "not run", "m3": "done"}
     assert job.state == "stopped"
     assert re.findall(r"m\d", job.detail) == ["m2"]
 
 
-def test_member_with_little_free_space_is_skipped(cluster, olga, three) -> None:
-    three.in_use = {2: 9 * MIB}
-    job = start(cluster, olga, three)
-    assert run(job, three) == {"m1": "done", "m2": "skipped", "m3": "done"}
-    assert three.touched == [3, 1]
+def test_member_with_little_free_space_is_skipped(cluster, operator, fake) -> None:
+    fake.in_use = {2: 9 * MIB}
+    job = start(cluster, operator, fake)
+    assert run(job, fake) == {"m1": "done", "m2": "skipped", "m3": "done"}
+    assert fake.touched == [3, 1]
 
 
 @pytest.mark.parametrize(
@@ -211,19 +213,19 @@ def test_member_with_little_free_space_is_skipped(cluster, olga, three) -> None:
         (OutcomeUnknown("DEADLINE_EXCEEDED", "deadline", "e"), "unknown", "sent"),
     ],
 )
-def test_error_of_the_server_ends_the_job(cluster, olga, three, error, state, outcome) -> None:
-    three.at[2] = error
-    job = start(cluster, olga, three)
-    assert run(job, three) == {"m1": "not run", "m2": state, "m3": "done"}
+def test_error_of_the_server_ends_the_job(cluster, operator, fake, error, state, outcome) -> None:
+    fake.at[2] = error
+    job = start(cluster, operator, fake)
+    assert run(job, fake) == {"m1": "not run", "m2": state, "m3": "done"}
     assert job.state == "stopped"
     row = AuditRow.objects.get(target="m2")
     assert (row.outcome, row.detail) == (outcome, f"{error.code}: {error.message}")
-    text = browser_of(olga).get(reverse("job", args=["far", job.pk])).text
+    text = browser_of(operator).get(reverse("job", args=["far", job.pk])).text
     assert error.message in text
 
 
 @pytest.mark.parametrize("loses", ["role", "account", "write"])
-def test_permission_is_checked_before_every_member(cluster, olga, three, loses) -> None:
+def test_permission_is_checked_before_every_member(cluster, operator, fake, loses) -> None:
     def lose() -> None:
         if loses == "role":
             ClusterGrant.objects.update(role=Role.EDITOR)
@@ -232,23 +234,23 @@ def test_permission_is_checked_before_every_member(cluster, olga, three, loses) 
         else:
             Cluster.objects.update(is_read_only=True)
 
-    three.at[3] = lose
-    job = start(cluster, olga, three)
-    run(job, three)
-    assert three.touched == [3]
+    fake.at[3] = lose
+    job = start(cluster, operator, fake)
+    run(job, fake)
+    assert fake.touched == [3]
     assert job.state == "stopped"
 
 
-def test_cluster_has_one_job_at_a_time(cluster, olga, three) -> None:
-    job = start(cluster, olga, three)
+def test_cluster_has_one_job_at_a_time(cluster, operator, fake) -> None:
+    job = start(cluster, operator, fake)
     with pytest.raises(jobs.Busy):
-        start(cluster, olga, three)
-    run(job, three)
-    start(cluster, olga, three)
+        start(cluster, operator, fake)
+    run(job, fake)
+    start(cluster, operator, fake)
 
 
-def test_restarted_console_marks_jobs_as_interrupted(cluster, olga, three) -> None:
-    job = start(cluster, olga, three)
+def test_restarted_console_marks_jobs_as_interrupted(cluster, operator, fake) -> None:
+    job = start(cluster, operator, fake)
     job.steps[0]["state"] = "done"
     job.steps[1]["state"] = "running"
     job.save()
@@ -257,26 +259,26 @@ def test_restarted_console_marks_jobs_as_interrupted(cluster, olga, three) -> No
     assert job.state == "interrupted"
     assert [step["state"] for step in job.steps] == ["done", "unknown", "not run"]
     assert job.ended_at is not None
-    start(cluster, olga, three)
+    start(cluster, operator, fake)
 
 
-def test_job_without_a_heartbeat_is_shown_as_interrupted(cluster, olga, three) -> None:
-    job = start(cluster, olga, three)
+def test_job_without_a_heartbeat_is_shown_as_interrupted(cluster, operator, fake) -> None:
+    job = start(cluster, operator, fake)
     assert job_context(job)["state"] == "running"
     job.heartbeat_at = now() - timedelta(seconds=jobs.SILENT_SECONDS_MAX + 1)
     job.save()
     assert job_context(job)["state"] == "interrupted"
-    start(cluster, olga, three)  # and stands in nobody's way
+    start(cluster, operator, fake)  # and stands in nobody's way
     job.refresh_from_db()
     assert job.state == "interrupted"
 
 
-def test_job_of_another_cluster_is_not_found(cluster, olga, three) -> None:
+def test_job_of_another_cluster_is_not_found(cluster, operator, fake) -> None:
     other = Cluster.objects.create(slug="other", name="other", endpoints="http://m1:2379")
-    job = start(cluster, olga, three)
-    ClusterGrant.objects.create(account=olga, cluster=other, role=Role.OPERATOR)
+    job = start(cluster, operator, fake)
+    ClusterGrant.objects.create(account=operator, cluster=other, role=Role.OPERATOR)
     for name in ("job", "job_live"):
-        assert browser_of(olga).get(reverse(name, args=["other", job.pk])).status_code == 404
+        assert browser_of(operator).get(reverse(name, args=["other", job.pk])).status_code == 404
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from django.utils.timezone import now
 from console.cluster_api import Reader, Unreachable, Writer
 from console.domain.byte_text import show
 from console.domain.records import Key
-from console.domain.transfer.plan import Plan, Sampled
+from console.domain.transfer.plan import Plan, SampledKey
 from console.domain.transfer.rewind import Rewind
 from console.jobs import runner as work
 from console.jobs import worker as jobs
@@ -41,7 +41,7 @@ from tests.console.support.store import Store
 
 
 @pytest.fixture(autouse=True)
-def alone(settings, tmp_path, monkeypatch) -> None:
+def inline_jobs(settings, tmp_path, monkeypatch) -> None:
     """Jobs are done at once, files lie in a directory of the test's own."""
     settings.CONSOLE_DIR = tmp_path
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
@@ -100,10 +100,12 @@ def test_large_range_is_compared_by_a_job(as_editor, store: Store, prefix, monke
     for number in range(5):
         store.put(prefix + b"%d" % number, b"new")
     address = reverse("rewind", args=["one"])
-    asked = as_editor.get(address, {"prefix": show(prefix), "to": to})
-    assert counts(asked) == {"to-compare": 5}
+    confirmation = as_editor.get(address, {"prefix": show(prefix), "to": to})
+    assert counts(confirmation) == {"to-compare": 5}
     assert Job.objects.count() == 0
-    compared = as_editor.post(address, {**hidden(asked.text), "step": "compare"}, follow=True)
+    compared = as_editor.post(
+        address, {**hidden(confirmation.text), "step": "compare"}, follow=True
+    )
     job = Job.objects.get()
     assert f'href="{address}?prefix=' in compared.text
     fields = {"prefix": show(prefix), "to": to, "plan": job.pk}
@@ -124,11 +126,11 @@ def imported(browser: Browser, data: bytes) -> Job:
 def test_job_stops_after_the_current_batch(as_editor, store: Store, prefix, monkeypatch) -> None:
     real = write_job.write_batch
 
-    def told_meanwhile(*args):
+    def abort_meanwhile(*args):
         Job.objects.update(abort_asked=True)
         return real(*args)
 
-    monkeypatch.setattr(write_job, "write_batch", told_meanwhile)
+    monkeypatch.setattr(write_job, "write_batch", abort_meanwhile)
     job = imported(as_editor, lines(prefix, 6))
     assert job.state == "aborted"
     assert [row.state for row in job.batches.all()] == ["done"]
@@ -180,17 +182,17 @@ def test_failed_write_ends_the_job_with_its_error(
 
 def test_failed_read_is_repeated(as_editor, store: Store, prefix, monkeypatch) -> None:
     plan = upload(as_editor, lines(prefix, 3))
-    real, asked = Reader._read, []
+    real, requests = Reader._read, []
 
     def fails_at_first(self, pick, request):
-        asked.append(request)
-        if len(asked) == 1:
+        requests.append(request)
+        if len(requests) == 1:
             raise Unreachable("DEADLINE_EXCEEDED", "busy", "http://h:1")
         return real(self, pick, request)
 
     monkeypatch.setattr(Reader, "_read", fails_at_first)
     assert is_complete(apply(as_editor, plan))
-    assert asked[0] == asked[1]
+    assert requests[0] == requests[1]
 
 
 def test_interrupted_job_shows_what_is_certain(as_editor, store: Store, prefix) -> None:
@@ -252,7 +254,7 @@ def test_stored_plan_is_complete(prefix) -> None:
     plan.add(b"gone", "delete")
     kept = Plan.from_json(plan.to_json())
     assert (kept.base, kept.counts, kept.sample[0]) == (plan.base, plan.counts, plan.sample[0])
-    assert kept.sample[1:] == [Sampled(b"large", "create"), Sampled(b"gone", "delete")]
+    assert kept.sample[1:] == [SampledKey(b"large", "create"), SampledKey(b"gone", "delete")]
     assert kept.first_batch == [plan.sample[0].change]
     rewind = Rewind(prefix_range(b"\xff\xff"), 2**62 + 7)
     assert Rewind.from_json(rewind.to_json()) == rewind

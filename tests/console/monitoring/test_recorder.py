@@ -19,43 +19,45 @@ from console.monitoring.thinning import (
     FINE_SECONDS,
     thin,
 )
-from tests.console.support.health import health, member, sampler_forgets
+from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import numbers, plain, texts
 
 NOW = 1_700_000_000 // COARSE_SECONDS * COARSE_SECONDS
 
 
 @pytest.fixture(autouse=True)
-def fresh_looks() -> None:
-    sampler_forgets()
+def empty_sampler_cache() -> None:
+    clear_sampler_cache()
 
 
 @pytest.fixture
-def alone(db) -> Cluster:
+def offline_cluster(db) -> Cluster:
     return Cluster.objects.create(slug="none", name="none", endpoints="http://127.0.0.1:1")
 
 
-class InLine(ThreadPoolExecutor):
+class InlineExecutor(ThreadPoolExecutor):
     """The test's own thread and its transaction."""
 
-    def map(self, work, *things):  # type: ignore[override]
-        return map(work, *things)
+    def map(self, work, *iterables):  # type: ignore[override]
+        return map(work, *iterables)
 
 
-def test_every_member_has_a_sample_even_if_it_is_silent(alone: Cluster) -> None:
-    record(alone, health(member(1), member(2, up=False)), NOW)
-    record(alone, health(member(1), member(2, up=False)), NOW)  # another console was faster
+def test_every_member_has_a_sample_even_if_it_is_silent(offline_cluster: Cluster) -> None:
+    record(offline_cluster, health(member(1), member(2, up=False)), NOW)
+    record(
+        offline_cluster, health(member(1), member(2, up=False)), NOW
+    )  # another console was faster
     rows = list(Sample.objects.order_by("member").values_list("member", "is_up", "is_leader"))
     assert rows == [("1", True, True), ("2", False, False)]
 
 
-def test_leader_change_is_recorded_once(alone: Cluster) -> None:
-    record(alone, health(member(1), member(2)), NOW)
-    record(alone, health(member(1, leader=0), member(2, leader=0)), NOW + 10)
-    record(alone, health(member(1, leader=2), member(2, leader=2)), NOW + 20)
-    record(alone, health(member(1, leader=2), member(2, leader=2)), NOW + 30)
-    told = LeaderChange.objects.order_by("second").values_list("second", "before", "after")
-    assert list(told) == [(NOW, "", "m1"), (NOW + 20, "m1", "m2")]
+def test_leader_change_is_recorded_once(offline_cluster: Cluster) -> None:
+    record(offline_cluster, health(member(1), member(2)), NOW)
+    record(offline_cluster, health(member(1, leader=0), member(2, leader=0)), NOW + 10)
+    record(offline_cluster, health(member(1, leader=2), member(2, leader=2)), NOW + 20)
+    record(offline_cluster, health(member(1, leader=2), member(2, leader=2)), NOW + 30)
+    stored = LeaderChange.objects.order_by("second").values_list("second", "before", "after")
+    assert list(stored) == [(NOW, "", "m1"), (NOW + 20, "m1", "m2")]
 
 
 def fine(cluster: Cluster, second: int, **fields) -> None:
@@ -70,11 +72,11 @@ def fine(cluster: Cluster, second: int, **fields) -> None:
     )
 
 
-def test_old_samples_are_thinned_to_their_worst_values(alone: Cluster) -> None:
+def test_old_samples_are_thinned_to_their_worst_values(offline_cluster: Cluster) -> None:
     old = NOW - FINE_KEPT_SECONDS - COARSE_SECONDS
     for i in range(5):
-        fine(alone, old + 10 * i, db_size_bytes=i, applied_lag=9 - i, is_up=i > 2)
-    fine(alone, NOW - 100)
+        fine(offline_cluster, old + 10 * i, db_size_bytes=i, applied_lag=9 - i, is_up=i > 2)
+    fine(offline_cluster, NOW - 100)
     assert thin(NOW) == 5
     (coarse,) = Sample.objects.filter(grain_seconds=COARSE_SECONDS)
     assert (coarse.second, coarse.db_size_bytes, coarse.applied_lag) == (old, 4, 9)
@@ -86,13 +88,13 @@ def test_old_samples_are_thinned_to_their_worst_values(alone: Cluster) -> None:
 
 
 def test_unreachable_cluster_does_not_delay_other_samples(
-    cluster: Cluster, alone: Cluster, store, monkeypatch
+    cluster: Cluster, offline_cluster: Cluster, store, monkeypatch
 ) -> None:
     monkeypatch.setattr(recorder.connections, "close_all", lambda: None)
     Cluster.objects.create(slug="x", name="x", endpoints="http://127.0.0.1:1", asks_sign_in=True)
-    record_all(InLine())
-    told = dict(Sample.objects.values_list("cluster__slug", "is_up"))
-    assert told == {"one": True, "none": False}
+    record_all(InlineExecutor())
+    stored = dict(Sample.objects.values_list("cluster__slug", "is_up"))
+    assert stored == {"one": True, "none": False}
 
 
 def test_charts_show_samples_and_changes(as_viewer, cluster: Cluster) -> None:
@@ -131,7 +133,7 @@ def test_chart_page_needs_a_fixed_number_of_queries(
 
 
 @pytest.mark.parametrize(
-    ("before", "age", "said"),
+    ("before", "age", "expected"),
     [
         ("m2", 6 * 86400 + 5, "for 6 d"),
         ("", 6 * 86400 + 5, "for at least 6 d"),  # it led before this console looked
@@ -141,13 +143,13 @@ def test_chart_page_needs_a_fixed_number_of_queries(
     ],
 )
 def test_duration_of_the_leadership_is_computed(
-    alone: Cluster, before: str, age: int, said: str
+    offline_cluster: Cluster, before: str, age: int, expected: str
 ) -> None:
     now = 1_700_000_000  # 22:13:20 in UTC
-    told = health(member(1), member(2))
+    current = health(member(1), member(2))
     LeaderChange.objects.create(
-        cluster=alone, second=now - age, before=before, after="m1", term=told.term
+        cluster=offline_cluster, second=now - age, before=before, after="m1", term=current.term
     )
-    assert leader_tenure(alone, told, now) == said
-    LeaderChange.objects.update(term=told.term - 1)  # nobody saw this term begin
-    assert leader_tenure(alone, told, now) == ""
+    assert leader_tenure(offline_cluster, current, now) == expected
+    LeaderChange.objects.update(term=current.term - 1)  # nobody saw this term begin
+    assert leader_tenure(offline_cluster, current, now) == ""

@@ -17,7 +17,7 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 
 pytestmark = pytest.mark.processes
 
@@ -27,19 +27,19 @@ UPLOAD = "/c/local/maintenance/snapshots/upload"
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory) -> Iterator[Served]:
+def served(tmp_path_factory) -> Iterator[ServeProcess]:
     flags = ["--no-member", "--endpoints=http://127.0.0.1:1"]
-    one = Served(
+    process = ServeProcess(
         tmp_path_factory.mktemp("bodies") / "data",
         flags=flags,
         environment={"KEYDECK_UPLOAD_MIB": str(UPLOAD_MIB)},
     )
-    one.start()
-    yield one
-    one.stop()
+    process.start()
+    yield process
+    process.stop()
 
 
-def request(served: Served, method: str, path: str, **more: Any) -> tuple[int, str, Message]:
+def request(served: ServeProcess, method: str, path: str, **more: Any) -> tuple[int, str, Message]:
     address = urlsplit(served.base)
     connection = http.client.HTTPConnection(address.hostname or "", address.port, timeout=60)
     connection.request(method, path, **more)
@@ -50,7 +50,7 @@ def request(served: Served, method: str, path: str, **more: Any) -> tuple[int, s
 
 
 @pytest.fixture(scope="module")
-def session(served: Served) -> str:
+def session(served: ServeProcess) -> str:
     """The cookie of the admin."""
     _, page, headers = request(served, "GET", "/login")
     token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page)[0]
@@ -63,12 +63,12 @@ def session(served: Served) -> str:
     }
     status, _, headers = request(served, "POST", "/login", body=form, headers=sent)
     assert status == 302
-    cookies = [each.partition(";")[0] for each in headers.get_all("Set-Cookie", [])]
-    return next(each for each in cookies if each.startswith("keydeck_session="))
+    cookies = [item.partition(";")[0] for item in headers.get_all("Set-Cookie", [])]
+    return next(item for item in cookies if item.startswith("keydeck_session="))
 
 
 def post(
-    served: Served, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
+    served: ServeProcess, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
 ) -> tuple[int, str]:
     """`size` bytes that are no form, sent a mebibyte at a time."""
     headers = {"Content-Type": "application/octet-stream", "Cookie": cookie}
@@ -81,7 +81,7 @@ def post(
     return status, text
 
 
-def held_file_bytes(served: Served) -> int:
+def held_file_bytes(served: ServeProcess) -> int:
     """In deleted files that the console has open, as temporary files are."""
     found = 0
     for link in Path(f"/proc/{served.console_pid()}/fd").iterdir():
@@ -91,7 +91,7 @@ def held_file_bytes(served: Served) -> int:
     return found
 
 
-def test_large_body_is_kept_in_a_file(served: Served, session: str) -> None:
+def test_large_body_is_kept_in_a_file(served: ServeProcess, session: str) -> None:
     assert post(served, UPLOAD, 1000, cookie=session)[0] == 403  # no form, so no CSRF token
     before = served.console_peak_bytes()
     assert post(served, UPLOAD, UPLOAD_MIB * MIB, cookie=session)[0] == 403
@@ -100,7 +100,7 @@ def test_large_body_is_kept_in_a_file(served: Served, session: str) -> None:
 
 @pytest.mark.parametrize("is_chunked", [False, True])
 def test_too_large_body_is_rejected_and_not_kept(
-    served: Served, session: str, is_chunked: bool
+    served: ServeProcess, session: str, is_chunked: bool
 ) -> None:
     """With and without a Content-Length."""
     status, text = post(served, "/login", 82 * MIB, is_chunked=is_chunked, cookie=session)
@@ -112,7 +112,7 @@ def test_too_large_body_is_rejected_and_not_kept(
 @pytest.mark.parametrize("is_chunked", [False, True])
 @pytest.mark.parametrize("path", [UPLOAD, "/x/maintenance/snapshots/upload", "/login"])
 def test_large_body_without_a_session_is_not_kept(
-    served: Served, path: str, is_chunked: bool
+    served: ServeProcess, path: str, is_chunked: bool
 ) -> None:
     with all_but_the_end(served, path, 4 * MIB, is_chunked=is_chunked) as client:
         assert held_file_bytes(served) < MIB
@@ -120,7 +120,7 @@ def test_large_body_without_a_session_is_not_kept(
 
 
 def all_but_the_end(
-    served: Served, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
+    served: ServeProcess, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
 ) -> socket.socket:
     """A connection whose request is not finished after `size` bytes; the console has read them."""
     client = socket.create_connection(("127.0.0.1", served.console_port), timeout=60)
@@ -141,7 +141,7 @@ def unsent_bytes(client: socket.socket) -> int:
     return struct.unpack("i", fcntl.ioctl(client, termios.TIOCOUTQ, bytes(4)))[0]
 
 
-def unread_bytes(served: Served, client: socket.socket) -> int:
+def unread_bytes(served: ServeProcess, client: socket.socket) -> int:
     """Data that the console's socket has received and the console hasn't read."""
     port = f":{client.getsockname()[1]:04X}"
     for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
@@ -151,7 +151,7 @@ def unread_bytes(served: Served, client: socket.socket) -> int:
     raise AssertionError("the connection is closed")
 
 
-def test_all_bodies_together_are_bounded(served: Served, session: str) -> None:
+def test_all_bodies_together_are_bounded(served: ServeProcess, session: str) -> None:
     with ExitStack() as open_connections:
         clients = [
             open_connections.enter_context(
@@ -160,5 +160,5 @@ def test_all_bodies_together_are_bounded(served: Served, session: str) -> None:
             for _ in range(3)
         ]
         assert held_file_bytes(served) < 2 * UPLOAD_MIB * MIB
-        assert [status_at_the_end(each) for each in clients] == [400, 400, 503]
+        assert [status_at_the_end(item) for item in clients] == [400, 400, 503]
     assert post(served, UPLOAD, 80 * MIB, cookie=session)[0] == 403, "all of it is free again"

@@ -25,7 +25,7 @@ from console.domain.accounts.throttle import FREE_ATTEMPTS
 from console.serving.ports import taken
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
-from tests.console.support.serving import Served
+from tests.console.support.serving import ServeProcess
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.ports import free_ports
 from tests.support.servers import ETCD, KEYDECK, kinds, program
@@ -37,9 +37,9 @@ ATTEMPTS_MAX = 20
 
 @pytest.fixture(params=[KEYDECK])
 def served(request, tmp_path: Path):
-    one = Served(tmp_path / "data", member=program(request.param))
-    yield one
-    one.stop()
+    process = ServeProcess(tmp_path / "data", member=program(request.param))
+    yield process
+    process.stop()
 
 
 def mode(path: Path) -> int:
@@ -47,7 +47,7 @@ def mode(path: Path) -> int:
 
 
 @pytest.mark.parametrize("served", kinds(), indirect=True)
-def test_first_and_second_start_work(served: Served) -> None:
+def test_first_and_second_start_work(served: ServeProcess) -> None:
     served.start()
     data = served.data_dir
     password = served.password
@@ -89,26 +89,26 @@ def ports_ten_apart(count: int) -> tuple[int, int]:
 
 def test_three_members_and_their_console(tmp_path: Path) -> None:
     """`make cluster`: a failed member is reported, and the others continue."""
-    one = Served(tmp_path / "data", flags=["--members=3"])
-    one.client_port, one.peer_port = ports_ten_apart(3)
-    urls = [f"http://127.0.0.1:{one.client_port + 10 * number}" for number in range(3)]
+    process = ServeProcess(tmp_path / "data", flags=["--members=3"])
+    process.client_port, process.peer_port = ports_ten_apart(3)
+    urls = [f"http://127.0.0.1:{process.client_port + 10 * number}" for number in range(3)]
     try:
-        one.start()
-        assert one.password
-        assert f"Cluster   {', '.join(urls)}" in one.output()
+        process.start()
+        assert process.password
+        assert f"Cluster   {', '.join(urls)}" in process.output()
         names = ["keydeck-1", "keydeck-2", "keydeck-3"]
         # Each publishes its name after its start.
-        one.wait_until(lambda: names_at(urls[2]) == names)
-        assert urllib.request.urlopen(one.base + "/login").status == 200
-        pids = one.member_pids()
+        process.wait_until(lambda: names_at(urls[2]) == names)
+        assert urllib.request.urlopen(process.base + "/login").status == 200
+        pids = process.member_pids()
         os.kill(pids[1], signal.SIGKILL)
-        one.wait_until(lambda: "keydeck-2 ended by itself with status -9" in one.output())
-        assert urllib.request.urlopen(one.base + "/login").status == 200
-        one.wait_until(lambda: is_written(urls[0]))
+        process.wait_until(lambda: "keydeck-2 ended by itself with status -9" in process.output())
+        assert urllib.request.urlopen(process.base + "/login").status == 200
+        process.wait_until(lambda: is_written(urls[0]))
     finally:
-        assert one.stop() == 0
+        assert process.stop() == 0
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
-    with one.database() as database:
+    with process.database() as database:
         rows = database.execute("select name, endpoints from console_cluster").fetchall()
     assert rows == [("local, 3 members", "\n".join(urls))]
 
@@ -116,9 +116,9 @@ def test_three_members_and_their_console(tmp_path: Path) -> None:
 def names_at(url: str) -> list[str]:
     """The members that this one knows; none without a leader."""
     with grpc.insecure_channel(url.removeprefix("http://")) as channel:
-        asked = rpc.MemberListRequest(linearizable=True)
+        request = rpc.MemberListRequest(linearizable=True)
         try:
-            found = services.ClusterStub(channel).MemberList(asked, timeout=10)
+            found = services.ClusterStub(channel).MemberList(request, timeout=10)
         except grpc.RpcError:
             return []
     return sorted(member.name for member in found.members)
@@ -142,14 +142,14 @@ def has_ended(pid: int) -> bool:
         return True
 
 
-def test_killed_command_ends_the_member_and_the_console(served: Served) -> None:
+def test_killed_command_ends_the_member_and_the_console(served: ServeProcess) -> None:
     served.start()
     pids = [served.member_pid(), served.console_pid()]
     served.kill()
     served.wait_until(lambda: all(map(has_ended, pids)))
 
 
-def test_killed_console_is_restarted_and_the_member_continues(served: Served) -> None:
+def test_killed_console_is_restarted_and_the_member_continues(served: ServeProcess) -> None:
     served.start()
     member, console = served.member_pid(), served.console_pid()
     os.kill(console, signal.SIGKILL)
@@ -164,10 +164,10 @@ def test_killed_console_is_restarted_and_the_member_continues(served: Served) ->
 def test_parallel_sign_ins_are_throttled_and_bounded_in_memory(tmp_path: Path) -> None:
     """Sixty at once: none fails for a locked database, and few of them are hashed."""
     flags = ["--no-member", "--endpoints=http://127.0.0.1:1"]
-    one = Served(tmp_path / "data", flags=flags)
-    one.start()
+    process = ServeProcess(tmp_path / "data", flags=flags)
+    process.start()
     try:
-        with urllib.request.urlopen(one.base + "/login") as answer:
+        with urllib.request.urlopen(process.base + "/login") as answer:
             cookie = answer.headers["Set-Cookie"].partition(";")[0]
             page = answer.read().decode()
         token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page)[0]
@@ -175,7 +175,7 @@ def test_parallel_sign_ins_are_throttled_and_bounded_in_memory(tmp_path: Path) -
         def guess(number: int) -> int:
             form = {"csrfmiddlewaretoken": token, "username": "admin", "password": f"guess{number}"}
             body = urllib.parse.urlencode(form).encode()
-            request = urllib.request.Request(one.base + "/login", body, {"Cookie": cookie})
+            request = urllib.request.Request(process.base + "/login", body, {"Cookie": cookie})
             try:
                 return urllib.request.urlopen(request).status
             except urllib.error.HTTPError as error:
@@ -184,12 +184,12 @@ def test_parallel_sign_ins_are_throttled_and_bounded_in_memory(tmp_path: Path) -
         with ThreadPoolExecutor(60) as pool:
             answers = Counter(pool.map(guess, range(60)))
         assert answers == {401: FREE_ATTEMPTS, 429: 60 - FREE_ATTEMPTS}
-        assert one.console_peak_bytes() < 400 * 2**20
+        assert process.console_peak_bytes() < 400 * 2**20
     finally:
-        one.stop()
+        process.stop()
 
 
-def test_failed_member_ends_the_console(served: Served) -> None:
+def test_failed_member_ends_the_console(served: ServeProcess) -> None:
     served.start()
     served.kill_member()
     assert served.wait() == 1
@@ -197,38 +197,38 @@ def test_failed_member_ends_the_console(served: Served) -> None:
 
 
 def test_port_in_use_is_reported(tmp_path: Path) -> None:
-    one = Served(tmp_path / "data", member=program(ETCD))
+    process = ServeProcess(tmp_path / "data", member=program(ETCD))
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
-        one.client_port = taken.getsockname()[1]
-        one.spawn()
-        assert one.wait() == 1
-    assert f"127.0.0.1:{one.client_port} is in use" in one.output()
-    assert "--client-port" in one.output()
+        process.client_port = taken.getsockname()[1]
+        process.spawn()
+        assert process.wait() == 1
+    assert f"127.0.0.1:{process.client_port} is in use" in process.output()
+    assert "--client-port" in process.output()
     assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "message"),
     [
         (["--no-member"], "--no-member needs --endpoints"),
         (["--endpoints=http://h:1"], "--endpoints goes with --no-member"),
         (["--no-member", "--endpoints=ftp://h"], "use http:// or https://"),
     ],
 )
-def test_contradictory_options_are_explained(tmp_path: Path, flags, said: str) -> None:
-    one = Served(tmp_path / "data", flags=flags)
-    one.spawn()
-    assert one.wait() == 1
-    assert said in one.output()
+def test_contradictory_options_are_explained(tmp_path: Path, flags, message: str) -> None:
+    process = ServeProcess(tmp_path / "data", flags=flags)
+    process.spawn()
+    assert process.wait() == 1
+    assert message in process.output()
 
 
 def test_member_that_fails_to_start_is_reported(tmp_path: Path) -> None:
-    one = Served(tmp_path / "data", member=[shutil.which("false") or "false"])
-    one.spawn()
-    assert one.wait() == 1
-    assert "the member ended with status" in one.output()
+    process = ServeProcess(tmp_path / "data", member=[shutil.which("false") or "false"])
+    process.spawn()
+    assert process.wait() == 1
+    assert "the member ended with status" in process.output()
 
 
 def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
@@ -271,7 +271,7 @@ def test_port_is_taken_while_a_program_listens(family: socket.AddressFamily, hos
 def test_child_processes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
     (tmp_path / "kvserver.py").write_text("open('imported', 'w')")
     command = (sys.executable, str(REPOSITORY / "manage.py"))
-    served = Served(tmp_path / "data", command=command, directory=tmp_path)
+    served = ServeProcess(tmp_path / "data", command=command, directory=tmp_path)
     try:
         served.start()
     finally:

@@ -113,16 +113,16 @@ class Visit:
         """Two letters, one after the other as a hand presses them: how long the page was busy
         between them is none of the hand's doing."""
         self.settle()
-        hand = self.page.context.new_cdp_session(self.page)
+        session = self.page.context.new_cdp_session(self.page)
         at = time.time()
         for number, letter in enumerate((first, second)):
             key = {"key": letter, "code": f"Key{letter.upper()}", "timestamp": at}
             key["windowsVirtualKeyCode"] = ord(letter.upper())
-            hand.send("Input.dispatchKeyEvent", {"type": "keyDown", "text": letter, **key})
+            session.send("Input.dispatchKeyEvent", {"type": "keyDown", "text": letter, **key})
             if not number:  # the page of the second may be gone before it is let go
-                hand.send("Input.dispatchKeyEvent", {"type": "keyUp", **key})
+                session.send("Input.dispatchKeyEvent", {"type": "keyUp", **key})
             at += apart_seconds
-        hand.detach()
+        session.detach()
 
     def reload_until(self, selector: str, state: str) -> None:
         """Reload the page until the element has the state, which a slow member may delay."""
@@ -202,13 +202,13 @@ def expect_job(page: Page, state: str = "done") -> None:
 
 def sign_in(browser: Browser, base: str, password: str) -> Any:
     """The first admin signs in as a person does; what the browser then holds, for later visits."""
-    with visit(browser, base) as one:
-        one.open("/login")
-        one.page.get_by_label("Name").fill("admin")
-        one.page.get_by_label("Password").fill(password)
-        one.page.get_by_role("button", name="Sign in").click()
-        expect(one.page.locator("nav.sidebar")).to_be_visible()
-        return one.page.context.storage_state()
+    with visit(browser, base) as page_visit:
+        page_visit.open("/login")
+        page_visit.page.get_by_label("Name").fill("admin")
+        page_visit.page.get_by_label("Password").fill(password)
+        page_visit.page.get_by_role("button", name="Sign in").click()
+        expect(page_visit.page.locator("nav.sidebar")).to_be_visible()
+        return page_visit.page.context.storage_state()
 
 
 @contextmanager
@@ -219,10 +219,10 @@ def visit(browser: Browser, base: str, **options: Any) -> Iterator[Visit]:
     if options.get("java_script_enabled", True):
         context.add_init_script(BLOCK_CLICKS_UNTIL_LOADED)
     page = context.new_page()
-    one = Visit(page, base)
-    page.on("console", lambda message: one.record_error(message))
-    page.on("pageerror", lambda error: one.errors.append(str(error)))
+    page_visit = Visit(page, base)
+    page.on("console", lambda message: page_visit.record_error(message))
+    page.on("pageerror", lambda error: page_visit.errors.append(str(error)))
     try:
-        yield one
+        yield page_visit
     finally:
         context.close()

@@ -19,8 +19,8 @@ def history(changes: list[tuple[bytes, bytes | None]]) -> list[Event]:
     for key, value in changes:
         if value is None and key not in live:
             continue
-        one = event(len(events) + 2, key, value, live.pop(key, None))
-        if one.now:
-            live[key] = one.now
-        events.append(one)
+        change = event(len(events) + 2, key, value, live.pop(key, None))
+        if change.now:
+            live[key] = change.now
+        events.append(change)
     return events

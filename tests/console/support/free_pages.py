@@ -25,13 +25,13 @@ def wait_until_free(client: Client, servers: list[ServerProcess]) -> None:
 
     def is_free() -> bool:
         Store(client).put(b"/fill/after", b"again")  # pages count as free after a later commit
-        asked = client.fan_out(
+        answers = client.fan_out(
             [server.client_endpoint for server in servers],
             lambda s: s.maintenance.Status,
             rpc_pb2.StatusRequest(),
             5,
         )
-        said = [answer.response for answer in asked]
-        return all(one and one.dbSizeInUse < one.dbSize // 2 for one in said)
+        statuses = [answer.response for answer in answers]
+        return all(status and status.dbSizeInUse < status.dbSize // 2 for status in statuses)
 
     wait_until(is_free, 60, "every member has free pages")

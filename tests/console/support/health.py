@@ -7,7 +7,7 @@ from kvserver.client.observation import Member, MemberStatus
 from tests.support.observations import health_of
 
 
-def sampler_forgets() -> None:
+def clear_sampler_cache() -> None:
     """The next poll asks again without using the cached result."""
     from console.monitoring.sampler import sampler
 

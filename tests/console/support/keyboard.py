@@ -137,9 +137,9 @@ class Keyboard:
         self._tab_to(self.page.locator('#tree [role=treeitem][tabindex="0"]'), "the tree")
         expect(self.page.locator("#tree :focus")).to_contain_text(name)
 
-    def unfold(self, words: str) -> None:
+    def unfold(self, text: str) -> None:
         """A `details`, by its summary."""
-        self._tab_to(self.page.locator("summary", has_text=words).first, words)
+        self._tab_to(self.page.locator("summary", has_text=text).first, text)
         self.press("Enter")
 
     def menu(self, label: str) -> None:
@@ -154,9 +154,9 @@ def keyboard_visit(browser: Browser, base: str, state: Any = None) -> Iterator[K
     options = {"color_scheme": "dark"}
     if state is not None:
         options["storage_state"] = state
-    with visit(browser, base, **options) as one:
-        one.page.add_init_script(NO_MOUSE)
+    with visit(browser, base, **options) as page_visit:
+        page_visit.page.add_init_script(NO_MOUSE)
         # Playwright takes dialogs for files over from the first listener on, and does not wait for
         # that: one that begins with the key that opens the dialog may be too late.
-        one.page.on("filechooser", lambda chooser: None)
-        yield Keyboard(one)
+        page_visit.page.on("filechooser", lambda chooser: None)
+        yield Keyboard(page_visit)

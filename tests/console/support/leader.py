@@ -14,23 +14,23 @@ SECONDS_MAX = 60.0
 CALL_SECONDS = 5.0
 
 
-def wait_level(servers: Sequence[ServerProcess]) -> ServerProcess:
+def wait_until_in_sync(servers: Sequence[ServerProcess]) -> ServerProcess:
     """Wait until all members agree on a leader, have applied the same entries and know each other's
     names and addresses. Returns the leader."""
-    with Looking(servers) as looking:
-        wait_until(lambda: looking.leader() is not None, SECONDS_MAX, "a leader, nobody behind")
-        leader = looking.leader_before
+    with LeaderProbe(servers) as probe:
+        wait_until(lambda: probe.leader() is not None, SECONDS_MAX, "a leader, nobody behind")
+        leader = probe.leader_before
         assert leader is not None
         return leader
 
 
-def lead(servers: Sequence[ServerProcess], wanted: ServerProcess) -> None:
+def make_leader(servers: Sequence[ServerProcess], wanted: ServerProcess) -> None:
     """Make `wanted` the leader and wait until all members know it."""
-    with Looking(servers) as looking:
-        wait_until(lambda: looking.led_by(wanted), SECONDS_MAX, f"{wanted.name} leads")
+    with LeaderProbe(servers) as probe:
+        wait_until(lambda: probe.try_make_leader(wanted), SECONDS_MAX, f"{wanted.name} leads")
 
 
-class Looking:
+class LeaderProbe:
     """One client of all of them."""
 
     def __init__(self, servers: Sequence[ServerProcess]) -> None:
@@ -39,7 +39,7 @@ class Looking:
         self._ids: dict[str, int] = {}
         self.leader_before: ServerProcess | None = None
 
-    def __enter__(self) -> Looking:
+    def __enter__(self) -> LeaderProbe:
         return self
 
     def __exit__(self, *failure: object) -> None:
@@ -57,15 +57,15 @@ class Looking:
         if None in found:
             return None
         leaders, revisions, terms, applied = (
-            {one.leader for one in found},
-            {one.header.revision for one in found},
-            {one.raftTerm for one in found},
-            {one.raftAppliedIndex for one in found},
+            {item.leader for item in found},
+            {item.header.revision for item in found},
+            {item.raftTerm for item in found},
+            {item.raftAppliedIndex for item in found},
         )
         if not len(leaders) == len(revisions) == len(terms) == len(applied) == 1:
             return None
-        ids = [one.header.member_id for one in found]
-        self._ids = {server.name: one for server, one in zip(self._servers, ids, strict=True)}
+        ids = [item.header.member_id for item in found]
+        self._ids = {server.name: item for server, item in zip(self._servers, ids, strict=True)}
         led = [s for s in self._servers if {self._ids[s.name]} == leaders]
         self.leader_before = led[0] if led and self._are_named() else None
         return self.leader_before
@@ -80,7 +80,7 @@ class Looking:
             return False
         return all(member.name and member.clientURLs for member in listed.members)
 
-    def led_by(self, wanted: ServerProcess) -> bool:
+    def try_make_leader(self, wanted: ServerProcess) -> bool:
         leader = self.leader()
         if leader is None or leader is wanted:
             return leader is wanted

@@ -20,7 +20,7 @@ SECONDS_MAX = 120.0
 START_ATTEMPTS_MAX = 3
 
 
-class Served:
+class ServeProcess:
     """`member`: the program of the member; without it `flags` say what to do instead. `command`
     runs in `directory` and is the console's."""
 
@@ -180,12 +180,12 @@ def _is_console(pid: int) -> bool:
 
 
 @contextmanager
-def in_front_of(servers: Sequence[ServerProcess], directory: Path) -> Iterator[Served]:
+def console_for(servers: Sequence[ServerProcess], directory: Path) -> Iterator[ServeProcess]:
     """A console that is connected to a cluster which runs already."""
     endpoints = ",".join(server.client_url for server in servers)
-    one = Served(directory / "console", flags=["--no-member", f"--endpoints={endpoints}"])
-    one.start()
+    process = ServeProcess(directory / "console", flags=["--no-member", f"--endpoints={endpoints}"])
+    process.start()
     try:
-        yield one
+        yield process
     finally:
-        one.stop()
+        process.stop()

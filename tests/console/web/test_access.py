@@ -153,7 +153,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
 
 
 @pytest.fixture(autouse=True)
-def jobs_stay_rows(monkeypatch) -> None:
+def no_job_threads(monkeypatch) -> None:
     """Only the access to the action is checked, not its effect."""
     monkeypatch.setattr(work, "launch", lambda job: None)
 
@@ -180,11 +180,11 @@ def test_table_has_no_removed_routes() -> None:
 
 
 @pytest.fixture
-def people(cluster: Cluster) -> dict[str, Account | None]:
+def accounts(cluster: Cluster) -> dict[str, Account | None]:
     roles = {role.label: make_account(role.label, cluster, role) for role in Role}
-    nobody = Account(username="nobody")
-    nobody.save()
-    return {"anonymous": None, "no role": nobody, "root": make_account("root"), **roles}
+    without_role = Account(username="nobody")
+    without_role.save()
+    return {"anonymous": None, "no role": without_role, "root": make_account("root"), **roles}
 
 
 def may(who: str, rule: Rule) -> bool:
@@ -219,7 +219,7 @@ def address(name: str, cluster: Cluster, account: Account) -> str:
 
 
 @contextmanager
-def undone(browser: Browser) -> Iterator[None]:
+def rolled_back(browser: Browser) -> Iterator[None]:
     """Afterwards the database and the browser are as before."""
     cookies = {name: cookie.value for name, cookie in browser.cookies.items()}
     with transaction.atomic():
@@ -240,13 +240,15 @@ def problem(rule: Rule, who: str, status: int, location: str) -> str:
 
 
 @pytest.mark.parametrize("who", PEOPLE)
-def test_each_role_has_the_access_that_the_rule_defines(who: str, cluster: Cluster, people) -> None:
+def test_each_role_has_the_access_that_the_rule_defines(
+    who: str, cluster: Cluster, accounts
+) -> None:
     """Without a role, not even the existence of a cluster is told."""
-    browser = browser_of(people[who])
+    browser = browser_of(accounts[who])
     problems = []
     for name in ROUTES:
-        rule, url = rule_of(name), address(name, cluster, people["viewer"])
-        with undone(browser):
+        rule, url = rule_of(name), address(name, cluster, accounts["viewer"])
+        with rolled_back(browser):
             for method in rule.methods:  # what changes the session comes last
                 answer = browser.generic(method, url)
                 text = problem(rule, who, answer.status_code, answer.headers.get("Location", ""))
@@ -256,19 +258,19 @@ def test_each_role_has_the_access_that_the_rule_defines(who: str, cluster: Clust
 
 
 @pytest.mark.parametrize("name", [name for name, (_, writes) in RULES.items() if writes])
-def test_read_only_covers_every_write(name: str, cluster: Cluster, people) -> None:
+def test_read_only_covers_every_write(name: str, cluster: Cluster, accounts) -> None:
     cluster.is_read_only = True
     cluster.save()
-    url = address(name, cluster, people["viewer"])
-    answer = browser_of(people["root"]).post(url)
+    url = address(name, cluster, accounts["viewer"])
+    answer = browser_of(accounts["root"]).post(url)
     assert answer.status_code == 403
     assert "read-only" in answer.text
 
 
-def test_other_methods_are_refused(cluster: Cluster, people) -> None:
-    browser = browser_of(people["root"])
+def test_other_methods_are_refused(cluster: Cluster, accounts) -> None:
+    browser = browser_of(accounts["root"])
     for name in ROUTES:
-        url = address(name, cluster, people["viewer"])
+        url = address(name, cluster, accounts["viewer"])
         for method in {"GET", "POST", "PUT", "PATCH", "DELETE"} - set(rule_of(name).methods):
             assert browser.generic(method, url).status_code == 405, (name, method)
 

@@ -25,7 +25,7 @@ from console.models import AuditRow, Cluster
 from kvserver.client import Client, ClientConfig
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import errors, hidden
 from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
@@ -42,7 +42,7 @@ class Action:
     fields: dict[str, str] = field(default_factory=dict)
 
 
-CONSOLES_OWN = 0
+CONSOLE_ONLY = 0
 """Settings, accounts and rows of the console; nothing on the cluster changes."""
 
 PASSWORDS = {"password": "secret words", "again": "secret words"}
@@ -59,7 +59,7 @@ DANGER_LEVELS: dict[str, Action] = {
             *("abort_job", "stop_key_job", "check_value", "copy_keys", "favourite"),
             *("export_selected",),
         ),
-        Action(CONSOLES_OWN),
+        Action(CONSOLE_ONLY),
     ),
     # 1: what one step takes back
     "new_key": Action(1, fields={"key": "/guarded/new", "value": "v"}),
@@ -112,8 +112,8 @@ TXN |= {"then_value": "", "then_lease": ""}
 IN_BATCHES = {"rewind"}
 """It writes many guarded transactions, each with its own audit row and command."""
 
-ON_THE_PAGE = [name for name, one in DANGER_LEVELS.items() if one.level >= 2]
-PLANS = [name for name, one in DANGER_LEVELS.items() if one.level >= 3]
+ON_THE_PAGE = [name for name, action in DANGER_LEVELS.items() if action.level >= 2]
+PLANS = [name for name, action in DANGER_LEVELS.items() if action.level >= 3]
 
 
 def test_every_post_route_has_a_danger_level() -> None:
@@ -123,14 +123,16 @@ def test_every_post_route_has_a_danger_level() -> None:
 
 def test_every_write_to_a_cluster_has_a_danger_level_above_zero() -> None:
     writing = {name for name in ROUTES if rule_of(name).writes}
-    assert writing == {name for name, one in DANGER_LEVELS.items() if one.level > CONSOLES_OWN}
+    assert writing == {
+        name for name, action in DANGER_LEVELS.items() if action.level > CONSOLE_ONLY
+    }
 
 
 @pytest.fixture(scope="module")
 def member(tmp_path_factory) -> Iterator[ServerProcess]:
     directory = tmp_path_factory.mktemp("confirmations")
-    with running_cluster(KEYDECK, directory, flags=["--bcrypt-cost=4"]) as [one]:
-        yield one
+    with running_cluster(KEYDECK, directory, flags=["--bcrypt-cost=4"]) as [server]:
+        yield server
         clients.close()
 
 
@@ -178,8 +180,8 @@ def alarm(client: Client, action: int) -> None:
 def production(db, member: ServerProcess, tmp_path, settings, monkeypatch) -> Iterator[Cluster]:
     settings.CONSOLE_DIR = tmp_path
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
-    secrets._box.cache_clear()
-    sampler_forgets()
+    secrets._fernet.cache_clear()
+    clear_sampler_cache()
     monkeypatch.setattr(work, "launch", lambda job: None)
     yield Cluster.objects.create(
         slug="one",
@@ -187,7 +189,7 @@ def production(db, member: ServerProcess, tmp_path, settings, monkeypatch) -> It
         endpoints=member.client_url,
         environment=Cluster.Environment.PRODUCTION,
     )
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
 
 
 @pytest.fixture
@@ -232,7 +234,7 @@ def shown(browser: Browser, name: str, objects: dict[str, str]) -> str:
 def confirming(text: str) -> str:
     """The form of the page that acts."""
     forms = re.findall(r'<form method="post"[^>]*>.*?</form>', text.partition("<main")[2], re.S)
-    [form] = [one for one in forms if ">Cancel<" in one]
+    [form] = [candidate for candidate in forms if ">Cancel<" in candidate]
     return html.unescape(form)
 
 
@@ -244,13 +246,13 @@ def fields_of(form: str, name: str, objects: dict[str, str]) -> dict[str, str]:
 
 
 @pytest.fixture
-def auth_as_it_takes(request, name: str) -> None:
+def required_auth_state(request, name: str) -> None:
     if name == "disable_auth":
         request.getfixturevalue("enabled")
 
 
 @pytest.mark.parametrize("name", ON_THE_PAGE)
-@pytest.mark.usefixtures("auth_as_it_takes")
+@pytest.mark.usefixtures("required_auth_state")
 def test_page_requires_the_confirmation_of_its_danger_level(
     name: str, admin, objects, production
 ) -> None:
@@ -267,7 +269,7 @@ def test_page_requires_the_confirmation_of_its_danger_level(
 
 
 @pytest.mark.parametrize("name", PLANS)
-@pytest.mark.usefixtures("auth_as_it_takes")
+@pytest.mark.usefixtures("required_auth_state")
 def test_production_cluster_requires_its_name(name: str, admin, objects) -> None:
     text = shown(admin, name, objects)
     assert 'class="command"' in text or name in IN_BATCHES, "the equivalent command"
@@ -283,7 +285,7 @@ def test_production_cluster_requires_its_name(name: str, admin, objects) -> None
 
 
 @pytest.mark.parametrize("name", [name for name in PLANS if DANGER_LEVELS[name].level == 4])
-@pytest.mark.usefixtures("auth_as_it_takes")
+@pytest.mark.usefixtures("required_auth_state")
 def test_highest_danger_level_requires_a_reason(name: str, admin, objects) -> None:
     fields = fields_of(confirming(shown(admin, name, objects)), name, objects)
     answer = admin.post(address(name, objects), {**fields, "confirm": "one", "reason": " "})
@@ -305,7 +307,7 @@ NO_FORM = {
     *("add_member", "promote_member", "move_leader", "remove_member"),
     *("enable_auth", "disable_auth"),
 }
-REFUSABLE = [name for name, one in DANGER_LEVELS.items() if one.level and name not in NO_FORM]
+REFUSABLE = [name for name, action in DANGER_LEVELS.items() if action.level and name not in NO_FORM]
 
 
 @pytest.mark.parametrize("name", REFUSABLE)

@@ -21,7 +21,7 @@ from tests.console.support.store import Store
 
 MORE = {b"large": b"0123456789abcdef" * 65536, b"/" + b"long-segment-" * 300: b"long"}
 MARKUP = ("<script>alert", "<img src=x")
-UNSEEN = ("\u202e", "\x00", "\ufffd")
+INVISIBLE = ("\u202e", "\x00", "\ufffd")
 """The mark that turns text round, NUL, and the sign of bytes that were replaced."""
 
 ABOUT_A_KEY = (
@@ -45,11 +45,11 @@ def assert_text(answer, where: str) -> None:
         assert raw not in text, (where, raw)
     # The edit field contains the unchanged value.
     shown = re.sub(r"<textarea.*?</textarea>", "", text, flags=re.S)
-    for raw in UNSEEN:
+    for raw in INVISIBLE:
         assert raw not in shown, (where, raw)
 
 
-def look(browser: Browser, view: str, *args: object, **params: object) -> None:
+def check_page(browser: Browser, view: str, *args: object, **params: object) -> None:
     address = query_url(reverse(view, args=["one", *args]), **params)
     assert_text(browser.get(address), address)
 
@@ -62,12 +62,12 @@ def test_keys_are_escaped_on_every_page(
     first = store.put(name, b"before" + value[:100])
     last = store.put(name, value)
     for view in ABOUT_A_KEY:
-        look(as_editor, view, key=show(name))
+        check_page(as_editor, view, key=show(name))
     for decoder in ("text", "yaml", "hex"):
-        look(as_editor, "key", key=show(name), **{"as": decoder})
-    look(as_editor, "key_history", key=show(name), a=first, b=last)
-    look(as_editor, "restore_key", key=show(name), rev=first)
-    look(as_editor, "palette_keys", q=show(name[:200]))
+        check_page(as_editor, "key", key=show(name), **{"as": decoder})
+    check_page(as_editor, "key_history", key=show(name), a=first, b=last)
+    check_page(as_editor, "restore_key", key=show(name), rev=first)
+    check_page(as_editor, "palette_keys", q=show(name[:200]))
 
 
 def test_lists_of_keys_are_escaped(as_editor: Browser, store: Store, prefix) -> None:
@@ -79,17 +79,17 @@ def test_lists_of_keys_are_escaped(as_editor: Browser, store: Store, prefix) -> 
     store.put(prefix + b"gone<script>alert(1)</script>\xff", b"v")
     gone = store.delete(prefix + b"gone<script>alert(1)</script>\xff")
     for view in ABOUT_A_RANGE:
-        look(as_editor, view, prefix=show(prefix))
-    look(as_editor, "history", prefix=show(prefix), show="deleted")
+        check_page(as_editor, view, prefix=show(prefix))
+    check_page(as_editor, "history", prefix=show(prefix), show="deleted")
     for words in ("<script>", "gpj", r"nul\x00", r"\xff"):
-        look(as_editor, "key_search", q=words, prefix=show(prefix))
-        look(as_editor, "key_search", q=words, prefix=show(prefix), **{"in": "values"})
-    look(as_editor, "rewind", prefix=show(prefix), to=first)
+        check_page(as_editor, "key_search", q=words, prefix=show(prefix))
+        check_page(as_editor, "key_search", q=words, prefix=show(prefix), **{"in": "values"})
+    check_page(as_editor, "rewind", prefix=show(prefix), to=first)
     for revision in (first, last, gone):
-        look(as_editor, "revision", revision)
-    look(as_editor, "leases")
-    look(as_editor, "lease", f"{lease:x}")
-    look(as_editor, "revoke_lease", f"{lease:x}")
+        check_page(as_editor, "revision", revision)
+    check_page(as_editor, "leases")
+    check_page(as_editor, "lease", f"{lease:x}")
+    check_page(as_editor, "revoke_lease", f"{lease:x}")
 
 
 @pytest.mark.parametrize("key", HOSTILE)

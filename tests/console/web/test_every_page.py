@@ -16,7 +16,7 @@ from kvserver.client import Client
 from kvserver.client.locks import LEASES_MAX
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.hostile import KEYS
 from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
@@ -44,7 +44,7 @@ MORE = {
     **dict.fromkeys(("findings", "key_access", "enable_auth"), DIRECTORY_CALLS_MAX),
     **dict.fromkeys(("permissions", "permissions_who", "grant_permission"), DIRECTORY_CALLS_MAX),
 }
-NOT_HERE = {"{job}", "{key_job}", "{file}", "{upload}"}
+SKIPPED_PLACEHOLDERS = {"{job}", "{key_job}", "{file}", "{upload}"}
 """Addresses of jobs and snapshot files: rows and files of the console, no calls."""
 STREAMED = {"export_keys", "watch_export", "save_snapshot", "download_snapshot"}
 """Downloads: as long as what they hold."""
@@ -52,7 +52,7 @@ STREAMED = {"export_keys", "watch_export", "save_snapshot", "download_snapshot"}
 KEYS_COUNT = 300
 DATA_PACKAGES = {"keys", "history", "watch", "leases"}
 """Their pages say what would have done the same, with etcdctl, Python and curl."""
-ASKS = {
+EMPTY_FORMS = {
     "/c/local/keys/search",
     "/c/local/keys/copy",
     "/c/local/keys/import",
@@ -105,25 +105,25 @@ def objects(store: Store) -> dict[str, str]:
 
 @pytest.fixture
 def calls(monkeypatch) -> Iterator[list[str]]:
-    made: list[str] = []
+    recorded: list[str] = []
     real_write, real_begin, real_stream = Client.write_to, Client._start_call, Client.stream
 
     def write_to(self, endpoint, pick, request, *rest):
-        made.append(type(request).__name__)
+        recorded.append(type(request).__name__)
         return real_write(self, endpoint, pick, request, *rest)
 
     def begin(self, endpoint, pick, request, *rest):
-        made.append(type(request).__name__)
+        recorded.append(type(request).__name__)
         return real_begin(self, endpoint, pick, request, *rest)
 
     def stream(self, *rest, **named):
-        made.append("stream")
+        recorded.append("stream")
         return real_stream(self, *rest, **named)
 
     monkeypatch.setattr(Client, "write_to", write_to)
     monkeypatch.setattr(Client, "_start_call", begin)
     monkeypatch.setattr(Client, "stream", stream)
-    yield made
+    yield recorded
 
 
 def addresses() -> Iterator[tuple[str, str]]:
@@ -145,9 +145,9 @@ def test_every_page_opens_with_a_limited_number_of_calls(db, store, objects, cal
     browser = browser_of(make_account("root"))
     seen = {}
     for name, address in addresses():
-        if any(part in address for part in NOT_HERE) or "/c/local" not in address:
+        if any(part in address for part in SKIPPED_PLACEHOLDERS) or "/c/local" not in address:
             continue
-        sampler_forgets()
+        clear_sampler_cache()
         calls.clear()
         answer = browser.get(address.format(**objects))
         assert answer.status_code < 400 or answer.status_code == REFUSED.get(name), address
@@ -158,7 +158,7 @@ def test_every_page_opens_with_a_limited_number_of_calls(db, store, objects, cal
             package in DATA_PACKAGES
             and is_page
             and answer.status_code == 200
-            and address not in ASKS
+            and address not in EMPTY_FORMS
         ):
             assert '<details class="command">' in answer.text, address
         assert len(calls) <= MORE.get(name, CALLS_MAX), (address, calls)

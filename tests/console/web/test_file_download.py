@@ -10,7 +10,7 @@ from twisted.internet.testing import StringTransport
 from zope.interface.verify import verifyObject
 
 from console.web import file_download as streaming
-from console.web.file_download import WENT_AWAY, FileDownload
+from console.web.file_download import DISCONNECTED, FileDownload
 
 SECONDS_MAX = 60
 
@@ -33,20 +33,20 @@ async def read(response: FileDownload, blocks: int = 10**6) -> int:
 
 async def test_next_block_is_read_after_the_previous_one_was_sent() -> None:
     taken: list[int] = []
-    said: list[str] = []
-    response = FileDownload(chunks(100, taken), 100 * 64 * 1024, "x.db", said.append)
+    reasons: list[str] = []
+    response = FileDownload(chunks(100, taken), 100 * 64 * 1024, "x.db", reasons.append)
     assert await read(response, blocks=2) == 2 * streaming.BLOCK_BYTES
     assert len(taken) == 8
     response.close()
-    assert said == [WENT_AWAY]
+    assert reasons == [DISCONNECTED]
 
 
 async def test_complete_response_ends_once() -> None:
-    said: list[str] = []
-    response = FileDownload(chunks(5, []), 5 * 64 * 1024, "x.db", said.append)
+    reasons: list[str] = []
+    response = FileDownload(chunks(5, []), 5 * 64 * 1024, "x.db", reasons.append)
     assert await read(response) == 5 * 64 * 1024
     response.close()
-    assert said == [""]
+    assert reasons == [""]
     assert response["Content-Length"] == str(5 * 64 * 1024)
     assert response["Content-Disposition"] == 'attachment; filename="x.db"'
     assert "sandbox" in response["Content-Security-Policy"]
@@ -57,12 +57,12 @@ async def test_read_error_closes_the_connection() -> None:
         yield bytes(streaming.BLOCK_BYTES)
         raise RuntimeError("the data do not have the digest")
 
-    said: list[str] = []
-    response = FileDownload(broken(), 10**6, "x.db", said.append)
+    reasons: list[str] = []
+    response = FileDownload(broken(), 10**6, "x.db", reasons.append)
     with pytest.raises(RuntimeError):
         await read(response)
     response.close()
-    assert said == ["the data do not have the digest"]
+    assert reasons == ["the data do not have the digest"]
 
 
 async def test_full_socket_pauses_the_response() -> None:
@@ -159,11 +159,11 @@ async def test_short_response_is_sent_at_once() -> None:
     ],
 )
 async def test_failed_response_closes_the_connection(failure, started, finished, aborted) -> None:
-    from console.serving.server import _break_off
+    from console.serving.server import _abort_failed_response
 
     reader = Reader()
     reader._response_started, reader.finished = started, finished
     task = asyncio.get_running_loop().create_future()
     task.set_exception(failure) if failure else task.set_result(None)
-    _break_off(reader, task)
+    _abort_failed_response(reader, task)
     assert reader.is_aborted is aborted

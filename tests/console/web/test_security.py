@@ -78,7 +78,7 @@ def test_secrets_of_a_connection_are_encrypted_and_never_shown(
     as_admin, tmp_path, settings, monkeypatch
 ) -> None:
     settings.ENCRYPTION_KEY_FILE = tmp_path / "encryption-key"
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
     fields = {
         "name": "vault",
         "environment": "production",
@@ -101,11 +101,11 @@ def test_secrets_of_a_connection_are_encrypted_and_never_shown(
     as_admin.post(url, fields | {"forget_secrets": "on"})
     stored.refresh_from_db()
     assert stored.etcd_password_encrypted == ""
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
 
 
 @pytest.mark.parametrize(
-    ("endpoints", "said"),
+    ("endpoints", "message"),
     [
         ("ftp://h:1", "use http:// or https://"),
         ("http://", "no host"),
@@ -116,11 +116,11 @@ def test_secrets_of_a_connection_are_encrypted_and_never_shown(
         ("", "required"),
     ],
 )
-def test_endpoints_are_checked(as_admin, endpoints: str, said: str) -> None:
+def test_endpoints_are_checked(as_admin, endpoints: str, message: str) -> None:
     fields = {"name": "x", "environment": "staging", "colour": "red", "endpoints": endpoints}
     answer = as_admin.post(reverse("new_cluster"), fields)
     assert answer.status_code == 422
-    assert said in answer.text
+    assert message in answer.text
 
 
 def test_audit_page_filters_rows(as_admin, cluster, prefix, store) -> None:

@@ -24,7 +24,7 @@ MIB = 1024 * 1024
 SPAN = Span(0, 600, 60)
 
 
-def seen(second: int, member: str = "a", **figures) -> SlotSample:
+def sample(second: int, member: str = "a", **figures) -> SlotSample:
     values = {
         "is_up": True,
         "db_size_bytes": 100,
@@ -43,11 +43,11 @@ def values(line: Line) -> list[float | None]:
 
 
 def test_silent_member_causes_a_gap_in_the_chart() -> None:
-    rows = [seen(0), seen(60, is_up=False), seen(120, "b", revision=9)]
-    a, b = by_member(rows, Span(0, 180, 60), lambda one: one.revision)
+    rows = [sample(0), sample(60, is_up=False), sample(120, "b", revision=9)]
+    a, b = by_member(rows, Span(0, 180, 60), lambda item: item.revision)
     assert (a.name, values(a)) == ("A", [1, None, None])
     assert (b.name, values(b)) == ("B", [None, None, 9])
-    worst = over_members("x", rows, Span(0, 180, 60), lambda one: one.revision)
+    worst = over_members("x", rows, Span(0, 180, 60), lambda item: item.revision)
     assert values(worst) == [1, None, 9] and worst.newest == 9
 
 
@@ -85,7 +85,7 @@ def test_axes_have_round_steps(top: float, is_binary: bool, step: float, end: fl
 def test_threshold_far_above_the_values_is_not_drawn() -> None:
     line = Line("db", tuple((slot, 10.0) for slot in SPAN.slots))
     near = draw("t", [line], SPAN, str, [(20.0, "near"), (1000.0, "far")])
-    assert [one.words for one in near.thresholds] == ["near"]
+    assert [item.text for item in near.thresholds] == ["near"]
     assert 0 <= near.thresholds[0].y < HEIGHT
     assert near.lines[0].newest == "10.0"
     assert len(near.rows) <= 12 and near.rows[0][0] == 540
@@ -113,37 +113,41 @@ def test_growth_is_extrapolated() -> None:
 
 
 def rules(rows: list[SlotSample], changes: list[int] | None = None, span: Span = SPAN) -> list[str]:
-    return [one.rule for one in findings(rows, span, changes or [])]
+    return [finding.rule for finding in findings(rows, span, changes or [])]
 
 
 def test_alert_rules_match_the_official_ones() -> None:
-    assert rules([seen(0)]) == []
-    assert rules([seen(0, db_size_bytes=96, db_quota_bytes=100)]) == ["etcdDatabaseQuotaLowSpace"]
-    assert rules([seen(0, db_size_bytes=94, db_quota_bytes=100)]) == []
-    fragmented = seen(0, db_size_bytes=300 * MIB, db_in_use_bytes=120 * MIB)
+    assert rules([sample(0)]) == []
+    assert rules([sample(0, db_size_bytes=96, db_quota_bytes=100)]) == ["etcdDatabaseQuotaLowSpace"]
+    assert rules([sample(0, db_size_bytes=94, db_quota_bytes=100)]) == []
+    fragmented = sample(0, db_size_bytes=300 * MIB, db_in_use_bytes=120 * MIB)
     assert rules([fragmented]) == ["etcdDatabaseHighFragmentationRatio"]
-    small = seen(0, db_size_bytes=30 * MIB, db_in_use_bytes=12 * MIB)
+    small = sample(0, db_size_bytes=30 * MIB, db_in_use_bytes=12 * MIB)
     assert rules([small]) == []
-    assert rules([seen(0)], [10, 20, 30, 40]) == ["etcdHighNumberOfLeaderChanges"]
-    assert rules([seen(0)], [10, 20, 30]) == []
+    assert rules([sample(0)], [10, 20, 30, 40]) == ["etcdHighNumberOfLeaderChanges"]
+    assert rules([sample(0)], [10, 20, 30]) == []
 
 
 def test_growth_towards_the_quota_is_reported() -> None:
     span = Span(0, GROWTH_WINDOW_SECONDS, 600)
     rows = [
-        seen(second, db_size_bytes=1000 + second, db_quota_bytes=20_000) for second in span.slots
+        sample(second, db_size_bytes=1000 + second, db_quota_bytes=20_000) for second in span.slots
     ]
     assert rules(rows, span=span) == ["etcdExcessiveDatabaseGrowth"]
-    calm = [seen(second, db_size_bytes=1000, db_quota_bytes=20_000) for second in span.slots]
-    assert rules(calm, span=span) == []
+    steady = [sample(second, db_size_bytes=1000, db_quota_bytes=20_000) for second in span.slots]
+    assert rules(steady, span=span) == []
 
 
 def test_member_that_was_down_once_is_counted_as_incomplete() -> None:
     span = Span(0, 60, 30)
-    rows = [seen(0, "a"), seen(0, "b", was_down=True), seen(30, "a", is_up=False, was_down=True)]
+    rows = [
+        sample(0, "a"),
+        sample(0, "b", was_down=True),
+        sample(30, "a", is_up=False, was_down=True),
+    ]
     assert answering("answer", rows, span).points == ((0, 1), (30, 0))
 
 
 def test_free_share_of_the_database_is_computed() -> None:
-    assert free_percent(seen(0, db_size_bytes=200, db_in_use_bytes=50)) == 75
-    assert free_percent(seen(0, db_size_bytes=0, db_in_use_bytes=0)) == 0
+    assert free_percent(sample(0, db_size_bytes=200, db_in_use_bytes=50)) == 75
+    assert free_percent(sample(0, db_size_bytes=0, db_in_use_bytes=0)) == 0

@@ -22,7 +22,7 @@ from tests.console.support.pages import numbers
 
 
 def row(found: Health, number: int) -> MemberHealth:
-    return next(one for one in found.rows if one.member.id == number)
+    return next(candidate for candidate in found.rows if candidate.member.id == number)
 
 
 def unmet(plan) -> list[str]:
@@ -30,7 +30,7 @@ def unmet(plan) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("quorum", "needed", "survives", "words"),
+    ("quorum", "needed", "survives", "text"),
     [
         (Quorum(1, 1), 1, 0, "the next failure stops the cluster"),
         (Quorum(2, 2), 2, 0, "the next failure stops writes"),
@@ -41,9 +41,9 @@ def unmet(plan) -> list[str]:
     ],
 )
 def test_quorum_depends_on_the_number_of_voters(
-    quorum: Quorum, needed: int, survives: int, words: str
+    quorum: Quorum, needed: int, survives: int, text: str
 ) -> None:
-    assert (quorum.needed, quorum.survives, quorum.next_failure) == (needed, survives, words)
+    assert (quorum.needed, quorum.survives, quorum.next_failure) == (needed, survives, text)
 
 
 def test_learner_does_not_change_the_quorum() -> None:

@@ -40,7 +40,7 @@ def test_estimate_equals_what_a_compaction_removes(changes, first, at) -> None:
         reclaim = Reclaim()
         reclaim.feed(e for e in events if low < e.revision <= high)
         counted.add(reclaim.total)
-        assert sum(one.records for one in reclaim.groups.values()) == reclaim.total.records
+        assert sum(item.records for item in reclaim.groups.values()) == reclaim.total.records
     assert (counted.versions, counted.tombstones) == removed(events, at)
 
 
@@ -59,8 +59,8 @@ def test_deleted_keys_are_listed_newest_first() -> None:
     reclaim = Reclaim()
     reclaim.feed(events)
     assert reclaim.lost_count == 2
-    assert [(one.key, one.size_bytes) for one in reclaim.lost(5)] == [(b"/c", 1), (b"/a", 5)]
-    assert [one.key for one in reclaim.lost(1)] == [b"/c"]
+    assert [(item.key, item.size_bytes) for item in reclaim.lost(5)] == [(b"/c", 1), (b"/a", 5)]
+    assert [item.key for item in reclaim.lost(1)] == [b"/c"]
 
 
 def test_size_of_a_compacted_version_is_unknown() -> None:
@@ -91,7 +91,7 @@ def test_too_many_groups_become_coarser_and_lose_nothing() -> None:
     for i in range(100):
         groups.of(b"/%d/%d/x" % (i % 5, i)).versions += 1
     assert groups.depth == 1
-    assert sum(one.versions for one in groups.sums.values()) == 100
+    assert sum(item.versions for item in groups.sums.values()) == 100
     assert sorted(groups.sums) == [b"/%d/" % i for i in range(5)]
     for i in range(20):
         groups.of(b"/new%d/x" % i).versions += 1
@@ -103,12 +103,12 @@ def test_rolled_up_sums_are_the_same_sums() -> None:
     fine = {b"/a/b/": Freed(1), b"/a/c/": Freed(2), b"/d/": Freed(4)}
     coarse = rolled_up(fine, 1, Freed, Freed.add)
     assert {k: v.versions for k, v in coarse.items()} == {b"/a/": 3, b"/d/": 4}
-    assert largest(coarse, lambda one: one.versions, 1) == [(b"/d/", Freed(4))]
+    assert largest(coarse, lambda item: item.versions, 1) == [(b"/d/", Freed(4))]
     assert fine[b"/a/b/"].versions == 1  # the finer sums stay what they were
 
 
 def test_suggestions_lie_in_the_window() -> None:
     known = [("keep 24 h", 500), ("keep 1 h", 40)]
-    found = [(one.words, one.revision) for one in suggestions(5000, 100, known)]
+    found = [(item.text, item.revision) for item in suggestions(5000, 100, known)]
     assert found == [("keep 24 h", 500), ("keep 1 000 revisions", 4000)]
     assert suggestions(7, 7, ()) == []

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from console.domain.users.directory import Directory, EtcdRole, EtcdUser, Permission
-from console.domain.users.lint import lint, odd_range
+from console.domain.users.lint import lint, unusual_range
 from console.domain.users.preflight import Identity, before_disabling, before_enabling, losses
 
 ROOT_USER = EtcdUser("root", ("root",))
@@ -45,12 +45,12 @@ def of_role(*permissions: Permission, name: str = "r", held: bool = True) -> set
     ],
 )
 def test_unusual_ranges_are_reported(key: bytes, end: bytes, rule: str | None) -> None:
-    found = odd_range(permission(key, end))
+    found = unusual_range(permission(key, end))
     assert (found and found[0]) == rule
 
 
 def test_prefix_without_a_separator_lists_what_else_it_covers() -> None:
-    found = odd_range(permission(b"/app", b"/apq"))
+    found = unusual_range(permission(b"/app", b"/apq"))
     assert found is not None
     assert "/app2, /app-old" in found[2]
     assert "the prefix /app/" in found[3]
@@ -61,9 +61,9 @@ def test_correct_role_causes_no_finding() -> None:
 
 
 def test_redundant_and_overlapping_permissions_are_reported() -> None:
-    whole, inside = permission(b"/a/", b"/a0"), permission(b"/a/x", b"")
-    assert of_role(whole, inside) == {"redundant"}
-    assert of_role(whole, permission(b"/a/x", b"", "write")) == set()
+    folder, inside = permission(b"/a/", b"/a0"), permission(b"/a/x", b"")
+    assert of_role(folder, inside) == {"redundant"}
+    assert of_role(folder, permission(b"/a/x", b"", "write")) == set()
     assert of_role(permission(b"a", b"f"), permission(b"d", b"k")) == {"overlap"}
     # Covered by two others together, and by none alone.
     assert "redundant" in of_role(
@@ -106,9 +106,9 @@ def test_authentication_that_is_off_and_the_order_by_gravity() -> None:
     roles = (EtcdRole("r", (permission(b"b", b"a"),)),)
     directory = Directory((ROOT_USER, EtcdUser("u", ("r",))), roles)
     found = lint(directory, is_enabled=False)
-    assert {"auth-off", "no-range"} <= {one.rule for one in found}
-    assert [one.level for one in found] == sorted(
-        (one.level for one in found), key=["danger", "warn", "note"].index
+    assert {"auth-off", "no-range"} <= {finding.rule for finding in found}
+    assert [finding.level for finding in found] == sorted(
+        (finding.level for finding in found), key=["danger", "warn", "note"].index
     )
     assert rules(Directory((), ()), is_enabled=False) == set()
 
@@ -123,16 +123,16 @@ def met(checks) -> list[bool]:
 
 
 def test_checks_before_enabling() -> None:
-    boss = Identity("root", "password", ROOT_USER)
-    assert met(before_enabling(ROOT_USER, boss)) == [True] * 5
+    admin = Identity("root", "password", ROOT_USER)
+    assert met(before_enabling(ROOT_USER, admin)) == [True] * 5
     assert met(before_enabling(None, Identity("", "nothing", None))) == [False] * 5
-    assert met(before_enabling(EtcdUser("root"), boss)) == [True, False, True, True, True]
+    assert met(before_enabling(EtcdUser("root"), admin)) == [True, False, True, True, True]
     rita = Identity("rita", "password", EtcdUser("rita", ("reader",)))
     assert met(before_enabling(ROOT_USER, rita)) == [True, True, True, True, False]
-    ghost = Identity("ghost", "certificate", None)
-    assert met(before_enabling(ROOT_USER, ghost)) == [True, True, True, False, False]
-    nobody = Identity("root", "nothing", ROOT_USER)
-    assert met(before_enabling(ROOT_USER, nobody)) == [True, True, False, True, True]
+    unknown = Identity("ghost", "certificate", None)
+    assert met(before_enabling(ROOT_USER, unknown)) == [True, True, True, False, False]
+    no_credentials = Identity("root", "nothing", ROOT_USER)
+    assert met(before_enabling(ROOT_USER, no_credentials)) == [True, True, False, True, True]
 
 
 def test_checks_before_disabling() -> None:

@@ -27,9 +27,9 @@ from console.domain.users.directory import (
 from console.domain.users.required_permissions import (
     NotATransaction,
     checks_whole_watch,
-    demands_of,
-    demands_of_txn,
-    judge,
+    evaluate,
+    requirements_of,
+    requirements_of_txn,
     sufficient_roles,
 )
 from console.domain.users.spans import (
@@ -43,7 +43,9 @@ from console.domain.users.spans import (
 )
 from tests.support.auth_model import AuthModel
 
-BUSY = settings(deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+NO_DEADLINE = settings(
+    deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 """The duration of an example only depends on the machine."""
 
 NUMBERS = {"read": 0, "write": 1, "readwrite": 2}
@@ -70,7 +72,7 @@ permissions = st.builds(
     lambda kind, wire: Permission(kind, *wire), st.sampled_from(sorted(NUMBERS)), wires()
 )
 roles = st.lists(st.lists(permissions, max_size=4), min_size=1, max_size=3).map(
-    lambda many: [EtcdRole(f"r{i}", tuple(each)) for i, each in enumerate(many)]
+    lambda many: [EtcdRole(f"r{i}", tuple(granted)) for i, granted in enumerate(many)]
 )
 
 
@@ -80,8 +82,10 @@ def model_of(held: list[EtcdRole]) -> AuthModel:
     for role in held:
         model.add_role(role.name)
         model.grant_role("u", role.name)
-        for one in role.permissions:
-            model.grant_permission(role.name, NUMBERS[one.kind], one.key, one.range_end)
+        for permission in role.permissions:
+            model.grant_permission(
+                role.name, NUMBERS[permission.kind], permission.key, permission.range_end
+            )
     return model
 
 
@@ -93,7 +97,7 @@ def distinct(held: list[EtcdRole]) -> list[EtcdRole]:
     ]
 
 
-@BUSY
+@NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
 def test_decisions_match_a_simple_model(held, wire, right: str) -> None:
     held = distinct(held)
@@ -101,7 +105,7 @@ def test_decisions_match_a_simple_model(held, wire, right: str) -> None:
     assert decide(held, right, span_of(*wire)).is_allowed == expected
 
 
-@BUSY
+@NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
 def test_parts_cover_the_range_with_their_permissions(held, wire, right: str) -> None:
     span = span_of(*wire)
@@ -116,39 +120,39 @@ def test_parts_cover_the_range_with_their_permissions(held, wire, right: str) ->
             assert right in piece.grant.permission.rights
         else:
             given_there = [p for role in held for p in role.permissions if right in p.rights]
-            assert not any(one.span.meets(piece.span) for one in given_there)
+            assert not any(item.span.overlaps(piece.span) for item in given_there)
     assert at == span.end
     assert decision.is_allowed == (not decision.missing)
 
 
-@BUSY
+@NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
 def test_missing_parts_are_complete(held, wire, right: str) -> None:
     """Granting exactly the missing intervals turns the no into a yes."""
     decision = decide(held, right, span_of(*wire))
-    mended = [Permission(right, *request_range(span)) for span in decision.missing]
-    assert decide([*held, EtcdRole("mend", tuple(mended))], right, span_of(*wire)).is_allowed
+    added = [Permission(right, *request_range(span)) for span in decision.missing]
+    assert decide([*held, EtcdRole("mend", tuple(added))], right, span_of(*wire)).is_allowed
 
 
-@BUSY
+@NO_DEADLINE
 @given(roles, wires())
 def test_starting_points_match_the_readable_keys(held, wire) -> None:
     span = span_of(*wire)
     roots = readable(held)
     assert decide(held, READ, span).is_allowed == any(root.covers(span) for root in roots)
-    for one, following in pairwise(roots):
-        assert one.end is not None
-        assert one.end < following.start
+    for item, following in pairwise(roots):
+        assert item.end is not None
+        assert item.end < following.start
 
 
-@BUSY
+@NO_DEADLINE
 @given(st.lists(wires(), max_size=6), keys)
 def test_merged_ranges_contain_the_same_keys(several, key: bytes) -> None:
     spans = [span_of(*wire) for wire in several]
     assert any(key in span for span in union(spans)) == any(key in span for span in spans)
 
 
-@BUSY
+@NO_DEADLINE
 @given(wires())
 def test_bounds_and_shapes_are_equivalent(wire) -> None:
     span = span_of(*wire)
@@ -197,12 +201,12 @@ def role(name: str, *grants: tuple[str, bytes, bytes]) -> EtcdRole:
 
 
 def test_neighbours_of_two_roles_decide_together_and_a_gap_is_named() -> None:
-    one, other = role("one", ("read", b"a", b"c")), role("other", ("read", b"c", b"e"))
-    decision = decide([one, other], READ, Span(b"a", b"e"))  # spec/auth.md case 6
+    item, other = role("one", ("read", b"a", b"c")), role("other", ("read", b"c", b"e"))
+    decision = decide([item, other], READ, Span(b"a", b"e"))  # spec/auth.md case 6
     assert [grant.role for grant in decision.deciding] == ["one", "other"]
-    gap = decide([one, role("other", ("read", b"d", b"e"))], READ, Span(b"a", b"e"))
+    gap = decide([item, role("other", ("read", b"d", b"e"))], READ, Span(b"a", b"e"))
     assert not gap.is_allowed
-    assert gap.is_partly
+    assert gap.is_partly_allowed
     assert gap.nearest_missing == Span(b"c", b"d")
 
 
@@ -233,27 +237,29 @@ def test_root_may_do_everything_without_a_permission() -> None:
 def test_previous_value_requires_read_permission() -> None:
     held = [role("w", ("write", b"k", b""))]
     span = span_of(b"k", b"")  # spec/auth.md case 7
-    assert judge(held, demands_of("put", span)).is_allowed
-    assert not judge(held, demands_of("put", span, sees_previous=True)).is_allowed
-    assert not judge(held, demands_of("delete", span, sees_previous=True)).is_allowed
+    assert evaluate(held, requirements_of("put", span)).is_allowed
+    assert not evaluate(held, requirements_of("put", span, sees_previous=True)).is_allowed
+    assert not evaluate(held, requirements_of("delete", span, sees_previous=True)).is_allowed
 
 
 def test_keys_of_a_lease_protect_it() -> None:
     held = [role("w", ("write", b"mine", b""))]
     span = span_of(b"mine", b"")  # spec/auth.md case 10
-    assert judge(held, demands_of("attach", span, lease_keys=[b"mine"])).is_allowed
-    answer = judge(held, demands_of("attach", span, lease_keys=[b"mine", b"theirs"]))
-    refused = [demand for demand, decision in answer.parts if not decision.is_allowed]
-    assert [demand.span for demand in refused] == [span_of(b"theirs", b"")]
+    assert evaluate(held, requirements_of("attach", span, lease_keys=[b"mine"])).is_allowed
+    answer = evaluate(held, requirements_of("attach", span, lease_keys=[b"mine", b"theirs"]))
+    refused = [requirement for requirement, decision in answer.parts if not decision.is_allowed]
+    assert [requirement.span for requirement in refused] == [span_of(b"theirs", b"")]
 
 
 def test_both_branches_and_the_compares_of_a_transaction_count() -> None:
     held = [role("r", ("readwrite", b"a", b"b"))]
-    assert judge(held, demands_of_txn("compare a1\nput a2\n\ndel --prev-kv a3 a4")).is_allowed
+    assert evaluate(
+        held, requirements_of_txn("compare a1\nput a2\n\ndel --prev-kv a3 a4")
+    ).is_allowed
     for foreign in ("compare z", "get z", "put z", "del z"):
-        answer = judge(held, demands_of_txn(f"put a1\n{foreign}"))
+        answer = evaluate(held, requirements_of_txn(f"put a1\n{foreign}"))
         assert [decision.is_allowed for _, decision in answer.parts] == [True, False]
-    wide = judge(held, demands_of_txn(r"get a \x00"))
+    wide = evaluate(held, requirements_of_txn(r"get a \x00"))
     assert wide.parts[0][0].span == Span(b"a", None)
 
 
@@ -263,13 +269,13 @@ def test_both_branches_and_the_compares_of_a_transaction_count() -> None:
 )
 def test_invalid_transaction_is_explained(text: str) -> None:
     with pytest.raises(NotATransaction, match=r"."):
-        demands_of_txn(text)
+        requirements_of_txn(text)
 
 
 def test_sufficient_roles_are_suggested() -> None:
     held = [role("one", ("read", b"a", b"c"))]
     others = [role("right", ("read", b"c", b"e")), role("wrong", ("write", b"c", b"e"))]
-    assert sufficient_roles(held, others, demands_of("read", Span(b"a", b"e"))) == ("right",)
+    assert sufficient_roles(held, others, requirements_of("read", Span(b"a", b"e"))) == ("right",)
 
 
 def test_users_with_access_to_a_range_are_determined() -> None:
@@ -287,27 +293,27 @@ def test_users_with_access_to_a_range_are_determined() -> None:
         ),
     )
     users, roles = principals_with_access(directory, span_of(b"/app/x", b""))
-    assert [(one.name, one.reads.is_allowed, one.writes.is_allowed) for one in users] == [
+    assert [(item.name, item.reads.is_allowed, item.writes.is_allowed) for item in users] == [
         ("root", True, True),
         ("rita", True, False),
         ("wolf", True, True),
     ]
-    assert [one.name for one in roles] == ["reader", "writer"]
+    assert [item.name for item in roles] == ["reader", "writer"]
     users, _ = principals_with_access(directory, Span(b"/app/", b"/app0"))
-    [wolf] = [one for one in users if one.name == "wolf"]
-    assert wolf.writes.is_partly
+    [wolf] = [item for item in users if item.name == "wolf"]
+    assert wolf.writes.is_partly_allowed
 
 
 @pytest.mark.parametrize(
-    ("version", "whole"),
+    ("version", "checks_range"),
     [
         *[("3.4.23", False), ("3.5.1", False), ("3.5.33", True), ("3.6.0", False)],
         *[("3.7.0-rc.1", False), ("3.7.1", True), ("3.8.0", True), ("", True), ("who knows", True)],
     ],
 )
-def test_releases_that_check_a_whole_watch_are_known(version: str, whole: bool) -> None:
+def test_releases_that_check_a_whole_watch_are_known(version: str, checks_range: bool) -> None:
     """Which releases check a whole watch (spec/watch.md A2)."""
-    assert checks_whole_watch(version) == whole
+    assert checks_whole_watch(version) == checks_range
     span = Span(b"a", None)
-    [demand] = demands_of("watch", span, watches_whole=whole)
-    assert demand.span == (span if whole else span_of(b"a", b""))
+    [requirement] = requirements_of("watch", span, watches_whole=checks_range)
+    assert requirement.span == (span if checks_range else span_of(b"a", b""))

@@ -15,11 +15,11 @@ from console import encryption as secrets
 from console.cluster_api import Reader, auth
 from console.cluster_api.client_pool import clients
 from console.domain.users.required_permissions import (
-    Demand,
+    Requirement,
     checks_whole_watch,
-    demands_of,
-    demands_of_txn,
-    judge,
+    evaluate,
+    requirements_of,
+    requirements_of_txn,
 )
 from console.domain.users.spans import Span, span_of
 from console.models import Cluster
@@ -51,7 +51,7 @@ def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
 def reader(guarded: ServerProcess, tmp_path, settings) -> Iterator[Reader]:
     """The console's own way to the cluster, as root."""
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
     yield Reader(
         Cluster(
             pk=-1,
@@ -60,44 +60,44 @@ def reader(guarded: ServerProcess, tmp_path, settings) -> Iterator[Reader]:
             etcd_password_encrypted=secrets.encrypt("root's"),
         )
     )
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
 
 
 @dataclass(slots=True)
-class World:
+class RandomData:
     """Random data: bounds for questions, and leases with their keys."""
 
-    dice: random.Random
+    rng: random.Random
     bounds: list[bytes]
     leases: dict[int, list[bytes]]
     watches_whole: bool
 
     def key(self) -> bytes:
-        return random_key(self.dice, self.bounds)
+        return random_key(self.rng, self.bounds)
 
     def wire(self) -> tuple[bytes, bytes]:
-        return random_wire(self.dice, self.bounds)
+        return random_wire(self.rng, self.bounds)
 
 
-def random_key(dice: random.Random, bounds: list[bytes]) -> bytes:
+def random_key(rng: random.Random, bounds: list[bytes]) -> bytes:
     """Any short key, mostly one near where a grant begins or ends."""
-    if bounds and dice.random() < 0.7:
-        near = dice.choice(bounds)
-        return dice.choice([near, near + dice.choice(BYTES), near[:-1] or near])
-    return b"".join(dice.choices(BYTES, k=dice.randint(1, 3)))
+    if bounds and rng.random() < 0.7:
+        near = rng.choice(bounds)
+        return rng.choice([near, near + rng.choice(BYTES), near[:-1] or near])
+    return b"".join(rng.choices(BYTES, k=rng.randint(1, 3)))
 
 
-def random_wire(dice: random.Random, bounds: list[bytes]) -> tuple[bytes, bytes]:
-    key = random_key(dice, bounds)
-    if dice.random() < 0.4:
+def random_wire(rng: random.Random, bounds: list[bytes]) -> tuple[bytes, bytes]:
+    key = random_key(rng, bounds)
+    if rng.random() < 0.4:
         return key, b""
-    if dice.random() < 0.15:
+    if rng.random() < 0.15:
         return key, b"\x00"
     later = [bound for bound in bounds if bound > key and bound != b"\x00"]
-    return key, min(later) if later and dice.random() < 0.5 else key + dice.choice([b"b", b"\xff"])
+    return key, min(later) if later and rng.random() < 0.5 else key + rng.choice([b"b", b"\xff"])
 
 
-def populate(root: Client, dice: random.Random) -> World:
+def populate(root: Client, rng: random.Random) -> RandomData:
     """Users and roles through a client without a name: authentication is off until the end."""
 
     def do(pick, request):
@@ -106,22 +106,22 @@ def populate(root: Client, dice: random.Random) -> World:
     bounds: list[bytes] = []
     for number in range(ROLES):
         do(lambda s: s.auth.RoleAdd, rpc_pb2.AuthRoleAddRequest(name=f"r{number}"))
-        for _ in range(dice.randint(1, 5)):
-            key, end = random_wire(dice, bounds)
+        for _ in range(rng.randint(1, 5)):
+            key, end = random_wire(rng, bounds)
             bounds += [key, *([end] if end not in (b"", b"\x00") else [])]
-            perm = auth_pb2.Permission(permType=dice.randrange(3), key=key, range_end=end)
+            perm = auth_pb2.Permission(permType=rng.randrange(3), key=key, range_end=end)
             request = rpc_pb2.AuthRoleGrantPermissionRequest(name=f"r{number}", perm=perm)
             do(lambda s: s.auth.RoleGrantPermission, request)
     for number in range(USERS):
         name = f"u{number}"
         do(lambda s: s.auth.UserAdd, rpc_pb2.AuthUserAddRequest(name=name, password="pw"))
-        for role in dice.sample(range(ROLES), dice.randint(0, 5)):
+        for role in rng.sample(range(ROLES), rng.randint(0, 5)):
             request = rpc_pb2.AuthUserGrantRoleRequest(user=name, role=f"r{role}")
             do(lambda s: s.auth.UserGrantRole, request)
     leases = {}
     for number in range(1, LEASES + 1):
         do(lambda s: s.lease.LeaseGrant, rpc_pb2.LeaseGrantRequest(ID=number, TTL=3000))
-        leases[number] = sorted({random_key(dice, bounds) for _ in range(number // 3)})
+        leases[number] = sorted({random_key(rng, bounds) for _ in range(number // 3)})
         for key in leases[number]:
             do(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key, lease=number))
     do(lambda s: s.auth.UserAdd, rpc_pb2.AuthUserAddRequest(name="root", password="root's"))
@@ -133,7 +133,7 @@ def populate(root: Client, dice: random.Random) -> World:
         lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), CALL_SECONDS_MAX
     ).version
     do(lambda s: s.auth.AuthEnable, rpc_pb2.AuthEnableRequest())
-    return World(dice, bounds, leases, checks_whole_watch(version))
+    return RandomData(rng, bounds, leases, checks_whole_watch(version))
 
 
 def is_allowed(call) -> bool:
@@ -159,74 +159,74 @@ def watch(client: Client, key: bytes, end: bytes) -> bool:
     return not first.canceled
 
 
-class Asking:
+class RandomRequest:
     """One random question: what the console demands, and the server's answer."""
 
-    def __init__(self, world: World, client: Client) -> None:
-        self.world = world
+    def __init__(self, test_data: RandomData, client: Client) -> None:
+        self.test_data = test_data
         self.client = client
-        self.dice = world.dice
+        self.rng = test_data.rng
 
-    def ask(self, verb: str) -> tuple[list[Demand], bool]:
+    def ask(self, verb: str) -> tuple[list[Requirement], bool]:
         return getattr(self, verb)()
 
-    def read(self) -> tuple[list[Demand], bool]:
-        key, end = self.world.wire()
+    def read(self) -> tuple[list[Requirement], bool]:
+        key, end = self.test_data.wire()
         request = rpc_pb2.RangeRequest(key=key, range_end=end, limit=1)
-        said = is_allowed(lambda: self.client.read(lambda s: s.kv.Range, request, 10))
-        return demands_of("read", span_of(key, end)), said
+        allowed = is_allowed(lambda: self.client.read(lambda s: s.kv.Range, request, 10))
+        return requirements_of("read", span_of(key, end)), allowed
 
-    def put(self, lease: int = 0) -> tuple[list[Demand], bool]:
-        key, sees = self.world.key(), self.dice.random() < 0.3
+    def put(self, lease: int = 0) -> tuple[list[Requirement], bool]:
+        key, sees = self.test_data.key(), self.rng.random() < 0.3
         request = rpc_pb2.PutRequest(key=key, prev_kv=sees, lease=lease)
-        said = is_allowed(lambda: self.client.write(lambda s: s.kv.Put, request, 10))
-        attached = self.world.leases.get(lease, [])
+        allowed = is_allowed(lambda: self.client.write(lambda s: s.kv.Put, request, 10))
+        attached = self.test_data.leases.get(lease, [])
         verb = "attach" if lease else "put"
-        wanted = demands_of(verb, span_of(key, b""), sees_previous=sees, lease_keys=attached)
-        if said:
+        wanted = requirements_of(verb, span_of(key, b""), sees_previous=sees, lease_keys=attached)
+        if allowed:
             self._moved(key, lease)
-        return wanted, said
+        return wanted, allowed
 
-    def attach(self) -> tuple[list[Demand], bool]:
-        return self.put(self.dice.choice(sorted(self.world.leases)))
+    def attach(self) -> tuple[list[Requirement], bool]:
+        return self.put(self.rng.choice(sorted(self.test_data.leases)))
 
     def _moved(self, key: bytes, lease: int = 0) -> None:
         """A key that was put or deleted hangs on the lease it was put with, and no other."""
-        for number, attached in self.world.leases.items():
+        for number, attached in self.test_data.leases.items():
             if key in attached and number != lease:
                 attached.remove(key)
             if key not in attached and number == lease:
                 attached.append(key)
 
-    def delete(self) -> tuple[list[Demand], bool]:
-        (key, end), sees = self.world.wire(), self.dice.random() < 0.3
+    def delete(self) -> tuple[list[Requirement], bool]:
+        (key, end), sees = self.test_data.wire(), self.rng.random() < 0.3
         request = rpc_pb2.DeleteRangeRequest(key=key, range_end=end, prev_kv=sees)
-        said = is_allowed(lambda: self.client.write(lambda s: s.kv.DeleteRange, request, 10))
+        allowed = is_allowed(lambda: self.client.write(lambda s: s.kv.DeleteRange, request, 10))
         span = span_of(key, end)
-        if said:
+        if allowed:
             self._deleted(span)
-        return demands_of("delete", span, sees_previous=sees), said
+        return requirements_of("delete", span, sees_previous=sees), allowed
 
     def _deleted(self, span: Span) -> None:
-        for attached in self.world.leases.values():
+        for attached in self.test_data.leases.values():
             attached[:] = [key for key in attached if key not in span]
 
-    def watch(self) -> tuple[list[Demand], bool]:
-        key, end = self.world.wire()
-        span, whole = span_of(key, end), self.world.watches_whole
-        return demands_of("watch", span, watches_whole=whole), watch(self.client, key, end)
+    def watch(self) -> tuple[list[Requirement], bool]:
+        key, end = self.test_data.wire()
+        span, checks_range = span_of(key, end), self.test_data.watches_whole
+        return requirements_of("watch", span, watches_whole=checks_range), watch(
+            self.client, key, end
+        )
 
-    def txn(self) -> tuple[list[Demand], bool]:
+    def txn(self) -> tuple[list[Requirement], bool]:
         """A compare that fails, so that the write in the success branch is checked but never
         executed; both branches have reads. Keys are in the console's text form."""
         never = b"a\x00never"
         request = rpc_pb2.TxnRequest()
         request.compare.add(key=never, target="VERSION", result="GREATER", version=10**9)
         lines = [f"compare {typed(never)}"]
-        for verb in self.dice.sample(
-            ["compare", "get", "get", self.dice.choice(["put", "del"])], 2
-        ):
-            key, end = self.world.wire() if verb != "put" else (self.world.key(), b"")
+        for verb in self.rng.sample(["compare", "get", "get", self.rng.choice(["put", "del"])], 2):
+            key, end = self.test_data.wire() if verb != "put" else (self.test_data.key(), b"")
             lines.append(" ".join([verb, *(typed(part) for part in (key, end) if part)]))
             if verb == "compare":
                 request.compare.add(key=key, range_end=end, target="VERSION", version=99)
@@ -235,10 +235,10 @@ class Asking:
             elif verb == "del":
                 request.success.add(request_delete_range={"key": key, "range_end": end})
             else:
-                branch = self.dice.choice([request.success, request.failure])
+                branch = self.rng.choice([request.success, request.failure])
                 branch.add(request_range={"key": key, "range_end": end, "limit": 1})
-        said = is_allowed(lambda: self.client.write(lambda s: s.kv.Txn, request, 10))
-        return demands_of_txn("\n".join(lines)), said
+        allowed = is_allowed(lambda: self.client.write(lambda s: s.kv.Txn, request, 10))
+        return requirements_of_txn("\n".join(lines)), allowed
 
 
 def typed(data: bytes) -> str:
@@ -246,26 +246,26 @@ def typed(data: bytes) -> str:
 
 
 def test_tester_agrees_with_the_server(guarded: ServerProcess, reader: Reader) -> None:
-    dice = random.Random(20_25)
+    rng = random.Random(20_25)
     bare = guarded.client()
-    world = populate(bare, dice)
+    test_data = populate(bare, rng)
     bare.close()
     names = auth.user_names(reader)
     assert names == sorted([*(f"u{i}" for i in range(USERS)), "root"])
-    people = {
+    clients = {
         name: Client(ClientConfig((guarded.client_endpoint,), user=name, password="pw"))
         for name in names
         if name != "root"
     }
-    held = {name: auth.roles(reader, auth.user(reader, name).roles) for name in people}
+    held = {name: auth.roles(reader, auth.user(reader, name).roles) for name in clients}
     seen: Counter[tuple[str, bool]] = Counter()
     for _ in range(CHECKS):
-        name, verb = dice.choice(sorted(people)), dice.choice(VERBS)
-        demands, said = Asking(world, people[name]).ask(verb)
-        answer = judge(held[name], demands)
-        assert answer.is_allowed == said, (name, verb, demands, held[name])
-        seen[verb, said] += 1
-    for client in people.values():
+        name, verb = rng.choice(sorted(clients)), rng.choice(VERBS)
+        requirements, allowed = RandomRequest(test_data, clients[name]).ask(verb)
+        answer = evaluate(held[name], requirements)
+        assert answer.is_allowed == allowed, (name, verb, requirements, held[name])
+        seen[verb, allowed] += 1
+    for client in clients.values():
         client.close()
     for verb in VERBS:  # a question that always has the same answer asks nothing
         assert min(seen[verb, True], seen[verb, False]) > 20, seen

@@ -11,7 +11,9 @@ from console.domain.users.roots import PIECES_MAX, Root, pieces_of, roots_of
 from console.domain.users.spans import Span, span_of
 from kvserver.client.key_ranges import prefix_range
 
-BUSY = settings(deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+NO_DEADLINE = settings(
+    deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 """The duration of an example only depends on the machine."""
 
 EVERYTHING = Span(b"", None)
@@ -55,7 +57,7 @@ def test_starting_points_are_limited_to_the_requested_range() -> None:
 ends = st.binary(max_size=2).map(lambda tail: b"k" + tail)
 
 
-@BUSY
+@NO_DEADLINE
 @given(ends, ends, st.binary(max_size=3).map(lambda tail: b"k" + tail))
 def test_starting_points_cover_the_same_keys_once(start: bytes, end: bytes, key: bytes) -> None:
     span = Span(start, end)

@@ -119,7 +119,7 @@ def test_yaml_is_distinguished_from_text(value: bytes, is_yaml: bool) -> None:
 
 
 def test_highlighted_yaml_keeps_comments_and_escapes_markup() -> None:
-    [decoder] = [one for one in DECODERS if one.name == "yaml"]
+    [decoder] = [item for item in DECODERS if item.name == "yaml"]
     value = b"# keep me\na: <script>alert(1)</script>\n"
     decoded = decoder.decode(value)
     assert decoded.html is not None

@@ -22,14 +22,14 @@ from kvserver.client.backup import backup_record, backup_records
 from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import numbers, plain, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 
 
 @pytest.fixture(autouse=True)
 def directory(settings, tmp_path, monkeypatch):
-    sampler_forgets()
+    clear_sampler_cache()
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
     settings.SNAPSHOT_DIR = tmp_path / "kept"
     (settings.SNAPSHOT_DIR / "one").mkdir(parents=True)

@@ -16,7 +16,7 @@ from django.utils.timezone import now
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import remember
 from console.cluster_api.snapshots import BackupError, BackupStatus, SnapshotStream, backup_status
-from console.domain.backups.archive import Archive, ArchiveError, Kept, to_remove
+from console.domain.backups.archive import Archive, ArchiveError, SavedSnapshot, to_remove
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import scheduler
@@ -36,14 +36,14 @@ from kvserver.client.observation import Member, MemberStatus
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, errors, numbers, states
 from tests.support.observations import health_of
 
 
 @pytest.fixture(autouse=True)
 def directory(settings, tmp_path):
-    sampler_forgets()
+    clear_sampler_cache()
     settings.SNAPSHOT_DIR = tmp_path / "kept"
     return settings.SNAPSHOT_DIR
 
@@ -286,8 +286,8 @@ def test_restarted_console_marks_unfinished_snapshots_as_failed(cluster, olga, d
 DAY = datetime(2026, 1, 31, 12, tzinfo=UTC)
 
 
-def aged(*days: int) -> list[Kept]:
-    return [Kept(day, DAY - timedelta(days=day)) for day in days]
+def aged(*days: int) -> list[SavedSnapshot]:
+    return [SavedSnapshot(day, DAY - timedelta(days=day)) for day in days]
 
 
 @pytest.mark.parametrize(

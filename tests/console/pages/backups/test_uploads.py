@@ -19,7 +19,7 @@ from console.jobs import scheduler
 from console.models import AuditRow, Job
 from console.monitoring.sampler import sampler
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.store import Store
 
 
@@ -43,7 +43,7 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def backup(cluster, store: Store, prefix: bytes) -> bytes:
     """The output of `snapshot save`."""
     store.put(prefix + b"kept", b"in the backup")
-    sampler_forgets()
+    clear_sampler_cache()
     [row] = sampler.snapshot(cluster).health.rows
     from console.cluster_api import Reader
 
@@ -135,8 +135,8 @@ def test_upload_is_deleted_manually_or_after_some_days(olga, backup, directory: 
     assert AuditRow.objects.filter(action="remove upload", target=name).exists()
     send(olga, backup)
     [name] = kept(directory)
-    assert scheduler.remove_past_uploads(now() + uploads.KEPT - timedelta(minutes=1)) == 0
-    assert scheduler.remove_past_uploads(now() + uploads.KEPT + timedelta(minutes=1)) == 1
+    assert scheduler.remove_expired_uploads(now() + uploads.KEPT - timedelta(minutes=1)) == 0
+    assert scheduler.remove_expired_uploads(now() + uploads.KEPT + timedelta(minutes=1)) == 1
     assert list(directory.rglob("*.sqlite3")) == [] and kept(directory) == []
 
 
@@ -147,7 +147,7 @@ def test_only_uploads_are_removed(olga, directory: Path) -> None:
     address = reverse("remove_upload", args=["one"])
     for name in (saved.name, "../one/" + saved.name, "upload-20260101T000000Z-none.db", ""):
         assert olga.post(address, {"file": name}).status_code in {400, 404}, name
-    scheduler.remove_past_uploads(now() + timedelta(days=400))
+    scheduler.remove_expired_uploads(now() + timedelta(days=400))
     assert saved.exists()
 
 

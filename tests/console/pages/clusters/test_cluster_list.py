@@ -11,14 +11,14 @@ from console.models import Cluster, Snapshot
 from kvserver.client import Endpoint
 from kvserver.client.observer import certificate_end
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import plain, states
 from tests.support.ports import free_ports
 
 
 @pytest.fixture(autouse=True)
 def asks_again() -> None:
-    sampler_forgets()
+    clear_sampler_cache()
 
 
 @pytest.fixture

@@ -21,9 +21,9 @@ from tests.support.servers import ServerProcess
 @pytest.fixture
 def own_key(settings, tmp_path) -> Iterator[None]:
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
     yield
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
 @pytest.fixture
 def browser(db, guarded: ServerProcess, tmp_path, settings):
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
     cluster = Cluster.objects.create(
         slug="g",
         name="g",
@@ -46,7 +46,7 @@ def browser(db, guarded: ServerProcess, tmp_path, settings):
         etcd_password_encrypted=secrets.encrypt("pw"),
     )
     yield browser_of(make_account("eddie", cluster, Role.EDITOR))
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
 
 
 def test_unreadable_keys_are_explained_and_others_shown(browser) -> None:
@@ -74,7 +74,7 @@ def test_overview_works_with_limited_permissions(browser) -> None:
 def test_lost_encryption_key_is_explained(browser, settings, tmp_path) -> None:
     clients.close()
     settings.ENCRYPTION_KEY_FILE = tmp_path / "another"
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
     answer = browser.get(reverse("keys", args=["g"]))
     assert answer.status_code == 500
     with pytest.raises(secrets.SecretLost) as lost:

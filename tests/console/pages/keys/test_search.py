@@ -66,11 +66,11 @@ def test_search_finds_every_match_once(pairs, data, case, values) -> None:
 def test_steps_are_bounded_by_calls_matches_bytes_and_time(monkeypatch) -> None:
     pairs = {b"%06d" % n: b"x" * 1000 for n in range(30_000)}
     step = scan(asked(pairs), EVERYTHING, Needle(b"nothing"))
-    assert (step.scanned, step.calls) == (20_000, search.CALLS_A_STEP)
+    assert (step.scanned, step.calls) == (20_000, search.CALLS_PER_STEP)
     few = {key: pairs[key] for key in list(pairs)[:5000]}
-    assert len(scan(asked(few), EVERYTHING, Needle(b"0")).matches) == search.MATCHES_A_STEP
+    assert len(scan(asked(few), EVERYTHING, Needle(b"0")).matches) == search.MATCHES_PER_STEP
     assert scan(asked(few), EVERYTHING, Needle(b"nope"), is_out_of_time=lambda: True).calls == 1
-    monkeypatch.setattr(search, "BYTES_A_STEP", 150_000)
+    monkeypatch.setattr(search, "BYTES_PER_STEP", 150_000)
     assert scan(asked(few), EVERYTHING, Needle(b"nope", in_values=True)).scanned == 200
     assert whole(few, Needle(b"0")) == sorted(few)  # the bound on matches loses none
 
@@ -79,9 +79,9 @@ def test_excerpt_contains_the_match() -> None:
     value = b"a" * 100 + b"NEEDLE" + b"b" * 100
     found = Needle(b"needle", ignores_case=True, in_values=True).find(Key(b"k", value, 1, 1, 1, 0))
     assert found is not None
-    assert (found.hit, len(found.before), len(found.behind)) == (b"NEEDLE", 48, 48)
+    assert (found.hit, len(found.before), len(found.after)) == (b"NEEDLE", 48, 48)
     assert found.is_cut_before
-    assert found.is_cut_behind
+    assert found.is_cut_after
 
 
 # --- served ---------------------------------------------------------------------------------------
@@ -89,10 +89,10 @@ def test_excerpt_contains_the_match() -> None:
 
 @pytest.fixture
 def small_steps(monkeypatch) -> None:
-    monkeypatch.setattr(search, "KEYS_A_CALL", 5)
-    monkeypatch.setattr(search, "CALLS_A_STEP", 2)
-    monkeypatch.setattr(search, "VALUES_A_CALL", 5)
-    monkeypatch.setattr(search, "VALUE_CALLS_A_STEP", 2)
+    monkeypatch.setattr(search, "KEYS_PER_CALL", 5)
+    monkeypatch.setattr(search, "CALLS_PER_STEP", 2)
+    monkeypatch.setattr(search, "VALUES_PER_CALL", 5)
+    monkeypatch.setattr(search, "VALUE_CALLS_PER_STEP", 2)
 
 
 @pytest.mark.parametrize("where", ["", "values"])

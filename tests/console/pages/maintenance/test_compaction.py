@@ -10,7 +10,7 @@ from console.domain.roles import Role
 from console.models import AuditRow
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import counts, errors, fact, plain, states, text_of
 from tests.console.support.store import Store
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.also_on_etcd
 
 @pytest.fixture
 def as_operator(cluster):
-    sampler_forgets()
+    clear_sampler_cache()
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
 
 

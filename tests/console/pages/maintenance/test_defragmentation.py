@@ -16,8 +16,8 @@ from console.models import Account, AuditRow, Cluster, Job
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.free_pages import fill_and_free, wait_until_free
-from tests.console.support.health import sampler_forgets
-from tests.console.support.leader import wait_level
+from tests.console.support.health import clear_sampler_cache
+from tests.console.support.leader import wait_until_in_sync
 from tests.console.support.pages import cell, errors, fact, plain, states, texts
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
@@ -30,7 +30,7 @@ SECONDS_MAX = 60
 def at_once(monkeypatch) -> None:
     """Jobs are worked off before the response; threads have tests of their own in the browser."""
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
-    sampler_forgets()
+    clear_sampler_cache()
 
 
 @pytest.fixture
@@ -139,7 +139,7 @@ def test_hashes_of_a_sole_member_are_shown(as_operator, store) -> None:
 @pytest.fixture(scope="module", params=kinds())
 def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
     with running_cluster(request.param, tmp_path_factory.mktemp("rolling"), size=3) as servers:
-        wait_level(servers)
+        wait_until_in_sync(servers)
         yield servers
         clients.close()
 
@@ -156,7 +156,7 @@ def test_three_members_are_defragmented_in_order_with_the_leader_last(as_operato
     client = three[0].client()
     fill_and_free(Store(client))
     wait_until_free(client, three)
-    wait_level(three)
+    wait_until_in_sync(three)
     status = client.read(lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), CALL_SECONDS_MAX)
     client.close()
     url = reverse("defragment_all", args=["three"])

@@ -15,7 +15,7 @@ from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
 from kvserver.client import CallFailed
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import states, text_of
 from tests.console.support.store import Store
 from tests.support.clusters import running_cluster
@@ -46,7 +46,7 @@ def full(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServerProce
 @pytest.fixture
 def as_operator(db: None, full: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> Browser:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
-    sampler_forgets()
+    clear_sampler_cache()
     cluster = Cluster.objects.create(slug="full", name="full", endpoints=full.client_url)
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
 

@@ -12,7 +12,12 @@ from django.urls import reverse
 
 from console.cluster_api.client_pool import clients
 from console.cluster_api.member_comparison import read_on_members
-from console.domain.maintenance.member_comparison import MemberAnswer, Reading, judged, marked
+from console.domain.maintenance.member_comparison import (
+    MemberAnswer,
+    Reading,
+    compare_readings,
+    summarize,
+)
 from console.domain.maintenance.plan import MemberHash
 from console.domain.maintenance.preflight import data_checks, space_checks
 from console.domain.records import Key
@@ -22,8 +27,8 @@ from kvserver.client import EndpointResult
 from kvserver.client.observation import Member, MemberStatus
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
-from tests.console.support.leader import lead, wait_level
+from tests.console.support.health import clear_sampler_cache
+from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import cell, numbers, states, text_of
 from tests.console.support.store import Store
 from tests.support.clusters import running_cluster
@@ -47,17 +52,19 @@ def members_in(sentence: str) -> list[str]:
 
 def test_equal_values_are_consistent() -> None:
     one = said(9, b"v")
-    rows = marked([reading("a", one, one), reading("b", one, one)])
+    rows = compare_readings([reading("a", one, one), reading("b", one, one)])
     assert not any(row.differs or row.is_old or row.behind for row in rows)
-    assert judged(rows, 9)[0] == "ok"
+    assert summarize(rows, 9)[0] == "ok"
 
 
 def test_different_value_at_the_same_revision_is_marked() -> None:
     good, bad = said(9, b"v"), said(9, b"w")
-    rows = marked([reading("a", good, good), reading("b", good, bad), reading("c", good, good)])
+    rows = compare_readings(
+        [reading("a", good, good), reading("b", good, bad), reading("c", good, good)]
+    )
     assert [row.differs for row in rows] == [False, True, False]
     assert not any(row.is_old for row in rows)  # different, and not because it is behind
-    level, sentence = judged(rows, 9)
+    level, sentence = summarize(rows, 9)
     assert level == "danger"
     assert "at revision 9" in sentence
 
@@ -65,17 +72,17 @@ def test_different_value_at_the_same_revision_is_marked() -> None:
 def test_outdated_serializable_value_is_not_marked_as_different() -> None:
     new, old = said(9, b"w", 9), said(7, b"v", 5)
     at_seven = said(9, b"v", 5)
-    rows = marked([reading("m1", new, new, at_seven), reading("m2", new, old, at_seven)])
+    rows = compare_readings([reading("m1", new, new, at_seven), reading("m2", new, old, at_seven)])
     assert [(row.differs, row.is_old, row.behind) for row in rows] == [
         (False, False, 0),
         (False, True, 2),
     ]
-    level, sentence = judged(rows, 7)
+    level, sentence = summarize(rows, 7)
     assert (level, numbers(sentence), members_in(sentence)) == ("warn", [7, 2], ["m2"])
 
 
 def test_deletion_that_one_member_lacks_is_shown_as_outdated() -> None:
-    rows = marked(
+    rows = compare_readings(
         [
             reading("a", said(9, None), said(9, None), said(8, b"v")),
             reading("b", said(9, None), said(8, b"v")),
@@ -85,7 +92,7 @@ def test_deletion_that_one_member_lacks_is_shown_as_outdated() -> None:
 
 
 def test_member_with_a_lower_revision_and_the_same_key_is_current() -> None:
-    rows = marked(
+    rows = compare_readings(
         [reading("a", said(9, b"v"), said(9, b"v")), reading("b", said(9, b"v"), said(8, b"v"))]
     )
     assert [(row.is_old, row.behind) for row in rows] == [(False, 0), (False, 1)]
@@ -93,11 +100,11 @@ def test_member_with_a_lower_revision_and_the_same_key_is_current() -> None:
 
 def test_silent_and_unconfirmed_members_are_named() -> None:
     one, gone = said(9, b"v"), MemberAnswer(failure="connection refused")
-    rows = marked([reading("m1", gone, one), reading("m2", gone, gone)])
-    level, sentence = judged(rows, 9)
+    rows = compare_readings([reading("m1", gone, one), reading("m2", gone, gone)])
+    level, sentence = summarize(rows, 9)
     assert level == "warn"
     assert members_in(sentence) == ["m1", "m2"]
-    assert judged(marked([reading("m2", gone, gone)]), 0)[0] == "danger"
+    assert summarize(compare_readings([reading("m2", gone, gone)]), 0)[0] == "danger"
 
 
 def test_space_is_checked_member_by_member() -> None:
@@ -145,7 +152,7 @@ def three(request, tmp_path_factory) -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture
 def olga(db, three: list[ServerProcess]) -> Browser:
-    sampler_forgets()
+    clear_sampler_cache()
     endpoints = "\n".join(server.client_url for server in three)
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
@@ -156,7 +163,7 @@ def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
     client = three[0].client()
     store = Store(client)
     revision = store.put(prefix, b"<script>alert(1)</script>")
-    lead(three, three[0])  # who dies is not who leads, and nobody lags behind
+    make_leader(three, three[0])  # who dies is not who leads, and nobody lags behind
     url = reverse("compare_key", args=["three"])
     text = olga.get(url, {"key": prefix.decode()}).text
     assert cell(text, "Read") == ["linearizable", "serializable", "at one revision"] * 3
@@ -166,13 +173,13 @@ def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
     assert f"--endpoints={three[1].client_url} get --consistency=s" in text.replace("&#x27;", "'")
     three[2].kill()
     try:
-        sampler_forgets()
+        clear_sampler_cache()
         text = olga.get(url, {"key": prefix.decode()}).text
         assert (states(text), members_in(text_of(text, ".status-text"))) == (["warn"], ["m2"])
         assert "connection refused" in text
     finally:
         three[2].spawn()
-        wait_level(three)
+        wait_until_in_sync(three)
         client.close()
 
 

@@ -12,20 +12,20 @@ from console.cluster_api import ClusterError, Compacted, Reader, TooLarge, walk
 from console.cluster_api.walk import Walk
 from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.reclaim import record_bytes
-from console.domain.maintenance.sizes import FileSizes, Weight, bar, findings, forecast, total
+from console.domain.maintenance.sizes import FileSizes, PrefixUsage, bar, findings, forecast, total
 from console.domain.records import Event, History, Key
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import worker as jobs
 from console.jobs.maintenance import size_scan as sizes_job
-from console.jobs.maintenance.size_scan import Dependencies, stages, weights_of
+from console.jobs.maintenance.size_scan import Dependencies, stages, usage_by_prefix
 from console.models import AuditRow, Job, PrefixSize, Sample
 from console.monitoring.past_samples import revisions_before, sizes_in_use
 from kvserver.client.observation import Member, MemberStatus
 from kvserver.proto import kv_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.events import history
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, counts, fact, numbers, plain, states
 from tests.support.observations import health_of
 
@@ -37,7 +37,7 @@ def key(name: bytes, value: bytes = b"v", version: int = 1, lease: int = 0) -> K
 
 
 def test_size_scan_counts_live_keys_and_old_versions() -> None:
-    weight = Weight()
+    weight = PrefixUsage()
     weight.live(key(b"/a", b"12345"))
     weight.live(key(b"/b", b"", version=3))
     weight.live(key(b"/c", b"", lease=7))
@@ -58,8 +58,8 @@ def file(size: int, in_use: int, quota: int = 0) -> FileSizes:
 
 def test_largest_prefix_is_named_first() -> None:
     groups = [
-        (b"/blobs/", Weight(live_keys=3, live_bytes=6 * MIB)),
-        (b"/a/", Weight(live_bytes=MIB)),
+        (b"/blobs/", PrefixUsage(live_keys=3, live_bytes=6 * MIB)),
+        (b"/a/", PrefixUsage(live_bytes=MIB)),
     ]
     [first] = findings([], groups, 0)
     assert (first.prefix, first.action) == (b"/blobs/", "keys")
@@ -67,26 +67,26 @@ def test_largest_prefix_is_named_first() -> None:
 
 
 def test_each_finding_has_its_action() -> None:
-    assert findings([file(100, 95)], [(b"/a/", Weight(live_keys=5, live_bytes=MIB))], 9) == []
+    assert findings([file(100, 95)], [(b"/a/", PrefixUsage(live_keys=5, live_bytes=MIB))], 9) == []
     [quota] = findings([file(90, 90, 100)], [], 0)
     assert (quota.level, quota.action) == ("danger", "compact")
     [loose] = findings([file(100, 50)], [], 0)
     assert (loose.level, loose.action) == ("warn", "defragment_all")
-    old = Weight(live_keys=500, live_bytes=MIB, old_versions=400, old_bytes=MIB)
+    old = PrefixUsage(live_keys=500, live_bytes=MIB, old_versions=400, old_bytes=MIB)
     [retained] = findings([], [(b"/a/", old)], 900)
     assert (retained.level, retained.action) == ("warn", "compact")
     assert numbers(retained.description) == [50, 400, 0, 900]
-    churn = Weight(live_keys=2, live_bytes=90 * MIB, old_versions=400, old_bytes=MIB)
+    churn = PrefixUsage(live_keys=2, live_bytes=90 * MIB, old_versions=400, old_bytes=MIB)
     [rewritten] = findings([], [(b"/a/", churn)], 900)
     assert (rewritten.action, rewritten.prefix) == ("compact", b"/a/")
     assert numbers(rewritten.description) == [400, 2, 200]
-    once = Weight(live_keys=500, live_bytes=MIB, untouched_keys=400)
+    once = PrefixUsage(live_keys=500, live_bytes=MIB, untouched_keys=400)
     [forgotten] = findings([], [(b"/a/", once)], 900)
     assert (forgotten.action, forgotten.prefix) == ("keys", b"/a/")
 
 
 def test_most_important_finding_comes_first() -> None:
-    old = Weight(live_keys=20, live_bytes=MIB, old_versions=400, old_bytes=MIB)
+    old = PrefixUsage(live_keys=20, live_bytes=MIB, old_versions=400, old_bytes=MIB)
     found = findings([file(100, 50), file(95, 95, 100)], [(b"/a/", old)], 900)
     assert [one.level for one in found] == ["danger", "warn", "warn", "info"]
 
@@ -194,7 +194,7 @@ def dependencies(events: list[Event], pages: Pages, **more) -> Dependencies:
 
 @pytest.fixture
 def olga(cluster):
-    sampler_forgets()
+    clear_sampler_cache()
     return make_account("olga", cluster, Role.OPERATOR)
 
 
@@ -213,14 +213,14 @@ def test_size_scan_stores_its_sums(cluster, olga) -> None:
     job = scan(cluster, olga, dependencies(EVENTS, pages))
     assert job.state == "done"
     assert [step["state"] for step in job.steps] == ["done"] * 4
-    sums = weights_of(job, 1)
+    sums = usage_by_prefix(job, 1)
     assert {k: (v.live_keys, v.old_versions, v.tombstones, v.writes) for k, v in sums.items()} == {
         b"/a/": (1, 1, 0, 2),
         b"/b/": (0, 1, 1, 2),
         b"": (1, 0, 0, 0),
     }
     assert job.result["leases"] == 3
-    assert weights_of(job, 0)[b""].writes == 4
+    assert usage_by_prefix(job, 0)[b""].writes == 4
 
 
 def test_stopped_size_scan_shows_its_partial_result(cluster, olga, monkeypatch) -> None:
@@ -237,7 +237,7 @@ def test_stopped_size_scan_shows_its_partial_result(cluster, olga, monkeypatch) 
     job = scan(cluster, olga, dependencies(EVENTS, pages))
     assert job.state == "aborted"
     assert [step["state"] for step in job.steps] == ["done", "aborted", "not run", "not run"]
-    assert 0 < weights_of(job, 0)[b""].live_keys < 2500
+    assert 0 < usage_by_prefix(job, 0)[b""].live_keys < 2500
     assert "partly-scanned" in states(browser_of(olga).get(reverse("sizes", args=["one"])))
 
 
@@ -248,7 +248,7 @@ def test_unreachable_cluster_ends_the_size_scan_with_its_error(cluster, olga) ->
     job = scan(cluster, olga, dependencies(EVENTS, Pages({b"a": b"1"}), replay=gone))
     assert (job.state, job.steps[2]["state"]) == ("stopped", "failed")
     assert job.steps[2]["detail"] == "UNAVAILABLE: connection refused"
-    assert weights_of(job, 0)[b""].live_keys == 1
+    assert usage_by_prefix(job, 0)[b""].live_keys == 1
 
 
 def test_stalled_replay_ends_the_size_scan(cluster, olga) -> None:
@@ -271,7 +271,7 @@ def test_size_scan_continues_after_the_last_block(cluster, olga) -> None:
 
     job = scan(cluster, olga, dependencies([], Pages({}), replay=blocks))
     assert asked == [2, 5, 8]
-    assert weights_of(job, 0)[b""].writes == len(EVENTS)
+    assert usage_by_prefix(job, 0)[b""].writes == len(EVENTS)
     assert job.result["read_to"] == 9
 
 
@@ -328,7 +328,7 @@ def test_size_scan_works_from_the_button_to_the_result(
     assert answer.headers["Location"] == reverse("job", args=["one", job.pk])
     assert (job.state, job.detail) == ("done", "")
     assert AuditRow.objects.get().action == "scan sizes"
-    sums = weights_of(job, 3)
+    sums = usage_by_prefix(job, 3)
     hot = sums[prefix + b"hot/"]
     assert (hot.live_keys, hot.old_versions, hot.writes) == (1, 5, 6)
     assert hot.old_bytes == 5 * record_bytes(prefix + b"hot/key", 1000)

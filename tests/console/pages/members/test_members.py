@@ -18,8 +18,8 @@ from console.models import AuditRow, Cluster
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
-from tests.console.support.leader import wait_level
+from tests.console.support.health import clear_sampler_cache
+from tests.console.support.leader import wait_until_in_sync
 from tests.console.support.pages import Page, counts, errors, fact, plain, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import join, running_cluster
@@ -44,7 +44,7 @@ def base(kind: str, tmp_path_factory) -> Path:
 @pytest.fixture(scope="module")
 def three(kind: str, base: Path) -> Iterator[list[ServerProcess]]:
     with running_cluster(kind, base, size=3) as servers:
-        wait_level(servers)
+        wait_until_in_sync(servers)
         yield servers
         clients.close()
 
@@ -73,7 +73,7 @@ def settled(three: list[ServerProcess]) -> None:
 
 @pytest.fixture(autouse=True)
 def fresh_looks() -> None:
-    sampler_forgets()
+    clear_sampler_cache()
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def ids(three: list[ServerProcess]) -> dict[str, str]:
 
 
 def leader_name(three: list[ServerProcess]) -> str:
-    return wait_level(three).name
+    return wait_until_in_sync(three).name
 
 
 def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[str, str]):
@@ -111,7 +111,7 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
     answers: list = []
 
     def is_taken() -> bool:
-        sampler_forgets()
+        clear_sampler_cache()
         form = browser.get(page).text
         hidden = dict(re.findall(r'name="(\w+)" value="([^"]*)"', form))
         answers.append(browser.post(address, {**hidden, **fields}))
@@ -158,7 +158,7 @@ def test_leadership_moves_and_moves_back(as_operator, three) -> None:
     assert answer.headers["Location"] == page("members")
     wait_until(lambda: leader_name(three) == target, SECONDS_MAX, "the new leader")
     assert audit() == [("move leader", "done")]
-    sampler_forgets()
+    clear_sampler_cache()
     again = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
     assert (again.status_code, unmet(again)) == (422, ["is-not-leader"])
 
@@ -187,20 +187,20 @@ def test_member_is_added_started_promoted_and_removed(
     try:
 
         def may_be_promoted() -> bool:
-            sampler_forgets()
+            clear_sampler_cache()
             shown = as_operator.get(page("promote_member", member=number))
             return shown.status_code == 200 and not unmet(shown)
 
         wait_until(may_be_promoted, SECONDS_MAX, "the learner has caught up")
         assert as_operator.post(page("promote_member"), {"member": number}).status_code == 302
-        sampler_forgets()
+        clear_sampler_cache()
         assert counts(as_operator.get(page("members"))) == {"voters": 4, "voters-up": 4}
         moved = f"http://127.0.0.1:{free_ports(1)[0]}"
         changed = as_operator.post(
             page("update_member"), {"member": number, "peer_urls": f"{peer}\n{moved}"}
         )
         assert changed.status_code == 302
-        sampler_forgets()
+        clear_sampler_cache()
         without = as_operator.post(page("remove_member"), {"member": number})
         assert (without.status_code, errors(without)) == (422, {"reason"})
         gone = as_operator.post(
@@ -233,14 +233,14 @@ def test_error_of_the_server_is_shown_as_a_refusal(as_operator, three, monkeypat
             "console.pages.members.views_change.plan_promote",
             lambda health, row: plan.Plan(plan.Quorum(3, 3), plan.Quorum(4, 3), ()),
         )
-        sampler_forgets()
+        clear_sampler_cache()
         answer = as_operator.post(page("promote_member"), {"member": number})
         assert answer.status_code == 422
         assert "FAILED_PRECONDITION" in text_of(answer, "#checks-error")
         assert "in sync with leader" in answer.text
         assert audit()[-1] == ("promote member", "refused")
     finally:
-        sampler_forgets()
+        clear_sampler_cache()
         as_operator.post(page("remove_member"), {"member": number, "reason": "test"})
     assert number not in ids(three).values()
 
@@ -323,24 +323,24 @@ def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, b
 
     follow("remove", reason="it is dead")
     follow("add")
-    sampler_forgets()
+    clear_sampler_cache()
     flag = re.search(r"--initial-cluster=(\S+)", as_operator.get(asked).text)
     assert flag
     eighth = join(kind, base / "m8", peer, flag[1])
     three.append(eighth)  # stopped with the others
 
     def is_promotable() -> bool:
-        sampler_forgets()
+        clear_sampler_cache()
         return bool(select(as_operator.get(asked), "#step-promote"))
 
     wait_until(is_promotable, SECONDS_MAX, "the learner has started")
 
     def is_ready() -> bool:
-        sampler_forgets()
+        clear_sampler_cache()
         return not unmet(as_operator.get(link("promote")))
 
     wait_until(is_ready, SECONDS_MAX, "the learner has caught up")
     follow("promote")
-    sampler_forgets()
+    clear_sampler_cache()
     assert "replaced" in states(as_operator.get(asked))
     assert "m8" in ids([s for s in three if s is not victim])

@@ -31,7 +31,7 @@ from kvserver.tools.kvctl.main import run_kvctl
 from kvserver.tools.operator.members import Members, diagnose_pods
 from kvserver.tools.operator.status import known_members
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
+from tests.console.support.health import clear_sampler_cache
 from tests.support.certificates import Authority
 from tests.support.clusters import Cluster as Servers
 from tests.support.clusters import cluster_of, running_cluster
@@ -116,7 +116,7 @@ class Tools:
         return {problem for problem in problems if not problem.startswith("slow-")}
 
     def console(self) -> set[str]:
-        sampler_forgets()
+        clear_sampler_cache()
         [ids] = re.findall(r'data-findings="([^"]*)"', self.page("overview_live").text)
         return set(ids.split())
 

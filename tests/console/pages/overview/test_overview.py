@@ -26,8 +26,8 @@ from console.monitoring.sampler import Sampler
 from kvserver.client import Client, ClientConfig
 from kvserver.client.observer import Observer
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.health import sampler_forgets
-from tests.console.support.leader import lead, wait_level
+from tests.console.support.health import clear_sampler_cache
+from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import cell, plain
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.support.clusters import running_cluster
@@ -127,13 +127,13 @@ def three_browser(three: list[ServerProcess]) -> Browser:
 
 @pytest.mark.processes
 def test_every_member_is_asked_and_shown(db, three: list[ServerProcess]) -> None:
-    lead(three, three[0])  # who dies is not who leads
+    make_leader(three, three[0])  # who dies is not who leads
     browser = three_browser(three)
     text = browser.get(reverse("overview", args=["three"])).text
     assert "3 of 3 healthy" in plain(text)
     assert cell(text, "Applied lag") == ["0", "0", "0"]
     three[2].kill()
-    sampler_forgets()
+    clear_sampler_cache()
     text = browser.get(reverse("overview", args=["three"])).text
     assert "2 of 3 healthy" in plain(text)
     assert "member-down" in text
@@ -145,7 +145,7 @@ def test_every_member_is_asked_and_shown(db, three: list[ServerProcess]) -> None
     wait_until(lambda: "quorum-lost" in browser.get(live).text, 120, "the quorum is lost")
     for server in three[1:]:
         server.spawn()
-    wait_level(three)
+    wait_until_in_sync(three)
 
 
 DATA_PAGES = (
@@ -191,7 +191,7 @@ def test_stopped_member_does_not_delay_pages(
         return call
 
     monkeypatch.setattr(Client, "_start_call", noted)
-    wait_level(three)  # the one of before has woken up
+    wait_until_in_sync(three)  # the one of before has woken up
     endpoints = "\n".join(server.client_url for server in (*three[number:], *three[:number]))
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
     browser = browser_of(make_account("eddie", cluster, Role.EDITOR))
@@ -259,7 +259,7 @@ WITH_ROWS = {"members", "members_live", "maintenance", "maintenance_live", "over
 
 
 def operations_page(browser: Browser, name: str, slug: str):
-    sampler_forgets()
+    clear_sampler_cache()
     return browser.get(reverse(name, args=[slug]) + ASKED.get(name, ""))
 
 
@@ -280,7 +280,7 @@ def test_operations_pages_wait_only_once_for_a_stopped_member(
         return results
 
     monkeypatch.setattr(Observer, "_request_statuses", noted)
-    lead(three, three[0])  # who stands still is not who leads
+    make_leader(three, three[0])  # who stands still is not who leads
     three_browser(three)
     browser = browser_of(make_account("root"))
     assert "3 of 3 healthy" in operations_page(browser, "members", "three").text
@@ -361,7 +361,7 @@ def test_alarms_are_shown_from_status(as_viewer, store) -> None:
 
     alarm(rpc_pb2.AlarmRequest.ACTIVATE)
     try:
-        sampler_forgets()
+        clear_sampler_cache()
         text = as_viewer.get(reverse("overview", args=["one"])).text
     finally:
         alarm(rpc_pb2.AlarmRequest.DEACTIVATE)

@@ -35,9 +35,9 @@ def member(kind: str, tmp_path_factory) -> Iterator[ServerProcess]:
 @pytest.fixture
 def key_file(tmp_path, settings) -> Iterator[None]:
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
     yield
-    secrets._box.cache_clear()
+    secrets._fernet.cache_clear()
 
 
 @pytest.fixture

@@ -355,7 +355,7 @@ def test_changed_connection_requires_a_new_login(vera: Browser, own_cluster: Clu
 def test_job_continues_with_the_credentials_of_its_user(own_cluster: Cluster) -> None:
     """Credentials stand in no row: they go along with the thread."""
     boss = make_account("root")
-    own_cluster.own = PersonalCredentials("root", "root's")
+    own_cluster.credentials = PersonalCredentials("root", "root's")
     health = Reader(own_cluster).health()
     members = [row.member for row in health.rows]
     for own, state, step in (
@@ -363,7 +363,7 @@ def test_job_continues_with_the_credentials_of_its_user(own_cluster: Cluster) ->
         (None, "stopped", ""),
     ):
         job = create_for(own_cluster, boss, Job.Kind.DEFRAGMENT, steps_of(members))
-        execute(job.pk, own=own)
+        execute(job.pk, credentials=own)
         job.refresh_from_db()
         assert job.state == state, job.detail
         assert not step or [one["state"] for one in job.steps] == [step]

@@ -556,4 +556,4 @@ def test_old_and_filtered_events_are_not_kept() -> None:
     assert [one.revision for one in feed.take().events] == [3]
     feed = feed_with(event(2), event(3), wants=lambda key: False)
     assert feed.take().total.events == 0
-    assert feed.passed_over == 2
+    assert feed.filtered_out == 2
