@@ -6,17 +6,20 @@ import threading
 
 from django.contrib.auth.hashers import Argon2PasswordHasher
 
-_one_at_a_time = threading.Lock()
+_hash_lock = threading.Lock()
 
 
 class BoundedArgon2Hasher(Argon2PasswordHasher):
-    """Argon2 with one hash at a time: each takes 100 MB and all cores, so that hashes side by side
-    would finish no sooner and could exhaust the memory."""
+    """Argon2 hasher that computes one hash at a time.
+
+    Each hash uses 100 MB and all cores, so concurrent hashes would be no faster and could exhaust
+    the memory.
+    """
 
     def encode(self, password: str, salt: str) -> str:
-        with _one_at_a_time:
+        with _hash_lock:
             return super().encode(password, salt)
 
     def verify(self, password: str, encoded: str) -> bool:
-        with _one_at_a_time:
+        with _hash_lock:
             return super().verify(password, encoded)

@@ -1,7 +1,7 @@
-"""Browsers in which an account has signed in before.
+"""Recognizes browsers in which an account has signed in before, by a signed cookie.
 
-Such a browser holds a signed cookie for that account. Its tries are counted separately, so that
-failures of others, even from the same network address, do not keep the account's owner out.
+Sign-in attempts from such a browser are throttled separately, so that failed attempts by others,
+even from the same network address, don't lock the account's owner out.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ AGE_SECONDS_MAX = 365 * 24 * 3600
 
 
 def identity(request: HttpRequest, username: str) -> str:
-    """The source that this browser's tries are counted for; "" for a browser that is not known."""
-    found = request.get_signed_cookie(
+    """Return the key for throttling this browser's sign-in attempts, or "" if it is unknown."""
+    token = request.get_signed_cookie(
         _cookie(username), default="", salt=username, max_age=AGE_SECONDS_MAX
     )
-    return f"browser:{found}" if found else ""
+    return f"browser:{token}" if token else ""
 
 
 def remember(response: HttpResponse, username: str) -> None:

@@ -1,5 +1,7 @@
-"""Talks to the OpenID provider with authlib. Imported at the first sign-in, because authlib takes a
-quarter of a second."""
+"""The OpenID Connect client, built on authlib.
+
+This module is imported at the first sign-in, because importing authlib takes 0.25 s.
+"""
 
 from __future__ import annotations
 
@@ -16,29 +18,31 @@ from django.http import HttpRequest, HttpResponse
 
 
 class ProviderError(Exception):
-    """The provider doesn't answer, or it refuses."""
+    """The provider is unreachable or has rejected the request."""
 
 
-def redirect_to_provider(request: HttpRequest, back_url: str) -> HttpResponse:
-    """Raises `ProviderError`."""
-    with _errors():
-        response: HttpResponse = _client().authorize_redirect(request, back_url)
+def redirect_to_provider(request: HttpRequest, callback_url: str) -> HttpResponse:
+    """Return a redirect to the provider's sign-in page. Raises `ProviderError`."""
+    with _as_provider_error():
+        response: HttpResponse = _client().authorize_redirect(request, callback_url)
         return response
 
 
 def claims_of(request: HttpRequest) -> dict[str, Any]:
-    """What the provider says about the person who comes back from it. Raises `ProviderError`."""
-    with _errors():
+    """Return the user's claims for the provider's callback request. Raises `ProviderError`."""
+    with _as_provider_error():
         claims: dict[str, Any] = _client().authorize_access_token(request)["userinfo"]
         return claims
 
 
 def _client() -> Any:
-    return _registered(settings.OIDC_ISSUER, settings.OIDC_CLIENT_ID, settings.OIDC_CLIENT_SECRET)
+    return _registered_client(
+        settings.OIDC_ISSUER, settings.OIDC_CLIENT_ID, settings.OIDC_CLIENT_SECRET
+    )
 
 
 @cache
-def _registered(issuer: str, client_id: str, client_secret: str) -> Any:
+def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
     return OAuth().register(
         "provider",
         server_metadata_url=f"{issuer.rstrip('/')}/.well-known/openid-configuration",
@@ -49,7 +53,7 @@ def _registered(issuer: str, client_id: str, client_secret: str) -> Any:
 
 
 @contextmanager
-def _errors() -> Iterator[None]:
+def _as_provider_error() -> Iterator[None]:
     try:
         yield
     except (OAuthError, requests.RequestException, KeyError) as error:

@@ -1,8 +1,8 @@
-"""Sign-in with OpenID Connect. The library authlib speaks the protocol: discovery, PKCE, state,
-nonce and the signature of the ID token.
+"""Sign-in with OpenID Connect. authlib handles discovery, PKCE, state, nonce and the signature of
+the ID token.
 
-An account belongs to one identity (issuer and subject). Its roles are set anew at each sign-in, so
-that somebody who left a group loses them. An account with a password is never taken over.
+An account belongs to one identity (issuer and subject). Its roles are updated at each sign-in, so a
+user who has left a group loses its roles. An account with a password is never taken over.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from console.models import Account, Cluster, ClusterGrant
 from console.web.access import Who, allow
 from console.web.redirects import next_path
 
-AFTER = "sso-next"
+NEXT_URL_SESSION_KEY = "sso-next"
 
 
 class NotAllowed(Exception):
-    """The provider knows the person, but the console doesn't let them in; the text says why."""
+    """The provider has authenticated the user, but the console denies access."""
 
 
 def _provider() -> ModuleType:
@@ -43,37 +43,39 @@ def _provider() -> ModuleType:
 
 @allow(Who.ANYONE)
 def sso_start(request: HttpRequest) -> HttpResponse:
-    """To the provider's page."""
+    """Redirect to the provider's sign-in page."""
     provider = _provider()
-    request.session[AFTER] = next_path(request) or "/"
+    request.session[NEXT_URL_SESSION_KEY] = next_path(request) or "/"
     try:
-        found: HttpResponse = provider.redirect_to_provider(
+        response: HttpResponse = provider.redirect_to_provider(
             request, request.build_absolute_uri(reverse("sso_end"))
         )
     except provider.ProviderError as error:
-        return _refused(request, "", f"{settings.OIDC_NAME} does not answer: {error}", 502)
-    return found
+        return _sign_in_error(request, "", f"{settings.OIDC_NAME} does not answer: {error}", 502)
+    return response
 
 
 @allow(Who.ANYONE)
 def sso_end(request: HttpRequest) -> HttpResponse:
-    """Back from the provider."""
+    """Handle the provider's callback and sign the user in."""
     provider = _provider()
     try:
         claims = provider.claims_of(request)
         account = account_of(claims)
     except (provider.ProviderError, KeyError) as error:
-        return _refused(request, "", f"{settings.OIDC_NAME} refused the sign-in: {error}", 401)
+        return _sign_in_error(
+            request, "", f"{settings.OIDC_NAME} refused the sign-in: {error}", 401
+        )
     except NotAllowed as error:
-        return _refused(request, name_of(claims), str(error), 403)
-    after = request.session.pop(AFTER, "/")
+        return _sign_in_error(request, name_of(claims), str(error), 403)
+    next_url = request.session.pop(NEXT_URL_SESSION_KEY, "/")
     login(request, account)
     request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
     note(request, "sign in", account.username)
-    return redirect(after)
+    return redirect(next_url)
 
 
-def _refused(request: HttpRequest, username: str, text: str, status: int) -> HttpResponse:
+def _sign_in_error(request: HttpRequest, username: str, text: str, status: int) -> HttpResponse:
     note(request, "sign in", username, outcome=Outcome.REFUSED)
     context = {"title": "Sign in", "next": "/", "error": text}
     return render(request, "accounts/login.html", context, status=status)
@@ -85,7 +87,7 @@ def name_of(claims: Mapping[str, Any]) -> str:
 
 
 def account_of(claims: Mapping[str, Any]) -> Account:
-    """The account of an identity, with the roles that its groups have now."""
+    """Return the account for these claims, creating it if needed, and update its roles."""
     groups = claims.get(settings.OIDC_GROUPS_CLAIM) or []
     access = access_of(settings.OIDC_ROLES, [groups] if isinstance(groups, str) else groups)
     if not access.is_any:

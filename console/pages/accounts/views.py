@@ -27,11 +27,11 @@ from console.web.redirects import next_path
 
 @allow(Who.ANYONE, "GET", "POST")
 def sign_in(request: HttpRequest) -> HttpResponse:
-    after = next_path(request) or "/"
+    next_url = next_path(request) or "/"
     if request.method != "POST":
         if request.user.is_authenticated:
-            return redirect(after)
-        return render(request, "accounts/login.html", {"title": "Sign in", "next": after})
+            return redirect(next_url)
+        return render(request, "accounts/login.html", {"title": "Sign in", "next": next_url})
     username = request.POST.get("username", "")[:150]
     browser = known_browser.identity(request, username)
     try:
@@ -39,25 +39,25 @@ def sign_in(request: HttpRequest) -> HttpResponse:
             username, browser or client_address(request), is_known=bool(browser)
         )
     except sign_in_attempts.TooManyAttempts as error:
-        return _refused(request, username, after, str(error), 429)
+        return _sign_in_error(request, username, next_url, str(error), 429)
     account = authenticate(request, username=username, password=request.POST.get("password", ""))
     if account is None:
         note(request, "sign in", username, outcome=Outcome.REFUSED)
-        return _refused(request, username, after, "Incorrect username or password.", 401)
+        return _sign_in_error(request, username, next_url, "Incorrect username or password.", 401)
     attempt.succeeded()
     login(request, account)
-    # A fixed date: a maximum age would start again with every change of the session.
+    # Use a fixed date, because a maximum age would restart with every change of the session.
     request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
     note(request, "sign in", username)
-    response = redirect(after)
+    response = redirect(next_url)
     known_browser.remember(response, username)
     return response
 
 
-def _refused(
-    request: HttpRequest, username: str, after: str, text: str, status: int
+def _sign_in_error(
+    request: HttpRequest, username: str, next_url: str, text: str, status: int
 ) -> HttpResponse:
-    context = {"title": "Sign in", "username": username, "next": after, "error": text}
+    context = {"title": "Sign in", "username": username, "next": next_url, "error": text}
     return render(request, "accounts/login.html", context, status=status)
 
 
@@ -91,7 +91,7 @@ def password(request: HttpRequest) -> HttpResponse:
 def _change_password(request: HttpRequest) -> dict[str, list[str]]:
     """Change the password, or return the errors by field."""
     account = cast(Account, request.user)  # `allow` requires a signed-in user
-    fresh = request.POST.get("new", "")
+    new_password = request.POST.get("new", "")
     try:
         attempt = sign_in_attempts.begin(account.username, f"account:{account.pk}", is_known=True)
     except sign_in_attempts.TooManyAttempts as error:
@@ -99,13 +99,13 @@ def _change_password(request: HttpRequest) -> dict[str, list[str]]:
     if not account.check_password(request.POST.get("current", "")):
         return {"current": ["This is not your present password."]}
     attempt.succeeded()
-    if fresh != request.POST.get("again", ""):
+    if new_password != request.POST.get("again", ""):
         return {"again": ["The two new passwords differ."]}
     try:
-        validate_password(fresh, account)
+        validate_password(new_password, account)
     except ValidationError as error:
         return {"new": list(error.messages)}
-    account.set_password(fresh)
+    account.set_password(new_password)
     account.must_change_password = False
     account.save()
     update_session_auth_hash(request, account)

@@ -1,4 +1,4 @@
-"""Accounts as a console admin sees them: who may sign in, and with which role on which cluster."""
+"""Account administration: who may sign in, and with which role on each cluster."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def new_account(request: HttpRequest) -> HttpResponse:
         errors = _name_errors(username)
         if not errors:
             account = Account(username=username)
-            first = account.reset_password()
-            _save_rights(request, account)
-            note(request, "create account", username, detail=_rights_text(account))
-            return _show_password(request, account, first)
+            password = account.reset_password()
+            _save_roles(request, account)
+            note(request, "create account", username, detail=_roles_text(account))
+            return _show_password(request, account, password)
     return _form(request, None, errors)
 
 
@@ -48,8 +48,8 @@ def account(request: HttpRequest, pk: int) -> HttpResponse:
         text = "You cannot take admin from yourself: another admin has to."
         return _form(request, found, {"is_admin": text})
     found.is_active = _active(request)
-    _save_rights(request, found)
-    note(request, "change account", found.username, detail=_rights_text(found))
+    _save_roles(request, found)
+    note(request, "change account", found.username, detail=_roles_text(found))
     messages.success(request, f"Account {found.username} is saved.")
     return redirect("accounts")
 
@@ -57,9 +57,9 @@ def account(request: HttpRequest, pk: int) -> HttpResponse:
 @allow(Who.CONSOLE_ADMIN, "POST")
 def reset_password(request: HttpRequest, pk: int) -> HttpResponse:
     found = get_object_or_404(Account, pk=pk)
-    fresh = found.reset_password()
+    password = found.reset_password()
     note(request, "reset password", found.username)
-    return _show_password(request, found, fresh)
+    return _show_password(request, found, password)
 
 
 def _active(request: HttpRequest) -> bool:
@@ -77,7 +77,7 @@ def _name_errors(username: str) -> dict[str, str]:
 
 
 @transaction.atomic
-def _save_rights(request: HttpRequest, account: Account) -> None:
+def _save_roles(request: HttpRequest, account: Account) -> None:
     account.is_admin = bool(request.POST.get("is_admin"))
     account.save()
     for cluster in Cluster.objects.all():
@@ -90,7 +90,7 @@ def _save_rights(request: HttpRequest, account: Account) -> None:
             ClusterGrant.objects.filter(account=account, cluster=cluster).delete()
 
 
-def _rights_text(account: Account) -> str:
+def _roles_text(account: Account) -> str:
     if not account.is_active:
         return "may not sign in"
     if account.is_admin:
@@ -100,24 +100,24 @@ def _rights_text(account: Account) -> str:
 
 
 def _form(request: HttpRequest, account: Account | None, errors: dict[str, str]) -> HttpResponse:
-    held = {g.cluster_id: g.role for g in account.grants.all()} if account else {}
+    role_by_cluster = {g.cluster_id: g.role for g in account.grants.all()} if account else {}
     title = account.username if account else "New account"
     context = {
         **page_context("accounts", title),
         "account": account,
         "errors": errors,
-        "grants": [(cluster, held.get(cluster.pk)) for cluster in Cluster.objects.all()],
+        "grants": [(cluster, role_by_cluster.get(cluster.pk)) for cluster in Cluster.objects.all()],
         "roles": list(Role),
         "username": request.POST.get("username", ""),
     }
     return render(request, "accounts/form.html", context, status=422 if errors else 200)
 
 
-def _show_password(request: HttpRequest, account: Account, fresh: str) -> HttpResponse:
-    """Shown once, in the response to the POST. It isn't stored in readable form."""
+def _show_password(request: HttpRequest, account: Account, password: str) -> HttpResponse:
+    """Show a generated password once. It isn't stored in readable form."""
     context = {
         **page_context("accounts", account.username),
         "account": account,
-        "password": fresh,
+        "password": password,
     }
     return render(request, "accounts/password_once.html", context)

@@ -22,9 +22,9 @@ EXPORT_CHUNK_ROWS = 500
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """The requested rows. Days are in UTC, and the last one is included."""
+    """The filter of the audit page. `since` and `until` are inclusive dates in UTC."""
 
-    words: str = ""
+    search_text: str = ""
     outcome: str = ""
     account: str = ""
     cluster: str = ""
@@ -44,7 +44,7 @@ class Filter:
                 days[name], problem = None, "A day is written as 2026-01-31."
         outcome = query.get("outcome", "")
         return cls(
-            words=query.get("q", "")[:200],
+            search_text=query.get("q", "")[:200],
             outcome=outcome if outcome in AuditRow.Outcome.values else "",
             account=query.get("account", "")[:200],
             cluster=query.get("cluster", "")[:200],
@@ -57,8 +57,8 @@ class Filter:
     @property
     def query(self) -> str:
         """The filter as a query string, for links to other pages of the result."""
-        named = {
-            "q": self.words,
+        params = {
+            "q": self.search_text,
             "outcome": self.outcome,
             "account": self.account,
             "cluster": self.cluster,
@@ -66,7 +66,7 @@ class Filter:
             "since": self.since.isoformat() if self.since else "",
             "until": self.until.isoformat() if self.until else "",
         }
-        return urlencode({name: value for name, value in named.items() if value})
+        return urlencode({name: value for name, value in params.items() if value})
 
     @property
     def is_on(self) -> bool:
@@ -74,12 +74,12 @@ class Filter:
 
     def rows(self) -> QuerySet[AuditRow]:
         rows = AuditRow.objects.all()
-        if self.words:
+        if self.search_text:
             rows = rows.filter(
-                Q(account_name__icontains=self.words)
-                | Q(cluster_name__icontains=self.words)
-                | Q(action__icontains=self.words)
-                | Q(target__icontains=self.words)
+                Q(account_name__icontains=self.search_text)
+                | Q(cluster_name__icontains=self.search_text)
+                | Q(action__icontains=self.search_text)
+                | Q(target__icontains=self.search_text)
             )
         for field, value in (
             ("outcome", self.outcome),
@@ -97,8 +97,8 @@ class Filter:
         return rows
 
 
-def _names() -> dict[str, list[str]]:
-    """The values to choose from."""
+def _filter_choices() -> dict[str, list[str]]:
+    """Return the accounts, clusters and actions that the filter offers."""
     return {
         "accounts": _distinct("account_name"),
         "clusters": _distinct("cluster_name"),
@@ -113,8 +113,10 @@ def _distinct(field: str) -> list[str]:
 
 @allow(Who.CONSOLE_ADMIN)
 def export(request: HttpRequest) -> StreamingHttpResponse:
-    """Every row of the filter, one JSON object a line, newest first; read in chunks, so that the
-    size of the audit is not the size of the process."""
+    """Export the rows that match the filter as NDJSON, newest first.
+
+    Rows are read in chunks to limit memory use.
+    """
     rows = Filter.of(request).rows().iterator(chunk_size=EXPORT_CHUNK_ROWS)
     response = StreamingHttpResponse(map(_line, rows), content_type="application/x-ndjson")
     response["Content-Disposition"] = 'attachment; filename="audit.ndjson"'
@@ -131,7 +133,7 @@ def _line(row: AuditRow) -> str:
         "action": row.action,
         "target": row.target,
         "command": row.command,
-        # 64-bit numbers are text: a reader with floating-point numbers would change them.
+        # Use strings for 64-bit numbers, because some JSON parsers would round them.
         "revision_before": None if row.revision_before is None else str(row.revision_before),
         "revision_after": None if row.revision_after is None else str(row.revision_after),
         "outcome": row.outcome,
@@ -142,8 +144,8 @@ def _line(row: AuditRow) -> str:
 
 @allow(Who.CONSOLE_ADMIN)
 def audit(request: HttpRequest) -> HttpResponse:
-    wanted = Filter.of(request)
-    rows = wanted.rows()
+    row_filter = Filter.of(request)
+    rows = row_filter.rows()
     before = request.GET.get("before", "")
     if before.isdecimal():
         rows = rows.filter(id__lt=int(before))
@@ -155,10 +157,10 @@ def audit(request: HttpRequest) -> HttpResponse:
             **page_context("audit"),
             "rows": page[:PAGE_ROWS],
             "older": page[PAGE_ROWS - 1].id if len(page) > PAGE_ROWS else None,
-            "filter": wanted,
-            "query": wanted.query,
+            "filter": row_filter,
+            "query": row_filter.query,
             "outcomes": AuditRow.Outcome.choices,
-            "names": _names(),
+            "names": _filter_choices(),
             "is_first": not before,
         },
     )

@@ -40,12 +40,12 @@ from console.web.layout import page_context
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Put
 
-GONE = "This snapshot cannot be opened"
+CANNOT_OPEN = "This snapshot cannot be opened"
 
 
 @allow(Role.OPERATOR, "GET", "POST")
 def browse(request: ConsoleRequest) -> HttpResponse:
-    """`file`; `prefix` and `after` of a page. POST reads the file once, as a job."""
+    """List the keys of the snapshot `file`, one page at a time. POST starts a job to index it."""
     name = request.POST.get("file") or request.GET.get("file", "")
     try:
         path = file_of(request.cluster, name)
@@ -55,7 +55,7 @@ def browse(request: ConsoleRequest) -> HttpResponse:
         prefix, after = bytes_of(prefix_text), bytes_of(request.GET.get("after", ""))
         seen = number_of(request.GET.get("seen", "")) if after else 0
     except (ArchiveError, BadAddress) as error:
-        return plain(request, GONE, f"{error}.", 404)
+        return plain(request, CANNOT_OPEN, f"{error}.", 404)
     context = page_context("maintenance", name) | {
         "file": name,
         "prefix_text": prefix_text,
@@ -66,15 +66,15 @@ def browse(request: ConsoleRequest) -> HttpResponse:
     if not index.exists():
         return render(request, "backups/backup.html", context)
     entries, count = backup_index.page_of(index, prefix_range(prefix), after or None, PAGE_KEYS)
-    here = reverse("browse_snapshot", args=[request.cluster.slug])
+    base_url = reverse("browse_snapshot", args=[request.cluster.slug])
     context |= {
         "facts": backup_index.facts(index),
-        "entries": [(one, _key_url(request, name, one.key)) for one in entries],
+        "entries": [(entry, _key_url(request, name, entry.key)) for entry in entries],
         "count": count,
         "first": seen + 1,
         "last": seen + len(entries),
         "next_url": query_url(
-            here,
+            base_url,
             file=name,
             prefix=prefix_text,
             after=show(entries[-1].key),
@@ -102,58 +102,61 @@ def _key_url(request: ConsoleRequest, file: str, key: bytes) -> str:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def snapshot_key(request: WriteRequest) -> HttpResponse:
-    """One key of `file` and its current value. POST restores it, guarded by `base`."""
+    """Compare a key in the snapshot `file` with its current value. POST restores the key if its
+    mod_revision is still `base`."""
     name = request.GET.get("file", "")
     try:
         path, key = file_of(request.cluster, name), key_of(request)
         base = number_of(request.POST.get("base", ""))
-        kept = _kept(path, key)
+        saved = _read_saved_key(path, key)
     except (ArchiveError, BadAddress, BackupError, OSError) as error:
-        return plain(request, GONE, f"{error}.", 404)
-    if kept is None:
+        return plain(request, CANNOT_OPEN, f"{error}.", 404)
+    if saved is None:
         text = f"The snapshot holds no key {show(key)}, or has not been opened yet."
         return plain(request, "There is no such key in it", text, 404)
-    context = page_context("maintenance", show(key)) | {"file": name, "key": key, "kept": kept}
-    tried = f"Looking at the key {show(key)}"
-    with attempt(tried, **page_context("maintenance", "Snapshots")):
+    context = page_context("maintenance", show(key)) | {"file": name, "key": key, "saved": saved}
+    operation = f"Looking at the key {show(key)}"
+    with attempt(operation, **page_context("maintenance", "Snapshots")):
         if request.method == "POST":
-            return _put(request, kept, base, name, context)
-        return _plan(request, kept, context)
+            return _put(request, saved, base, name, context)
+        return _render_preview(request, saved, context)
 
 
-def _kept(path: Path, key: bytes) -> Key | None:
+def _read_saved_key(path: Path, key: bytes) -> Key | None:
     index = index_path(path)
     entry = backup_index.entry_of(index, key) if index.exists() else None
     return backups.key_at(str(path), entry.revision_key) if entry else None
 
 
-def _plan(
-    request: ConsoleRequest, kept: Key, context: dict[str, Any], conflict: int | None = None
+def _render_preview(
+    request: ConsoleRequest, saved: Key, context: dict[str, Any], conflict: int | None = None
 ) -> HttpResponse:
-    now, newest = request.reader.key(kept.key)
+    current, newest = request.reader.key(saved.key)
     context |= {
-        "now": now,
+        "now": current,
         "newest": newest,
-        "is_same": now is not None and now.value == kept.value,
-        "diff": compare_bytes(now.value if now else None, kept.value),
+        "is_same": current is not None and current.value == saved.value,
+        "diff": compare_bytes(current.value if current else None, saved.value),
         "conflict": conflict,
         "back": page_url(request.cluster, "browse_snapshot", file=context["file"]),
-        "command": restore_command(request, kept, now),
+        "command": restore_command(request, saved, current),
     }
     status = 200 if conflict is None else 409
     return render(request, "backups/backup_key.html", context, status=status)
 
 
 def _put(
-    request: WriteRequest, kept: Key, base: int, file: str, context: dict[str, Any]
+    request: WriteRequest, saved: Key, base: int, file: str, context: dict[str, Any]
 ) -> HttpResponse:
-    """The key keeps its current lease, because the lease in the snapshot probably doesn't exist any
-    more."""
-    assert kept.value is not None
+    """Restore a key from a snapshot.
+
+    The snapshot's lease is not restored, because it probably no longer exists.
+    """
+    assert saved.value is not None
     keeps_lease = base > 0 and request.POST.get("lease") == "keep"
-    put, target = Put(kept.key, kept.value, 0, keeps_lease), f"{show(kept.key)} from {file}"
+    put, target = Put(saved.key, saved.value, 0, keeps_lease), f"{show(saved.key)} from {file}"
     written = put_key(request, "take key out of snapshot", put, base=base, target=target)
     if not written.is_done:
-        return _plan(request, kept, context, conflict=base)
-    toast(request, "Restored", kept.key, mod=written.revision, to=base)
-    return redirect(key_url(request.cluster, kept.key))
+        return _render_preview(request, saved, context, conflict=base)
+    toast(request, "Restored", saved.key, mod=written.revision, to=base)
+    return redirect(key_url(request.cluster, saved.key))

@@ -1,4 +1,4 @@
-"""Snapshots: saved on a schedule or at once, streamed to the browser, listed with their state."""
+"""Views that list, save, schedule and download snapshots."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from console.web.errors import attempt, plain
 from console.web.file_download import FileDownload
 from console.web.layout import page_context
 
-SHOWN = 50
+SNAPSHOTS_SHOWN = 50
 LEVELS = {"verified": "ok", "failed": "danger", "writing": "info", "removed": ""}
 UNITS = {"minutes": 1, "hours": 60, "days": 24 * 60}
 EVERY_MINUTES_MAX = 366 * 24 * 60
@@ -43,16 +43,16 @@ def snapshots(request: ConsoleRequest) -> HttpResponse:
 
 def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str]) -> HttpResponse:
     health = sampler.snapshot(request.cluster).health
-    rows = Snapshot.objects.filter(cluster=request.cluster)[:SHOWN]
+    rows = Snapshot.objects.filter(cluster=request.cluster)[:SNAPSHOTS_SHOWN]
     running = Job.objects.filter(
         cluster=request.cluster, kind=Job.Kind.SNAPSHOT, state=Job.State.RUNNING
     ).first()
-    there = snapshot_job.archive()
+    archive = snapshot_job.archive()
     member = snapshot_job.source(health)
-    tool = etcdctl_for(request.cluster)
+    etcdctl = etcdctl_for(request.cluster)
     context = page_context("maintenance", "Snapshots") | {
         "rows": [
-            (row, LEVELS.get(row.state, ""), _is_there(row), row.file.rpartition("/")[2])
+            (row, LEVELS.get(row.state, ""), _file_exists(row), row.file.rpartition("/")[2])
             for row in rows
         ],
         "running": running if running and not worker.has_lost_heartbeat(running) else None,
@@ -60,15 +60,17 @@ def _page(request: ConsoleRequest, fields: dict[str, Any], errors: dict[str, str
         "fields": fields,
         "errors": errors,
         "units": list(UNITS),
-        "found": _found(request, {row.file.rpartition("/")[2] for row in rows}),
+        "found": _other_files(request, {row.file.rpartition("/")[2] for row in rows}),
         "directory": settings.SNAPSHOT_DIR / request.cluster.snapshot_directory,
-        "free_bytes": there.free_bytes(),
+        "free_bytes": archive.free_bytes(),
         "upload_bytes_max": settings.UPLOAD_BYTES_MAX,
         "upload_days": uploads.KEPT.days,
         "sources": [row.member for row in health.rows if row.member.reached_at],
         "chosen": member,
         "last": _verified(request).first(),
-        "command": tool.at(member.reached_at).line("snapshot save", "backup.db") if member else "",
+        "command": etcdctl.at(member.reached_at).line("snapshot save", "backup.db")
+        if member
+        else "",
     }
     return render(request, "backups/snapshots.html", context, status=422 if errors else 200)
 
@@ -77,9 +79,13 @@ def _verified(request: ConsoleRequest) -> QuerySet[Snapshot]:
     return Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
 
 
-def _found(request: ConsoleRequest, known: set[str]) -> list[tuple[str, int, datetime | None]]:
-    """Other snapshots in the cluster's directory: files that were copied there, or uploads with
-    their deletion time."""
+def _other_files(
+    request: ConsoleRequest, known: set[str]
+) -> list[tuple[str, int, datetime | None]]:
+    """Return the name, size and expiry time of the snapshot files that are not in `known`.
+
+    These are uploads, or files that were copied into the cluster's directory. Only uploads expire.
+    """
     directory = settings.SNAPSHOT_DIR / request.cluster.snapshot_directory
     if not directory.is_dir():
         return []
@@ -94,17 +100,17 @@ def _found(request: ConsoleRequest, known: set[str]) -> list[tuple[str, int, dat
             (directory / name).stat().st_size,
             uploads.ends_at(name) if uploads.is_upload(name) else None,
         )
-        for name in names[:SHOWN]
+        for name in names[:SNAPSHOTS_SHOWN]
     ]
 
 
-def _is_there(row: Snapshot) -> bool:
+def _file_exists(row: Snapshot) -> bool:
     return row.state == Snapshot.State.VERIFIED and snapshot_job.archive().has(row.file)
 
 
 def _schedule(request: ConsoleRequest) -> SnapshotSchedule:
-    found = SnapshotSchedule.objects.filter(cluster=request.cluster).first()
-    return found or SnapshotSchedule(cluster=request.cluster)
+    schedule = SnapshotSchedule.objects.filter(cluster=request.cluster).first()
+    return schedule or SnapshotSchedule(cluster=request.cluster)
 
 
 def _fields(schedule: SnapshotSchedule) -> dict[str, Any]:
@@ -121,7 +127,7 @@ def _fields(schedule: SnapshotSchedule) -> dict[str, Any]:
 
 @allow(Role.OPERATOR, "POST")
 def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
-    """A setting of the console: nothing on the cluster changes."""
+    """Save the snapshot schedule. This changes only the console's settings."""
     post = request.POST
     fields = {name: post.get(name, "") for name in ("every", "unit", "keep_count", "keep_days")}
     is_on = "is_on" in post
@@ -142,37 +148,37 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
     schedule = _schedule(request)
     schedule.is_on = is_on
     schedule.every_minutes, schedule.keep_count, schedule.keep_days = every, count, days
-    schedule.next_at = _next_turn(request, every) if schedule.is_on else None
+    schedule.next_at = _next_due(request, every) if schedule.is_on else None
     schedule.account, schedule.account_name = request.user, request.user.username
     schedule.save()
     detail = f"every {fields['every']} {fields['unit']}, keep {count}"
     detail += f", {days} days" if days else ""
-    what = "schedule snapshots" if schedule.is_on else "stop scheduled snapshots"
-    note(request, what, request.cluster.name, detail=detail, cluster=request.cluster)
+    action = "schedule snapshots" if schedule.is_on else "stop scheduled snapshots"
+    note(request, action, request.cluster.name, detail=detail, cluster=request.cluster)
     messages.success(
         request, f"Snapshots are saved: {detail}." if schedule.is_on else "No schedule any more."
     )
     return redirect("snapshots", request.cluster.slug)
 
 
-def _next_turn(request: ConsoleRequest, every_minutes: int) -> datetime:
-    """One interval after the last successful snapshot. If that time is past or there is no
-    snapshot, it is due at once."""
+def _next_due(request: ConsoleRequest, every_minutes: int) -> datetime:
+    """Return when the next snapshot is due: one interval after the last successful one, or now if
+    that time has passed or there is no snapshot."""
     last = _verified(request).first()
     due = last.taken_at + timedelta(minutes=every_minutes) if last else now()
     return max(due, now())
 
 
-def _number(text: str, name: str, least: int, most: int, errors: dict[str, str]) -> int:
-    if text.isascii() and text.isdigit() and len(text) < 9 and least <= int(text) <= most:
+def _number(text: str, name: str, minimum: int, maximum: int, errors: dict[str, str]) -> int:
+    if text.isascii() and text.isdigit() and len(text) < 9 and minimum <= int(text) <= maximum:
         return int(text)
-    errors[name] = f"A whole number from {least} to {most}."
+    errors[name] = f"A whole number from {minimum} to {maximum}."
     return 0
 
 
 @allow(Role.OPERATOR, "POST")
 def save_snapshot(request: ConsoleRequest) -> HttpResponse:
-    """To the directory, now, as a job."""
+    """Start a job that saves a snapshot to the snapshot directory."""
     address = client_address(request)
     try:
         job = start_snapshot(request.cluster, request.user, address=address)
@@ -184,7 +190,7 @@ def save_snapshot(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.OPERATOR, "POST")
 def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
-    """Sends a snapshot of a member directly to the browser. The console doesn't store it."""
+    """Stream a member's snapshot to the browser without storing it."""
     health = sampler.snapshot(request.cluster).health
     member = snapshot_job.source(health, request.POST.get("member", ""))
     if member is None:
@@ -195,28 +201,28 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
     command = etcdctl_for(request.cluster).at(member.reached_at).line("snapshot save", name)
     row = start_row(request, "download snapshot", f"{name} from {member.label}", command=command)
 
-    def at_end(why: str) -> None:
+    def on_finish(failure: str) -> None:
         stream.cancel()
-        row.outcome = Outcome.FAILED if why else Outcome.DONE
+        row.outcome = Outcome.FAILED if failure else Outcome.DONE
         size = f"{stream.sent_bytes} of {stream.total_bytes} bytes"
-        row.detail = f"{why}: {size}" if why else f"{size}, sha256 {stream.sha256}"
+        row.detail = f"{failure}: {size}" if failure else f"{size}, sha256 {stream.sha256}"
         row.save()
 
-    return FileDownload(iter(stream), stream.total_bytes, name, at_end)
+    return FileDownload(iter(stream), stream.total_bytes, name, on_finish)
 
 
 @allow(Role.OPERATOR, "POST")
 def download_saved(request: ConsoleRequest, snapshot: int) -> HttpResponseBase:
-    """A saved snapshot, unchanged."""
-    found = Snapshot.objects.filter(cluster=request.cluster, pk=snapshot).first()
-    if found is None or not _is_there(found):
+    """Send a saved snapshot to the browser."""
+    saved = Snapshot.objects.filter(cluster=request.cluster, pk=snapshot).first()
+    if saved is None or not _file_exists(saved):
         raise Http404("There is no such snapshot, or its file is gone.")
-    path = snapshot_job.archive().path(found.file)
-    row = start_row(request, "download saved snapshot", found.file)
+    path = snapshot_job.archive().path(saved.file)
+    row = start_row(request, "download saved snapshot", saved.file)
 
-    def at_end(why: str) -> None:
-        row.outcome, row.detail = (Outcome.FAILED, why) if why else (Outcome.DONE, "")
+    def on_finish(failure: str) -> None:
+        row.outcome, row.detail = (Outcome.FAILED, failure) if failure else (Outcome.DONE, "")
         row.save()
 
     chunks: Iterator[bytes] = read_file(path)
-    return FileDownload(chunks, path.stat().st_size, path.name, at_end)
+    return FileDownload(chunks, path.stat().st_size, path.name, on_finish)

@@ -24,25 +24,27 @@ from console.web.key_urls import page_url
 from console.web.layout import page_context
 
 NO_FILE = "No backup was sent"
-NOT_KEPT = "The backup could not be kept"
+NOT_STORED = "The backup could not be kept"
 
 
 @allow(Role.OPERATOR, "POST")
 def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
-    """Written to the cluster's directory, then read once as a job, which checks its digest: one
-    that is no sound snapshot is removed by it. Nothing on the cluster changes."""
-    sent = request.FILES.get("file")
-    size_bytes = sent.size if sent else None
-    if sent is None or not size_bytes:
+    """Store an uploaded snapshot and start a job that verifies its digest and indexes it.
+
+    The job deletes the file if it is not a valid snapshot. The cluster is not changed.
+    """
+    upload = request.FILES.get("file")
+    size_bytes = upload.size if upload else None
+    if upload is None or not size_bytes:
         return plain(request, NO_FILE, "Choose a file that is not empty.", 422)
     if size_bytes > settings.UPLOAD_BYTES_MAX:
-        most = settings.UPLOAD_BYTES_MAX // 2**20
-        return plain(request, NO_FILE, f"It is larger than {most} MiB.", 413)
-    name = uploads.name_for(sent.name or "", now())
+        limit_mib = settings.UPLOAD_BYTES_MAX // 2**20
+        return plain(request, NO_FILE, f"It is larger than {limit_mib} MiB.", 413)
+    name = uploads.name_for(upload.name or "", now())
     try:
-        _keep(request, name, sent, size_bytes)
+        _store(request, name, upload, size_bytes)
     except ArchiveError as error:
-        return plain(request, NOT_KEPT, f"{error}.", 507)
+        return plain(request, NOT_STORED, f"{error}.", 507)
     detail = f"{size_bytes} bytes, kept until {uploads.ends_at(name):%Y-%m-%d}"
     note(request, "upload backup", name, detail=detail, cluster=request.cluster)
     try:
@@ -54,13 +56,13 @@ def upload_snapshot(request: ConsoleRequest) -> HttpResponse:
     return redirect("job", request.cluster.slug, job.pk)
 
 
-def _keep(request: ConsoleRequest, name: str, sent: File[bytes], size_bytes: int) -> None:
-    there, file = archive(), f"{request.cluster.snapshot_directory}/{name}"
-    there.check_space(size_bytes)
+def _store(request: ConsoleRequest, name: str, upload: File[bytes], size_bytes: int) -> None:
+    storage, file = archive(), f"{request.cluster.snapshot_directory}/{name}"
+    storage.check_space(size_bytes)
     try:
-        there.rename_part(there.write(file, sent.chunks(READ_BYTES)), file)
+        storage.rename_part(storage.write(file, upload.chunks(READ_BYTES)), file)
     except BaseException:
-        there.discard(file)
+        storage.discard(file)
         raise
 
 
@@ -70,7 +72,7 @@ def _browse_url(request: ConsoleRequest, name: str) -> str:
 
 @allow(Role.OPERATOR, "GET", "POST")
 def remove_upload(request: ConsoleRequest) -> HttpResponse:
-    """`file`: an upload. Only this copy is lost."""
+    """Delete the uploaded snapshot `file`, after a confirmation."""
     name = request.POST.get("file") or request.GET.get("file", "")
     try:
         path = file_of(request.cluster, name)

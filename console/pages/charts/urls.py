@@ -1,4 +1,4 @@
-"""Pages of the health over time."""
+"""URLs of the health charts."""
 
 from django.urls import path
 

@@ -26,7 +26,7 @@ SPANS = {
     "7d": ("7 days", 7 * 86400, 3600),
     "90d": ("90 days", 90 * 86400, 12 * 3600),
 }
-"""Words, seconds, seconds of a slot: 120 to 180 slots a chart."""
+"""The label, duration and slot length (in seconds) of each time span: 120 to 180 slots."""
 DEFAULT_SPAN = "1h"
 MARKS_MAX = 60
 CHANGES_SHOWN = 8
@@ -43,29 +43,29 @@ def over_time(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def over_time_live(request: ConsoleRequest) -> HttpResponse:
-    """The region alone, for the poll."""
+    """Render only the charts, for polling."""
     context = chart_context(request.cluster, request.GET.get("span", DEFAULT_SPAN))
     return render(request, "charts/_charts.html", context)
 
 
-def chart_context(cluster: Cluster, wanted: str) -> dict[str, Any]:
-    name = wanted if wanted in SPANS else DEFAULT_SPAN
+def chart_context(cluster: Cluster, span_name: str) -> dict[str, Any]:
+    name = span_name if span_name in SPANS else DEFAULT_SPAN
     _, seconds, slot = SPANS[name]
     until = (int(time()) // slot + 1) * slot
     span = Span(until - seconds, until, slot)
-    seen = samples(cluster, span)
+    slot_samples = samples(cluster, span)
     changes = list(
         LeaderChange.objects.filter(cluster=cluster, second__gte=span.first)
         .exclude(before="")
         .order_by("second")
     )
-    size = series.over_members("size", seen, span, lambda one: one.db_size_bytes)
+    size = series.over_members("size", slot_samples, span, lambda sample: sample.db_size_bytes)
     return {
         "span": name,
-        "spans": [(key, words) for key, (words, _, _) in SPANS.items()],
+        "spans": [(key, label) for key, (label, _, _) in SPANS.items()],
         "width": geometry.WIDTH,
         "height": geometry.HEIGHT,
-        "charts": drawn(seen, span, size),
+        "charts": draw_charts(slot_samples, span, size),
         "times": "|".join(time_label(second, seconds) for second in span.slots),
         "time_ticks": [
             geometry.Tick(geometry.x_of(second, span), time_label(second, seconds))
@@ -74,17 +74,17 @@ def chart_context(cluster: Cluster, wanted: str) -> dict[str, Any]:
         "marks": marks(cluster, span, changes),
         "changes": list(reversed(changes))[:CHANGES_SHOWN],
         "changes_count": len(changes),
-        "findings": series.findings(seen, span, [change.second for change in changes]),
+        "findings": series.findings(slot_samples, span, [change.second for change in changes]),
         "is_sampled": not cluster.asks_sign_in,
-        "has_samples": bool(seen),
+        "has_samples": bool(slot_samples),
     }
 
 
 def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
-    """The worst of each member in each slot."""
+    """Return the worst values of each member in each time slot."""
     rows = Sample.objects.filter(
         cluster=cluster,
-        grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),  # the index begins with these
+        grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),  # lets the query use the index
         second__gte=span.first,
         second__lt=span.until,
     )
@@ -100,18 +100,22 @@ def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
     ]
 
 
-def drawn(seen: list[SlotSample], span: Span, size: series.Line) -> list[geometry.Chart]:
-    quota = max((one.db_quota_bytes for one in seen), default=0)
+def draw_charts(
+    slot_samples: list[SlotSample], span: Span, size: series.Line
+) -> list[geometry.Chart]:
+    quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
     limits = []
     if quota > 0:
         limits = [
             (series.QUOTA_SHARE * quota, f"95 % of the quota of {bytesize(quota)}"),
             (float(quota), f"quota {bytesize(quota)}"),
         ]
-    in_use = series.over_members("in use", seen, span, lambda one: one.db_in_use_bytes)
-    revisions = series.over_members("revisions", seen, span, lambda one: one.revision)
-    last = max((one.second for one in seen), default=0)
-    members = len({one.member for one in seen if one.second == last})
+    in_use = series.over_members(
+        "in use", slot_samples, span, lambda sample: sample.db_in_use_bytes
+    )
+    revisions = series.over_members("revisions", slot_samples, span, lambda sample: sample.revision)
+    last = max((sample.second for sample in slot_samples), default=0)
+    members = len({sample.member for sample in slot_samples if sample.second == last})
     return [
         geometry.draw("Largest database", [size, in_use], span, in_bytes, limits, is_binary=True),
         geometry.draw(
@@ -119,43 +123,49 @@ def drawn(seen: list[SlotSample], span: Span, size: series.Line) -> list[geometr
         ),
         geometry.draw(
             "Applied lag, entries",
-            series.by_member(seen, span, lambda one: one.applied_lag),
+            series.by_member(slot_samples, span, lambda sample: sample.applied_lag),
             span,
             plain_number,
         ),
         geometry.draw(
             "Round trip from the console",
-            series.by_member(seen, span, lambda one: one.round_trip_ms),
+            series.by_member(slot_samples, span, lambda sample: sample.round_trip_ms),
             span,
             in_milliseconds,
             [(series.SLOW_MS, "150 ms: slow")],
         ),
         *(
-            geometry.draw(title, series.by_member(seen, span, pick), span, in_milliseconds, limits)
-            for title, pick, limits in (
+            geometry.draw(
+                title, series.by_member(slot_samples, span, metric), span, in_milliseconds, limits
+            )
+            for title, metric, limits in (
                 (
                     "Slowest log writes (fsync, 99th percentile)",
-                    lambda one: one.fsync_ms,
+                    lambda sample: sample.fsync_ms,
                     [(series.SLOW_FSYNC_MS, "500 ms: etcdHighFsyncDurations")],
                 ),
                 (
                     "Slowest database commits (99th percentile)",
-                    lambda one: one.commit_ms,
+                    lambda sample: sample.commit_ms,
                     [(series.SLOW_COMMIT_MS, "250 ms: etcdHighCommitDurations")],
                 ),
-                ("Slowest requests while applied (99th percentile)", lambda one: one.apply_ms, []),
+                (
+                    "Slowest requests while applied (99th percentile)",
+                    lambda sample: sample.apply_ms,
+                    [],
+                ),
             )
         ),
         geometry.draw(
             "Free share of the database file",
-            series.by_member(seen, span, series.free_percent),
+            series.by_member(slot_samples, span, series.free_percent),
             span,
             in_percent,
             [(100 * (1 - series.FRAGMENTED_SHARE), "50 %: fragmented")],
         ),
         geometry.draw(
             "Members that answer",
-            [series.answering("answer", seen, span)],
+            [series.answering("answer", slot_samples, span)],
             span,
             plain_number,
             [(float(members), f"all {members}: below it etcdMembersDown")],
@@ -180,16 +190,16 @@ def plain_number(value: float) -> str:
 
 
 def time_label(second: int, span_seconds: int) -> str:
-    """In UTC, as everywhere."""
+    """Format a Unix time as an axis label, in UTC."""
     at = datetime.fromtimestamp(second, UTC)
     return at.strftime("%H:%M") if span_seconds <= 86400 else at.strftime("%m-%d")
 
 
 def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list[geometry.Mark]:
-    """Actions through this console and leader changes, for the time line."""
+    """Return chart markers for audited actions and leader changes."""
     first = datetime.fromtimestamp(span.first, UTC)
     rows = AuditRow.objects.filter(cluster=cluster, at__gte=first).order_by("-id")[:MARKS_MAX]
-    found = [
+    markers = [
         geometry.Mark(
             geometry.x_of(int(row.at.timestamp()), span),
             f"{row.at:%m-%d %H:%M:%S} {row.account_name}: {row.action} {row.target[:60]}",
@@ -197,7 +207,7 @@ def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list
         )
         for row in rows
     ]
-    found += [
+    markers += [
         geometry.Mark(
             geometry.x_of(change.second, span),
             f"{datetime.fromtimestamp(change.second, UTC):%m-%d %H:%M:%S} leader: "
@@ -206,4 +216,4 @@ def marks(cluster: Cluster, span: Span, changes: Iterable[LeaderChange]) -> list
         )
         for change in changes
     ]
-    return found
+    return markers

@@ -1,4 +1,4 @@
-"""The connection form: what an admin types to reach a cluster."""
+"""The form for the settings of a cluster connection."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ RESERVED_SLUGS = {"new"}
 
 
 class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at run time
-    """Secret fields are only changed if something is entered. The page never contains a stored
-    secret."""
+    """The settings of a cluster connection.
+
+    Stored secrets are never rendered, and an empty secret field keeps the stored value.
+    """
 
     colour = forms.ChoiceField(choices=[(name, name.capitalize()) for name in COLOURS])
     etcd_password = forms.CharField(required=False, strip=False, label="Password")
@@ -60,7 +62,7 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # `instance` takes the typed values over while the form is checked.
+        # Validation overwrites `instance` with the entered values, so keep a copy.
         self._stored = copy(self.instance)
 
     def clean_endpoints(self) -> str:
@@ -75,8 +77,8 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
         return "\n".join(dict.fromkeys(checked))
 
     def clean_name(self) -> str:
-        """Users type this name to confirm dangerous actions, so it must not contain invisible or
-        misleading characters."""
+        """Reject names with invisible or misleading characters, because users type the name to
+        confirm dangerous actions."""
         name: str = self.cleaned_data["name"]
         if show(name.encode()) != name.replace("\\", "\\\\"):
             raise forms.ValidationError("A part of this name cannot be seen: write it without.")
@@ -84,7 +86,7 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
 
     def clean(self) -> dict[str, Any]:
         data = super().clean() or {}
-        if self._password_goes_elsewhere(data):
+        if self._password_target_changed(data):
             self.add_error(
                 "etcd_password",
                 "Type the password again, or forget it: the stored one is only sent to the"
@@ -94,16 +96,16 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
             self.add_error("tls_certificate", "A client certificate and its key go together.")
         return data
 
-    def _password_goes_elsewhere(self, data: dict[str, Any]) -> bool:
-        """The stored password would be sent to a server that could be another one than before: at
-        a new address, or one that proves itself by another certificate or none."""
+    def _password_target_changed(self, data: dict[str, Any]) -> bool:
+        """Whether the stored password could reach a different server, because an endpoint was added
+        or the TLS settings have changed."""
         if not self._stored.etcd_password_encrypted:
             return False
         if data.get("etcd_password") or data.get("forget_secrets"):
             return False
-        is_new = set(data.get("endpoints", "").split()) - set(self._stored.endpoint_list)
-        return bool(is_new) or any(
-            # By words: a browser sends other line ends than were stored.
+        new_endpoints = set(data.get("endpoints", "").split()) - set(self._stored.endpoint_list)
+        return bool(new_endpoints) or any(
+            # Ignore white space, because browsers change line endings.
             data.get(name, "").split() != getattr(self._stored, name).split()
             for name in ("tls_ca", "tls_server_name")
         )
@@ -113,14 +115,14 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
         return bool(data.get("tls_key") or stored)
 
     def save(self, commit: bool = True) -> Cluster:
-        cluster = self.described()
+        cluster = self.unsaved_cluster()
         if not cluster.slug:
             cluster.slug = free_slug(cluster.name)
         cluster.save()
         return cluster
 
-    def described(self) -> Cluster:
-        """The connection as typed, not stored."""
+    def unsaved_cluster(self) -> Cluster:
+        """Return the connection with the entered settings, without saving it."""
         cluster = super().save(commit=False)
         if self.cleaned_data["forget_secrets"]:
             cluster.etcd_password_encrypted = cluster.tls_key_encrypted = ""
@@ -132,7 +134,7 @@ class ClusterForm(forms.ModelForm):  # type: ignore[type-arg]  # not generic at 
 
 
 def free_slug(name: str) -> str:
-    """A unique URL name: the connection's name, or with a number appended."""
+    """Return an unused slug for `name`, with a number appended if needed."""
     stem = slugify(name)[:40] or "cluster"
     slug, number = stem, 2
     while slug in RESERVED_SLUGS or Cluster.objects.filter(slug=slug).exists():

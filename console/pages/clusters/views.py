@@ -1,4 +1,4 @@
-"""Cluster connections: the page to start from, and their administration."""
+"""The start page, the list of clusters, and the administration of connections."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def home(request: HttpRequest) -> HttpResponse:
 
 @allow(Who.SIGNED_IN)
 def clusters(request: HttpRequest) -> HttpResponse:
-    """All clusters that the account has a role on, the worst first."""
+    """List the clusters that the account has a role on, least healthy first."""
     context = {
         **page_context("clusters"),
         "crumbs": [],
@@ -50,21 +50,23 @@ def clusters_live(request: HttpRequest) -> HttpResponse:
 def _summaries(request: HttpRequest) -> list[Summary]:
     account = request.user
     assert isinstance(account, Account)
-    found = visible_clusters(account)
-    for cluster in found:
+    visible = visible_clusters(account)
+    for cluster in visible:
         if cluster.asks_sign_in:
             cluster.credentials = recall(request.session, cluster)
-    return summaries(found)
+    return summaries(visible)
 
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def new_cluster(request: HttpRequest) -> HttpResponse:
     form = ClusterForm(request.POST or None)
     if "test" in request.POST:
-        return _tested(request, form, None)
+        return _test_connection(request, form, None)
     if request.method == "POST" and form.is_valid():
         cluster = form.save()
-        note(request, "add connection", cluster.name, cluster=cluster, detail=_what(cluster))
+        note(
+            request, "add connection", cluster.name, cluster=cluster, detail=_audit_detail(cluster)
+        )
         messages.success(request, f"Connection {cluster.name} was added.")
         return redirect("overview", cluster.slug)
     return _form(request, form, None)
@@ -72,64 +74,72 @@ def new_cluster(request: HttpRequest) -> HttpResponse:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
-    found = get_object_or_404(Cluster, slug=slug)
-    form = ClusterForm(request.POST or None, instance=found)
+    existing = get_object_or_404(Cluster, slug=slug)
+    form = ClusterForm(request.POST or None, instance=existing)
     if "test" in request.POST:
-        return _tested(request, form, Cluster.objects.get(pk=found.pk))
+        return _test_connection(request, form, Cluster.objects.get(pk=existing.pk))
     if request.method == "POST" and form.is_valid():
         cluster = form.save()
-        note(request, "change connection", cluster.name, cluster=cluster, detail=_what(cluster))
+        note(
+            request,
+            "change connection",
+            cluster.name,
+            cluster=cluster,
+            detail=_audit_detail(cluster),
+        )
         messages.success(request, f"Connection {cluster.name} is saved.")
         return redirect(next_path(request) or "clusters")
-    return _form(request, form, Cluster.objects.get(pk=found.pk))
+    return _form(request, form, Cluster.objects.get(pk=existing.pk))
 
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def remove_cluster(request: HttpRequest, slug: str) -> HttpResponse:
-    """Remove a connection. The cluster itself is untouched, roles on it are lost."""
-    found = get_object_or_404(Cluster, slug=slug)
+    """Remove a connection and the console roles on it. The cluster itself is not changed."""
+    cluster = get_object_or_404(Cluster, slug=slug)
     if request.method == "POST":
-        note(request, "remove connection", found.name, detail=_what(found))
-        found.delete()
-        messages.success(request, f"Connection {found.name} is removed.")
+        note(request, "remove connection", cluster.name, detail=_audit_detail(cluster))
+        cluster.delete()
+        messages.success(request, f"Connection {cluster.name} is removed.")
         return redirect("clusters")
-    directory = settings.SNAPSHOT_DIR / found.snapshot_directory
+    directory = settings.SNAPSHOT_DIR / cluster.snapshot_directory
     context = {
-        **page_context("clusters", f"Remove {found.name}", found.name),
-        "connection": found,
-        "grants": found.grants.select_related("account"),
+        **page_context("clusters", f"Remove {cluster.name}", cluster.name),
+        "connection": cluster,
+        "grants": cluster.grants.select_related("account"),
         "snapshots": directory if directory.is_dir() else None,
     }
     return render(request, "clusters/remove.html", context)
 
 
-def _tested(request: HttpRequest, form: ClusterForm, cluster: Cluster | None) -> HttpResponse:
+def _test_connection(
+    request: HttpRequest, form: ClusterForm, cluster: Cluster | None
+) -> HttpResponse:
     """Test the connection as entered. Nothing is stored, and the response doesn't contain an
     entered secret."""
-    found: dict[str, object] = {}
+    result: dict[str, object] = {}
     is_fragment = bool(request.headers.get("HX-Request"))
     if form.is_valid():
         try:
-            described = form.described()
-            described.asks_sign_in = False  # whoever tests has no session with the cluster
-            found["probe"] = probe(described)
+            candidate = form.unsaved_cluster()
+            candidate.asks_sign_in = False  # the admin has no etcd session yet
+            result["probe"] = probe(candidate)
         except (ValueError, SecretLost) as error:
-            found["probe_error"] = str(error)
+            result["probe_error"] = str(error)
     else:
-        found["probe_error"] = "; ".join(
+        result["probe_error"] = "; ".join(
             f"{form[name].label if name in form.fields else name}: {errors[0]}"
             for name, errors in form.errors.items()
         )
     if is_fragment:
-        return render(request, "clusters/_probe.html", found)
-    return _form(request, form, cluster, {**found, "is_page": True})
+        return render(request, "clusters/_probe.html", result)
+    return _form(request, form, cluster, {**result, "is_page": True})
 
 
 def _form(
     request: HttpRequest,
     form: ClusterForm,
     cluster: Cluster | None,
-    more: dict[str, object] | None = None,
+    extra: dict[str, object] | None = None,
 ) -> HttpResponse:
     title = cluster.name if cluster else "New connection"
     context = {
@@ -137,11 +147,11 @@ def _form(
         "form": form,
         "connection": cluster,
         "colours": COLOURS,
-        **(more or {}),
+        **(extra or {}),
     }
     return render(request, "clusters/form.html", context, status=422 if form.errors else 200)
 
 
-def _what(cluster: Cluster) -> str:
+def _audit_detail(cluster: Cluster) -> str:
     mode = "read-only" if cluster.is_read_only else "read and write"
     return f"{cluster.environment}, {mode}, {', '.join(cluster.endpoint_list)}"

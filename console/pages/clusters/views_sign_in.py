@@ -1,4 +1,4 @@
-"""Signing in to etcd as oneself, for connections that ask for it, and out again."""
+"""Sign-in and sign-out with a personal etcd user, for connections that require it."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from console.web.redirects import next_path
 @allow(Role.VIEWER, "GET", "POST", before_etcd_sign_in=True)
 def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
-    after = next_path(request)
+    next_url = next_path(request)
     if not cluster.asks_sign_in:
         return redirect("overview", cluster.slug)
     name = request.POST.get("user", "")[:200]
     if request.method != "POST":
-        return _form(request, name, after)
+        return _form(request, name, next_url)
     if not name:
-        return _form(request, name, after, "A name is needed.", 422)
-    # Limits attempts, so that the console can't be used to guess passwords. They are counted per
-    # console account, so that none locks the others out.
+        return _form(request, name, next_url, "A name is needed.", 422)
+    # Throttle attempts, so that the console can't be used to guess passwords. They are counted per
+    # console account, so that one account can't lock out the others.
     try:
         attempt = sign_in_attempts.begin(
             f"etcd:{cluster.pk}:{name}"[:150], f"account:{request.user.pk}", is_known=True
         )
     except sign_in_attempts.TooManyAttempts as error:
-        return _form(request, name, after, str(error), 429)
+        return _form(request, name, next_url, str(error), 429)
     cluster.credentials = credentials = PersonalCredentials(name, request.POST.get("password", ""))
     try:
         auth.try_sign_in(cluster)
@@ -46,21 +46,21 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     except ClusterError as error:
         note(request, "sign in to etcd", name, outcome=Outcome.REFUSED, cluster=cluster)
         text = f"{cluster.name} refused: {error.message.removeprefix('etcdserver: ')}."
-        return _form(request, name, after, text, 401)
+        return _form(request, name, next_url, text, 401)
     attempt.succeeded()
     remember(request.session, cluster, credentials)
     note(request, "sign in to etcd", name, cluster=cluster)
-    return redirect(after) if after else redirect("keys", cluster.slug)
+    return redirect(next_url) if next_url else redirect("keys", cluster.slug)
 
 
 def _form(
-    request: ConsoleRequest, name: str, after: str, error: str = "", status: int = 200
+    request: ConsoleRequest, name: str, next_url: str, error: str = "", status: int = 200
 ) -> HttpResponse:
     context = {
         "title": f"Sign in to {request.cluster.name}",
         "crumbs": [("Sign in", None)],
         "name": name,
-        "next": after,
+        "next": next_url,
         "error": error,
     }
     return render(request, "clusters/sign_in.html", context, status=status)

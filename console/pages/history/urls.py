@@ -1,4 +1,4 @@
-"""Pages of the history."""
+"""URLs of the history pages."""
 
 from django.urls import path
 

@@ -24,28 +24,28 @@ from kvserver.client.key_ranges import one_key
 @allow(Role.VIEWER)
 def key_history(request: ConsoleRequest) -> HttpResponse:
     name = key_of(request)
-    wanted = [number_of(request.GET.get(side, "")) for side in ("a", "b")]
+    revisions = [number_of(request.GET.get(side, "")) for side in ("a", "b")]
     page = key_context(name) | {"tab": "history"}
-    tried = f"Reading the history of the key {show(name)}"
-    with attempt(tried, **page):
+    operation = f"Reading the history of the key {show(name)}"
+    with attempt(operation, **page):
         context = _history(request, name)
-        if all(wanted):
-            context["comparison"] = _comparison(request, name, *wanted)
-            context |= _beside(name, request, context["rows"], max(wanted))
+        if all(revisions):
+            context["comparison"] = _comparison(request, name, *revisions)
+            context |= _neighbour_urls(name, request, context["rows"], max(revisions))
     return render(request, "history/key.html", page | context)
 
 
 def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
-    """Read from the compact revision on, which the watch reports."""
-    found, newest = request.reader.key(name)
-    last = found.mod_revision if found else 0
+    """Return the template context with the key's versions since the last compaction."""
+    current, newest = request.reader.key(name)
+    last = current.mod_revision if current else 0
     history = request.reader.history(one_key(name), start=1, until=newest, known_last=last)
     baseline = None
     if history.compacted:
         baseline, _ = request.reader.key(name, history.compacted)
     rows = versions(history, baseline, is_newest_known=history.is_complete)
     return {
-        "found": found,
+        "found": current,
         "newest": newest,
         "history": history,
         "rows": rows,
@@ -55,28 +55,28 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     }
 
 
-def _beside(
+def _neighbour_urls(
     name: bytes, request: ConsoleRequest, rows: list[Version], revision: int
 ) -> dict[str, Any]:
-    """The targets of `[` and `]`: the changes before and after that of `revision`."""
-    at = next((n for n, row in enumerate(rows) if row.revision == revision), None)
-    if at is None:
+    """Return the URLs of the changes before and after `revision`, for the shortcuts `[` and `]`."""
+    index = next((n for n, row in enumerate(rows) if row.revision == revision), None)
+    if index is None:
         return {}
 
-    def change(row: Version | None) -> str | None:
+    def change_url(row: Version | None) -> str | None:
         if row is None or not row.older:
             return None
-        here = key_url(request.cluster, name, "key_history", a=row.older, b=row.revision)
-        return f"{here}#compare"
+        url = key_url(request.cluster, name, "key_history", a=row.older, b=row.revision)
+        return f"{url}#compare"
 
     return {
-        "earlier_url": change(rows[at + 1] if at + 1 < len(rows) else None),
-        "later_url": change(rows[at - 1] if at else None),
+        "earlier_url": change_url(rows[index + 1] if index + 1 < len(rows) else None),
+        "later_url": change_url(rows[index - 1] if index else None),
     }
 
 
 def _comparison(request: ConsoleRequest, name: bytes, a: int, b: int) -> dict[str, Any]:
-    """The value of the key at two revisions, the older one first."""
+    """Compare the key's values at two revisions, the older one first."""
     old, new = sorted((a, b))
     sides: list[Key | None] = [request.reader.key(name, revision)[0] for revision in (old, new)]
     before, after = (side.value if side else None for side in sides)

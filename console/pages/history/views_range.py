@@ -1,4 +1,4 @@
-"""The history of a range: what changed, block by block; keys that are gone; one revision whole."""
+"""The history of a key range: recent changes, deleted keys, and the changes of one revision."""
 
 from __future__ import annotations
 
@@ -58,58 +58,58 @@ def history(request: ConsoleRequest) -> HttpResponse:
     except Denied as error:
         return render(request, "history/range.html", {**page, "denied": error}, status=403)
     except ClusterError as error:
-        tried = f"Reading the history of the keys {show(prefix)}"
+        operation = f"Reading the history of the keys {show(prefix)}"
         more = {k: page[k] for k in ("section", "crumbs")}
-        return cluster_error(request, error, tried, **more)
+        return cluster_error(request, error, operation, **more)
     return render(request, "history/range.html", page | context)
 
 
 def _changes(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
-    """The changes up to `position`, 0 for the newest, by key."""
+    """Return the template context with the changes up to revision `position` (0: the newest)."""
     newest, compacted = request.reader.retained(keys)
     until = min(position or newest, newest)
-    found = recent_changes(request.reader, keys, compacted=compacted, until=until)
-    groups = grouped(found)
-    revisions = [event.revision for event in found.events]
+    recent = recent_changes(request.reader, keys, compacted=compacted, until=until)
+    groups = grouped(recent)
+    revisions = [event.revision for event in recent.events]
     revisions += [group.revision for group in groups]
     return {
         "groups": groups,
-        "diffs": _diffs(found.events),
-        "changes_count": len(found.events),
+        "diffs": _diffs(recent.events),
+        "changes_count": len(recent.events),
         "changes": changes_of(request.cluster, revisions),
-        "older_count": len(found.older),
+        "older_count": len(recent.older),
         "window": window(compacted, newest, revisions),
-        "earlier_url": _here(request, at=found.start - 1)
-        if compacted + 1 < found.start <= until
+        "earlier_url": _page_url(request, at=recent.start - 1)
+        if compacted + 1 < recent.start <= until
         else None,
-        "newest_url": _here(request) if until < newest else None,
-        "command": etcdctl_for(request.cluster).watch(keys, found.start),
+        "newest_url": _page_url(request) if until < newest else None,
+        "command": etcdctl_for(request.cluster).watch(keys, recent.start),
     }
 
 
-def _diffs(events: Iterable[Event]) -> dict[int, dict[bytes, Lines]]:
+def _diffs(events: Iterable[Event]) -> dict[int, dict[bytes, ChangedLines]]:
     """The changed lines in the newest events, by revision and key."""
-    found: defaultdict[int, dict[bytes, Lines]] = defaultdict(dict)
+    diffs: defaultdict[int, dict[bytes, ChangedLines]] = defaultdict(dict)
     for event in islice(events, DIFFS_MAX):
         diff = describe(event, DIFF_BYTES_MAX)
         if diff is not None:
             changed = [row for row in diff.rows if row.kind in {"add", "del"}]
-            found[event.revision][event.key] = Lines(
+            diffs[event.revision][event.key] = ChangedLines(
                 tuple(changed[:LINES_SHOWN]), max(0, len(changed) - LINES_SHOWN)
             )
-    return found
+    return diffs
 
 
 @dataclass(frozen=True, slots=True)
-class Lines:
-    """Changed lines of a value; `more` were left out."""
+class ChangedLines:
+    """The first changed lines of a value. `more` is the number of omitted lines."""
 
     rows: tuple[Row, ...]
     more: int
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class DeletedKey:
     """A key that was deleted and has not been created again. `last` is a revision at which it
     existed."""
 
@@ -123,42 +123,45 @@ class Gone:
 
 
 def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
-    """Keys deleted within the window, read from `position` on when a reading ran out of time."""
+    """Return the template context with the deleted keys in the retained history.
+
+    `position` is the revision at which to continue a scan that ran out of time.
+    """
     newest = request.reader.newest_revision(keys)
     scan = request.reader.scan(keys, start=max(1, position), until=newest)
-    gone: dict[bytes, Gone] = {}
+    deleted: dict[bytes, DeletedKey] = {}
     dropped = 0
     for event in scan:
-        gone.pop(event.key, None)
+        deleted.pop(event.key, None)
         if event.is_delete:
             size = event.prev.size_bytes if event.prev else None
-            gone[event.key] = Gone(event.key, event.revision, size)
-        if len(gone) > DELETED_KEYS_MAX:
-            del gone[next(iter(gone))]
+            deleted[event.key] = DeletedKey(event.key, event.revision, size)
+        if len(deleted) > DELETED_KEYS_MAX:
+            del deleted[next(iter(deleted))]
             dropped += 1
     covered = scan.covered()
     compacted = covered.compacted or request.reader.compacted(keys, newest)
-    rows = list(gone.values())[::-1]
-    more = not covered.is_complete and covered.read_to >= covered.first
+    rows = list(deleted.values())[::-1]
+    has_more = not covered.is_complete and covered.read_to >= covered.first
     return {
         "history": covered,
         "gone": rows,
         "changes": changes_of(request.cluster, (row.deleted_at for row in rows)),
         "dropped": dropped,
         "window": window(compacted, newest, (row.deleted_at for row in rows)),
-        "continue_url": _here(request, at=covered.read_to + 1) if more else None,
+        "continue_url": _page_url(request, at=covered.read_to + 1) if has_more else None,
         "command": etcdctl_for(request.cluster).watch(keys, covered.first),
     }
 
 
-def _here(request: ConsoleRequest, **more: object) -> str:
-    kept = {name: request.GET[name] for name in ("prefix", "show") if request.GET.get(name)}
-    return query_url(request.path, **kept, **more)
+def _page_url(request: ConsoleRequest, **more: object) -> str:
+    params = {name: request.GET[name] for name in ("prefix", "show") if request.GET.get(name)}
+    return query_url(request.path, **params, **more)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A key before and after a revision. There is no diff if it would be too long for the page."""
+    """An event and its diff. `diff` is None if it would be too long for the page."""
 
     event: Event
     diff: Diff | None
@@ -166,7 +169,7 @@ class Change:
 
 @allow(Role.VIEWER)
 def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
-    """All changes of one revision."""
+    """Show all changes of one revision."""
     page: dict[str, Any] = {
         **page_context("history", f"Revision {revision}"),
         "revision": revision,
@@ -175,24 +178,26 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
         return plain(request, "This is no revision", "Revisions are numbered from 1.", 400)
     with attempt(f"Reading revision {revision}", **page):
         newest, compacted = request.reader.retained(EVERYTHING)
-        is_there = compacted < revision <= newest
+        is_retained = compacted < revision <= newest
         found = (
-            request.reader.history(EVERYTHING, start=revision, until=revision) if is_there else None
+            request.reader.history(EVERYTHING, start=revision, until=revision)
+            if is_retained
+            else None
         )
     context = {
         **page,
         "window": window(compacted, newest, (revision,)),
-        "changes": _described(found.events) if found else [],
+        "changes": _with_diffs(found.events) if found else [],
         "history": found,
         "is_future": revision > newest,
         "is_compacted": revision <= compacted,
         "command": etcdctl_for(request.cluster).watch(EVERYTHING, revision),
     }
-    status = 200 if is_there else 410 if revision <= compacted else 404
+    status = 200 if is_retained else 410 if revision <= compacted else 404
     return render(request, "history/revision.html", context, status=status)
 
 
-def _described(events: tuple[Event, ...]) -> list[Change]:
+def _with_diffs(events: tuple[Event, ...]) -> list[Change]:
     return [
         Change(event, describe(event, DIFF_BYTES_MAX) if number < DIFFS_MAX else None)
         for number, event in enumerate(events)

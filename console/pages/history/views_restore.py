@@ -25,45 +25,48 @@ def restore_key(request: WriteRequest) -> HttpResponse:
     name, revision = key_of(request), number_of(request.GET.get("rev", ""))
     base = number_of(request.POST.get("base", ""))
     page = key_context(name) | {"tab": "history", "revision": revision}
-    tried = f"Putting back the key {show(name)} as of revision {revision}"
+    operation = f"Putting back the key {show(name)} as of revision {revision}"
     more = {"newest_url": key_url(request.cluster, name)}
-    with attempt(tried, **page, **more):
+    with attempt(operation, **page, **more):
         old, newest = request.reader.key(name, revision)
         if old is None or not revision:
             return render(request, "keys/absent.html", {**page, "newest": newest}, status=404)
         if request.method != "POST":
-            return _plan(request, old, page)
+            return _render_preview(request, old, page)
         return _restore(request, old, base, page)
 
 
-def _plan(
+def _render_preview(
     request: ConsoleRequest, old: Key, page: dict[str, Any], conflict: int | None = None
 ) -> HttpResponse:
-    """`conflict`: the revision that the user had seen before the key was changed by someone
-    else."""
-    now, newest = request.reader.key(old.key)
+    """Render the preview of a restore. After a conflict, `conflict` is the mod_revision that the
+    user had seen."""
+    current, newest = request.reader.key(old.key)
     lease = lease_of(request, old)
     context = {
         **page,
         "old": old,
-        "now": now,
+        "now": current,
         "newest": newest,
-        "diff": compare_bytes(now.value if now else None, old.value),
-        "is_same": now is not None and now.value == old.value,
-        "old_lease": lease if _may_attach(lease, now) else None,
+        "diff": compare_bytes(current.value if current else None, old.value),
+        "is_same": current is not None and current.value == old.value,
+        "old_lease": lease if _may_attach(lease, current) else None,
         "conflict": conflict,
-        "command": restore_command(request, old, now),
+        "command": restore_command(request, old, current),
     }
     return render(request, "history/restore.html", context, status=200 if conflict is None else 409)
 
 
-def _may_attach(lease: LeaseTime | None, now: Key | None) -> bool:
-    """The version's own lease is a choice when it still lives and the key has another."""
-    return bool(lease and lease.remaining_seconds >= 0 and (not now or now.lease != lease.id))
+def _may_attach(lease: LeaseTime | None, current: Key | None) -> bool:
+    """Whether to offer the old version's lease: it still exists and isn't the key's lease now."""
+    return bool(
+        lease and lease.remaining_seconds >= 0 and (not current or current.lease != lease.id)
+    )
 
 
 def _restore(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -> HttpResponse:
-    """`lease` chooses: keep (the current lease of the key), old (that of the version), none."""
+    """Write the old value. The form field `lease` is "keep" (the key's current lease), "old" (the
+    old version's lease) or "none"."""
     choice = request.POST.get("lease", "none")
     keeps_lease = choice == "keep" and base > 0
     lease = old.lease if choice == "old" else 0
@@ -72,6 +75,6 @@ def _restore(request: WriteRequest, old: Key, base: int, page: dict[str, Any]) -
     target = f"{show(old.key)} as of revision {page['revision']}"
     written = put_key(request, "put back key", put, base=base, target=target)
     if not written.is_done:
-        return _plan(request, old, page, conflict=base)
+        return _render_preview(request, old, page, conflict=base)
     toast(request, "Restored", old.key, mod=written.revision, to=base)
     return redirect(key_url(request.cluster, old.key))

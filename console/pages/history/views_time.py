@@ -1,4 +1,4 @@
-"""Leads from a time to the page as of the revision at that time."""
+"""Redirects to a page as it was at a given time."""
 
 from __future__ import annotations
 
@@ -19,50 +19,52 @@ from console.web.errors import plain
 from console.web.key_urls import query_url
 
 REVISION_FIELDS = {"keys": "rev", "key": "rev", "keys/search": "rev", "history": "at"}
-"""Pages of a cluster that can be shown as of a revision, and the name of their field for it."""
+"""The query parameter for the revision, for each page that can show an earlier revision."""
 
 
 @allow(Role.VIEWER)
 def at_time(request: ConsoleRequest) -> HttpResponse:
-    """`time`, of UTC where it names no zone, and `page`, an address of this cluster."""
+    """Redirect to the URL `page` at the revision that was current at `time` (UTC by default)."""
     try:
         parts = urlsplit(request.GET.get("page", ""))
     except ValueError:
         parts = urlsplit("")
-    here = f"/c/{request.cluster.slug}/"
+    cluster_path = f"/c/{request.cluster.slug}/"
     field = (
-        REVISION_FIELDS.get(parts.path.removeprefix(here)) if parts.path.startswith(here) else None
+        REVISION_FIELDS.get(parts.path.removeprefix(cluster_path))
+        if parts.path.startswith(cluster_path)
+        else None
     )
     if field is None or parts.netloc:
         return plain(request, "This page is not shown as of a time", "", 400)
     try:
-        asked = _parse_time(request.GET.get("time", ""))
-        found = revision_at_time(request.cluster, asked, now(), **_window(request))
+        requested = _parse_time(request.GET.get("time", ""))
+        match = revision_at_time(request.cluster, requested, now(), **_retained_revisions(request))
     except NoRevisionAtTime as error:
         back = query_url(parts.path, **dict(parse_qsl(parts.query)))
         return plain(request, "There is no revision of that time", str(error), 404, back=back)
-    messages.info(request, found.description)
-    query = dict(parse_qsl(parts.query)) | {field: str(found.revision)}
-    # Another time is another listing: its first page.
-    kept = {name: value for name, value in query.items() if name not in {"after", "seen", "pin"}}
-    return redirect(query_url(parts.path, **kept))
+    messages.info(request, match.description)
+    query = dict(parse_qsl(parts.query)) | {field: str(match.revision)}
+    # Drop the paging parameters, so that the listing starts at its first page.
+    params = {name: value for name, value in query.items() if name not in {"after", "seen", "pin"}}
+    return redirect(query_url(parts.path, **params))
 
 
 def _parse_time(text: str) -> datetime:
     try:
-        asked = datetime.fromisoformat(text.strip())
+        requested = datetime.fromisoformat(text.strip())
     except ValueError:
         raise NoRevisionAtTime(f"{text[:40]!r} is no time: 2026-11-29 12:30:00 is one.") from None
-    if not 1970 < asked.year < 9998:
-        raise NoRevisionAtTime(f"There was no store in the year {asked.year}.")
-    return asked.astimezone(UTC) if asked.tzinfo else asked.replace(tzinfo=UTC)
+    if not 1970 < requested.year < 9998:
+        raise NoRevisionAtTime(f"There was no store in the year {requested.year}.")
+    return requested.astimezone(UTC) if requested.tzinfo else requested.replace(tzinfo=UTC)
 
 
-def _window(request: ConsoleRequest) -> dict[str, int]:
-    """The retained history, as far as this connection may read it."""
+def _retained_revisions(request: ConsoleRequest) -> dict[str, int]:
+    """Return the newest and the compacted revision, or zeros if permission is denied."""
     try:
         newest = request.reader.newest_revision(EVERYTHING)
         return {"newest": newest, "compacted": request.reader.compacted(EVERYTHING, newest)}
     except Denied:
-        # The page that follows says when its revision is compacted.
+        # The target page reports a compacted revision itself.
         return {"newest": 0, "compacted": 0}

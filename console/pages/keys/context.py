@@ -14,7 +14,7 @@ from console.web.key_urls import path_parts
 from console.web.layout import page_context
 
 SEPARATORS = ("/", ":", ".", "none")
-"""Offered; an address may name any other."""
+"""The separators that the menu offers. A URL may specify any other."""
 
 
 def view_options_context(view_options: ViewOptions) -> dict[str, Any]:
@@ -30,7 +30,7 @@ def keys_context(title: str, *crumbs: str) -> dict[str, Any]:
 
 
 def key_context(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any]:
-    """The common content of all pages about this key."""
+    """Return the template context that all pages about this key share."""
     return view_options_context(view_options) | {
         **page_context("keys", show(name)),
         "key": name,
@@ -39,11 +39,11 @@ def key_context(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any
     }
 
 
-def lease_of(request: ConsoleRequest, found: Key) -> LeaseTime | None:
-    """The lease's time to live, when it has one and it may be asked for."""
-    if not found.lease:
+def lease_of(request: ConsoleRequest, key: Key) -> LeaseTime | None:
+    """Return the TTL of the key's lease, or None if there is no lease or the request fails."""
+    if not key.lease:
         return None
     try:
-        return request.reader.lease_time(found.lease)
+        return request.reader.lease_time(key.lease)
     except ClusterError:
         return None

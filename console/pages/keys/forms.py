@@ -10,8 +10,10 @@ from kvserver.client.key_ranges import KeyRange, prefix_range
 
 
 def range_of(request: ConsoleRequest) -> tuple[KeyRange, dict[str, str], bytes]:
-    """The range a form means: a prefix, or `start` and `end` as they are; with the fields that
-    say so again and the prefix. Raises BadAddress."""
+    """Parse a key range from `prefix`, or from `start` and `end`. Raises `BadAddress`.
+
+    Return the range, the form fields that describe it, and the prefix (empty if there is none).
+    """
     fields = request.POST if request.method == "POST" else request.GET
     if "start" in fields:
         start, end = bytes_of(fields["start"]), bytes_of(fields.get("end", ""))
@@ -25,7 +27,7 @@ def range_of(request: ConsoleRequest) -> tuple[KeyRange, dict[str, str], bytes]:
 
 
 def selected_keys(request: ConsoleRequest) -> list[bytes]:
-    """The keys that a form or an address names, in order. Raises BadAddress."""
+    """Return the sorted keys from the request's `key` parameters. Raises `BadAddress`."""
     fields = request.POST if request.method == "POST" else request.GET
     keys = sorted({bytes_of(text) for text in fields.getlist("key")} - {b""})
     if not keys:

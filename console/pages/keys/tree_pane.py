@@ -15,8 +15,10 @@ from console.web.key_urls import list_url, page_url
 from kvserver.client.key_ranges import prefix_range
 
 LEVEL_SECONDS_MAX = 2.0
-"""Maximum time for one level. etcd counts a range by walking through it, so each folder next to a
-million keys takes a third of a second. The rest can be loaded with a click."""
+"""Time limit for reading one level of the tree. The user can load the rest with a click.
+
+etcd counts a range by iterating over it, which takes about 0.3 s for a million keys.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +30,11 @@ class Ancestor:
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """`above`: the folders around the level, outermost first; those left out beyond a depth are
-    counted. `failure`: why there is no level to show."""
+    """One level of the key tree and its parent folders.
+
+    `above` lists the parents, outermost first. `left_out` counts those beyond the depth limit.
+    `failure` is set if the level could not be read.
+    """
 
     above: tuple[Ancestor, ...]
     left_out: int
@@ -39,7 +44,7 @@ class Tree:
 
 
 def tree_url(cluster: Cluster, view_options: ViewOptions, folder: bytes, key: bytes = b"") -> str:
-    """For pages that load the tree after their main content."""
+    """Return the URL of the tree, for pages that load it after their main content."""
     chosen = {"key": show(key)} if key else {}
     return page_url(cluster, "key_tree", prefix=show(folder), **chosen, **view_options.params())
 
@@ -52,11 +57,13 @@ def read_tree(
     start: bytes | None = None,
     pin: int = 0,
 ) -> Tree:
-    """The level below `prefix` and the folders above it: at most tree.CALLS_MAX + DEPTH_MAX calls,
-    whatever the number of keys."""
+    """Read the level below `prefix` and its parent folders.
+
+    This takes at most tree.CALLS_MAX + DEPTH_MAX requests, regardless of the number of keys.
+    """
     deadline = time.monotonic() + LEVEL_SECONDS_MAX
-    around = folders_of(prefix, view_options.separator)
-    shown = around[-DEPTH_MAX:]
+    parents = folders_of(prefix, view_options.separator)
+    shown = parents[-DEPTH_MAX:]
     try:
         branch = read_branch(
             reader.part,
@@ -85,11 +92,11 @@ def read_tree(
             view_options=view_options,
             start=show(branch.rest),
         )
-    return Tree(above, len(around) - len(shown), branch, rest_url)
+    return Tree(above, len(parents) - len(shown), branch, rest_url)
 
 
 def tree_of_roots(roots: list[tuple[Root, int | None]]) -> Tree:
-    """If the user may only read some ranges, they replace the first level."""
+    """Return a tree of the readable ranges, for a user who may not read all keys."""
     nodes = []
     for root, count in roots:
         path = root.key if root.prefix is None else root.prefix
@@ -108,5 +115,5 @@ def _count(
         return None
     try:
         return int(reader.count(prefix_range(path), branch.revision))
-    except Denied:  # somebody may read this level and not all of the folder around it
+    except Denied:  # the user may read this level, but not the whole parent folder
         return None

@@ -1,4 +1,4 @@
-"""Pages of the key browser."""
+"""URLs of the key browser."""
 
 from django.urls import path
 

@@ -1,4 +1,4 @@
-"""A key under another name: renamed or duplicated, byte for byte, in one guarded txn."""
+"""Renames or duplicates a key in one guarded transaction."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
         found, _ = request.reader.key(name)
         if found is None:
             return render(request, "keys/absent.html", page, status=404)
-        to_be_named = copy_txn(found, b"NEW-NAME", found.mod_revision, 0, is_rename=is_rename)
+        example_txn = copy_txn(found, b"NEW-NAME", found.mod_revision, 0, is_rename=is_rename)
         page |= {
             "found": found,
             "lease": lease_of(request, found),
-            "command": etcdctl_for(request.cluster).txn(to_be_named),
+            "command": etcdctl_for(request.cluster).txn(example_txn),
         }
         if request.method != "POST":
             return render(request, "keys/copy.html", page)
@@ -69,8 +69,8 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
 
 def _apply(request: WriteRequest, found: Key, base: int, page: dict[str, Any]) -> HttpResponse:
     new, errors = _new_name(page["new_text"], found.key)
-    if page["lease_choice"] == "attach" and (why := lease_error(page["lease_text"])):
-        errors["lease"] = why
+    if page["lease_choice"] == "attach" and (problem := lease_error(page["lease_text"])):
+        errors["lease"] = problem
     if errors:
         return render(request, "keys/copy.html", page | {"errors": errors}, status=422)
     txn = copy_txn(found, new, base, _lease(found, page), is_rename=page["is_rename"])
@@ -85,7 +85,9 @@ def _apply(request: WriteRequest, found: Key, base: int, page: dict[str, Any]) -
         result = request.writer.txn(txn)
         note_result(row, result.succeeded, result.revision)
     if not result.succeeded:
-        source, target = (answer.keys[0] if answer.keys else None for answer in result.answers)
+        source, target = (
+            response.keys[0] if response.keys else None for response in result.answers
+        )
         context = page | {"conflict": True, "source": source, "target": target, "new": new}
         return render(request, "keys/copy.html", context, status=409)
     if page["is_rename"]:
@@ -96,20 +98,20 @@ def _apply(request: WriteRequest, found: Key, base: int, page: dict[str, Any]) -
     return redirect(key_url(request.cluster, new))
 
 
-def copy_txn(found: Key, new: bytes, base: int, lease: int, *, is_rename: bool) -> Txn:
-    """Succeeds only if the source is unchanged and the new name is free."""
-    assert found.value is not None
-    then: list[Put | Delete] = [Put(new, found.value, lease)]
+def copy_txn(source: Key, new: bytes, base: int, lease: int, *, is_rename: bool) -> Txn:
+    """Return a transaction that copies or renames a key if it is unchanged and `new` is unused."""
+    assert source.value is not None
+    then: list[Put | Delete] = [Put(new, source.value, lease)]
     if is_rename:
-        then.append(Delete(found.key))
-    reads = (Get(found.key, keys_only=True), Get(new, keys_only=True))
-    return Txn((unchanged(found.key, base), unchanged(new, 0)), tuple(then), reads)
+        then.append(Delete(source.key))
+    reads = (Get(source.key, keys_only=True), Get(new, keys_only=True))
+    return Txn((unchanged(source.key, base), unchanged(new, 0)), tuple(then), reads)
 
 
-def _lease(found: Key, page: dict[str, Any]) -> int:
+def _lease(source: Key, page: dict[str, Any]) -> int:
     if page["lease_choice"] == "attach":
         return int(page["lease_text"], 16)
-    return found.lease if page["lease_choice"] == "keep" else 0
+    return source.lease if page["lease_choice"] == "keep" else 0
 
 
 def _new_name(text: str, old: bytes) -> tuple[bytes, dict[str, str]]:

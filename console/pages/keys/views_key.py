@@ -41,8 +41,8 @@ def key(request: ConsoleRequest) -> HttpResponse:
     name, view_options = key_of(request), ViewOptions.from_query(request.GET)
     page = key_context(name, view_options)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    more = {**page, "newest_url": key_url(request.cluster, name)}
-    with attempt(f"Reading the key {show(name)}", **more):
+    error_context = {**page, "newest_url": key_url(request.cluster, name)}
+    with attempt(f"Reading the key {show(name)}", **error_context):
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
         found, newest = reader.key(name, view_options.revision)
@@ -70,7 +70,7 @@ def key(request: ConsoleRequest) -> HttpResponse:
 def _value_context(request: ConsoleRequest, found: Key) -> dict[str, Any]:
     assert found.value is not None
     decoders = fitting(found.value)
-    chosen = _chosen(decoders, request.GET.get("as", ""))
+    chosen = _decoder_named(decoders, request.GET.get("as", ""))
     if chosen.name == SECRET_VALUES:
         note(request, "show secret values", show(found.key), cluster=request.cluster)
     editable = editable_text(found.value) is not None
@@ -85,13 +85,13 @@ def _value_context(request: ConsoleRequest, found: Key) -> dict[str, Any]:
     }
 
 
-def _chosen(decoders: list[Decoder], name: str) -> Decoder:
+def _decoder_named(decoders: list[Decoder], name: str) -> Decoder:
     return next((decoder for decoder in decoders if decoder.name == name), decoders[0])
 
 
 @allow(Role.VIEWER)
 def raw(request: ConsoleRequest) -> HttpResponse:
-    """The value's bytes as a download: hostile until proven otherwise, so never shown inline."""
+    """Send the value as a download. It is untrusted data, so it is never shown inline."""
     name, view_options = key_of(request), ViewOptions.from_query(request.GET)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     found, _ = reader.key(name, view_options.revision)
@@ -103,14 +103,14 @@ def raw(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER, "POST")
 def favourite(request: ConsoleRequest) -> HttpResponse:
-    """Mark the key or prefix of the address as a favourite, or take the mark away."""
+    """Add the key or prefix to the account's favourites, or remove it if it is one already."""
     name = key_of(request)
     is_prefix = request.GET.get("is") == "prefix"
-    marked = VisitedKey.objects.filter(
+    favourites = VisitedKey.objects.filter(
         account=request.user, cluster=request.cluster, is_favourite=True
     )
-    if not marked.filter(key=show(name), is_prefix=is_prefix).delete()[0]:
-        if marked.count() >= FAVOURITES_MAX:
+    if not favourites.filter(key=show(name), is_prefix=is_prefix).delete()[0]:
+        if favourites.count() >= FAVOURITES_MAX:
             message = f"There are {FAVOURITES_MAX} already. Remove one from them first."
             return plain(request, "Too many favourites", message, 409)
         VisitedKey.objects.update_or_create(

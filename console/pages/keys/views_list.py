@@ -88,11 +88,11 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         status = 200 if roots and not prefix else _status(request, 403)
         return render(request, "keys/list.html", context, status=status)
     except ClusterError as error:
-        tried = f"Reading a page of {PAGE_KEYS} keys"
+        operation = f"Reading a page of {PAGE_KEYS} keys"
         if page.revision:
-            tried += f" at revision {page.revision}"
-        more = {k: common[k] for k in ("section", "crumbs", "newest_url")}
-        return cluster_error(request, error, tried, **more)
+            operation += f" at revision {page.revision}"
+        error_context = {k: common[k] for k in ("section", "crumbs", "newest_url")}
+        return cluster_error(request, error, operation, **error_context)
     common |= _listing_context(request, view_options, prefix, listing, page)
     if prefix:
         common["is_favourite"] = is_favourite(request.user, request.cluster, prefix, is_prefix=True)
@@ -104,21 +104,22 @@ def keys(request: ConsoleRequest) -> HttpResponse:
 
 
 def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
-    """The keys of the whole range that were changed last, newest first."""
+    """Return the listing with the most recently changed keys of the range, newest first."""
     newest = reader.changed_last(page.range, PAGE_KEYS)
     found = reader.keys_at([key.key for key in newest], listing.revision) if newest else []
     return replace(listing, keys=tuple(key for key in found if key), has_more=False)
 
 
 def _status(request: ConsoleRequest, status: int) -> int:
-    """An incomplete input shows a hint instead of the listing, not an error page."""
+    """Return `status`, or 200 for htmx requests, so that incomplete input shows a hint instead of
+    an error page."""
     return 200 if request.htmx else status
 
 
 def _listing_context(
     request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, listing: Listing, page: Page
 ) -> dict[str, Any]:
-    following = listing.next_page
+    next_page = listing.next_page
     cluster = request.cluster
     return {
         "listing": listing,
@@ -129,8 +130,8 @@ def _listing_context(
         "first_url": list_url(
             cluster, prefix, pin=listing.revision, view_options=view_options, show="list"
         ),
-        "next_url": list_url(cluster, prefix, following, view_options=view_options, show="list")
-        if following
+        "next_url": list_url(cluster, prefix, next_page, view_options=view_options, show="list")
+        if next_page
         else None,
         "is_pinned": bool(page.revision),
         "by_name_url": list_url(cluster, prefix, view_options=view_options, show="list"),

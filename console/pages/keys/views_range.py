@@ -1,7 +1,7 @@
 """Deletes a range of keys.
 
-The plan page shows the exact `[key, range_end)`, the count and a sample at one revision, and what
-is applied is guarded by that revision.
+The preview shows the exact `[key, range_end)`, the number of keys and a sample at one revision. The
+deletion fails if a key in the range was written after that revision.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from console.web.key_urls import list_url, number_of, page_url
 from kvserver.client.key_ranges import KeyRange
 from kvserver.client.txn import Delete, Txn
 
-SAMPLE = 20
+SAMPLE_KEYS = 20
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
@@ -44,10 +44,10 @@ def delete_range(request: WriteRequest) -> HttpResponse:
 
 
 def _delete_plan(
-    request: ConsoleRequest, keys: KeyRange, page: dict[str, Any], **more: Any
+    request: ConsoleRequest, keys: KeyRange, page: dict[str, Any], **extra: Any
 ) -> HttpResponse:
-    # With values, because without them servers from 3.7 on don't return the lease (spec/kv.md R11).
-    part = request.reader.part(keys, SAMPLE, has_values=True)
+    # Read the values too: without them, etcd 3.7 and later omit the lease (spec/kv.md R11).
+    part = request.reader.part(keys, SAMPLE_KEYS, has_values=True)
     context = {
         **page,
         "count": part.count,
@@ -55,9 +55,9 @@ def _delete_plan(
         "sample": part.keys,
         "cancel_url": list_url(request.cluster, page["prefix"]),
         "command": etcdctl_for(request.cluster).txn(_delete_txn(keys, part.newest)),
-        **more,
+        **extra,
     }
-    status = 422 if "confirm_error" in more else 409 if "was_conflict" in more else 200
+    status = 422 if "confirm_error" in extra else 409 if "was_conflict" in extra else 200
     return render(request, "keys/delete_range.html", context, status=status)
 
 

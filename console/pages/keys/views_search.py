@@ -1,4 +1,4 @@
-"""Search below a prefix, in steps that show their progress, at one revision."""
+"""Searches the keys below a prefix at one revision, in steps that report their progress."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ def search(request: ConsoleRequest) -> HttpResponse:
         view_options = ViewOptions.from_query(query)
         prefix, text = bytes_of(page["prefix_text"]), bytes_of(page["needle_text"])
         last_key = bytes_of(query["after"]) if query.get("after") else None
-        pin, before, found = (number_of(query.get(n, "")) for n in ("pin", "scanned", "found"))
+        pin, scanned_before, found_before = (
+            number_of(query.get(n, "")) for n in ("pin", "scanned", "found")
+        )
     except BadAddress as error:
         context = {**page, **view_options_context(PLAIN), "bad_search": str(error)}
         return render(request, "keys/search.html", context, status=400)
@@ -50,21 +52,21 @@ def search(request: ConsoleRequest) -> HttpResponse:
     page |= view_options_context(view_options) | {
         "prefix": prefix,
         "range": keys,
-        "found_before": found,
+        "found_before": found_before,
         "folder": folder,
         "tree_url": tree_url(request.cluster, view_options, folder),
     }
     if not text:
         return render(request, "keys/search.html", page)
     needle = Needle(text, page["ignores_case"], page["in_values"])
-    tried = f"Searching the keys {show(prefix)} after {before} of them"
-    more = {
+    operation = f"Searching the keys {show(prefix)} after {scanned_before} of them"
+    error_context = {
         "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
         **{name: page[name] for name in ("section", "crumbs")},
     }
-    with attempt(tried, **more):
+    with attempt(operation, **error_context):
         step = _step(request, view_options, keys, needle, last_key, view_options.revision or pin)
-    context = page | _context(request, view_options, step, before, found)
+    context = page | _context(request, view_options, step, scanned_before, found_before)
     return render(request, "keys/search.html", context)
 
 
@@ -89,34 +91,38 @@ def _step(
 
 
 def _context(
-    request: ConsoleRequest, view_options: ViewOptions, step: Step, before: int, found: int
+    request: ConsoleRequest,
+    view_options: ViewOptions,
+    step: Step,
+    scanned_before: int,
+    found_before: int,
 ) -> dict[str, Any]:
     cluster = request.cluster
-    scanned, total = before + step.scanned, before + step.left
-    kept = {n: request.GET[n] for n in ("prefix", "q", "in", "case") if request.GET.get(n)}
-    here = reverse("key_search", args=[cluster.slug])
-    following = None
+    scanned, total = scanned_before + step.scanned, scanned_before + step.left
+    params = {n: request.GET[n] for n in ("prefix", "q", "in", "case") if request.GET.get(n)}
+    base_url = reverse("key_search", args=[cluster.slug])
+    next_url = None
     if step.last_key is not None:
         pin = {} if view_options.revision else {"pin": step.revision}
-        following = query_url(
-            here,
-            **kept,
+        next_url = query_url(
+            base_url,
+            **params,
             **view_options.params(),
             **pin,
             after=show(step.last_key),
             scanned=scanned,
-            found=found + len(step.matches),
+            found=found_before + len(step.matches),
         )
     return {
         "step": step,
         "scanned": scanned,
         "total": total,
-        "found": found + len(step.matches),
-        "is_continued": before > 0,
-        "start_url": query_url(here, **kept, **view_options.params()),
-        "next_url": following,
+        "found": found_before + len(step.matches),
+        "is_continued": scanned_before > 0,
+        "start_url": query_url(base_url, **params, **view_options.params()),
+        "next_url": next_url,
         "command": etcdctl_for(cluster).list(
-            bytes_of(kept.get("prefix", "")),
+            bytes_of(params.get("prefix", "")),
             0,
             step.revision,
             consistency=view_options.consistency,

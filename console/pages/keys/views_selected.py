@@ -24,7 +24,8 @@ from kvserver.client.key_ranges import after
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def delete_selected(request: WriteRequest) -> HttpResponse:
-    """The plan, and with `step=start` the deletion of exactly what the plan showed."""
+    """Preview the deletion of the selected keys. With `step=start`, delete them if they haven't
+    changed since the preview."""
     page = keys_context("Delete keys")
     try:
         keys = selected_keys(request)
@@ -34,36 +35,36 @@ def delete_selected(request: WriteRequest) -> HttpResponse:
     page["cancel_url"] = list_url(request.cluster, folder_of(keys))
     with attempt(f"Deleting {len(keys)} keys", **page):
         if request.POST.get("step") != "start" or len(bases) != len(keys):
-            return _plan(request, keys, page)
+            return _render_preview(request, keys, page)
         if not is_confirmed(request):
-            return _plan(request, keys, page, confirm_error=WRONG_NAME)
+            return _render_preview(request, keys, page, confirm_error=WRONG_NAME)
         changes = [Change(key, base, None) for key, base in zip(keys, bases, strict=True)]
         return _delete(request, changes, page)
 
 
 def folder_of(keys: list[bytes]) -> bytes:
-    """The deepest folder that holds all keys, which are sorted."""
+    """Return the deepest folder that contains all `keys`, which must be sorted."""
     first, last = keys[0], keys[-1]
-    same = next(
+    common_length = next(
         (at for at, (a, b) in enumerate(zip(first, last, strict=False)) if a != b),
         min(len(first), len(last)),
     )
-    return first[: first.rfind(b"/", 0, same) + 1]
+    return first[: first.rfind(b"/", 0, common_length) + 1]
 
 
-def _plan(
-    request: ConsoleRequest, keys: list[bytes], page: dict[str, Any], **more: Any
+def _render_preview(
+    request: ConsoleRequest, keys: list[bytes], page: dict[str, Any], **extra: Any
 ) -> HttpResponse:
-    found = [key for key in request.reader.keys_at(keys, 0) if key]
-    changes = [Change(key.key, key.mod_revision, None) for key in found]
+    existing = [key for key in request.reader.keys_at(keys, 0) if key]
+    changes = [Change(key.key, key.mod_revision, None) for key in existing]
     context = {
         **page,
-        "found": found,
-        "missing": len(keys) - len(found),
-        "command": etcdctl_for(request.cluster).txn(txn_of(changes)) if found else "",
-        **more,
+        "found": existing,
+        "missing": len(keys) - len(existing),
+        "command": etcdctl_for(request.cluster).txn(txn_of(changes)) if existing else "",
+        **extra,
     }
-    status = 422 if "confirm_error" in more else 409 if "conflicts" in more else 200
+    status = 422 if "confirm_error" in extra else 409 if "conflicts" in extra else 200
     return render(request, "keys/delete_selected.html", context, status=status)
 
 
@@ -77,7 +78,7 @@ def _delete(request: WriteRequest, changes: list[Change], page: dict[str, Any]) 
         note_result(row, result.succeeded, result.revision)
     if not result.succeeded:
         conflicts = result_of(1, changes, result).conflicts
-        return _plan(request, keys, page, conflicts=conflicts)
+        return _render_preview(request, keys, page, conflicts=conflicts)
     undo = {"start": show(keys[0]), "end": show(after(keys[-1])), "to": result.revision - 1}
     context = {
         **page,

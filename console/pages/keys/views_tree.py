@@ -1,4 +1,4 @@
-"""The tree pane: the folders above, one level below, page by page and branch by branch."""
+"""The view that loads the key tree, or one of its branches."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from console.web.key_urls import BadAddress, bytes_of, list_url, number_of
 
 @allow(Role.VIEWER)
 def tree(request: ConsoleRequest) -> HttpResponse:
-    """An HTML fragment: the whole tree around a prefix or key, or with `start` or `level` the rows
-    of one branch. A direct visit is redirected to the page."""
+    """Render the tree around a prefix or key as an HTML fragment, or with `level` only the rows of
+    one branch. Requests that don't come from htmx are redirected to the key browser."""
     try:
         view_options = ViewOptions.from_query(request.GET)
         prefix = bytes_of(request.GET.get("prefix", ""))
@@ -27,8 +27,8 @@ def tree(request: ConsoleRequest) -> HttpResponse:
     if not request.headers.get("HX-Request"):
         return redirect(list_url(request.cluster, prefix, view_options=view_options))
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    found = read_tree(reader, view_options, prefix, start=start, pin=pin)
-    context = {"view_options": view_options, "tree": found, "chosen": chosen, "prefix": prefix}
+    key_tree = read_tree(reader, view_options, prefix, start=start, pin=pin)
+    context = {"view_options": view_options, "tree": key_tree, "chosen": chosen, "prefix": prefix}
     if level:
         return render(request, "keys/_branch.html", {**context, "level": level})
     return render(request, "keys/_tree.html", context)

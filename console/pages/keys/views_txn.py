@@ -1,4 +1,4 @@
-"""The txn builder: compares, then, else; reviewed by what it may do; sent as one txn."""
+"""The transaction builder: edit the compares and operations, review their effect, and send them."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _form(
 
 
 def _review(
-    request: ConsoleRequest, form: TxnForm, txn: Txn, page: dict[str, Any], **more: Any
+    request: ConsoleRequest, form: TxnForm, txn: Txn, page: dict[str, Any], **extra: Any
 ) -> HttpResponse:
     level = danger(txn)
     context = {
@@ -75,14 +75,14 @@ def _review(
         "level": level,
         "level_text": LEVELS[level],
         "command": etcdctl_for(request.cluster).txn(txn),
-        **more,
+        **extra,
     }
-    return render(request, "keys/txn_review.html", context, status=422 if more else 200)
+    return render(request, "keys/txn_review.html", context, status=422 if extra else 200)
 
 
 def _send(request: WriteRequest, form: TxnForm, txn: Txn, page: dict[str, Any]) -> HttpResponse:
     command = etcdctl_for(request.cluster).txn(txn)
-    keys = list(dict.fromkeys(show(one.key) for one in txn.operations))
+    keys = list(dict.fromkeys(show(operation.key) for operation in txn.operations))
     target = ", ".join(keys[:5]) + (f" and {len(keys) - 5} more" if len(keys) > 5 else "")
     try:
         with recorded(request, "txn", target, command=command) as row:

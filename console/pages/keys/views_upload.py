@@ -1,4 +1,4 @@
-"""A file as a value, byte for byte: for what a text field can't hold."""
+"""Uploads a file as the value of a key, for values that a text field can't hold."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from kvserver.client.txn import Put
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def upload_value(request: WriteRequest) -> HttpResponse:
     """Stores the value of a new key, or of a key that still has the revision `base`."""
-    given = request.POST if request.method == "POST" else request.GET
+    params = request.POST if request.method == "POST" else request.GET
     page: dict[str, Any] = {
         **page_context("keys", "Upload a value"),
-        "key_text": given.get("key", ""),
-        "base": given.get("base", ""),
+        "key_text": params.get("key", ""),
+        "base": params.get("base", ""),
         "command": put_command(request, Put(b"KEY", b"VALUE"), 0),
     }
     if request.method != "POST":
         if page["key_text"] and not page["base"]:
             try:
-                found, _ = request.reader.key(parse(page["key_text"]))
+                current, _ = request.reader.key(parse(page["key_text"]))
             except (ClusterError, ValueError):
-                found = None  # saving says what is wrong
-            page["base"] = found.mod_revision if found else 0
+                current = None  # the error is reported when the form is submitted
+            page["base"] = current.mod_revision if current else 0
         return render(request, "keys/upload.html", page)
     file, errors = request.FILES.get("file"), {}
     if file is None:
@@ -57,12 +57,14 @@ def _put(
     try:
         written = put_key(request, "upload value", Put(key, value, 0, bool(base)), base=base)
     except ClusterError as error:
-        if error.code == "INVALID_ARGUMENT":  # larger than the cluster takes
+        if error.code == "INVALID_ARGUMENT":  # over the cluster's request size limit
             return cluster_error(request, error, f"Writing {show(key)}", **key_context(key))
         return form_again(request, "keys/upload.html", error, page)
     if not written.is_done:
-        there = "It has been changed meanwhile." if base else "There is a key of this name already."
-        errors = {"key": f"{there} Nothing was written."}
+        reason = (
+            "It has been changed meanwhile." if base else "There is a key of this name already."
+        )
+        errors = {"key": f"{reason} Nothing was written."}
         return render(request, "keys/upload.html", page | {"errors": errors}, status=409)
     toast(request, "Put", key, mod=written.revision, to=base)
     return redirect(key_url(request.cluster, key))

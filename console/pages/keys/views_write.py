@@ -56,7 +56,7 @@ def new_key(request: WriteRequest) -> HttpResponse:
 
 @allow(Role.EDITOR, "POST")
 def check_value(request: ConsoleRequest) -> HttpResponse:
-    """For the editor: the problem in a value that is being typed, or an empty object."""
+    """Return the syntax error in the editor's value as JSON, or an empty object if it is valid."""
     problem = check(request.POST.get("format", ""), request.POST.get("value", ""))
     return JsonResponse(asdict(problem) if problem else {})
 
@@ -80,8 +80,8 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         return render(request, "keys/absent.html", page, status=404)
     text = editable_text(found.value or b"")
     if text is None:
-        why = why_not_editable(found.value or b"")
-        context = {**page, "found": found, "why": why}
+        reason = why_not_editable(found.value or b"")
+        context = {**page, "found": found, "why": reason}
         return render(request, "keys/not_editable.html", context, status=409)
     draft = Draft(
         key_text=show(name), value_text=text, base=found.mod_revision, held_lease=found.lease
@@ -98,7 +98,7 @@ def edit_key(request: WriteRequest) -> HttpResponse:
 
 
 def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> HttpResponse:
-    """Shows the changes; writes nothing."""
+    """Show the diff of an edit without writing it."""
     with attempt(f"Reading the key {draft.key_text}", **page):
         current, newest = request.reader.key(draft.key)
     if current is None or current.mod_revision != draft.base:
@@ -136,7 +136,7 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
 
 
 def _with_lease(request: WriteRequest, draft: Draft) -> Draft:
-    """Grants the lease that ends after the time that was entered."""
+    """Grant a lease with the entered TTL, and return the draft with that lease."""
     seconds = parse_seconds(draft.duration_text)
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     with recorded(request, "grant lease", "", command=command) as row:
@@ -148,24 +148,26 @@ def _with_lease(request: WriteRequest, draft: Draft) -> Draft:
 def _failed(
     request: ConsoleRequest, draft: Draft, error: ClusterError, page: dict[str, Any]
 ) -> HttpResponse:
-    """The form with its input. It can be sent again even if the outcome of the first put is
-    unknown, because the transaction compares the original revision."""
+    """Show the form again with the error and the user's input.
+
+    Resubmitting is safe even if the outcome is unknown, because the put is guarded by the original
+    mod_revision.
+    """
     return form_again(request, "keys/form.html", error, {**page, "draft": draft, "errors": {}})
 
 
 def _conflict(
     request: ConsoleRequest, draft: Draft, theirs: Key | None, newest: int, page: dict[str, Any]
 ) -> HttpResponse:
-    """The key was changed by someone else. Shows the original, the other change and this one;
-    nothing is written."""
-    began_from = _key_at(request, draft.key, draft.base)
-    base = _text(began_from) if began_from else None
+    """Render the conflict page with the original value, the concurrent change and the edit."""
+    original = _key_at(request, draft.key, draft.base)
+    base = _text(original) if original else None
     their_text = _text(theirs)
     yours = visible(draft.value_text)
-    now = theirs.mod_revision if theirs else 0
+    their_revision = theirs.mod_revision if theirs else 0
     context = {
         **page,
-        "command": put_command(request, replace(draft, base=now).put, now),
+        "command": put_command(request, replace(draft, base=their_revision).put, their_revision),
         "draft": draft,
         "base": base,
         "theirs": theirs,
@@ -174,14 +176,14 @@ def _conflict(
         "their_diff": _diff(base, their_text),
         "your_text": yours,
         "your_diff": compare(their_text, yours),
-        "merged": _merged(began_from, theirs, draft.value_text),
+        "merged": _merged(original, theirs, draft.value_text),
         "may_overwrite": theirs is None or editable_text(theirs.value or b"") is not None,
     }
     return render(request, "keys/conflict.html", context, status=409)
 
 
 def _key_at(request: ConsoleRequest, key: bytes, revision: int) -> Key | None:
-    """The value at which the edit began; None if there was none or it has been compacted."""
+    """Return the key at `revision`, or None if it didn't exist or the revision is compacted."""
     if not revision:
         return None
     try:
@@ -190,9 +192,11 @@ def _key_at(request: ConsoleRequest, key: bytes, revision: int) -> Key | None:
         return None
 
 
-def _merged(began_from: Key | None, theirs: Key | None, yours: str) -> str | None:
-    """Both edits merged. None if they concern the same lines, or if a value is not text."""
-    sides = [editable_text(one.value or b"") if one else None for one in (began_from, theirs)]
+def _merged(original: Key | None, theirs: Key | None, yours: str) -> str | None:
+    """Merge both edits. Return None if they change the same lines or a value is not text."""
+    sides = [
+        editable_text(version.value or b"") if version else None for version in (original, theirs)
+    ]
     if sides[0] is None or sides[1] is None:
         return None
     return merge(sides[0], sides[1], yours)
@@ -261,7 +265,7 @@ def undo_put(request: WriteRequest) -> HttpResponse:
         messages.error(request, f"{show(name)} changed again: nothing was undone.")
     else:
         messages.success(request, f"Undone: {show(name)} is as it was before.")
-        if not to:  # it is gone: what is left to look at is where it was
+        if not to:  # the key is deleted, so show its folder
             return redirect(list_url(request.cluster, base_of(name, SEPARATOR)))
     return redirect(key_url(request.cluster, name))
 
@@ -270,10 +274,10 @@ def _undo(request: WriteRequest, name: bytes, mod: int, to: int) -> Written:
     if not to:
         return remove_key(request, "undo put", name, base=mod)
     old, _ = request.reader.key(name, to)
-    now, newest = request.reader.key(name)
-    if old is None or (now.mod_revision if now else 0) != mod:
-        return Written(False, newest, now)
+    current, newest = request.reader.key(name)
+    if old is None or (current.mod_revision if current else 0) != mod:
+        return Written(False, newest, current)
     assert old.value is not None, "read with its value"
-    keeps_lease = now is not None and now.lease == old.lease
+    keeps_lease = current is not None and current.lease == old.lease
     lease = 0 if keeps_lease else old.lease
     return put_key(request, "undo", Put(name, old.value, lease, keeps_lease), base=mod)

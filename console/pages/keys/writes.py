@@ -47,13 +47,16 @@ def note_result(row: AuditRow, is_done: bool, revision: int) -> None:
     row.revision_after = revision
 
 
-def toast(request: ConsoleRequest, what: str, key: bytes, *, mod: int, to: int) -> None:
-    """`mod`: what the key must still be at for an undo; `to`: the revision that goes back to."""
-    undo = key_url(request.cluster, key, "undo_put", mod=0 if what == "Deleted" else mod, to=to)
-    messages.success(request, f"{what} {show(key)} at revision {mod}.", extra_tags=f"undo:{undo}")
+def toast(request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int) -> None:
+    """Show a success message with an Undo button.
+
+    `mod` is the revision of the write, and `to` is the revision that Undo restores.
+    """
+    undo = key_url(request.cluster, key, "undo_put", mod=0 if verb == "Deleted" else mod, to=to)
+    messages.success(request, f"{verb} {show(key)} at revision {mod}.", extra_tags=f"undo:{undo}")
 
 
-def restore_command(request: ConsoleRequest, old: Key, now: Key | None) -> str:
+def restore_command(request: ConsoleRequest, old: Key, current: Key | None) -> str:
     """The command that writes an old value and keeps the key's current lease."""
-    put = Put(old.key, old.value or b"", 0, bool(now and now.lease))
-    return put_command(request, put, now.mod_revision if now else 0)
+    put = Put(old.key, old.value or b"", 0, bool(current and current.lease))
+    return put_command(request, put, current.mod_revision if current else 0)

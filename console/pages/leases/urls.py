@@ -1,4 +1,4 @@
-"""Pages of the leases."""
+"""URLs of leases and locks."""
 
 from django.urls import path
 

@@ -1,7 +1,7 @@
-"""Leases: list, grant, renew once, revoke.
+"""Views that list, grant, renew and revoke leases.
 
-Revoking deletes keys, so it needs a confirmation: the dialog names every key it would
-take with it, and a lease that holds other keys by then is shown again instead of revoked.
+Revoking deletes keys, so it needs a confirmation that lists them. If the attached keys have changed
+in the meantime, the confirmation is shown again.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
     number = lease_id(lease)
     page = _page_context(number)
     with attempt(f"Reading the lease {number:x}", **page):
-        context, found = _keys_of(request, number)
+        context, lease_time = _keys_of(request, number)
     command = etcdctl_for(request.cluster).line("lease timetolive", number, keys=True)
-    status = 404 if found.is_gone else 200
+    status = 404 if lease_time.is_gone else 200
     return render(
         request, "leases/lease.html", page | context | {"command": command}, status=status
     )
@@ -70,20 +70,20 @@ def _page_context(number: int) -> dict[str, Any]:
 
 
 def _keys_of(request: ConsoleRequest, number: int) -> tuple[dict[str, Any], LeaseTime]:
-    found = request.reader.lease_time(number, has_keys=True)
+    lease_time = request.reader.lease_time(number, has_keys=True)
     context = {
-        "lease": found,
-        "keys": found.keys[:KEYS_SHOWN],
-        "keys_left_out": max(0, len(found.keys) - KEYS_SHOWN),
-        "digest": _digest(found),
+        "lease": lease_time,
+        "keys": lease_time.keys[:KEYS_SHOWN],
+        "keys_left_out": max(0, len(lease_time.keys) - KEYS_SHOWN),
+        "digest": _digest(lease_time),
     }
-    return context, found
+    return context, lease_time
 
 
 def _digest(lease: LeaseTime) -> str:
-    """Identifies a set of attached keys that the user has seen before confirming."""
-    pieces = b"".join(len(key).to_bytes(4, "big") + key for key in lease.keys)
-    return hashlib.sha256(pieces).hexdigest()[:32]
+    """Return a hash of the attached keys, to detect changes between preview and confirmation."""
+    encoded = b"".join(len(key).to_bytes(4, "big") + key for key in lease.keys)
+    return hashlib.sha256(encoded).hexdigest()[:32]
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
@@ -97,7 +97,7 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
     if request.method != "POST":
         command = etcdctl_for(request.cluster).line("lease grant", page["ttl"])
         return render(request, "leases/grant.html", page | {"command": command})
-    seconds, number, errors = _granted(page["ttl"], page["id_text"])
+    seconds, number, errors = _parse_grant_form(page["ttl"], page["id_text"])
     if errors:
         return render(request, "leases/grant.html", page | {"errors": errors}, status=422)
     # etcdctl cannot choose the ID of a lease.
@@ -113,13 +113,15 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
             errors = {"id": "There is a lease with this id already."}
             return render(request, "leases/grant.html", page | {"errors": errors}, status=422)
         return form_again(request, "leases/grant.html", error, page)
-    longer = f", the least this cluster grants, instead of {seconds}"
+    minimum_note = f", the least this cluster grants, instead of {seconds}"
     text = f"Granted lease {granted.id_hex} for {granted.granted_seconds} s"
-    messages.success(request, text + (longer if granted.granted_seconds > seconds else "") + ".")
+    messages.success(
+        request, text + (minimum_note if granted.granted_seconds > seconds else "") + "."
+    )
     return redirect("lease", request.cluster.slug, granted.id_hex)
 
 
-def _granted(ttl: str, id_text: str) -> tuple[int, int, dict[str, str]]:
+def _parse_grant_form(ttl: str, id_text: str) -> tuple[int, int, dict[str, str]]:
     errors: dict[str, str] = {}
     seconds = number = 0
     seconds = parse_seconds(ttl)
@@ -158,12 +160,12 @@ def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
     number = lease_id(lease)
     page = _page_context(number)
     with attempt(f"Revoking the lease {number:x}", **page):
-        context, found = _keys_of(request, number)
-        if found.is_gone:
+        context, lease_time = _keys_of(request, number)
+        if lease_time.is_gone:
             return render(request, "leases/lease.html", page | context, status=404)
-        is_other = request.POST.get("keys") != context["digest"]
-        if request.method == "POST" and not is_other:
-            return _revoke(request, found)
+        keys_changed = request.POST.get("keys") != context["digest"]
+        if request.method == "POST" and not keys_changed:
+            return _revoke(request, lease_time)
     context |= {
         "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
@@ -174,13 +176,16 @@ def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
     return render(request, template, page | context, status=status)
 
 
-def _revoke(request: WriteRequest, found: LeaseTime) -> HttpResponse:
-    command = etcdctl_for(request.cluster).line("lease revoke", found.id)
-    with recorded(request, "revoke lease", found.id_hex, command=command) as row:
-        row.detail = f"with {len(found.keys)} keys"
-        row.revision_after = request.writer.revoke_lease(found.id)
-    count = len(found.keys)
-    went = f" {count} key{'s' if count != 1 else ''} went with it" if count else ""
-    at = f" at revision {row.revision_after}" if count else ""
-    messages.success(request, f"Revoked lease {found.id_hex}.{went}{at}{'.' if count else ''}")
+def _revoke(request: WriteRequest, lease_time: LeaseTime) -> HttpResponse:
+    command = etcdctl_for(request.cluster).line("lease revoke", lease_time.id)
+    with recorded(request, "revoke lease", lease_time.id_hex, command=command) as row:
+        row.detail = f"with {len(lease_time.keys)} keys"
+        row.revision_after = request.writer.revoke_lease(lease_time.id)
+    count = len(lease_time.keys)
+    deleted_text = f" {count} key{'s' if count != 1 else ''} went with it" if count else ""
+    revision_text = f" at revision {row.revision_after}" if count else ""
+    messages.success(
+        request,
+        f"Revoked lease {lease_time.id_hex}.{deleted_text}{revision_text}{'.' if count else ''}",
+    )
     return redirect("leases", request.cluster.slug)

@@ -1,4 +1,4 @@
-"""Who holds which lock, and who waits for it."""
+"""Lists locks and elections with their holders and waiters."""
 
 from __future__ import annotations
 
@@ -26,13 +26,17 @@ def locks(request: ConsoleRequest) -> HttpResponse:
         "prefix": request.GET.get("prefix", ""),
     }
     try:
-        found = locks_of(request.cluster, bytes_of(page["prefix"]))
+        held_locks = locks_of(request.cluster, bytes_of(page["prefix"]))
     except BadAddress as error:
         return plain(request, "This address names no prefix", str(error), 400)
     except TooManyLeases:
         return render(request, "leases/locks.html", page | {"needs_prefix": True})
     except ClusterError as error:
         return cluster_error(request, error, "Reading the locks", **page)
-    revisions = [one.created_revision for lock in found for one in (lock.holder, *lock.waiting)]
-    context = {"locks": found, "changes": changes_of(request.cluster, revisions)}
+    revisions = [
+        contender.created_revision
+        for lock in held_locks
+        for contender in (lock.holder, *lock.waiting)
+    ]
+    context = {"locks": held_locks, "changes": changes_of(request.cluster, revisions)}
     return render(request, "leases/locks.html", page | context)

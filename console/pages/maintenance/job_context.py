@@ -32,17 +32,17 @@ RESULTS: dict[str, tuple[str, str]] = {
     Job.Kind.SIZES: ("Storage by prefix", "sizes"),
     Job.Kind.SNAPSHOT: ("All snapshots", "snapshots"),
     Job.Kind.OPEN: ("Look into it", "browse_snapshot"),
-    # These have pages of their own (transfer/views_job.py).
+    # These jobs have separate pages (transfer/views_job.py).
     Job.Kind.COMPARE: ("", ""),
     Job.Kind.IMPORT: ("", ""),
     Job.Kind.REWIND: ("", ""),
 }
-"""Jobs that consist of stages, and the page that shows their result."""
+"""The link text and URL name of the result page, for each kind of job that has stages."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A step as shown."""
+    """One step of a job, prepared for display."""
 
     member: str
     id: str
@@ -57,7 +57,7 @@ class Step:
 
     @property
     def share(self) -> float:
-        """The completed part of the job, from 0 to 1."""
+        """The completed fraction of this step, from 0 to 1."""
         if self.state == "running":
             return min(1.0, self.done / self.total) if self.total else 0.0
         return 0.0 if self.state in {"waiting", "blocked"} else 1.0
@@ -117,17 +117,17 @@ def phases_of(job: Job, steps: list[Step]) -> list[Phase]:
     elif states <= {"waiting", "not run"}:
         state = "waiting"
     title = f"Defragment {len(members)} member{'s' * (len(members) != 1)}"
-    found = [
+    phases = [
         Phase(step.member, step.state, step.detail, step.seconds)
         for step in steps
         if step.id in TITLES
     ]
-    return [*found[:1], Phase(title, state, members=members), *found[1:]]
+    return [*phases[:1], Phase(title, state, members=members), *phases[1:]]
 
 
 def job_context(job: Job) -> dict[str, Any]:
     steps = steps_of(job)
-    words, name = RESULTS.get(job.kind, ("", ""))
+    link_text, name = RESULTS.get(job.kind, ("", ""))
     state = str(job.State.INTERRUPTED) if has_lost_heartbeat(job) else job.state
     settled = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})
     return {
@@ -143,7 +143,7 @@ def job_context(job: Job) -> dict[str, Any]:
         "counts_bytes": job.kind == Job.Kind.SNAPSHOT,
         "phases": phases_of(job, steps),
         "region": f"maintenance/{'_space_job' if job.kind == Job.Kind.SPACE else '_job'}.html",
-        "result_words": words,
+        "result_words": link_text,
         "result_url": _result_url(job, name),
     }
 
@@ -154,6 +154,6 @@ def _result_url(job: Job, name: str) -> str:
 
 
 def fragment(job: Job) -> str:
-    """The live region to be swapped in by its id."""
+    """Render the job's status as an htmx out-of-band fragment."""
     context = job_context(job) | {"oob": True, "cluster": job.cluster}
     return render_to_string(context["region"], context)

@@ -1,4 +1,4 @@
-"""The maintenance pages, below a cluster's address."""
+"""URLs of the maintenance pages, relative to a cluster's URL."""
 
 from django.urls import path
 

@@ -32,7 +32,7 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.OPERATOR)
 def live(request: ConsoleRequest) -> HttpResponse:
-    """The live region alone, for the poll."""
+    """Render only the live region, for polling."""
     return render(request, "maintenance/_live.html", live_context(request))
 
 
@@ -48,21 +48,23 @@ def live_context(request: ConsoleRequest) -> dict[str, Any]:
     }
 
 
-def _database(shown: MemberRow, alarms: tuple[Alarm, ...]) -> dict[str, Any]:
-    """For a member that doesn't answer, the last known sizes."""
-    member = shown.row.member
+def _database(member_row: MemberRow, alarms: tuple[Alarm, ...]) -> dict[str, Any]:
+    """Return a member's database sizes and alarms. If it doesn't respond, use its last known
+    sizes."""
+    member = member_row.row.member
     return {
-        "row": shown.row,
+        "row": member_row.row,
         "member": member,
-        "sizes": Sizes.of(shown.shown) if shown.shown else None,
-        "is_stale": shown.is_stale,
-        "seen_seconds": shown.seen_seconds,
+        "sizes": Sizes.of(member_row.shown) if member_row.shown else None,
+        "is_stale": member_row.is_stale,
+        "seen_seconds": member_row.seen_seconds,
         "alarms": [alarm.kind for alarm in alarms if alarm.member_id == member.id],
     }
 
 
 def _alarm_context(alarm: Alarm) -> dict[str, Any]:
-    """An alarm and its meaning. Only the two known types can be disarmed here."""
+    """Return an alarm with its meaning and remedy. Only NOSPACE and CORRUPT can be disarmed
+    here."""
     return {
         "alarm": alarm,
         "meaning": MEANINGS.get(alarm.kind, ""),
@@ -88,15 +90,17 @@ def job_live(request: ConsoleRequest, job: int) -> HttpResponse:
 
 @allow(Role.OPERATOR, "POST")
 def abort_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    """The member at work is finished; what follows it is not begun. What only reads stops at
-    once. Changes nothing on the cluster, so a read-only connection allows it."""
+    """Ask a job to stop after the current member, or at once if the job only reads.
+
+    Read-only connections allow this, because it changes nothing on the cluster.
+    """
     found = job_of(request, job)
-    asked = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
-    if asked:
+    was_running = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
+    if was_running:
         note(request, "abort job", f"job {found.pk}", cluster=request.cluster)
         is_scan = found.kind in READS_ONLY
-        where = "in a moment" if is_scan else "after the member it is at"
-        messages.info(request, f"The job stops {where}.")
+        when = "in a moment" if is_scan else "after the member it is at"
+        messages.info(request, f"The job stops {when}.")
     else:
         messages.info(request, f"Job {found.pk} had ended before: nothing to abort.")
     return redirect("job", request.cluster.slug, found.pk)

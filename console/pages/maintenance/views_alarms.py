@@ -27,11 +27,11 @@ from kvserver.client.diagnosis import Alarm, Health
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def disarm(request: WriteRequest) -> HttpResponse:
-    """One alarm: `kind`, and `member`, the hexadecimal id of the member it is about."""
-    asked = request.POST if request.method == "POST" else request.GET
-    named = (asked.get("kind", ""), asked.get("member", ""))
+    """Check and disarm the alarm of type `kind` on the member with the hexadecimal ID `member`."""
+    params = request.POST if request.method == "POST" else request.GET
+    kind_and_member = (params.get("kind", ""), params.get("member", ""))
     health = sampler.snapshot(request.cluster).health
-    alarm = next((a for a in health.alarms if (a.kind, a.hex_id) == named), None)
+    alarm = next((a for a in health.alarms if (a.kind, a.hex_id) == kind_and_member), None)
     if alarm is None or alarm.kind not in MEANINGS:
         return plain(request, "No such alarm", "It is not raised, or not any more.", 400)
     checks = _checks(request, alarm, health)
@@ -40,9 +40,9 @@ def disarm(request: WriteRequest) -> HttpResponse:
     if request.method == "POST":
         if not is_confirmed(request):
             errors["confirm"] = WRONG_NAME
-        if failed and "anyway" not in asked:
+        if failed and "anyway" not in params:
             errors["anyway"] = "A check fails: nothing was done. Repair it, or tick the box."
-        if asked.get("step") == "start" and not errors:
+        if params.get("step") == "start" and not errors:
             return _disarm(request, alarm, checks)
         errors.setdefault("step", "Nothing was disarmed.")
     context = page_context("maintenance", "Disarm") | {
@@ -62,20 +62,20 @@ def disarm(request: WriteRequest) -> HttpResponse:
 def _checks(request: ConsoleRequest, alarm: Alarm, health: Health) -> list[Check]:
     if alarm.kind == "NOSPACE":
         return space_checks(health)
-    found, _ = hashes_now(request.reader, health)
-    return data_checks(found)
+    hashes, _ = hashes_now(request.reader, health)
+    return data_checks(hashes)
 
 
 def _disarm(request: WriteRequest, alarm: Alarm, checks: list[Check]) -> HttpResponse:
-    what = f"{alarm.kind} on {alarm.member}"
+    target = f"{alarm.kind} on {alarm.member}"
     command = etcdctl_for(request.cluster).line("alarm disarm")
     with (
-        attempt(f"Disarming {what}", **page_context("maintenance", "Disarm")),
-        recorded(request, "disarm alarm", what, command=command) as row,
+        attempt(f"Disarming {target}", **page_context("maintenance", "Disarm")),
+        recorded(request, "disarm alarm", target, command=command) as row,
     ):
         was_raised = maintenance.disarm(request.writer, alarm.kind, alarm.member_id)
         text = [f"{check.name}: {check.description}" for check in checks if check.level != "ok"]
         row.detail = "; ".join(text if was_raised else ["it was not raised any more"])
-    messages.success(request, f"Disarmed {what}." if was_raised else f"{what} was gone before.")
+    messages.success(request, f"Disarmed {target}." if was_raised else f"{target} was gone before.")
     sampler.forget(request.cluster)
     return redirect("maintenance", request.cluster.slug)

@@ -41,7 +41,7 @@ class Preview:
 
     @property
     def share_percent(self) -> int:
-        """The part of the history up to the revision that was read."""
+        """The percentage of the history up to the revision that the preview has read."""
         span = self.covered.until - self.covered.first + 1
         return 100 * max(0, self.covered.read_to - self.covered.first + 1) // max(1, span)
 
@@ -60,41 +60,46 @@ class Preview:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def compact(request: WriteRequest) -> HttpResponse:
-    """`revision` (proposed when it is missing), `physical`, `preview=long` for a longer preview."""
-    asked = request.POST if request.method == "POST" else request.GET
+    """Preview a compaction at `revision`, or run it on POST.
+
+    Without `revision`, the page proposes one. `physical` requests a physical compaction, and
+    `preview=long` gives the preview more time.
+    """
+    params = request.POST if request.method == "POST" else request.GET
     with attempt("Reading the retained revisions", **page_context("maintenance", "Compact")):
         sampler.check_leader(request.cluster)
         newest, compacted = request.reader.retained(EVERYTHING)
-    text = asked.get("revision", "")
+    text = params.get("revision", "")
     errors: dict[str, str] = {}
     revision = _revision(text, newest, compacted, errors)
-    is_physical = "physical" in asked
+    is_physical = "physical" in params
     if request.method == "POST":
         if not is_confirmed(request):
             errors["confirm"] = WRONG_NAME
-        if asked.get("step") == "start" and not errors and text:
+        if params.get("step") == "start" and not errors and text:
             return _compact(request, revision, compacted, is_physical)
         errors.setdefault("step", "Nothing was compacted.")
-    return _plan(request, newest, compacted, revision, text, is_physical, errors)
+    return _render_plan(request, newest, compacted, revision, text, is_physical, errors)
 
 
 def _revision(text: str, newest: int, compacted: int, errors: dict[str, str]) -> int:
-    """0 where there is nothing that could be compacted."""
+    """Parse the revision, or propose one if `text` is empty. Return 0 if it is invalid or there is
+    nothing to compact."""
     if not text:
         return proposed_revision(newest, compacted) if newest > max(compacted, 1) else 0
     is_number = text.isascii() and text.isdigit() and len(text) < 19
     if is_number and compacted < int(text) <= newest:
         return int(text)
-    is_none_left = newest <= compacted
+    is_fully_compacted = newest <= compacted
     errors["revision"] = (
         "Everything up to the newest revision is compacted already."
-        if is_none_left
+        if is_fully_compacted
         else f"A revision from {compacted + 1} to {newest}."
     )
     return 0
 
 
-def _plan(
+def _render_plan(
     request: ConsoleRequest,
     newest: int,
     compacted: int,
@@ -105,8 +110,8 @@ def _plan(
 ) -> HttpResponse:
     preview = None
     if revision:
-        tried = f"Reading the history up to revision {revision}"
-        with attempt(tried, **page_context("maintenance", "Compact")):
+        operation = f"Reading the history up to revision {revision}"
+        with attempt(operation, **page_context("maintenance", "Compact")):
             preview = _preview(request, compacted, revision)
     context = page_context("maintenance", "Compact") | {
         "newest": newest,
@@ -119,10 +124,10 @@ def _plan(
         "is_physical": is_physical,
         "preview": preview,
         "suggestions": [
-            (one, _here(request, one.revision, is_physical))
-            for one in suggestions(newest, compacted, revisions_before(request.cluster))
+            (suggestion, _page_url(request, suggestion.revision, is_physical))
+            for suggestion in suggestions(newest, compacted, revisions_before(request.cluster))
         ],
-        "longer_url": _here(request, revision, is_physical, preview="long"),
+        "longer_url": _page_url(request, revision, is_physical, preview="long"),
         "is_long": request.GET.get("preview") == "long",
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
@@ -139,7 +144,7 @@ def _preview(request: ConsoleRequest, compacted: int, revision: int) -> Preview:
     return Preview(reclaim, scan.covered())
 
 
-def _here(request: ConsoleRequest, revision: int, is_physical: bool, **more: str) -> str:
+def _page_url(request: ConsoleRequest, revision: int, is_physical: bool, **more: str) -> str:
     flags = {"physical": "on"} if is_physical else {}
     return page_url(request.cluster, "compact", revision=revision, **flags, **more)
 

@@ -29,10 +29,10 @@ from kvserver.client.diagnosis import Health, MemberHealth
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def defragment(request: WriteRequest) -> HttpResponse:
-    """One member, named by `member`, its hexadecimal id."""
+    """Defragment the member with the hexadecimal ID `member`, after a confirmation."""
     health = sampler.snapshot(request.cluster).health
-    wanted = request.POST.get("member") or request.GET.get("member", "")
-    row = next((r for r in health.rows if wanted and r.member.hex_id == wanted), None)
+    member_id = request.POST.get("member") or request.GET.get("member", "")
+    row = next((r for r in health.rows if member_id and r.member.hex_id == member_id), None)
     if row is None:
         return plain(request, "No such member", "The address names no member of this cluster.", 400)
     if row.member.status is None:
@@ -55,7 +55,7 @@ def _plan_one(
         "sizes": Sizes.of(row.member.status),
         "stops_writes": stops_writes(health, row.member),
         "is_alone": len(health.rows) == 1,
-        "others": [one for one in health.rows if one.member.id != row.member.id],
+        "others": [other for other in health.rows if other.member.id != row.member.id],
         "confirm_error": error,
         "command": defragment_command(request.cluster, row.member),
     }

@@ -27,7 +27,7 @@ TITLE = "Free up space"
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """How much history stays. `revision` is the one to compact at."""
+    """An option for how much history to keep. `revision` is the revision to compact at."""
 
     name: str
     text: str
@@ -36,7 +36,7 @@ class Choice:
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def free_space(request: WriteRequest) -> HttpResponse:
-    """`keep`: the name of a Choice."""
+    """Show the plan for freeing space, or start the job on POST. `keep` names a `Choice`."""
     with attempt("Reading the retained revisions", **page_context("maintenance", TITLE)):
         sampler.check_leader(request.cluster)
         newest, compacted = request.reader.retained(EVERYTHING)
@@ -64,14 +64,17 @@ def free_space(request: WriteRequest) -> HttpResponse:
 
 
 def _choices(request: ConsoleRequest, newest: int, compacted: int) -> list[Choice]:
-    """The last hour first, if the console knows its revision and older history exists."""
-    found = [
+    """Return the options for how much history to keep.
+
+    "The last hour" comes first, if its revision is known and older history exists.
+    """
+    last_hour = [
         Choice("hour", "Keep the last hour", revision)
         for words, revision in revisions_before(request.cluster)
         if words == "keep 1 h" and compacted < revision < newest
     ]
     revision = newest if newest > max(compacted, 1) else 0
-    return [*found, Choice("none", "Keep only the current values", revision)]
+    return [*last_hour, Choice("none", "Keep only the current values", revision)]
 
 
 def _commands(request: ConsoleRequest, revision: int) -> str:

@@ -21,11 +21,11 @@ from console.web.layout import page_context
 
 @allow(Role.OPERATOR)
 def hashes(request: ConsoleRequest) -> HttpResponse:
-    """HashKV over all members at the newest revision every one of them has."""
-    found, revision = hashes_now(request.reader, sampler.snapshot(request.cluster).health)
-    level, sentence = verdict(found)
+    """Compare the HashKV of all members at the newest revision that all of them have."""
+    member_hashes, revision = hashes_now(request.reader, sampler.snapshot(request.cluster).health)
+    level, sentence = verdict(member_hashes)
     context = page_context("maintenance", "Hash comparison") | {
-        "hashes": found,
+        "hashes": member_hashes,
         "revision": revision,
         "level": level,
         "sentence": sentence,
@@ -36,7 +36,7 @@ def hashes(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.OPERATOR)
 def compare_key(request: ConsoleRequest) -> HttpResponse:
-    """`key`: byte text; without it the page asks for one."""
+    """Compare the key `key` across all members. Without `key`, show only the form."""
     text = request.GET.get("key", "")
     context: dict[str, Any] = page_context("maintenance", "Compare a key across members") | {
         "key_text": text

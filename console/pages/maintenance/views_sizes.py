@@ -30,7 +30,7 @@ from console.web.errors import plain
 from console.web.key_urls import list_url, page_url
 from console.web.layout import page_context
 
-DEPTH = 2
+DEFAULT_DEPTH = 2
 GROUPS_SHOWN = 40
 SORTS = {
     "all": ("Everything", lambda weight: weight.all_bytes),
@@ -43,20 +43,22 @@ SORTS = {
 
 @allow(Role.OPERATOR, "GET", "POST")
 def sizes(request: ConsoleRequest) -> HttpResponse:
-    """`depth` of the prefixes, `sort`. POST begins a scan; it only reads, so a read-only
-    connection allows it."""
+    """Show the newest size scan, grouped by prefixes of `depth` and ordered by `sort`.
+
+    POST starts a scan. It only reads, so read-only connections allow it.
+    """
     if request.method == "POST":
         return _start(request)
     scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES)
     running = scans.filter(state=Job.State.RUNNING).first()
-    shown = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
+    last_scan = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
     context = page_context("maintenance", "Why is my database big") | {
         "running": running if running and not worker.has_lost_heartbeat(running) else None,
-        "scan": shown,
+        "scan": last_scan,
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True),
     }
-    if shown:
-        context |= _report(request, shown)
+    if last_scan:
+        context |= _report(request, last_scan)
     return render(request, "maintenance/sizes.html", context)
 
 
@@ -77,11 +79,11 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     sort = sort if sort in SORTS else "all"
     groups = usage_by_prefix(scan, depth)
     ranked = largest(groups, SORTS[sort][1], len(groups))
-    whole = total(groups.values())
-    most = max((weight.all_bytes for weight in groups.values()), default=0)
+    overall = total(groups.values())
+    group_bytes_max = max((weight.all_bytes for weight in groups.values()), default=0)
     files = [
-        FileSizes(one["label"], Sizes(one["size"], one["in_use"]), one["quota"])
-        for one in scan.result.get("members", ())
+        FileSizes(member["label"], Sizes(member["size"], member["in_use"]), member["quota"])
+        for member in scan.result.get("members", ())
     ]
     largest_file = max((file.sizes.size_bytes for file in files), default=0)
     read_to, newest = scan.result.get("read_to", 0), scan.result.get("newest", 0)
@@ -89,19 +91,24 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     heaviest = largest(groups, lambda weight: weight.all_bytes, len(groups))
     return {
         "groups": [
-            (prefix, weight, bar(_parts(weight), most)) for prefix, weight in ranked[:GROUPS_SHOWN]
+            (prefix, weight, bar(_parts(weight), group_bytes_max))
+            for prefix, weight in ranked[:GROUPS_SHOWN]
         ],
         "left_out": max(0, len(ranked) - GROUPS_SHOWN),
-        "whole": whole,
-        "files": [(file, bar(_file_parts(file, whole), largest_file)) for file in files],
+        "overall": overall,
+        "files": [(file, bar(_file_parts(file, overall), largest_file)) for file in files],
         "findings": [
-            (one, _action(request, one.action, one.prefix))
-            for one in findings(files, heaviest, max(0, newest - compacted))
+            (finding, _action(request, finding.action, finding.prefix))
+            for finding in findings(files, heaviest, max(0, newest - compacted))
         ],
         "depth": depth,
-        "depths": [(d, _here(request, d, sort)) for d in range(scan.result.get("depth", 1) + 1)],
+        "depths": [
+            (d, _page_url(request, d, sort)) for d in range(scan.result.get("depth", 1) + 1)
+        ],
         "sort": sort,
-        "sorts": [(name, words, _here(request, depth, name)) for name, (words, _) in SORTS.items()],
+        "sorts": [
+            (name, label, _page_url(request, depth, name)) for name, (label, _) in SORTS.items()
+        ],
         "is_part": scan.state != Job.State.DONE or read_to < newest,
         "window": max(0, read_to - compacted),
         "leases": scan.result.get("leases"),
@@ -110,26 +117,28 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
 
 
 def _forecast(request: ConsoleRequest, files: list[FileSizes]) -> Forecast | None:
-    """From the console's own samples, or if they are too recent, from the sizes of earlier scans.
-    The smallest quota of all members is reached first."""
+    """Forecast when the smallest quota of all members is reached.
+
+    Use the console's samples or, if they cover too little time, the sizes from earlier scans.
+    """
     scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES).order_by("id")
-    met = [
-        (job.started_at, max(one["in_use"] for one in job.result["members"]))
+    scanned_sizes = [
+        (job.started_at, max(member["in_use"] for member in job.result["members"]))
         for job in scans
         if job.result.get("members")
     ]
     quotas = [file.quota_bytes for file in files if file.quota_bytes > 0]
     quota = min(quotas, default=0)
-    return forecast(sizes_in_use(request.cluster), quota) or forecast(met, quota)
+    return forecast(sizes_in_use(request.cluster), quota) or forecast(scanned_sizes, quota)
 
 
 def _depth(request: ConsoleRequest, deepest: int) -> int:
     text = request.GET.get("depth", "")
-    wanted = int(text) if text.isascii() and text.isdigit() and len(text) < 3 else DEPTH
+    wanted = int(text) if text.isascii() and text.isdigit() and len(text) < 3 else DEFAULT_DEPTH
     return min(wanted, deepest)
 
 
-def _here(request: ConsoleRequest, depth: int, sort: str) -> str:
+def _page_url(request: ConsoleRequest, depth: int, sort: str) -> str:
     return page_url(request.cluster, "sizes", depth=depth, sort=sort)
 
 
@@ -137,11 +146,11 @@ def _parts(weight: PrefixUsage) -> list[tuple[str, int]]:
     return [("live", weight.live_bytes), ("history", weight.old_bytes)]
 
 
-def _file_parts(file: FileSizes, whole: PrefixUsage) -> list[tuple[str, int]]:
-    """Live, history, the rest in use, free: a file's pages as far as the scan explains them."""
+def _file_parts(file: FileSizes, overall: PrefixUsage) -> list[tuple[str, int]]:
+    """Split a database file's size into live data, history, other used space and free space."""
     used = file.sizes.in_use_bytes
-    live = min(whole.live_bytes, used)
-    history = min(whole.old_bytes, used - live)
+    live = min(overall.live_bytes, used)
+    history = min(overall.old_bytes, used - live)
     return [
         ("live", live),
         ("history", history),
@@ -151,7 +160,7 @@ def _file_parts(file: FileSizes, whole: PrefixUsage) -> list[tuple[str, int]]:
 
 
 def _action(request: ConsoleRequest, action: str, prefix: bytes) -> tuple[str, str]:
-    """Words and an address, or nothing to be done here."""
+    """Return the link text and URL for a suggested action, or empty strings if there is none."""
     slug = request.cluster.slug
     if action == "compact":
         return "Plan a compaction", reverse("compact", args=[slug])

@@ -1,4 +1,4 @@
-"""Parameters of the members' pages, and functions that they share."""
+"""Request parsing and helpers that the member pages share."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def members_of(health: Health) -> list[Member]:
 
 def row_of(request: ConsoleRequest, health: Health) -> MemberHealth | None:
     """The member that the request names by its hexadecimal id."""
-    wanted = value(request, "member")
-    return next((row for row in health.rows if wanted and row.member.hex_id == wanted), None)
+    member_id = value(request, "member")
+    return next((row for row in health.rows if member_id and row.member.hex_id == member_id), None)
 
 
 def with_member(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
@@ -39,12 +39,12 @@ def with_member(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse
     Responds with an error if there is no such member."""
 
     @wraps(view)
-    def found(request: ConsoleRequest) -> HttpResponse:
+    def wrapper(request: ConsoleRequest) -> HttpResponse:
         health = health_of(request)
         row = row_of(request, health)
         return no_such_member(request) if row is None else view(request, health, row)
 
-    return found
+    return wrapper
 
 
 def no_such_member(request: ConsoleRequest) -> HttpResponse:
@@ -57,15 +57,15 @@ def value(request: ConsoleRequest, name: str, characters_max: int = NAME_CHARACT
 
 
 def urls_in(request: ConsoleRequest) -> list[str]:
-    """Addresses, one a line or separated by commas, in the order given."""
+    """Parse `peer_urls`, which are separated by white space or commas. Duplicates are dropped."""
     text = value(request, "peer_urls", URLS_CHARACTERS_MAX)
     return list(dict.fromkeys(text.replace(",", " ").split()))
 
 
 def next_in(request: ConsoleRequest) -> str:
-    """The next page, if it is a page of a cluster of this console."""
-    wanted = next_path(request)
-    return wanted if wanted.startswith("/c/") else ""
+    """Return the redirect target `next` if it is a cluster page of this console, or ""."""
+    path = next_path(request)
+    return path if path.startswith("/c/") else ""
 
 
 def back(request: ConsoleRequest) -> str:

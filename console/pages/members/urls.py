@@ -1,4 +1,4 @@
-"""Pages of the members."""
+"""URLs of the member pages."""
 
 from django.urls import path
 

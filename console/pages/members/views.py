@@ -1,4 +1,4 @@
-"""Members: the list with what may be done to each, and how one that was added is started."""
+"""The member list, the start command for a new member, and the replacement assistant."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def members(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def members_live(request: ConsoleRequest) -> HttpResponse:
-    """The live region alone, for the poll."""
+    """Render only the live region, for polling."""
     return render(request, "members/_live.html", live_context(request))
 
 
@@ -53,19 +53,19 @@ def live_context(request: ConsoleRequest) -> dict[str, Any]:
 @allow(Role.VIEWER)
 @forms.with_member
 def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
-    """The flags to start an added member, ready to copy."""
+    """Show the command line that starts a newly added member."""
     name = forms.value(request, "name") or row.member.name
     context = page_context("members", f"Start {name or row.member.hex_id}") | {
         "row": row,
         "member": row.member,
         "name": name,
         "next": forms.next_in(request),
-        **started_by(health, row.member, name),
+        **start_command_context(health, row.member, name),
     }
     return render(request, "members/start.html", context)
 
 
-def started_by(health: Health, member: Member, name: str) -> dict[str, Any]:
+def start_command_context(health: Health, member: Member, name: str) -> dict[str, Any]:
     flags = start_flags(name or "NAME", member.peer_urls, forms.members_of(health), member)
     lines = [f"--{flag}={value}" for flag, value in flags.items()]
     return {
@@ -79,7 +79,7 @@ def started_by(health: Health, member: Member, name: str) -> dict[str, Any]:
 
 @allow(Role.OPERATOR)
 def replace_member(request: ConsoleRequest) -> HttpResponse:
-    """The assistant that replaces a member: its choice, the replacement, and the progress."""
+    """Show the assistant that guides the user through replacing a member."""
     return render(request, "members/replace.html", _replacement(request))
 
 
@@ -100,12 +100,12 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
         old_id = int(old, 16)
     except ValueError:
         old_id = 0
-    found = follow(health, old_id, name, urls)
-    if found.old:
-        label = found.old.member.label
+    progress = follow(health, old_id, name, urls)
+    if progress.old:
+        label = progress.old.member.label
     cluster = request.cluster
-    asked = {"member": old, "label": label, "name": name, "peer_urls": "\n".join(urls)}
-    own = page_url(cluster, "replace_member", **asked)
+    params = {"member": old, "label": label, "name": name, "peer_urls": "\n".join(urls)}
+    return_url = page_url(cluster, "replace_member", **params)
     return page_context("members", "Replace a member") | {
         "health": health,
         "rows": health.rows,
@@ -114,18 +114,20 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
         "name": name,
         "peer_urls": "\n".join(urls),
         "is_named": bool(old_id and name and urls),
-        "found": found,
-        "live_url": page_url(cluster, "replace_live", **asked),
+        "found": progress,
+        "live_url": page_url(cluster, "replace_live", **params),
         "links": {
-            "remove": page_url(cluster, "remove_member", member=old, next=own),
-            "add": page_url(cluster, "add_member", name=name, peer_urls="\n".join(urls), next=own),
+            "remove": page_url(cluster, "remove_member", member=old, next=return_url),
+            "add": page_url(
+                cluster, "add_member", name=name, peer_urls="\n".join(urls), next=return_url
+            ),
             "promote": page_url(
                 cluster,
                 "promote_member",
-                member=found.new.member.hex_id if found.new else "",
-                next=own,
+                member=progress.new.member.hex_id if progress.new else "",
+                next=return_url,
             ),
         },
-        **(started_by(health, found.new.member, name) if found.new else {}),
+        **(start_command_context(health, progress.new.member, name) if progress.new else {}),
         "may_act": not request.cluster.is_read_only,
     }

@@ -35,7 +35,7 @@ from console.web.layout import page_context
 from kvserver.client.diagnosis import Health, MemberHealth
 
 NOT_MET = "Nothing was changed: a check is not met."
-NOT_KNOWN = (
+OUTCOME_UNKNOWN = (
     "It is not known whether this was done: it was sent, and no answer came ({}). Look at the "
     "members before you send it again."
 )
@@ -47,13 +47,13 @@ def add_member(request: WriteRequest) -> HttpResponse:
     health = forms.health_of(request)
     urls, name = forms.urls_in(request), forms.value(request, "name")
     as_voter = forms.value(request, "as") == "voter"
-    is_asked = bool(urls) or request.method == "POST"
+    has_input = bool(urls) or request.method == "POST"
     errors = {}
-    if is_asked and (why := bad_peer_urls(urls)):
-        errors["peer_urls"] = why
+    if has_input and (problem := bad_peer_urls(urls)):
+        errors["peer_urls"] = problem
     plan = plan_add(health, forms.members_of(health), urls, as_voter=as_voter)
     kind = "voter" if as_voter else "learner"
-    page = Page(
+    page = ChangePage(
         request,
         health,
         "add",
@@ -71,26 +71,26 @@ def add_member(request: WriteRequest) -> HttpResponse:
             "name": name,
             "peer_urls": "\n".join(urls),
             "as_voter": as_voter,
-            "is_asked": is_asked and not errors,
+            "has_input": has_input and not errors,
         },
         errors=errors,
     )
 
-    def act() -> HttpResponse:
+    def apply() -> HttpResponse:
         added = membership.add(request.writer, urls, is_learner=not as_voter)
         messages.success(request, f"Member {added.hex_id} was added as a {kind}.")
-        after = forms.next_in(request)
+        next_url = forms.next_in(request)
         start = reverse("start_member", args=[request.cluster.slug])
-        return redirect(after or query_url(start, member=added.hex_id, name=name))
+        return redirect(next_url or query_url(start, member=added.hex_id, name=name))
 
-    return page.answer(f"add member as {kind}", f"{name} {' '.join(urls)}".strip(), act)
+    return page.respond(f"add member as {kind}", f"{name} {' '.join(urls)}".strip(), apply)
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
 def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
-    page = Page(
+    page = ChangePage(
         request,
         health,
         "promote",
@@ -102,12 +102,12 @@ def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> 
         command=etcdctl_for(request.cluster).line("member promote", member.id),
     )
 
-    def act() -> HttpResponse:
+    def apply() -> HttpResponse:
         membership.promote(request.writer, member)
         messages.success(request, f"{member.label} votes now.")
         return redirect(forms.back(request))
 
-    return page.answer("promote member", f"{member.label} {member.hex_id}", act)
+    return page.respond("promote member", f"{member.label} {member.hex_id}", apply)
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
@@ -115,8 +115,8 @@ def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> 
 def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
     urls = forms.urls_in(request) or list(member.peer_urls)
-    errors = {"peer_urls": why} if (why := bad_peer_urls(urls)) else {}
-    page = Page(
+    errors = {"peer_urls": problem} if (problem := bad_peer_urls(urls)) else {}
+    page = ChangePage(
         request,
         health,
         "update",
@@ -130,19 +130,19 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         errors=errors,
     )
 
-    def act() -> HttpResponse:
+    def apply() -> HttpResponse:
         membership.update(request.writer, member, urls)
         messages.success(request, f"{member.label} is dialled at {', '.join(urls)} now.")
         return redirect(forms.back(request))
 
-    return page.answer("update member", f"{member.label} {' '.join(urls)}", act)
+    return page.respond("update member", f"{member.label} {' '.join(urls)}", apply)
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
 def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
-    page = Page(
+    page = ChangePage(
         request,
         health,
         "remove",
@@ -155,19 +155,19 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
         wants_reason=True,
     )
 
-    def act() -> HttpResponse:
-        membership.remove(request.writer, member, _via(health, row))
+    def apply() -> HttpResponse:
+        membership.remove(request.writer, member, _removal_endpoint(health, row))
         messages.success(request, f"{member.label} is no member any more.")
         return redirect(forms.back(request))
 
-    return page.answer("remove member", f"{member.label} {member.hex_id}", act)
+    return page.respond("remove member", f"{member.label} {member.hex_id}", apply)
 
 
-def _via(health: Health, row: MemberHealth) -> Any:
-    """The member to send the request to: the leader, or another that answers, but not the one that
-    is about to stop."""
+def _removal_endpoint(health: Health, row: MemberHealth) -> Any:
+    """Return the member to send a removal to: the leader or another reachable member, but never the
+    member that is being removed."""
     others = [r for r in health.rows if r.member.id != row.member.id and r.member.reached_at]
-    others.sort(key=lambda one: not one.is_leader)
+    others.sort(key=lambda other: not other.is_leader)
     return others[0].member if others else None
 
 
@@ -177,7 +177,7 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
     member, leader = row.member, health.leader
     ctl = etcdctl_for(request.cluster)
     at_leader = ctl.at(leader.reached_at) if leader and leader.reached_at else ctl
-    page = Page(
+    page = ChangePage(
         request,
         health,
         "move",
@@ -189,17 +189,18 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
         command=at_leader.line("move-leader", member.id),
     )
 
-    def act() -> HttpResponse:
+    def apply() -> HttpResponse:
         assert leader is not None, "a check that is required"
         membership.move_leader(request.writer, leader, member)
         messages.success(request, f"{member.label} leads now.")
         return redirect(forms.back(request))
 
-    return page.answer("move leader", f"{leader.label if leader else ''} → {member.label}", act)
+    return page.respond("move leader", f"{leader.label if leader else ''} → {member.label}", apply)
 
 
-class Page:
-    """A plan page: shows the plan, the missing input, or carries it out."""
+class ChangePage:
+    """The page of a membership change: shows the plan, validates the form and applies the
+    change."""
 
     def __init__(
         self,
@@ -239,7 +240,7 @@ class Page:
             **(fields or {}),
         }
 
-    def answer(self, action: str, target: str, act: Callable[[], HttpResponse]) -> HttpResponse:
+    def respond(self, action: str, target: str, apply: Callable[[], HttpResponse]) -> HttpResponse:
         if self._request.method != "POST":
             return self._show()
         if not self._plan.is_ready:
@@ -250,18 +251,18 @@ class Page:
             self._errors["confirm"] = WRONG_NAME
         if self._errors:
             return self._show()
-        return self._carry_out(action, target, act)
+        return self._apply(action, target, apply)
 
-    def _carry_out(self, action: str, target: str, act: Callable[[], HttpResponse]) -> HttpResponse:
+    def _apply(self, action: str, target: str, apply: Callable[[], HttpResponse]) -> HttpResponse:
         request = self._request
         try:
             with recorded(request, action, target, command=str(self._command)) as audit:
                 if self._reason:
                     audit.detail = f"reason: {self._reason}"
-                response = act()
+                response = apply()
                 return response
         except OutcomeUnknown as error:
-            self._errors["checks"] = NOT_KNOWN.format(error.code)
+            self._errors["checks"] = OUTCOME_UNKNOWN.format(error.code)
             return self._show(status=504)
         except ClusterError as error:
             if type(error) is not ClusterError:

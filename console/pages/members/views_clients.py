@@ -1,5 +1,5 @@
-"""Who is connected to the cluster: a list by traffic, one client with its watches, and a way to
-end a connection or a watch."""
+"""Views that list the cluster's clients, their watches and the busiest keys, and that close a
+connection or cancel a watch."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _page_context(title: str, command: str) -> dict[str, Any]:
 
 
 def _kvctl(request: ConsoleRequest, name: str, *operands: str, **flags: Any) -> str:
-    """The clients are listed by Keydeck's own service, so etcdctl has no such command."""
+    """Return a kvctl command line. etcdctl has no commands for Keydeck's client service."""
     return (
         etcdctl_for(request.cluster).line(name, *operands, **flags).replace("etcdctl", "kvctl", 1)
     )
@@ -51,44 +51,47 @@ def clients(request: ConsoleRequest) -> HttpResponse:
         address or "Clients", _kvctl(request, "clients list", *filter(None, [address]))
     ) | {"address": address}
     try:
-        found = connected_clients(request.cluster, address)
+        connected = connected_clients(request.cluster, address)
     except ClusterError as error:
         if error.code != "NOT_FOUND":
             return cluster_error(request, error, "Listing the clients", **page)
-        found = []
+        connected = []
     watches = [
         (f"{watch.stream_id}/{watch.watch_id}", _range_words(watch.key, watch.range_end))
-        for watch in (found[0].watches if address and found else ())
+        for watch in (connected[0].watches if address and connected else ())
     ]
-    context = {"connected": found, "watches": watches}
+    context = {"connected": connected, "watches": watches}
     return render(request, "members/clients.html", page | context)
 
 
 def _range_words(key: bytes, end: bytes) -> str:
-    """An empty end stands for the key alone, a zero byte for everything from it on."""
+    """Describe a range. An empty `end` means one key, and a zero byte means all keys from `key`."""
     return range_words(key, None if end == b"\0" else end or after(key))
 
 
 @allow(Role.OPERATOR)
 def busiest_keys(request: ConsoleRequest) -> HttpResponse:
-    """The page appears at once and then asks for itself with `count`, which takes a while."""
+    """Show the keys with the most requests.
+
+    Counting takes a few seconds, so the page loads first and then requests the result with `count`.
+    """
     command = _kvctl(request, "top", interval=str(COUNT_SECONDS))
     page = _page_context("Busiest keys", command) | {"seconds": COUNT_SECONDS}
     if "count" not in request.GET:
         return render(request, "members/busiest_keys.html", page)
     with attempt("Counting requests by key", **page):
-        found = busy_keys(request.cluster, COUNT_SECONDS)
-    rows = None if found is None else [_key_row(one) for one in found]
+        busiest = busy_keys(request.cluster, COUNT_SECONDS)
+    rows = None if busiest is None else [_key_row(busy) for busy in busiest]
     return render(request, "members/busiest_keys.html", page | {"is_counted": True, "rows": rows})
 
 
-def _key_row(one: BusyKey) -> dict[str, Any]:
-    """A range has no page of its own, so only a key becomes a link."""
+def _key_row(busy: BusyKey) -> dict[str, Any]:
+    """Return a table row for a busy key or range. Only single keys have a page to link to."""
     return {
-        "key": None if one.range_end else one.key,
-        "words": _range_words(one.key, one.range_end),
-        "reads": one.reads / COUNT_SECONDS,
-        "writes": one.writes / COUNT_SECONDS,
+        "key": None if busy.range_end else busy.key,
+        "words": _range_words(busy.key, busy.range_end),
+        "reads": busy.reads / COUNT_SECONDS,
+        "writes": busy.writes / COUNT_SECONDS,
     }
 
 
@@ -99,8 +102,10 @@ def end_client(request: WriteRequest) -> HttpResponse:
     stream_id, _, watch_id = watch.partition("/")
     if not address or (watch and not (stream_id.isdecimal() and watch_id.isdecimal())):
         return plain(request, "This address names no client", "Choose one from the list.", 400)
-    words = ("clients cancel-watch", address, watch) if watch else ("clients disconnect", address)
-    command = _kvctl(request, *words)
+    arguments = (
+        ("clients cancel-watch", address, watch) if watch else ("clients disconnect", address)
+    )
+    command = _kvctl(request, *arguments)
     common = _page_context("Cancel watch" if watch else "Disconnect client", command)
     page = reverse("clients", args=[request.cluster.slug])
     if request.method != "POST":
@@ -109,7 +114,7 @@ def end_client(request: WriteRequest) -> HttpResponse:
     action = "cancel watch" if watch else "disconnect client"
     with (
         attempt(common["title"], **common),
-        recorded(request, action, " ".join(words[1:]), command=command),
+        recorded(request, action, " ".join(arguments[1:]), command=command),
     ):
         if watch:
             cancel_watch(request.cluster, address, int(stream_id), int(watch_id))

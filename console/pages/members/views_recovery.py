@@ -1,4 +1,5 @@
-"""What to do when a quorum is lost: which members to bring back, and how to go on without them."""
+"""The recovery guide after a loss of quorum: which members to restart, or how to do without
+them."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
 @allow(Role.VIEWER)
 def recovery(request: ConsoleRequest) -> HttpResponse:
     health, rows = health_now(request.cluster)
-    silent = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
+    down_voters = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
     survivor = newest_survivor(health) if health.is_quorum_lost else None
     backup = (
         Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
@@ -28,7 +29,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     context = page_context("members", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
-        "silent": silent,
+        "silent": down_voters,
         "finding": health.quorum_finding,
         "survivor": survivor,
         "survivor_commands": _continue_from(survivor) if survivor else [],
@@ -40,7 +41,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
 
 
 def newest_survivor(health: Health) -> MemberHealth | None:
-    """The voter that answers and has the most of the log."""
+    """Return the running voter with the most recent Raft log."""
     running = [row for row in health.rows if row.is_running and not row.member.is_learner]
     return min(running, key=lambda row: (row.member.status is None, row.raft_lag), default=None)
 
@@ -56,7 +57,7 @@ def _continue_from(row: MemberHealth) -> list[tuple[str, str]]:
 
 
 def _restore(health: Health) -> list[tuple[str, str]]:
-    """For the first member of the new cluster; the others are added to it."""
+    """Return the commands that restore a backup as the first member of a new cluster."""
     first = health.rows[0].member if health.rows else None
     name = first.name if first and first.name else "m1"
     peer = first.peer_urls[0] if first and first.peer_urls else "http://HOST:2380"
@@ -74,7 +75,7 @@ def _restore(health: Health) -> list[tuple[str, str]]:
 
 
 def _changes_lost(survivor: MemberHealth | None, backup: Snapshot | None) -> int | None:
-    """Revisions that the survivor has and the backup does not."""
+    """Return the number of revisions that restoring the backup would lose, or None if unknown."""
     status = survivor.member.status if survivor else None
     if status is None or backup is None or backup.revision is None:
         return None

@@ -1,1 +1,1 @@
-"""Where notifications about problems are sent."""
+"""Notification targets."""

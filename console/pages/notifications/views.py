@@ -1,4 +1,4 @@
-"""Where notifications go: a list with a form, a test and removal."""
+"""Views that list, add, test and remove notification targets."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def notifications(request: HttpRequest) -> HttpResponse:
 
 
 def _add(request: HttpRequest) -> dict[str, str]:
-    """Errors by field; nothing is stored if there are any."""
+    """Add a notification target, or return the form's errors by field."""
     name = request.POST.get("name", "").strip()
     address = request.POST.get("address", "").strip()
     level = request.POST.get("level", "")

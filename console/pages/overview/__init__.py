@@ -1,1 +1,1 @@
-"""A cluster's health at a glance."""
+"""The overview of a cluster's health."""

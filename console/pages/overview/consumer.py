@@ -1,4 +1,4 @@
-"""The overview's socket: changed fragments only, every two seconds."""
+"""The overview's WebSocket. Sends the changed HTML fragments every two seconds."""
 
 from __future__ import annotations
 
@@ -15,26 +15,27 @@ TICK_SECONDS = 2.0
 
 class OverviewConsumer(LiveConsumer):
     async def run(self) -> None:
-        before: dict[str, str] = {}
+        previous: dict[str, str] = {}
         while True:
-            pieces, whole_table = await database_sync_to_async(self._pieces)()
-            await self._send_changes(before, pieces, whole_table)
-            before = pieces
+            current, whole_table = await database_sync_to_async(self._render)()
+            await self._send_changes(previous, current, whole_table)
+            previous = current
             await asyncio.sleep(TICK_SECONDS)
 
-    def _pieces(self) -> tuple[dict[str, str], str]:
+    def _render(self) -> tuple[dict[str, str], str]:
         context = live_context(self.cluster, sampler.snapshot(self.cluster))
         return fragments(context), table(context)
 
     async def _send_changes(
-        self, before: dict[str, str], pieces: dict[str, str], whole_table: str
+        self, previous: dict[str, str], current: dict[str, str], whole_table: str
     ) -> None:
-        """Other members than before: the whole table, not its rows."""
-        changed = {name: html for name, html in pieces.items() if before.get(name) != html}
-        if before.keys() != pieces.keys():
+        """Send the fragments that have changed, or the whole table if the membership has
+        changed."""
+        changed = {name: html for name, html in current.items() if previous.get(name) != html}
+        if previous.keys() != current.keys():
             changed = {n: html for n, html in changed.items() if not n.startswith("member-")}
             changed["member-rows"] = whole_table
-        # An HTML parser drops table rows that follow other content: rows have a frame of their own.
+        # Send table rows separately, because an HTML parser drops rows that follow other content.
         for in_table in (False, True):
             message = [h for n, h in changed.items() if n.startswith("member-") is in_table]
             if message:

@@ -16,7 +16,7 @@ from kvserver.client.diagnosis import Health, MemberHealth
 
 @dataclass(frozen=True, slots=True)
 class MemberRow:
-    """A row as shown: a member that is silent shows what it said last, marked as old."""
+    """A row of the member table. For an unreachable member, `shown` is its last known status."""
 
     row: MemberHealth
     shown: Any
@@ -41,12 +41,12 @@ class MemberRow:
 
     @property
     def _scale(self) -> int:
-        """The quota where it is known, else the file itself."""
+        """The size of a full bar in bytes: the quota if it is known, otherwise the file size."""
         return self.shown.db_quota_bytes or self.shown.db_size_bytes
 
 
-def _percent(part: int, whole: int) -> float:
-    return round(min(100.0, 100 * part / whole), 1) if whole > 0 else 0
+def _percent(part: int, total: int) -> float:
+    return round(min(100.0, 100 * part / total), 1) if total > 0 else 0
 
 
 def live_context(cluster: Cluster, snapshot: Snapshot) -> dict[str, Any]:
@@ -64,7 +64,8 @@ def live_context(cluster: Cluster, snapshot: Snapshot) -> dict[str, Any]:
 
 
 def health_now(cluster: Cluster) -> tuple[Health, list[MemberRow]]:
-    """For other pages: the same health, including the last known values of silent members."""
+    """Return the cluster's health and member rows, with the last known status of unreachable
+    members."""
     snapshot = sampler.snapshot(cluster)
     health = snapshot.health
     return health, [member_row(row, snapshot) for row in health.rows]
@@ -77,20 +78,20 @@ def member_row(row: MemberHealth, snapshot: Snapshot) -> MemberRow:
 
 
 def fragments(context: dict[str, Any]) -> dict[str, str]:
-    """The region in pieces by element id, each ready to be swapped in out of band."""
-    pieces: dict[str, str] = {
+    """Render the live region as htmx out-of-band fragments, keyed by element ID."""
+    html_by_id: dict[str, str] = {
         "verdict": render_to_string("overview/_verdict.html", context | {"oob": True}),
         "health-sentence": render_to_string("overview/_sentence.html", context | {"oob": True}),
         "figures": render_to_string("overview/_figures.html", context | {"oob": True}),
         "updated-at": render_to_string("overview/_updated_at.html", context | {"oob": True}),
     }
     for row in context["rows"]:
-        pieces[row.element_id] = render_to_string(
+        html_by_id[row.element_id] = render_to_string(
             "overview/_member.html", {"row": row, "oob": True}
         )
-    return pieces
+    return html_by_id
 
 
 def table(context: dict[str, Any]) -> str:
-    """All member rows at once, for when the membership itself changed."""
+    """Render all member rows as one fragment, for use after a membership change."""
     return render_to_string("overview/_members.html", context | {"oob": True})

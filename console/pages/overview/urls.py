@@ -1,4 +1,4 @@
-"""Pages of the overview."""
+"""URLs of the overview."""
 
 from django.urls import path
 

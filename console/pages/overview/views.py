@@ -1,4 +1,4 @@
-"""Overview: the health sentence, the figures, the member table."""
+"""The overview page: a health summary, key figures and the member table."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from console.web.layout import page_context
 
 CARDS = ("Revision", "Leader", "Largest database", "Survives", "Alarms")
 WAIT_SECONDS = 0.8
-"""How long a page waits for the members. After that it is shown without them, and they are loaded
-later."""
+"""How long the page waits for the members' status before it renders a placeholder instead."""
 
 
 @allow(Role.VIEWER)
@@ -39,6 +38,6 @@ def overview(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def live(request: ConsoleRequest) -> HttpResponse:
-    """The live region alone: what the page polls when it has no websocket."""
+    """Render only the live region, for polling when there is no WebSocket."""
     context = live_context(request.cluster, sampler.snapshot(request.cluster))
     return render(request, "overview/_live.html", context)

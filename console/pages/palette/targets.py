@@ -19,15 +19,15 @@ from console.web.visits import visited_keys
 REVISION = re.compile(r"(?:r|rev|revision)?\s*(\d{1,19})")
 LEASE = re.compile(r"(?:(lease)\s+)?(?:0x)?([0-9a-f]{1,16})", re.IGNORECASE)
 LEASE_DIGITS_MIN = 8
-"""Without the word "lease" shorter ones are taken for words: ids are long."""
+"""Minimum number of hex digits for input without the word "lease" to count as a lease ID."""
 
 VISITED_SHOWN = 8
-"""So that the pages stay in sight."""
+"""Maximum number of favourite and recent keys, so that the pages below them stay visible."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """`note`: what the label does not say. `icon`: a name in icons.py."""
+    """An entry of the palette. `note` is secondary text, and `icon` is a name from icons.py."""
 
     label: str
     url: str
@@ -45,17 +45,17 @@ class Group:
 def groups(
     account: Account, clusters: Iterable[Cluster], cluster: Cluster | None, query: str
 ) -> list[Group]:
-    """Those that match every word of `query`, by what can be reached from where."""
+    """Return the targets that match every word of `query`, in groups. Empty groups are omitted."""
     words = query.lower().split()
     role = account.role_on(cluster) if cluster else None
     visited = () if words or cluster is None else visited_targets(account, cluster)[:VISITED_SHOWN]
-    found = [
-        Group("Go to", _numbered(cluster, query.strip()) if cluster else ()),
+    all_groups = [
+        Group("Go to", _revision_and_lease_targets(cluster, query.strip()) if cluster else ()),
         Group("Favourites and recent keys", visited),
         Group("Pages", _matching(_pages(account, cluster, role), words)),
         Group("Clusters", _matching(_clusters(clusters, cluster), words)),
     ]
-    return [group for group in found if group.targets]
+    return [group for group in all_groups if group.targets]
 
 
 def _matching(targets: Iterable[Target], words: list[str]) -> tuple[Target, ...]:
@@ -90,29 +90,29 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
 
 
 def visited_targets(account: Account, cluster: Cluster) -> tuple[Target, ...]:
-    """Favourites, then recent keys."""
+    """Return the account's favourite keys, followed by its recently visited keys."""
     targets = []
-    for one in visited_keys(account, cluster):
-        name = bytes_of(one.key)
-        url = list_url(cluster, name) if one.is_prefix else key_url(cluster, name)
-        targets.append(Target(one.key, url, "star" if one.is_favourite else "keys", "", True))
+    for visit in visited_keys(account, cluster):
+        name = bytes_of(visit.key)
+        url = list_url(cluster, name) if visit.is_prefix else key_url(cluster, name)
+        targets.append(Target(visit.key, url, "star" if visit.is_favourite else "keys", "", True))
     return tuple(targets)
 
 
 def _clusters(clusters: Iterable[Cluster], current: Cluster | None) -> list[Target]:
     return [
         Target(
-            each.name,
-            reverse("overview", args=[each.slug]),
+            cluster.name,
+            reverse("overview", args=[cluster.slug]),
             "clusters",
-            f"switch cluster · {each.get_environment_display()}",
+            f"switch cluster · {cluster.get_environment_display()}",
         )
-        for each in clusters
-        if current is None or each.pk != current.pk
+        for cluster in clusters
+        if current is None or cluster.pk != current.pk
     ]
 
 
-def _numbered(cluster: Cluster, query: str) -> tuple[Target, ...]:
+def _revision_and_lease_targets(cluster: Cluster, query: str) -> tuple[Target, ...]:
     targets = []
     revision = REVISION.fullmatch(query.lower())
     if revision and 0 < int(revision[1]) <= INT64_MAX:

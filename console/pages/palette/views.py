@@ -1,4 +1,4 @@
-"""The palette: go anywhere by name. A fragment for the dialog, a page without scripts."""
+"""The command palette: an HTML fragment for the dialog, or a full page without JavaScript."""
 
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ CONTAINING_SECONDS_MAX = 0.5
 
 @allow(Who.SIGNED_IN)
 def palette(request: ConsoleRequest) -> HttpResponse:
-    """Targets that need no request to a cluster. Keys are requested separately, so that a slow
-    cluster doesn't delay the others."""
+    """Show the pages, clusters and other targets that match the query.
+
+    The dialog requests keys separately, so that a slow cluster doesn't delay these results.
+    """
     account = request.user
     clusters = visible_clusters(account)
-    wanted = request.GET.get("cluster", "")
-    cluster = next((one for one in clusters if one.slug == wanted), None)
+    slug = request.GET.get("cluster", "")
+    cluster = next((candidate for candidate in clusters if candidate.slug == slug), None)
     cluster = cluster or remembered(request, clusters)
     query = request.GET.get("q", "")[:QUERY_CHARS_MAX]
     context = {
@@ -44,24 +46,24 @@ def palette(request: ConsoleRequest) -> HttpResponse:
     }
     if cluster and cluster.asks_sign_in:
         cluster.credentials = recall(request.session, cluster)
-    asks_keys = cluster is not None and bool(query.strip())
+    searches_keys = cluster is not None and bool(query.strip())
     if not request.headers.get("HX-Request"):
-        found = _found(account, cluster, query) if cluster and asks_keys else {}
-        return render(request, "palette/page.html", context | found)
-    if cluster and asks_keys:
+        results = _key_results(account, cluster, query) if cluster and searches_keys else {}
+        return render(request, "palette/page.html", context | results)
+    if cluster and searches_keys:
         context["keys_url"] = page_url(cluster, "palette_keys", q=query)
     return render(request, "palette/_results.html", context)
 
 
 @allow(Role.VIEWER)
 def keys(request: ConsoleRequest) -> HttpResponse:
-    """The keys that begin with the input, an exact match first, then others that contain it."""
+    """List the keys that start with the query, followed by keys that contain it."""
     query = request.GET.get("q", "")[:QUERY_CHARS_MAX]
-    return render(request, "palette/_keys.html", _found(request.user, request.cluster, query))
+    return render(request, "palette/_keys.html", _key_results(request.user, request.cluster, query))
 
 
-def _found(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
-    """The group of keys, or why there is none."""
+def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
+    """Return the template context with the matching keys, or with an error message."""
     try:
         prefix = bytes_of(query)
         part = Reader(cluster).part(prefix_range(prefix), KEYS_SHOWN)
@@ -79,7 +81,7 @@ def _found(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
         label = f"All {part.count} keys that begin with {show(prefix)}"
         targets.append(Target(label, list_url(cluster, prefix), "search"))
     if part.count < KEYS_SHOWN:
-        # A short scan doesn't find every key of a large cluster, but these are known.
+        # Add matching visited keys, which a short scan of a large cluster could miss.
         targets += [
             visited
             for visited in visited_targets(account, cluster)
@@ -87,16 +89,16 @@ def _found(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
             and visited.url not in {p.url for p in targets}
         ]
         targets += [
-            found
-            for found in _containing(cluster, prefix, KEYS_SHOWN - part.count)
-            if found.url not in {target.url for target in targets}
+            match
+            for match in _containing(cluster, prefix, KEYS_SHOWN - part.count)
+            if match.url not in {target.url for target in targets}
         ]
     search = page_url(cluster, "key_search", q=query, case="1")
     return {"keys": Group("Keys", tuple(targets)), "query": query, "search_url": search}
 
 
 def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Target]:
-    """Keys with the text anywhere but at their beginning, as far as a short scan finds them."""
+    """Return keys that contain `text` but don't start with it, from a time-limited scan."""
     deadline = time.monotonic() + CONTAINING_SECONDS_MAX
     step = scan(
         Reader(cluster).part,
@@ -104,8 +106,8 @@ def _containing(cluster: Cluster, text: bytes, limit: int) -> list[Target]:
         Needle(text, ignores_case=True),
         is_out_of_time=lambda: time.monotonic() > deadline,
     )
-    found = [match.key.key for match in step.matches if not match.key.key.startswith(text)]
-    return [Target(show(key), key_url(cluster, key), "keys", "", True) for key in found[:limit]]
+    matches = [match.key.key for match in step.matches if not match.key.key.startswith(text)]
+    return [Target(show(key), key_url(cluster, key), "keys", "", True) for key in matches[:limit]]
 
 
 def _note(key: bytes, prefix: bytes) -> str:

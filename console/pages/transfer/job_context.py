@@ -15,12 +15,12 @@ from console.web.key_urls import list_url, page_url
 
 DONE_SHOWN = 20
 FAILED_SHOWN = 100
-"""Maximum number of batches on the page that were not written."""
+"""Maximum number of unwritten batches that the page lists."""
 ENDED = {"done": "done", "stopped": "stopped", "aborted": "stopped as asked"}
 
 
 def fragment(job: Job) -> str:
-    """The live region to be swapped in by its id."""
+    """Render the job's status as an htmx out-of-band fragment."""
     return render_to_string("transfer/_job.html", job_context(job) | {"oob": True})
 
 
@@ -28,21 +28,21 @@ def job_context(job: Job) -> dict[str, Any]:
     state = str(Job.State.INTERRUPTED) if worker.has_lost_heartbeat(job) else job.state
     [step] = steps_of(job)
     sums = job.batches.values("state").annotate(batches=Count("pk"), keys=Sum("changes"))
-    states = {one["state"]: one["batches"] for one in sums.order_by("state")}
-    written = sum(one["keys"] for one in sums if one["state"] == "done")
+    states = {row["state"]: row["batches"] for row in sums.order_by("state")}
+    written = sum(row["keys"] for row in sums if row["state"] == "done")
     failed = list(job.batches.exclude(state="done")[:FAILED_SHOWN])
     newest = list(job.batches.filter(state="done").order_by("-number")[:DONE_SHOWN])
     shown = sorted([*failed, *newest], key=lambda batch: batch.number)
-    for batch in shown:  # some databases give a view of the bytes
+    for batch in shown:  # some database drivers return a memoryview
         batch.first, batch.last = bytes(batch.first), bytes(batch.last)
-    is_partly_allowed = state == Job.State.DONE and bool(failed)
+    is_partly_done = state == Job.State.DONE and bool(failed)
     return {
         "job": job,
         "cluster": job.cluster,
-        "about": _about(job),
+        "about": _description(job),
         "state": state,
-        "headline": "partly done" if is_partly_allowed else ENDED.get(state, state),
-        "level": "warn" if is_partly_allowed else LEVELS.get(state, ""),
+        "headline": "partly done" if is_partly_done else ENDED.get(state, state),
+        "level": "warn" if is_partly_done else LEVELS.get(state, ""),
         "is_running": state == Job.State.RUNNING,
         "is_compare": job.kind == Job.Kind.COMPARE,
         "step": step,
@@ -58,7 +58,7 @@ def job_context(job: Job) -> dict[str, Any]:
     }
 
 
-def _about(job: Job) -> str:
+def _description(job: Job) -> str:
     if "source" in job.result:
         return str(job.result["source"]["name"])
     return Rewind.from_json(job.result["rewind"]).description

@@ -14,9 +14,9 @@ from console.web.access import ConsoleRequest
 from console.web.errors import plain
 
 
-def begin(request: ConsoleRequest, kind: str, about: dict[str, Any], steps: list[Step]) -> Job:
-    """Raises Busy while another one of this cluster runs."""
-    job = worker.create(request, kind, steps, result=about)
+def begin(request: ConsoleRequest, kind: str, parameters: dict[str, Any], steps: list[Step]) -> Job:
+    """Create and start a job. Raises `Busy` if the cluster has another import or rewind running."""
+    job = worker.create(request, kind, steps, result=parameters)
     runner.launch_and_wait(job)
     return job
 
@@ -25,14 +25,16 @@ def busy(request: ConsoleRequest) -> HttpResponse:
     running = Job.objects.filter(
         cluster=request.cluster, lane=Job.Lane.KEYS, state=Job.State.RUNNING
     ).first()
-    who = f" {running.get_kind_display()} {running.pk} of {running.account_name}" if running else ""
-    text = f"One import or rewind a cluster at a time.{who} runs. Nothing was begun."
+    running_text = (
+        f" {running.get_kind_display()} {running.pk} of {running.account_name}" if running else ""
+    )
+    text = f"One import or rewind a cluster at a time.{running_text} runs. Nothing was begun."
     back = reverse("key_job", args=[request.cluster.slug, running.pk]) if running else ""
     return plain(request, "Another one runs already", text, 409, back=back)
 
 
 def planned(request: ConsoleRequest, text: str) -> Job | None:
-    """The comparison that an address names, once it is done."""
+    """Return the finished comparison job with the ID `text`, or None."""
     if not (text.isascii() and text.isdigit() and len(text) < 18):
         return None
     done = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.COMPARE, state=Job.State.DONE)

@@ -1,4 +1,4 @@
-"""A range as a file: streamed page by page, at one revision, with bounded memory."""
+"""Exports keys as a file. A range is streamed page by page at one revision, in bounded memory."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from console.web.key_urls import BadAddress, bytes_of, number_of
 from kvserver.client.key_files import FORMATS, encode_entry, encode_error
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
-PAGE = 200
+PAGE_KEYS = 200
 TYPES = {"ndjson": "application/x-ndjson", "yaml": "application/yaml"}
 
 
@@ -37,8 +37,8 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
         # If reading fails at the start, an error page is shown instead of an empty file.
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
-    pages = exported(reader, keys, revision, kind)
-    body = _off_the_loop(pages) if isinstance(request, ASGIRequest) else pages
+    pages = export_chunks(reader, keys, revision, kind)
+    body = _iterate_in_thread(pages) if isinstance(request, ASGIRequest) else pages
     response = StreamingHttpResponse(body, content_type=TYPES[kind])
     name = f"{request.cluster.slug}-{file_name(prefix) if prefix else 'all'}-r{revision}.{kind}"
     return as_download(response, name)
@@ -46,7 +46,7 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
 
 @allow(Role.VIEWER, "POST")
 def export_selected(request: ConsoleRequest) -> HttpResponse:
-    """The keys selected in a list, as NDJSON."""
+    """Export the selected keys as NDJSON."""
     try:
         keys = selected_keys(request)
         revision = number_of(request.POST.get("rev", ""))
@@ -59,9 +59,10 @@ def export_selected(request: ConsoleRequest) -> HttpResponse:
     return as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")
 
 
-def exported(reader: Reader, keys: KeyRange, revision: int, kind: str) -> Iterator[bytes]:
-    """The file, one page of keys at a time. If the export fails, the last line says so."""
-    parts = read_parts(lambda rest: reader.part(rest, PAGE, revision, has_values=True), keys)
+def export_chunks(reader: Reader, keys: KeyRange, revision: int, kind: str) -> Iterator[bytes]:
+    """Yield the export file, one page of keys at a time. After a failure, the last line is the
+    error."""
+    parts = read_parts(lambda rest: reader.part(rest, PAGE_KEYS, revision, has_values=True), keys)
     try:
         for part in parts:
             yield b"".join(encode_entry(key, kind) for key in part)
@@ -69,7 +70,7 @@ def exported(reader: Reader, keys: KeyRange, revision: int, kind: str) -> Iterat
         yield encode_error(f"{error.code}: {error.message}", kind)
 
 
-async def _off_the_loop(pages: Iterator[bytes]) -> AsyncIterator[bytes]:
-    take = sync_to_async(lambda: next(pages, None), thread_sensitive=False)
-    while (page := await take()) is not None:
+async def _iterate_in_thread(pages: Iterator[bytes]) -> AsyncIterator[bytes]:
+    next_page = sync_to_async(lambda: next(pages, None), thread_sensitive=False)
+    while (page := await next_page()) is not None:
         yield page

@@ -42,15 +42,15 @@ from kvserver.client.key_ranges import one_key
 
 FILE_BYTES_MAX = 256 * 1024 * 1024
 AT_ONCE_BYTES_MAX = 512 * 1024
-"""A larger file is compared by a job: the page that would wait for it could take seconds."""
+"""Largest file that is compared during the request. A job compares larger files."""
 BACKUPS_SHOWN = 50
 DIFFS_SAMPLED = 5
-SESSION = "import"
+SESSION_KEY = "import"
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def import_keys(request: WriteRequest) -> HttpResponse:
-    """`plan`: the job that compared the file."""
+    """Upload a file, preview its changes and start the import. `plan` is a comparison job's ID."""
     page: dict[str, Any] = {
         **keys_context("Import keys", "Import"),
         "cancel_url": list_url(request.cluster, b""),
@@ -63,7 +63,7 @@ def import_keys(request: WriteRequest) -> HttpResponse:
                 return _start(request, page)
             return _upload(request, page)
         if "plan" in request.GET:
-            return _show(request, page, *_compared_before(request))
+            return _show(request, page, *_stored_plan(request))
         return render(request, "transfer/import.html", page)
     except KeyFileError as error:
         return render(request, "transfer/import.html", page | {"bad_file": str(error)}, status=422)
@@ -74,52 +74,57 @@ def import_keys(request: WriteRequest) -> HttpResponse:
 
 
 def _upload(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
-    sent = request.FILES.get("file")
-    if sent is None or not sent.size:
+    upload = request.FILES.get("file")
+    if upload is None or not upload.size:
         raise KeyFileError("no file was sent, or an empty one")
-    if sent.size > FILE_BYTES_MAX:
+    if upload.size > FILE_BYTES_MAX:
         raise KeyFileError(f"the file is larger than {FILE_BYTES_MAX // 2**20} MiB")
-    name = sent.name or ""
+    name = upload.name or ""
     kind = "yaml" if name.lower().endswith((".yaml", ".yml")) else "ndjson"
-    source = keep(sent.chunks(), kind, show(name[:200].encode()))
-    return _compare_source(request, page, _as_chosen(request, source))
+    source = keep(upload.chunks(), kind, show(name[:200].encode()))
+    return _compare_source(request, page, _with_form_options(request, source))
 
 
 def _compare_source(request: ConsoleRequest, page: dict[str, Any], source: Source) -> HttpResponse:
-    """The plan of a file, or the page of the job that makes it. The session refers to the file."""
-    _forget(request)  # the one sent before is not wanted any more
-    waiting = {"cluster": request.cluster.pk, "source": asdict(source), "job": 0}
-    request.session[SESSION] = waiting
+    """Show the changes that a file would make, or start a job that compares a large file.
+
+    The file is recorded in the session until the import starts.
+    """
+    _discard_pending_import(request)  # delete the previous upload
+    pending = {"cluster": request.cluster.pk, "source": asdict(source), "job": 0}
+    request.session[SESSION_KEY] = pending
     try:
         if source.path.stat().st_size <= AT_ONCE_BYTES_MAX:
             return _show(request, page, source, _compare(request, source))
-        about = {"source": asdict(source)}
-        job = begin(request, Job.Kind.COMPARE, about, stages("Entries compared", lines(source)))
+        parameters = {"source": asdict(source)}
+        job = begin(
+            request, Job.Kind.COMPARE, parameters, stages("Entries compared", lines(source))
+        )
     except (KeyFileError, Busy, ClusterError):
-        _forget(request)
+        _discard_pending_import(request)
         raise
-    request.session[SESSION] = waiting | {"job": job.pk}
+    request.session[SESSION_KEY] = pending | {"job": job.pk}
     return redirect("key_job", request.cluster.slug, job.pk)
 
 
-def _as_chosen(request: ConsoleRequest, source: Source) -> Source:
+def _with_form_options(request: ConsoleRequest, source: Source) -> Source:
     only_new = request.POST.get("existing") == "keep"
     return replace(source, only_new=only_new, takes_leases=request.POST.get("leases") == "file")
 
 
-def _waiting(request: ConsoleRequest) -> dict[str, Any]:
-    waiting: dict[str, Any] = request.session.get(SESSION) or {}
-    if waiting.get("cluster") != request.cluster.pk:
+def _pending_import(request: ConsoleRequest) -> dict[str, Any]:
+    pending: dict[str, Any] = request.session.get(SESSION_KEY) or {}
+    if pending.get("cluster") != request.cluster.pk:
         raise KeyFileError("the file is not here any more: send it again")
-    if not Source(**waiting["source"]).path.exists():
+    if not Source(**pending["source"]).path.exists():
         raise KeyFileError("the file is not here any more: send it again")
-    return waiting
+    return pending
 
 
-def _forget(request: ConsoleRequest) -> None:
-    waiting = request.session.pop(SESSION, None)
-    if waiting:
-        Source(**waiting["source"]).forget()
+def _discard_pending_import(request: ConsoleRequest) -> None:
+    pending = request.session.pop(SESSION_KEY, None)
+    if pending:
+        Source(**pending["source"]).forget()
 
 
 def _compare(request: ConsoleRequest, source: Source) -> Plan:
@@ -129,17 +134,17 @@ def _compare(request: ConsoleRequest, source: Source) -> Plan:
     return plan
 
 
-def _compared_before(request: ConsoleRequest) -> tuple[Source, Plan]:
-    """The plan that a job made of the file that waits in this session."""
-    waiting = _waiting(request)
+def _stored_plan(request: ConsoleRequest) -> tuple[Source, Plan]:
+    """Return the session's pending file and the plan that its comparison job has produced."""
+    pending = _pending_import(request)
     job = planned(request, request.GET.get("plan") or request.POST.get("plan", ""))
-    if job is None or job.pk != waiting["job"]:
+    if job is None or job.pk != pending["job"]:
         raise Http404("There is no such plan in this session.")
-    return Source(**waiting["source"]), kept_plan(job)
+    return Source(**pending["source"]), kept_plan(job)
 
 
 def _show(
-    request: ConsoleRequest, page: dict[str, Any], source: Source, plan: Plan, **more: Any
+    request: ConsoleRequest, page: dict[str, Any], source: Source, plan: Plan, **extra: Any
 ) -> HttpResponse:
     first = plan.first_batch
     context = {
@@ -148,31 +153,33 @@ def _show(
         "existing": "keep" if source.only_new else "change",
         "leases": "file" if source.takes_leases else "none",
         "plan": plan,
-        "planned_by": request.session[SESSION]["job"],
+        "planned_by": request.session[SESSION_KEY]["job"],
         "sample": _diffs(request, plan),
         "command": command_of(request.cluster, first, min(plan.changes, OPS_MAX))
         if first
         else None,
-        **more,
+        **extra,
     }
-    return render(request, "transfer/import.html", context, status=422 if more else 200)
+    return render(request, "transfer/import.html", context, status=422 if extra else 200)
 
 
 def _diffs(request: ConsoleRequest, plan: Plan) -> list[tuple[Any, Diff | None]]:
-    """The sample, its first ones with what changes in them."""
-    detailed = [one for one in plan.sample[:DIFFS_SAMPLED] if one.change]
-    held = request.reader.keys_at([one.key for one in detailed], plan.base) if detailed else []
+    """Return the plan's sample entries, each with its diff. Only the first few have one."""
+    detailed = [entry for entry in plan.sample[:DIFFS_SAMPLED] if entry.change]
+    current_keys = (
+        request.reader.keys_at([entry.key for entry in detailed], plan.base) if detailed else []
+    )
     diffs = {
-        one.key: compare_bytes(now.value if now else None, one.change.value)
-        for one, now in zip(detailed, held, strict=True)
-        if one.change
+        entry.key: compare_bytes(current.value if current else None, entry.change.value)
+        for entry, current in zip(detailed, current_keys, strict=True)
+        if entry.change
     }
-    return [(one, diffs.get(one.key)) for one in plan.sample]
+    return [(entry, diffs.get(entry.key)) for entry in plan.sample]
 
 
 def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
-    waiting = _waiting(request)
-    source = _as_chosen(request, Source(**waiting["source"]))
+    pending = _pending_import(request)
+    source = _with_form_options(request, Source(**pending["source"]))
     try:
         base = number_of(request.POST.get("base", ""))
         total = number_of(request.POST.get("changes", ""))
@@ -181,24 +188,24 @@ def _start(request: ConsoleRequest, page: dict[str, Any]) -> HttpResponse:
     if not base:
         raise KeyFileError("the form does not say which revision was compared")
     if not is_confirmed(request):
-        plan = _compared_before(request)[1] if waiting["job"] else _compare(request, source)
+        plan = _stored_plan(request)[1] if pending["job"] else _compare(request, source)
         return _show(request, page, source, plan, confirm_error=WRONG_NAME)
-    about = {"source": asdict(source), "base": str(base)}
-    job = begin(request, Job.Kind.IMPORT, about, stages("Keys written", total))
-    # The file is the job's from here on.
-    del request.session[SESSION]
+    parameters = {"source": asdict(source), "base": str(base)}
+    job = begin(request, Job.Kind.IMPORT, parameters, stages("Keys written", total))
+    # The job owns the file from now on.
+    del request.session[SESSION_KEY]
     return redirect("key_job", request.cluster.slug, job.pk)
 
 
 @allow(Role.EDITOR, "GET", "POST")
 def copy_keys(request: ConsoleRequest) -> HttpResponse:
-    given = request.POST if request.method == "POST" else request.GET
-    fields = {name: given.get(name, "") for name in ("source", "prefix", "revision", "target")}
+    params = request.POST if request.method == "POST" else request.GET
+    fields = {name: params.get(name, "") for name in ("source", "prefix", "revision", "target")}
     page: dict[str, Any] = {
         **keys_context("Compare and copy"),
         "cancel_url": list_url(request.cluster, b""),
         "fields": fields,
-        "deletes": "deletes" in given,
+        "deletes": "deletes" in params,
         "source_clusters": _clusters(request),
         "backups": _backups(request),
     }
@@ -206,7 +213,7 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
         return render(request, "transfer/copy_from.html", page)
     try:
         source = _source(request, fields)
-        if "deletes" in given:
+        if "deletes" in params:
             source = replace(source, deletes_under=fields["target"])
         return _compare_source(request, page | {"existing": "change", "leases": "none"}, source)
     except (KeyFileError, BadAddress, BackupError, ArchiveError, OSError) as error:
@@ -221,31 +228,42 @@ def copy_keys(request: ConsoleRequest) -> HttpResponse:
 
 def _clusters(request: ConsoleRequest) -> list[Cluster]:
     """The clusters whose keys this account may read, this one first."""
-    found = [one for one in Cluster.objects.all() if request.user.role_on(one) is not None]
-    return sorted(found, key=lambda one: one.pk != request.cluster.pk)
+    readable = [
+        cluster for cluster in Cluster.objects.all() if request.user.role_on(cluster) is not None
+    ]
+    return sorted(readable, key=lambda cluster: cluster.pk != request.cluster.pk)
 
 
 def _backups(request: ConsoleRequest) -> list[Snapshot]:
-    """A backup holds every value, so only operators may open one."""
+    """Return the snapshots that the user may copy from. They hold all values, so this needs the
+    operator role."""
     if request.role < Role.OPERATOR:
         return []
     verified = Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
-    return [one for one in verified[:BACKUPS_SHOWN] if snapshot_job.archive().has(one.file)]
+    return [
+        snapshot
+        for snapshot in verified[:BACKUPS_SHOWN]
+        if snapshot_job.archive().has(snapshot.file)
+    ]
 
 
 def _source(request: ConsoleRequest, fields: dict[str, str]) -> Source:
-    """`source`: "cluster:SLUG" or "backup:ID"."""
+    """Read the keys to copy into a file. `fields["source"]` is "cluster:SLUG" or "backup:ID"."""
     prefix, target = bytes_of(fields["prefix"]), bytes_of(fields["target"])
     kind, _, name = fields["source"].partition(":")
     keys: Iterator[Key]
     if kind == "backup":
-        found = next((one for one in _backups(request) if str(one.pk) == name), None)
-        if found is None:
+        backup = next(
+            (candidate for candidate in _backups(request) if str(candidate.pk) == name), None
+        )
+        if backup is None:
             raise KeyFileError("this backup is not here any more")
-        keys = keys_in_backup(str(snapshot_job.archive().path(found.file)), prefix)
-        text = f"backup {found.file.rpartition('/')[2]}"
+        keys = keys_in_backup(str(snapshot_job.archive().path(backup.file)), prefix)
+        text = f"backup {backup.file.rpartition('/')[2]}"
     else:
-        cluster = next((one for one in _clusters(request) if one.slug == name), None)
+        cluster = next(
+            (candidate for candidate in _clusters(request) if candidate.slug == name), None
+        )
         if cluster is None:
             raise KeyFileError("choose where the keys come from")
         revision = number_of(fields["revision"]) if fields["revision"] else 0

@@ -1,4 +1,4 @@
-"""The page of an import, a rewind or the comparison before one: how far it is, batch by batch."""
+"""The progress page of an import, a rewind, or the comparison that precedes them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
 
 @allow(Role.EDITOR)
 def key_job_live(request: ConsoleRequest, job: int) -> HttpResponse:
-    """The live region alone, for the poll."""
+    """Render only the live region, for polling."""
     return render(request, "transfer/_job.html", job_context(job_of(request, job)))
 
 
@@ -32,8 +32,8 @@ def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     """Stops after the current batch; what is written stays. Allowed on read-only connections,
     because it writes nothing."""
     found = job_of(request, job)
-    asked = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
-    if asked:
+    was_running = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
+    if was_running:
         note(request, "stop job", f"job {found.pk}", cluster=request.cluster)
         messages.info(request, "It stops in a moment. What is written stays written.")
     else:

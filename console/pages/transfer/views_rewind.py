@@ -34,17 +34,17 @@ from kvserver.client.batches import OPS_MAX, Change
 DETAILS_SHOWN = 5
 """Number of keys in the sample whose changes are shown in detail."""
 AT_ONCE_KEYS_MAX = 5_000
-"""A page that compares more could take seconds: a job does it."""
+"""Maximum number of keys that are compared during the request. A job compares larger ranges."""
 KEYS_MAX = 1_000_000
 """Maximum number of keys that are compared at each of the two revisions; for more, a narrower
 prefix is needed."""
 
-Both = list[Key | None]
+CurrentAndOld = list[Key | None]
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def rewind(request: WriteRequest) -> HttpResponse:
-    """`to`: the revision. `plan`: the job that compared with it."""
+    """Preview or start a rewind of a range to revision `to`. `plan` is a comparison job's ID."""
     page = keys_context("Rewind")
     keys, fields, prefix = range_of(request)
     to = number_of(request.POST.get("to") or request.GET.get("to", ""))
@@ -58,105 +58,110 @@ def rewind(request: WriteRequest) -> HttpResponse:
     except Busy:
         return busy(request)
     except ClusterError as error:
-        more = {**page, "newest_url": page["cancel_url"]}
-        return cluster_error(request, error, f"Comparing with revision {to}", **more)
+        extra = {**page, "newest_url": page["cancel_url"]}
+        return cluster_error(request, error, f"Comparing with revision {to}", **extra)
 
 
 def _rewind(
-    request: ConsoleRequest, wanted: Rewind, base: int, page: dict[str, Any]
+    request: ConsoleRequest, target: Rewind, base: int, page: dict[str, Any]
 ) -> HttpResponse:
     step = request.POST.get("step") if request.method == "POST" else ""
     if step == "start" and base and is_confirmed(request):
-        return _start(request, wanted, base, page)
-    more = {"confirm_error": WRONG_NAME} if step == "start" and base else {}
+        return _start(request, target, base, page)
+    extra = {"confirm_error": WRONG_NAME} if step == "start" and base else {}
     if request.GET.get("plan") or request.POST.get("plan"):
-        job = _compared_before(request, wanted)
+        job = _comparison_job(request, target)
         plan = kept_plan(job)
-        return _show(request, wanted, plan, page, planned_by=job.pk, **more)
-    key_count = _key_count(request.reader, wanted)
+        return _show(request, target, plan, page, planned_by=job.pk, **extra)
+    key_count = _key_count(request.reader, target)
     if key_count > KEYS_MAX:
         text = f"There are more than {KEYS_MAX} keys in it. Choose a longer prefix."
         return plain(request, "This range is too large for one rewind", text, 422)
     if key_count > AT_ONCE_KEYS_MAX:
         if step == "compare":
-            return _compare_by_job(request, wanted, key_count, page)
+            return _compare_by_job(request, target, key_count, page)
         return render(request, "transfer/rewind.html", page | {"key_count": key_count})
-    base = request.reader.newest_revision(wanted.keys)
-    *_, (_, plan) = rewind_plan(request.reader, wanted, base)
-    return _show(request, wanted, plan, page, **more)
+    base = request.reader.newest_revision(target.keys)
+    *_, (_, plan) = rewind_plan(request.reader, target, base)
+    return _show(request, target, plan, page, **extra)
 
 
-def _key_count(reader: Reader, wanted: Rewind) -> int:
-    return max(reader.count(wanted.keys), reader.count(wanted.keys, wanted.to))
+def _key_count(reader: Reader, target: Rewind) -> int:
+    return max(reader.count(target.keys), reader.count(target.keys, target.to))
 
 
 def _compare_by_job(
-    request: ConsoleRequest, wanted: Rewind, key_count: int, page: dict[str, Any]
+    request: ConsoleRequest, target: Rewind, key_count: int, page: dict[str, Any]
 ) -> HttpResponse:
-    about = {"rewind": wanted.to_json(), "fields": page["fields"]}
-    job = begin(request, Job.Kind.COMPARE, about, stages("Keys compared", key_count))
+    parameters = {"rewind": target.to_json(), "fields": page["fields"]}
+    job = begin(request, Job.Kind.COMPARE, parameters, stages("Keys compared", key_count))
     return redirect("key_job", request.cluster.slug, job.pk)
 
 
-def _compared_before(request: ConsoleRequest, wanted: Rewind) -> Job:
+def _comparison_job(request: ConsoleRequest, target: Rewind) -> Job:
     job = planned(request, request.GET.get("plan") or request.POST.get("plan", ""))
-    if job is None or job.result.get("rewind") != wanted.to_json():
+    if job is None or job.result.get("rewind") != target.to_json():
         raise Http404("There is no such plan for this range.")
     return job
 
 
 def _show(
-    request: ConsoleRequest, wanted: Rewind, plan: Plan, page: dict[str, Any], **more: Any
+    request: ConsoleRequest, target: Rewind, plan: Plan, page: dict[str, Any], **extra: Any
 ) -> HttpResponse:
-    detailed = [one.key for one in plan.sample[:DETAILS_SHOWN]]
-    held = _held(request.reader, detailed, plan.base, wanted.to)
+    detailed = [entry.key for entry in plan.sample[:DETAILS_SHOWN]]
+    versions = _read_versions(request.reader, detailed, plan.base, target.to)
     diffs = {
-        key: compare_bytes(*(one.value if one else None for one in held[key])) for key in detailed
+        key: compare_bytes(*(version.value if version else None for version in versions[key]))
+        for key in detailed
     }
     context = {
         **page,
         "plan": plan,
-        "sample": [(one, diffs.get(one.key)) for one in plan.sample],
+        "sample": [(entry, diffs.get(entry.key)) for entry in plan.sample],
         "leases": request.POST.get("leases", ""),
-        "command": _command(request, plan, held),
-        **more,
+        "command": _command(request, plan, versions),
+        **extra,
     }
-    status = 422 if "confirm_error" in more else 200
+    status = 422 if "confirm_error" in extra else 200
     return render(request, "transfer/rewind.html", context, status=status)
 
 
-def _held(reader: Reader, keys: list[bytes], base: int, to: int) -> dict[bytes, Both]:
+def _read_versions(
+    reader: Reader, keys: list[bytes], base: int, to: int
+) -> dict[bytes, CurrentAndOld]:
     """The current and the earlier value of each key."""
-    now, old = (reader.keys_at(keys, at) if keys else [] for at in (base, to))
-    return {key: both for key, *both in zip(keys, now, old, strict=True)}
+    current, old = (reader.keys_at(keys, at) if keys else [] for at in (base, to))
+    return {key: pair for key, *pair in zip(keys, current, old, strict=True)}
 
 
-def _command(request: ConsoleRequest, plan: Plan, held: dict[bytes, Both]) -> Command | None:
-    """The first batch, if the plan has read all of it."""
+def _command(
+    request: ConsoleRequest, plan: Plan, versions: dict[bytes, CurrentAndOld]
+) -> Command | None:
+    """Return the command for the first batch of changes, or None if there are no changes."""
     changes = [
         Change(
             key,
-            now.mod_revision if now else 0,
+            current.mod_revision if current else 0,
             old.value if old else None,
-            keeps_lease=bool(now and old),
+            keeps_lease=bool(current and old),
         )
-        for key, (now, old) in held.items()
+        for key, (current, old) in versions.items()
     ]
     return command_of(request.cluster, changes, min(plan.changes, OPS_MAX)) if changes else None
 
 
 def _start(
-    request: ConsoleRequest, wanted: Rewind, base: int, page: dict[str, Any]
+    request: ConsoleRequest, target: Rewind, base: int, page: dict[str, Any]
 ) -> HttpResponse:
     try:
         total = number_of(request.POST.get("changes", ""))
     except BadAddress:
         total = 0
-    about = {
-        "rewind": wanted.to_json(),
+    parameters = {
+        "rewind": target.to_json(),
         "fields": page["fields"],
         "base": str(base),
         "leases": request.POST.get("leases") == "old",
     }
-    job = begin(request, Job.Kind.REWIND, about, stages("Keys written", total))
+    job = begin(request, Job.Kind.REWIND, parameters, stages("Keys written", total))
     return redirect("key_job", request.cluster.slug, job.pk)

@@ -1,4 +1,4 @@
-"""Creating and deleting by a name: the same steps for users and for roles."""
+"""The create and delete pages, which are the same for users and roles."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from console.web.errors import form_again
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """`noun`: user or role. `empty`: what a new one has not got yet."""
+    """The texts that differ between users and roles. `empty` says that a new one has no grants."""
 
     noun: str
     empty: str
 
     @property
-    def part(self) -> str:
+    def section(self) -> str:
         return f"{self.noun}s"
 
     def page(self, request: ConsoleRequest, name: str) -> str:
@@ -39,15 +39,16 @@ USER = Kind("user", "It has no role yet.")
 ROLE = Kind("role", "It allows nothing yet.")
 
 Plan = Callable[[str, dict[str, str]], tuple[str, Callable[[], None]]]
-"""From the name to the command and what carries it out; adds to the errors of the form."""
+"""A function that validates a name, adds to the form's errors, and returns the equivalent command
+and a callback that creates the user or role."""
 
 
 def create(
     request: ConsoleRequest, kind: Kind, plan: Plan, more: dict[str, Any] | None = None
 ) -> HttpResponse:
-    """Shows the form, or the result."""
+    """Show the form for a new user or role, or create it on POST."""
     title, template = f"Create {kind.noun}", f"users/new_{kind.noun}.html"
-    context = users_context(request, kind.part, title) | {
+    context = users_context(request, kind.section, title) | {
         "errors": {},
         "name_text": request.POST.get("name", request.GET.get("name", "")),
         "command": ctl(request).line(
@@ -69,8 +70,8 @@ def create(
                 return form_again(request, template, error, context)
             errors["name"] = refusal(error)
         else:
-            words = f"Created {kind.noun} {show(name.encode())}. {kind.empty}"
-            messages.success(request, words)
+            message = f"Created {kind.noun} {show(name.encode())}. {kind.empty}"
+            messages.success(request, message)
             return redirect(kind.page(request, name))
     return render(request, template, context | {"errors": errors}, status=422)
 
@@ -85,7 +86,7 @@ def delete(
     carry_out: Callable[[], None],
     more: dict[str, Any],
 ) -> HttpResponse:
-    """The plan page, or back to the list when it is done. `detail`: what went with it."""
+    """Ask for confirmation, then delete a user or role. `detail` goes into the audit log."""
     shown, error = show(name.encode()), ""
     if request.method == "POST":
         if is_confirmed(request):
@@ -93,9 +94,9 @@ def delete(
                 row.detail = detail
                 carry_out()
             messages.success(request, f"Deleted {kind.noun} {shown}.")
-            return redirect(kind.part, request.cluster.slug)
+            return redirect(kind.section, request.cluster.slug)
         error = WRONG_NAME
-    context = users_context(request, kind.part, f"Delete {kind.noun}", shown, "Delete") | {
+    context = users_context(request, kind.section, f"Delete {kind.noun}", shown, "Delete") | {
         "confirm_error": error,
         "command": command,
         "back": kind.page(request, name),

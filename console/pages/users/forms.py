@@ -1,4 +1,4 @@
-"""Parameters and forms of the access pages, and their common frame."""
+"""Request parsing, template context and error pages that the user and role pages share."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)
 
 
 def users_context(request: ConsoleRequest, section: str, *titles: str) -> dict[str, Any]:
-    """`page_context`, and what the account may do with users and roles."""
+    """Return `page_context` plus the account's rights to list and change users and roles."""
     cluster = request.cluster
     is_admin = request.role >= Role.ADMIN
-    why = "The connection is read-only" if cluster.is_read_only else "This needs the role admin"
+    reason = "The connection is read-only" if cluster.is_read_only else "This needs the role admin"
     return {
         **page_context(section, *titles),
         "may_change": is_admin and not cluster.is_read_only,
         "may_list_users": request.role >= Role.OPERATOR,
-        "why_not": why,
-        "own": connection_user(cluster),
+        "why_not": reason,
+        "current_user": connection_user(cluster),
     }
 
 
@@ -47,7 +47,7 @@ def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
     """Show error pages for a user or role that doesn't exist, or that may not be read."""
 
     @wraps(view)
-    def answered(request: ConsoleRequest) -> HttpResponse:
+    def wrapper(request: ConsoleRequest) -> HttpResponse:
         try:
             sampler.check_leader(request.cluster)
             return view(request)
@@ -57,15 +57,15 @@ def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
             if auth.is_absent(error):
                 message = error.message.removeprefix("etcdserver: ")
                 return plain(request, "There is nothing of this name", f"{message}.", 404)
-            tried = f"{view.__name__.replace('_', ' ').capitalize()}"
-            return cluster_error(request, error, tried)
+            operation = f"{view.__name__.replace('_', ' ').capitalize()}"
+            return cluster_error(request, error, operation)
 
-    return answered
+    return wrapper
 
 
 def refused(request: ConsoleRequest, error: Denied) -> HttpResponse:
-    """The page for users without etcd's role root, who may not see users and roles. It says which
-    pages they can use instead."""
+    """Render the error page for a user without etcd's root role, with links to pages they can
+    use."""
     context = users_context(request, "users", "You may not see this", "Refused") | {"denied": error}
     return render(request, "users/refused.html", context, status=403)
 
@@ -78,7 +78,7 @@ def name_of(request: ConsoleRequest, field: str = "name") -> str:
 
 
 def text_of(field: str) -> str:
-    """A name from byte text; names are UTF-8 on the wire."""
+    """Decode a user or role name from its escaped form. Raises `BadAddress` if it isn't UTF-8."""
     try:
         return bytes_of(field).decode()
     except UnicodeDecodeError:
@@ -136,7 +136,7 @@ def refusal(error: ClusterError) -> str:
 
 
 def directory_of(request: ConsoleRequest) -> Directory:
-    """Users and roles as far as they are read by now; the page says how far that is."""
+    """Return the users and roles that have been loaded so far, which may not be all of them."""
     return directories.read(request.reader)
 
 

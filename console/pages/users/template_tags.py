@@ -17,7 +17,7 @@ register.simple_tag(access_url)
 
 @register.filter
 def name(text: str) -> str:
-    """A user's or role's name, visible as a whole; the template escapes it like any text."""
+    """Format a user or role name with escapes for invisible characters. The result is not HTML."""
     return show(text.encode())
 
 
@@ -30,13 +30,13 @@ def interval(span: Span) -> str:
 @register.filter
 def oddity(permission: Permission) -> str:
     """A warning about unusual bounds, if there is one."""
-    found = unusual_range(permission)
-    return found[2] if found else ""
+    warning = unusual_range(permission)
+    return warning[2] if warning else ""
 
 
 @register.simple_tag
 def span_url(cluster: Cluster, view: str, span: Span, **names: str) -> str:
-    """A page's address with its range fields filled in."""
+    """Return the URL of a view with the range as query parameters."""
     return access_url(cluster, view, **names, **shape_fields(span))
 
 

@@ -1,4 +1,4 @@
-"""The access pages, below a cluster's address."""
+"""URLs of the user and role pages, relative to a cluster's URL."""
 
 from django.urls import path
 

@@ -1,8 +1,7 @@
 """Enables and disables authentication, after checks and with a reason for the audit log.
 
-The console's own credentials are proven to work after enabling: a password cannot be tried while
-authentication is off, so the stored one can be set first, and the connection looks again when
-the cluster has answered.
+A password can't be tested while authentication is off. The console therefore offers to set its
+stored password on the etcd user first, and tests its access after enabling.
 """
 
 from __future__ import annotations
@@ -38,37 +37,42 @@ from console.web.key_urls import query_url
 @with_error_pages
 def enable_auth(request: WriteRequest) -> HttpResponse:
     if auth.is_enabled(request.reader):
-        return _already(request, "on")
-    own = identity_of(request)
+        return _redirect_unchanged(request, "on")
+    identity = identity_of(request)
     directory = directory_of(request)
-    checks = before_enabling(_found(request, ROOT), own)
-    more = {"losses": losses(directory), "directory": directory, "own_identity": own}
-    return _confirm_switch(request, "enable", checks, more)
+    checks = before_enabling(_find_user(request, ROOT), identity)
+    extra = {"losses": losses(directory), "directory": directory, "own_identity": identity}
+    return _confirm_switch(request, "enable", checks, extra)
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def disable_auth(request: WriteRequest) -> HttpResponse:
     if not auth.is_enabled(request.reader):
-        return _already(request, "off")
-    own = identity_of(request)
-    return _confirm_switch(request, "disable", before_disabling(own), {"own_identity": own})
+        return _redirect_unchanged(request, "off")
+    identity = identity_of(request)
+    return _confirm_switch(
+        request, "disable", before_disabling(identity), {"own_identity": identity}
+    )
 
 
 def identity_of(request: ConsoleRequest) -> Identity:
-    """As whom the connection comes when it is asked for a name. A password goes before a
-    certificate: etcd looks at the token first (spec/auth.md §6)."""
+    """Return the etcd user that the connection authenticates as, and by which method.
+
+    A password takes precedence over a certificate, because etcd checks the token first
+    (spec/auth.md §6).
+    """
     cluster = request.cluster
     name = connection_user(cluster)
-    way = "nothing"
+    method = "nothing"
     if cluster.user_name:
-        way = "password" if password_of(cluster) else "nothing"
+        method = "password" if password_of(cluster) else "nothing"
     elif name:
-        way = "certificate"
-    return Identity(name, way, _found(request, name))
+        method = "certificate"
+    return Identity(name, method, _find_user(request, name))
 
 
-def _found(request: ConsoleRequest, name: str) -> EtcdUser | None:
+def _find_user(request: ConsoleRequest, name: str) -> EtcdUser | None:
     """The user; None if it doesn't exist or the connection may not see it."""
     if not name:
         return None
@@ -80,13 +84,13 @@ def _found(request: ConsoleRequest, name: str) -> EtcdUser | None:
         raise
 
 
-def _already(request: ConsoleRequest, state: str) -> HttpResponse:
+def _redirect_unchanged(request: ConsoleRequest, state: str) -> HttpResponse:
     messages.info(request, f"Authentication is {state} already.")
     return redirect("users", request.cluster.slug)
 
 
 def _confirm_switch(
-    request: WriteRequest, verb: str, checks: list[Check], more: dict[str, object]
+    request: WriteRequest, verb: str, checks: list[Check], extra: dict[str, object]
 ) -> HttpResponse:
     is_ready = all(check.is_met for check in checks)
     reason = request.POST.get("reason", "").strip()[:500]
@@ -109,34 +113,36 @@ def _confirm_switch(
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
         "command": ctl(request).line(f"auth {verb}"),
-        **more,
+        **extra,
     }
     return render(request, "users/auth.html", context, status=422 if errors else 200)
 
 
 def _remedy(request: ConsoleRequest, remedy: str) -> tuple[str, str] | None:
-    """The page that helps, and its words."""
-    cluster, own = request.cluster, connection_user(request.cluster)
+    """Return the URL and link text of the page that fixes a failed check."""
+    cluster, user_name = request.cluster, connection_user(request.cluster)
     new_user, role = (partial(access_url, cluster, route) for route in ("new_user", "user_role"))
     connection = query_url(reverse("edit_cluster", args=[cluster.slug]), next=request.path)
     return {
         "create-root": (new_user(name=ROOT), "Create the user root"),
         "grant-root": (role(user=ROOT, role=ROOT), "Grant it the role root"),
         "connection": (connection, "Change the connection"),
-        "create-own": (new_user(name=own), f"Create the user {own}") if own else None,
-        "grant-own": (role(user=own, role=ROOT), f"Grant {own} the role root"),
+        "create-own": (new_user(name=user_name), f"Create the user {user_name}")
+        if user_name
+        else None,
+        "grant-own": (role(user=user_name, role=ROOT), f"Grant {user_name} the role root"),
     }.get(remedy)
 
 
 def _switch(request: WriteRequest, verb: str, reason: str) -> HttpResponse:
     cluster = request.cluster
     if verb == "enable" and "set_password" in request.POST and cluster.user_name:
-        _set_own_password(request)
+        _set_connection_password(request)
     command = ctl(request).line(f"auth {verb}")
     with recorded(request, f"{verb} authentication", cluster.name, command=command) as row:
         row.detail = f"reason: {reason}"
         (auth.enable if verb == "enable" else auth.disable)(request.writer)
-    if verb == "enable" and (refusal := _shut_out(request)):
+    if verb == "enable" and (refusal := _access_error(request)):
         context = users_context(request, "users", "Authentication is on", "Enable") | {
             "refusal": refusal
         }
@@ -145,8 +151,8 @@ def _switch(request: WriteRequest, verb: str, reason: str) -> HttpResponse:
     return redirect("users", cluster.slug)
 
 
-def _set_own_password(request: WriteRequest) -> None:
-    """No password can be tried while authentication is off; one that is set is known to work."""
+def _set_connection_password(request: WriteRequest) -> None:
+    """Set the etcd user's password to the connection's stored one, so that it is known to work."""
     cluster = request.cluster
     name = cluster.user_name
     command = commands.change_password(ctl(request), name)
@@ -155,7 +161,7 @@ def _set_own_password(request: WriteRequest) -> None:
         row.detail = "to the one this connection holds"
 
 
-def _shut_out(request: ConsoleRequest) -> ClusterError | None:
+def _access_error(request: ConsoleRequest) -> ClusterError | None:
     """The error that the connection gets after authentication has been enabled; None if it still
     has access."""
     try:

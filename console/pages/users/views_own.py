@@ -1,5 +1,4 @@
-"""Pages without the role root: the user's own roles, and who can access a key as far as it may be
-known."""
+"""Pages that don't need the root role: the current user's roles, and who can access a key."""
 
 from __future__ import annotations
 
@@ -20,13 +19,13 @@ from console.web.key_urls import key_of
 @allow(Role.VIEWER)
 @with_error_pages
 def own_access(request: ConsoleRequest) -> HttpResponse:
-    found = access_of(request.reader)
-    line = ctl(request).line("user get", found.name or "USER", detail=True)
+    access = access_of(request.reader)
+    command = ctl(request).line("user get", access.name or "USER", detail=True)
     context = users_context(request, "own_access") | {
-        "access": found,
-        "reach": reach(list(found.roles)),
-        "roots": readable(found.roles),
-        "command": line,
+        "access": access,
+        "reach": reach(list(access.roles)),
+        "roots": readable(access.roles),
+        "command": command,
     }
     return render(request, "users/own.html", context)
 
@@ -34,18 +33,18 @@ def own_access(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.VIEWER)
 @with_error_pages
 def key_access(request: ConsoleRequest) -> HttpResponse:
-    """Who can access this key: the own user always, all users for operators with permission to list
-    them."""
+    """Show who can access a key: the current user and, for operators who may list them, all
+    users."""
     key = key_of(request)
     span = span_of(key, b"")
-    found = access_of(request.reader)
+    access = access_of(request.reader)
     context = users_context(request, "own_access") | key_context(key)
     context |= {
         "tab": "access",
-        "access": found,
-        "mine": range_access(found.name, found.roles, span),
+        "access": access,
+        "mine": range_access(access.name, access.roles, span),
         "span": span,
-        "is_enabled": found.is_enabled,
+        "is_enabled": access.is_enabled,
         "command": ctl(request).line("user list"),
     }
     if request.role >= Role.OPERATOR:

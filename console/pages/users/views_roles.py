@@ -1,7 +1,6 @@
-"""Roles of the cluster: list, one role with its permissions, and what changes them.
+"""Views that list, create and delete roles, and grant and revoke their permissions.
 
-A permission is shown as `[key, range_end)` and with the number of keys it covers before it is
-granted.
+Before a permission is granted, it is shown as `[key, range_end)` with the number of keys in it.
 """
 
 from __future__ import annotations
@@ -43,31 +42,31 @@ PAGE_ROLES = 100
 @allow(Role.OPERATOR)
 @with_error_pages
 def roles(request: ConsoleRequest) -> HttpResponse:
-    """`q`: a part of the name."""
+    """List the roles whose name contains `q`."""
     names = auth.role_names(request.reader)
-    words = request.GET.get("q", "").strip()
-    found = [name for name in names if words.lower() in show(name.encode()).lower()]
+    query = request.GET.get("q", "").strip()
+    matching = [name for name in names if query.lower() in show(name.encode()).lower()]
     skip = number_of(request.GET.get("skip", ""))
     directory = directory_of(request)
-    read = {one.name: one for one in directory.roles}
-    page = found[skip : skip + PAGE_ROLES]
-    more = auth.roles(request.reader, [name for name in page if name not in read])
-    read |= {one.name: one for one in more}
-    shown = [read[name] for name in page if name in read]
+    loaded = {etcd_role.name: etcd_role for etcd_role in directory.roles}
+    page = matching[skip : skip + PAGE_ROLES]
+    more = auth.roles(request.reader, [name for name in page if name not in loaded])
+    loaded |= {etcd_role.name: etcd_role for etcd_role in more}
+    shown = [loaded[name] for name in page if name in loaded]
     context = users_context(request, "roles") | {
         "command": ctl(request).line("role list"),
-        "rows": [(one, directory.holders_of(one.name)) for one in shown],
+        "rows": [(etcd_role, directory.holders_of(etcd_role.name)) for etcd_role in shown],
         "directory": directory,
-        "q": words,
+        "q": query,
         "total": len(names),
-        "found": len(found),
-        **pager(request, skip, PAGE_ROLES, len(found), q=words),
+        "found": len(matching),
+        **pager(request, skip, PAGE_ROLES, len(matching), q=query),
     }
     return render(request, "users/roles.html", context)
 
 
 def _holders(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """The users with the role, as far as they have been read; None if that isn't permitted."""
+    """Return the template context with the loaded users who have the role (None if denied)."""
     try:
         directory = directory_of(request)
     except Denied:
@@ -76,21 +75,21 @@ def _holders(request: ConsoleRequest, role: str) -> dict[str, object]:
 
 
 def _all_holders(request: ConsoleRequest, role: str) -> dict[str, object]:
-    """For plans: none or some, only if all users have been read."""
-    found = _holders(request, role)
-    directory = found["directory"]
+    """Like `_holders`, but `holders` is None unless all users have been loaded."""
+    context = _holders(request, role)
+    directory = context["directory"]
     is_complete = isinstance(directory, Directory) and not directory.users_left_out
-    return found if is_complete else {"holders": None}
+    return context if is_complete else {"holders": None}
 
 
 @allow(Role.OPERATOR)
 @with_error_pages
 def role(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.role(request.reader, name)
+    etcd_role = auth.role(request.reader, name)
     shown = show(name.encode())
     context = users_context(request, "roles", shown) | {
-        "etcd_role": found,
+        "etcd_role": etcd_role,
         **_holders(request, name),
         "shapes": SHAPES,
         "kinds": KINDS,
@@ -115,8 +114,10 @@ def new_role(request: WriteRequest) -> HttpResponse:
 @with_error_pages
 def delete_role(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.role(request.reader, name)
-    granted = [f"{one.kind} {bounds_text(one)}" for one in found.permissions]
+    etcd_role = auth.role(request.reader, name)
+    granted = [
+        f"{permission.kind} {bounds_text(permission)}" for permission in etcd_role.permissions
+    ]
     return by_name.delete(
         request,
         ROLE,
@@ -124,31 +125,33 @@ def delete_role(request: WriteRequest) -> HttpResponse:
         command=ctl(request).line("role delete", name),
         detail=f"with {'; '.join(granted) or 'no permissions'}",
         carry_out=lambda: auth.delete_role(request.writer, name),
-        more={"etcd_role": found, **_all_holders(request, name)},
+        more={"etcd_role": etcd_role, **_all_holders(request, name)},
     )
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def grant_permission(request: WriteRequest) -> HttpResponse:
-    """The form is a GET that shows what would be granted; only the confirmation is a POST, and
-    it carries the bounds themselves, as they were seen."""
+    """Preview a permission on GET, and grant it on POST.
+
+    The POST carries the exact bounds that the preview showed.
+    """
     name = name_of(request)
-    found = auth.role(request.reader, name)
+    etcd_role = auth.role(request.reader, name)
     if request.method == "POST":
-        return _grant(request, name, _exact(request))
+        return _grant(request, name, _posted_permission(request))
     errors: dict[str, str] = {}
-    asked = request.GET
-    permission = permission_of(asked, errors) if "shape" in asked else None
+    params = request.GET
+    permission = permission_of(params, errors) if "shape" in params else None
     line = commands.grant_permission(ctl(request), "ROLE", Permission("KIND", b"KEY", b""))
     context = users_context(request, "roles", "Grant permission", show(name.encode()), "Grant") | {
-        "etcd_role": found,
+        "etcd_role": etcd_role,
         "shapes": SHAPES,
         "kinds": KINDS,
-        "shape": asked.get("shape", "prefix"),
-        "kind": asked.get("kind", "read"),
-        "key_text": asked.get("key", ""),
-        "end_text": asked.get("end", ""),
+        "shape": params.get("shape", "prefix"),
+        "kind": params.get("kind", "read"),
+        "key_text": params.get("key", ""),
+        "end_text": params.get("end", ""),
         "errors": errors,
         "permission": permission,
         "command": commands.grant_permission(ctl(request), name, permission)
@@ -156,7 +159,7 @@ def grant_permission(request: WriteRequest) -> HttpResponse:
         else line,
     }
     if permission:
-        context |= _effect(request, found, permission)
+        context |= _effect(request, etcd_role, permission)
     return render(request, "users/grant.html", context)
 
 
@@ -171,7 +174,9 @@ def _grant(request: WriteRequest, name: str, permission: Permission) -> HttpResp
 
 def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> dict[str, object]:
     key_and_end = (permission.key, permission.range_end)
-    same = [one for one in role.permissions if (one.key, one.range_end) == key_and_end]
+    same = [
+        granted for granted in role.permissions if (granted.key, granted.range_end) == key_and_end
+    ]
     return {
         "count": count_keys(request.reader, permission.span),
         "odd": unusual_range(permission),
@@ -181,14 +186,14 @@ def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> 
     }
 
 
-def _exact(request: ConsoleRequest) -> Permission:
+def _posted_permission(request: ConsoleRequest) -> Permission:
     kind = request.POST.get("kind", "")
     if kind not in KINDS:
         raise BadAddress("the kind of permission is missing")
     key, end = bytes_of(request.POST.get("key", "")), bytes_of(request.POST.get("range_end", ""))
     permission = Permission(kind, key, end)
     if not key or permission.span.is_empty:
-        # Older servers take such bounds and newer ones do not (spec/auth.md §4).
+        # Older servers accept such bounds and newer ones reject them (spec/auth.md §4).
         raise BadAddress("the bounds mean no range")
     return permission
 
@@ -196,14 +201,18 @@ def _exact(request: ConsoleRequest) -> Permission:
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def revoke_permission(request: WriteRequest) -> HttpResponse:
-    """One permission, named by its bounds: the server asks for both to be exact."""
+    """Revoke the permission with exactly the bounds `key` and `range_end`, after a confirmation."""
     name = name_of(request)
     key_and_end = (bytes_of(request.GET.get("key", "")), bytes_of(request.GET.get("range_end", "")))
-    found = auth.role(request.reader, name)
-    held = [one for one in found.permissions if (one.key, one.range_end) == key_and_end]
-    if not held:
+    etcd_role = auth.role(request.reader, name)
+    matching = [
+        granted
+        for granted in etcd_role.permissions
+        if (granted.key, granted.range_end) == key_and_end
+    ]
+    if not matching:
         raise BadAddress("the range is none that this role has")
-    permission = held[0]
+    permission = matching[0]
     command = commands.revoke_permission(ctl(request), name, permission)
     if request.method == "POST":
         target = f"{permission.kind_words} {bounds_text(permission)} from {name}"
@@ -215,7 +224,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
     context = users_context(
         request, "roles", "Revoke permission", show(name.encode()), "Revoke"
     ) | {
-        "etcd_role": found,
+        "etcd_role": etcd_role,
         "permission": permission,
         "count": count_keys(request.reader, permission.span),
         **_all_holders(request, name),
@@ -229,7 +238,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
 @allow(Role.OPERATOR)
 @with_error_pages
 def permission_range(request: ConsoleRequest) -> HttpResponse:
-    """The bounds a shape means, while it is typed."""
+    """Render the bounds of the range that the user is typing."""
     errors: dict[str, str] = {}
     key_and_end = range_of(request.GET, errors)
     context = {

@@ -1,7 +1,7 @@
-"""The permission tester: whether a user may send a request, which grant allows it, and what is
-missing; who can access a range; findings about users and roles.
+"""The permission tester: whether a user may send a request, who can access a range, and problems in
+the configuration of users and roles.
 
-All questions are GET requests, so an answer has a URL. Only the test of passwords is a POST.
+All queries are GET requests, so each result has a URL. Only the password test is a POST.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ PASSWORDS_TRIED_MAX = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """The fields of the form, as they were entered."""
+class TesterForm:
+    """The fields of the tester's form, as entered."""
 
-    who: str
+    user_name: str
     verb: str
     sees_previous: bool
     lease: str
@@ -62,16 +62,16 @@ class Asked:
 @allow(Role.OPERATOR)
 @with_error_pages
 def tester(request: ConsoleRequest) -> HttpResponse:
-    asked = Asked(
+    form = TesterForm(
         text_of(request.GET.get("user", "")),
         request.GET.get("verb", "read"),
         "prev" in request.GET,
         request.GET.get("lease", "").strip(),
     )
     errors: dict[str, str] = {}
-    context = _page_context(request, "range", asked.who, errors) | {
+    context = _page_context(request, "range", form.user_name, errors) | {
         "verbs": VERBS,
-        "asked": asked,
+        "form": form,
         "shapes": SHAPES,
         "shape": request.GET.get("shape", "key"),
         "key_text": request.GET.get("key", ""),
@@ -79,35 +79,35 @@ def tester(request: ConsoleRequest) -> HttpResponse:
     }
     if "shape" not in request.GET:
         return render(request, "users/tester.html", context)
-    if not asked.who:
+    if not form.user_name:
         errors["user"] = "Choose whose permission it is about."
-    if asked.verb not in VERBS:
+    if form.verb not in VERBS:
         errors["verb"] = "Choose what is to be done."
     key_and_end = range_of(request.GET, errors)
     if key_and_end and not errors:
         context["span"] = span = span_of(*key_and_end)
-        context["verb_words"] = VERBS[asked.verb].text
-        requirements = _requirements(request, asked, span, errors)
+        context["verb_words"] = VERBS[form.verb].text
+        requirements = _requirements(request, form, span, errors)
         if not errors:
-            context |= _answer(request, asked.who, requirements)
-            context["watch_hole"] = _watch_hole(request, asked.verb, span)
+            context |= _answer(request, form.user_name, requirements)
+            context["watch_hole"] = _versions_with_watch_bug(request, form.verb, span)
     return render(request, "users/tester.html", context)
 
 
 def _requirements(
-    request: ConsoleRequest, asked: Asked, span: Span, errors: dict[str, str]
+    request: ConsoleRequest, form: TesterForm, span: Span, errors: dict[str, str]
 ) -> list[Requirement]:
     keys: tuple[bytes, ...] = ()
-    if asked.verb == "attach" and asked.lease:
+    if form.verb == "attach" and form.lease:
         try:
-            keys = request.reader.lease_time(lease_id(asked.lease), has_keys=True).keys
+            keys = request.reader.lease_time(lease_id(form.lease), has_keys=True).keys
         except BadAddress as error:
             errors["lease"] = sentence(error)
-    return requirements_of(asked.verb, span, sees_previous=asked.sees_previous, lease_keys=keys)
+    return requirements_of(form.verb, span, sees_previous=form.sees_previous, lease_keys=keys)
 
 
-def _watch_hole(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
-    """Releases among the members that check only the first key of a watch without an end."""
+def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
+    """Return the member versions that check only the first key of an open-ended watch."""
     if verb != "watch" or span.end is not None:
         return []
     rows = sampler.snapshot(request.cluster).health.rows
@@ -119,52 +119,54 @@ def _watch_hole(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
 @with_error_pages
 def txn_tester(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
-    who, text = text_of(request.GET.get("user", "")), request.GET.get("txn", "")
-    context = _page_context(request, "txn", who, errors) | {"txn_text": text}
+    user_name, text = text_of(request.GET.get("user", "")), request.GET.get("txn", "")
+    context = _page_context(request, "txn", user_name, errors) | {"txn_text": text}
     if "txn" in request.GET:
-        if not who:
+        if not user_name:
             errors["user"] = "Choose whose permission it is about."
         try:
             requirements = requirements_of_txn(text)
         except NotATransaction as error:
             errors["txn"] = sentence(error)
         if not errors:
-            context |= _answer(request, who, requirements)
+            context |= _answer(request, user_name, requirements)
     return render(request, "users/txn_tester.html", context)
 
 
 def _page_context(
-    request: ConsoleRequest, tab: str, who: str, errors: dict[str, str]
+    request: ConsoleRequest, tab: str, user_name: str, errors: dict[str, str]
 ) -> dict[str, Any]:
     try:
         names = auth.user_names(request.reader)
     except Denied:
-        names = [one for one in [connection_user(request.cluster)] if one]
+        names = [name for name in [connection_user(request.cluster)] if name]
     return users_context(request, "permissions") | {
         "tab": tab,
         "names": names,
-        "who": who,
+        "who": user_name,
         "errors": errors,
-        "command": ctl(request).line("user get", who or "USER", detail=True),
+        "command": ctl(request).line("user get", user_name or "USER", detail=True),
     }
 
 
 def _answer(request: ConsoleRequest, name: str, requirements: list[Requirement]) -> dict[str, Any]:
     reader = request.reader
-    held = auth.roles(reader, auth.user(reader, name).roles)
-    answer = evaluate(held, requirements)
+    user_roles = auth.roles(reader, auth.user(reader, name).roles)
+    answer = evaluate(user_roles, requirements)
     return {
         "answer": answer,
-        "held": held,
+        "held": user_roles,
         "pieces_shown": PIECES_SHOWN,
-        "helpful": [] if answer.is_allowed else _helpful(request, held, requirements),
+        "helpful": []
+        if answer.is_allowed
+        else _roles_that_would_allow(request, user_roles, requirements),
         "missing": _missing(answer),
         "is_enabled": auth.is_enabled(reader),
     }
 
 
 def _missing(answer: Answer) -> list[tuple[str, Span]]:
-    """The nearest missing interval of each requirement that is not met, with its right."""
+    """Return the permission type and the nearest missing range for each unmet requirement."""
     return [
         (requirement.right, decision.nearest_missing)
         for requirement, decision in answer.parts
@@ -172,32 +174,32 @@ def _missing(answer: Answer) -> list[tuple[str, Span]]:
     ]
 
 
-def _helpful(
-    request: ConsoleRequest, held: list[EtcdRole], requirements: list[Requirement]
+def _roles_that_would_allow(
+    request: ConsoleRequest, user_roles: list[EtcdRole], requirements: list[Requirement]
 ) -> list[str]:
-    names = {role.name for role in held}
+    names = {role.name for role in user_roles}
     try:
-        others = [one for one in directory_of(request).roles if one.name not in names]
+        others = [role for role in directory_of(request).roles if role.name not in names]
     except Denied:
         return []
-    return list(sufficient_roles(held, others, requirements))
+    return list(sufficient_roles(user_roles, others, requirements))
 
 
 @allow(Role.OPERATOR)
 @with_error_pages
 def who_tester(request: ConsoleRequest) -> HttpResponse:
     errors: dict[str, str] = {}
-    asked = request.GET
+    params = request.GET
     context = users_context(request, "permissions") | {
         "tab": "who",
         "errors": errors,
         "shapes": SHAPES,
-        "shape": asked.get("shape", "key"),
-        "key_text": asked.get("key", ""),
-        "end_text": asked.get("end", ""),
+        "shape": params.get("shape", "key"),
+        "key_text": params.get("key", ""),
+        "end_text": params.get("end", ""),
         "command": ctl(request).line("user list"),
     }
-    key_and_end = range_of(asked, errors) if "shape" in asked else None
+    key_and_end = range_of(params, errors) if "shape" in params else None
     if key_and_end:
         context |= touching(request, span_of(*key_and_end))
     return render(request, "users/who.html", context)
@@ -216,7 +218,7 @@ def _findings(request: ConsoleRequest) -> dict[str, Any]:
     return users_context(request, "permissions") | {
         "tab": "findings",
         "findings": found,
-        "counts": [(level, sum(one.level == level for one in found)) for level in LEVELS],
+        "counts": [(level, sum(finding.level == level for finding in found)) for level in LEVELS],
         "directory": directory,
         "is_enabled": is_enabled,
         "tried_max": PASSWORDS_TRIED_MAX,
@@ -227,14 +229,19 @@ def _findings(request: ConsoleRequest) -> dict[str, Any]:
 @allow(Role.ADMIN, "POST", writes=True)
 @with_error_pages
 def try_passwords(request: WriteRequest) -> HttpResponse:
-    """Signs in as each user with nothing for a password. That leaves a token behind where it
-    works, so it is no page that opens by itself."""
+    """Try to sign in as each user with an empty password.
+
+    This is a POST, because a successful attempt creates a token.
+    """
     context = _findings(request)
     users: tuple[EtcdUser, ...] = context["directory"].users[:PASSWORDS_TRIED_MAX]
     command = ctl(request).line("endpoint health", Unquoted("# with --user=NAME: for each of them"))
     with recorded(request, "try empty passwords", f"{len(users)} users", command=command) as row:
         results = {user.name: auth.try_empty_password(request.writer, user.name) for user in users}
-        found = {way: [n for n, one in results.items() if one == way] for way in ("open", "none")}
+        found = {
+            outcome: [n for n, result in results.items() if result == outcome]
+            for outcome in ("open", "none")
+        }
         row.detail = f"open: {', '.join(found['open']) or 'none'}"
     context |= {"open": found["open"], "certificate_only": found["none"], "tried": users}
     return render(request, "users/findings.html", context)

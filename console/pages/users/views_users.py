@@ -1,4 +1,5 @@
-"""Users of the cluster: the matrix of users and roles, one user, and what changes them."""
+"""Views that list, create and delete users, set their passwords, and grant and revoke their
+roles."""
 
 from __future__ import annotations
 
@@ -35,50 +36,56 @@ RANGES_COUNTED = 8
 @allow(Role.OPERATOR)
 @with_error_pages
 def users(request: ConsoleRequest) -> HttpResponse:
-    """Users × roles."""
+    """Show a matrix of users and their roles."""
     names = auth.user_names(request.reader)
-    words, role_words = (request.GET.get(field, "").strip() for field in ("q", "role"))
-    found = [name for name in names if words.lower() in show(name.encode()).lower()]
+    query, role_words = (request.GET.get(field, "").strip() for field in ("q", "role"))
+    matching = [name for name in names if query.lower() in show(name.encode()).lower()]
     skip = number_of(request.GET.get("skip", ""))
-    shown = auth.users(request.reader, found[skip : skip + PAGE_USERS])
+    shown = auth.users(request.reader, matching[skip : skip + PAGE_USERS])
     columns, left_out = _columns(auth.role_names(request.reader), shown, role_words)
     context = users_context(request, "users") | {
         "command": ctl(request).line("user list"),
         "is_enabled": auth.is_enabled(request.reader),
         "columns": columns,
         "columns_left_out": left_out,
-        "rows": [(one, [(role, role in one.roles) for role in columns]) for one in shown],
+        "rows": [
+            (etcd_user, [(role, role in etcd_user.roles) for role in columns])
+            for etcd_user in shown
+        ],
         "total": len(names),
-        "found": len(found),
-        "q": words,
+        "found": len(matching),
+        "q": query,
         "role_words": role_words,
-        **pager(request, skip, PAGE_USERS, len(found), q=words, role=role_words),
+        **pager(request, skip, PAGE_USERS, len(matching), q=query, role=role_words),
     }
     return render(request, "users/list.html", context)
 
 
-def _columns(known: list[str], shown: list[EtcdUser], words: str) -> tuple[list[str], int]:
-    """Roles as columns, those of the shown users first, and the number of roles that didn't fit.
-    The role root has a special meaning and can be granted without having been created."""
-    held = {role for one in shown for role in one.roles}
+def _columns(known: list[str], shown: list[EtcdUser], query: str) -> tuple[list[str], int]:
+    """Return the roles to show as columns, and the number of roles that don't fit.
+
+    Roles of the listed users have priority. The root role can be granted without having been
+    created, so it is always a candidate.
+    """
+    granted = {role for etcd_user in shown for role in etcd_user.roles}
     names = [ROOT, *(name for name in known if name != ROOT)]
-    names = [name for name in names if words.lower() in show(name.encode()).lower()]
-    kept = sorted(names, key=lambda name: name not in held)[:COLUMNS_MAX]
-    return [name for name in names if name in kept], len(names) - len(kept)
+    names = [name for name in names if query.lower() in show(name.encode()).lower()]
+    selected = sorted(names, key=lambda name: name not in granted)[:COLUMNS_MAX]
+    return [name for name in names if name in selected], len(names) - len(selected)
 
 
 @allow(Role.OPERATOR)
 @with_error_pages
 def user(request: ConsoleRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.user(request.reader, name)
-    roles = auth.roles(request.reader, found.roles)
+    etcd_user = auth.user(request.reader, name)
+    roles = auth.roles(request.reader, etcd_user.roles)
     shown = show(name.encode())
     context = users_context(request, "users", shown) | {
-        "etcd_user": found,
+        "etcd_user": etcd_user,
         "etcd_roles": roles,
         "reach": reach(roles),
-        "grantable": _grantable(request, found),
+        "grantable": _grantable(request, etcd_user),
         "command": ctl(request).line("user get", name, detail=True),
     }
     return render(request, "users/user.html", context)
@@ -95,30 +102,30 @@ def _grantable(request: ConsoleRequest, user: EtcdUser) -> list[str]:
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def new_user(request: WriteRequest) -> HttpResponse:
-    how = request.POST.get("with", "password")
+    method = request.POST.get("with", "password")
 
     def plan(name: str, errors: dict[str, str]) -> tuple[str, Callable[[], None]]:
-        has_password = how != "nothing"
+        has_password = method != "nothing"
         password = new_password(request, errors) if has_password else None
         command = commands.add_user(ctl(request), name, has_password=has_password)
         return command, lambda: auth.add_user(request.writer, name, password)
 
-    return by_name.create(request, USER, plan, {"with": how})
+    return by_name.create(request, USER, plan, {"with": method})
 
 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def delete_user(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.user(request.reader, name)
+    etcd_user = auth.user(request.reader, name)
     return by_name.delete(
         request,
         USER,
         name,
         command=ctl(request).line("user delete", name),
-        detail=f"held {', '.join(found.roles) or 'no role'}",
+        detail=f"held {', '.join(etcd_user.roles) or 'no role'}",
         carry_out=lambda: auth.delete_user(request.writer, name),
-        more={"etcd_user": found},
+        more={"etcd_user": etcd_user},
     )
 
 
@@ -126,7 +133,7 @@ def delete_user(request: WriteRequest) -> HttpResponse:
 @with_error_pages
 def user_password(request: WriteRequest) -> HttpResponse:
     name = name_of(request)
-    found = auth.user(request.reader, name)
+    etcd_user = auth.user(request.reader, name)
     command = commands.change_password(ctl(request), name)
     is_own = name == request.cluster.user_name
     errors: dict[str, str] = {}
@@ -138,11 +145,11 @@ def user_password(request: WriteRequest) -> HttpResponse:
             with recorded(request, "set etcd password", name, command=command):
                 auth.change_password(request.writer, name, password)
             if is_own and "keep" in request.POST:
-                _keep(request, password)
+                _store_password(request, password)
             messages.success(request, f"Set the password of {show(name.encode())}.")
             return redirect(USER.page(request, name))
     context = users_context(request, "users", "Set password", show(name.encode()), "Password") | {
-        "etcd_user": found,
+        "etcd_user": etcd_user,
         "is_own": is_own,
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
@@ -152,7 +159,7 @@ def user_password(request: WriteRequest) -> HttpResponse:
     return render(request, "users/password.html", context, status=422 if errors else 200)
 
 
-def _keep(request: ConsoleRequest, password: str) -> None:
+def _store_password(request: ConsoleRequest, password: str) -> None:
     """Store the new password of the connection's or the user's own etcd user, because the console
     would lose access without it."""
     cluster: Cluster = request.cluster
@@ -170,20 +177,22 @@ def _keep(request: ConsoleRequest, password: str) -> None:
 def user_role(request: WriteRequest) -> HttpResponse:
     """Grant or revoke one role of one user, whichever changes the current state."""
     name, role = name_of(request, "user"), name_of(request, "role")
-    found = auth.user(request.reader, name)
-    verb = "revoke" if role in found.roles else "grant"
+    etcd_user = auth.user(request.reader, name)
+    verb = "revoke" if role in etcd_user.roles else "grant"
     command = ctl(request).line(f"user {verb}-role", name, role)
     if request.method == "POST" and request.POST.get("do") == verb:
-        return _grant_or_revoke(request, verb, found, role, command)
+        return _grant_or_revoke(request, verb, etcd_user, role, command)
     [etcd_role] = auth.roles(request.reader, [role]) or [EtcdRole(role)]
-    few = etcd_role.permissions[:RANGES_COUNTED]
+    counted = etcd_role.permissions[:RANGES_COUNTED]
     shown = show(name.encode())
     context = users_context(request, "users", f"{verb.capitalize()} role", shown, "Role") | {
         "verb": verb,
-        "etcd_user": found,
+        "etcd_user": etcd_user,
         "etcd_role": etcd_role,
-        "counted": [(one, count_keys(request.reader, one.span)) for one in few],
-        "left_out": len(etcd_role.permissions) - len(few),
+        "counted": [
+            (permission, count_keys(request.reader, permission.span)) for permission in counted
+        ],
+        "left_out": len(etcd_role.permissions) - len(counted),
         "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
         "back": request.GET.get("back", ""),

@@ -23,7 +23,7 @@ from console.pages.watch.scope import Pairs, Scope, label
 
 DIFF_BYTES_MAX = 8 * 1024
 DIFF_BYTES_PER_FRAME = 32 * 1024
-"""Values larger than this together are not compared in the list, but on a page of their own."""
+"""Total size of the values that are diffed in one frame. Further diffs are on a separate page."""
 
 KEY_BYTES_MAX = 2 * 1024
 
@@ -49,15 +49,15 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Chip:
-    """`live`: on, poll or off, the colours of the live chip."""
+    """A status badge. `live` selects its colour: "on", "poll" or "off"."""
 
     live: str
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """A range as the page lists it, and the address of the same watch without it."""
+class ListedRange:
+    """A watched range in the page's list. `without_url` is the same watch without this range."""
 
     label: str
     without_url: str | None
@@ -65,23 +65,23 @@ class Asked:
 
 
 def rows_of(events: Iterable[Event]) -> list[Row]:
-    """Newest first."""
+    """Return the list rows for the events, newest first."""
     rows: list[Row] = []
-    left = DIFF_BYTES_PER_FRAME
+    budget_bytes = DIFF_BYTES_PER_FRAME
     for event in reversed(list(events)):
-        rows.append(Row(event, describe(event, min(left, DIFF_BYTES_MAX))))
-        left = max(0, left - event.size_bytes)
+        rows.append(Row(event, describe(event, min(budget_bytes, DIFF_BYTES_MAX))))
+        budget_bytes = max(0, budget_bytes - event.size_bytes)
     return rows
 
 
-def rows_html(cluster: Cluster, taken: EventBatch) -> str:
+def rows_html(cluster: Cluster, batch: EventBatch) -> str:
     """The rows to insert at the top of the list."""
     context = {
         "cluster": cluster,
-        "rows": rows_of(taken.events),
-        "changes": changes_of(cluster, (event.revision for event in taken.events)),
-        "left_out": taken.left_out,
-        "gaps": [(gap, label(gap.keys)) for gap in taken.gaps],
+        "rows": rows_of(batch.events),
+        "changes": changes_of(cluster, (event.revision for event in batch.events)),
+        "left_out": batch.left_out,
+        "gaps": [(gap, label(gap.keys)) for gap in batch.gaps],
         "oob": True,
     }
     return render_to_string("watch/_rows.html", context)
@@ -94,19 +94,20 @@ def chips_html(feed: Feed) -> str:
 
 
 def chips_of(parts: Sequence[tuple[Any, Connection]]) -> list[Chip]:
-    """One chip when all ranges fare alike; otherwise one for each that is worse off, by name."""
+    """Return one badge if all ranges have the same state. Otherwise return a count of the live
+    ranges and one badge for each other range."""
     states = {_chip_state(connection) for _, connection in parts}
     if len(states) == 1:
         return [Chip(*states.pop())]
     worst = sorted(parts, key=lambda part: WORST_FIRST.index(part[1].state))
-    is_live = [part for part in worst if part[1].state == "live"]
+    live_parts = [part for part in worst if part[1].state == "live"]
     chips = [
         Chip(_chip_state(connection)[0], f"{label(keys)} {_chip_state(connection)[1]}")
         for keys, connection in worst
         if connection.state != "live"
     ]
-    if is_live:
-        chips.insert(0, Chip("on", f"{len(is_live)} of {len(parts)} live"))
+    if live_parts:
+        chips.insert(0, Chip("on", f"{len(live_parts)} of {len(parts)} live"))
     return chips
 
 
@@ -121,8 +122,8 @@ def _chip_state(connection: Connection) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """The state above the list. `waiting`: events held back by a pause, of which `kept` are
-    stored."""
+    """The counters above the event list. `waiting` events arrived during a pause, and up to `kept`
+    of them are buffered."""
 
     rate: int
     waiting: int
@@ -141,12 +142,12 @@ def counts_html(counts: Counts, position: Position, export: str | None) -> str:
     return render_to_string("watch/_counts.html", {**context, "oob": True})
 
 
-def behind(position: Position, taken: EventBatch) -> Position:
+def position_after(position: Position, batch: EventBatch) -> Position:
     """The position of a browser after it has shown these events."""
     creates, puts, deletes = position.counted
-    total = taken.total
+    total = batch.total
     return Position(
-        tuple(Cursor(keys, revision) for keys, revision in taken.reached),
+        tuple(Cursor(keys, revision) for keys, revision in batch.reached),
         position.since,
         (creates + total.creates, puts + total.puts, deletes + total.deletes),
     )
@@ -165,14 +166,15 @@ def export_url(cluster: Cluster, scope: Scope, first: int, last: int) -> str | N
     return url(reverse("watch_export", args=[cluster.slug]), scope.query(start=False) + more)
 
 
-def asked_of(cluster: Cluster, scope: Scope, refused: dict[Any, str]) -> list[Asked]:
-    """The ranges as a list that can be shortened. `refused`: by disjoint range."""
+def listed_ranges(cluster: Cluster, scope: Scope, refused: dict[Any, str]) -> list[ListedRange]:
+    """Return the watched ranges for display. `refused` has the error for each denied disjoint
+    range."""
     page = reverse("watch", args=[cluster.slug])
     return [
-        Asked(
+        ListedRange(
             label(keys),
-            url(page, scope.query(without=keys)) if scope.asked else None,
-            next((why for each, why in refused.items() if keys.start in each), ""),
+            url(page, scope.query(without=keys)) if scope.requested else None,
+            next((error for denied, error in refused.items() if keys.start in denied), ""),
         )
-        for keys in scope.asked or (EVERYTHING,)
+        for keys in scope.requested or (EVERYTHING,)
     ]

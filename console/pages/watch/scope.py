@@ -24,27 +24,30 @@ from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range
 
 KINDS = {"all": "puts and deletes", "puts": "puts only", "deletes": "deletes only"}
 RANGES_MAX = 8
-"""Each range is a stream to the cluster and a thread of the console."""
+"""Maximum number of ranges in one watch. Each uses a thread and a gRPC stream."""
 
 Pairs = list[tuple[str, str]]
-Read = TypeVar("Read")
+Value = TypeVar("Value")
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """`asked`: the requested ranges; none means the whole keyspace. `start`: the first revision, 0
-    for now. `mistakes`: errors of the ranges that were left out."""
+    """The ranges and filters of a watch.
 
-    asked: tuple[KeyRange, ...] = ()
+    Empty `requested` means all keys. `start` is the first revision, or 0 for now. `errors`
+    describes the invalid parameters, which were ignored.
+    """
+
+    requested: tuple[KeyRange, ...] = ()
     kind: str = "all"
     text: bytes = b""
     start: int = 0
-    mistakes: tuple[str, ...] = ()
+    errors: tuple[str, ...] = ()
 
     @property
     def ranges(self) -> tuple[KeyRange, ...]:
-        """The same keys without overlap."""
-        return union(self.asked or (EVERYTHING,))
+        """The requested ranges, merged so that they don't overlap."""
+        return union(self.requested or (EVERYTHING,))
 
     @property
     def has_puts(self) -> bool:
@@ -59,12 +62,12 @@ class Scope:
         return kind and self.wants_key(event.key)
 
     def wants_key(self, key: bytes) -> bool:
-        """Letters of ASCII match in either case."""
+        """Whether the key contains the filter text, ignoring ASCII case."""
         return not self.text or self.text.lower() in key.lower()
 
     def query(self, *, without: KeyRange | None = None, start: bool = True) -> Pairs:
-        """The parameters that mean it, for every address about the same watch."""
-        pairs = [pair for keys in self.asked if keys != without for pair in pairs_of(keys)]
+        """Return the query parameters that describe this watch."""
+        pairs = [pair for keys in self.requested if keys != without for pair in pairs_of(keys)]
         if self.kind != "all":
             pairs.append(("show", self.kind))
         if self.text:
@@ -94,37 +97,37 @@ def label(keys: KeyRange) -> str:
 
 
 def scope_of(query: QueryDict) -> Scope:
-    reading = _Reading()
-    asked = [reading(partial(_prefix, text), None) for text in query.getlist("prefix") if text]
-    asked += [
-        reading(partial(_exact, key, end), None)
+    parser = _ParameterParser()
+    requested = [parser(partial(_prefix, text), None) for text in query.getlist("prefix") if text]
+    requested += [
+        parser(partial(_exact, key, end), None)
         for key, end in zip_longest(query.getlist("key"), query.getlist("end"), fillvalue="")
         if key or end
     ]
-    ranges = tuple(dict.fromkeys(keys for keys in asked if keys is not None))
+    ranges = tuple(dict.fromkeys(keys for keys in requested if keys is not None))
     if len(ranges) > RANGES_MAX:
-        reading.mistakes.append(f"more than {RANGES_MAX} ranges cannot be watched at once")
+        parser.errors.append(f"more than {RANGES_MAX} ranges cannot be watched at once")
     return Scope(
         ranges[:RANGES_MAX],
-        reading(lambda: _kind(query.get("show", "all")), "all"),
-        reading(lambda: bytes_of(query.get("text", "")), b""),
-        reading(lambda: number_of(query.get("rev", "").replace(" ", "")), 0),
-        tuple(reading.mistakes),
+        parser(lambda: _kind(query.get("show", "all")), "all"),
+        parser(lambda: bytes_of(query.get("text", "")), b""),
+        parser(lambda: number_of(query.get("rev", "").replace(" ", "")), 0),
+        tuple(parser.errors),
     )
 
 
-class _Reading:
+class _ParameterParser:
     """Reads parameters and collects their errors."""
 
     def __init__(self) -> None:
-        self.mistakes: list[str] = []
+        self.errors: list[str] = []
 
-    def __call__(self, read: Callable[[], Read], otherwise: Read) -> Read:
+    def __call__(self, read: Callable[[], Value], default: Value) -> Value:
         try:
             return read()
         except BadAddress as error:
-            self.mistakes.append(str(error))
-            return otherwise
+            self.errors.append(str(error))
+            return default
 
 
 def _kind(text: str) -> str:

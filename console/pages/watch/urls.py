@@ -1,4 +1,4 @@
-"""Pages of the watch."""
+"""URLs of the watch page."""
 
 from django.urls import path
 

@@ -25,12 +25,14 @@ EXPORT_BYTES_MAX = 64 * 1024 * 1024
 
 @allow(Role.VIEWER)
 def export(request: ConsoleRequest) -> HttpResponse:
-    """Every event in a range of revisions, including those that were too many to be shown, one JSON
-    object per line. Lines with `gap` mark missing ones."""
+    """Export the events in a range of revisions as NDJSON, including those that the page omitted.
+
+    A line with `gap` marks missing events.
+    """
     scope = scope_of(request.GET)
     first, last = (number_of(request.GET.get(name, "")) for name in ("from", "to"))
-    if scope.mistakes:
-        return plain(request, "This address names no export", "; ".join(scope.mistakes), 400)
+    if scope.errors:
+        return plain(request, "This address names no export", "; ".join(scope.errors), 400)
     newest = max(request.reader.newest_revision(keys) for keys in scope.ranges)
     first, until = max(1, first), min(last or newest, newest)
     scans = [request.reader.scan(keys, start=first, until=until) for keys in scope.ranges]
@@ -48,13 +50,13 @@ def export(request: ConsoleRequest) -> HttpResponse:
         size += len(lines[-1])
     for keys, scan in zip(scope.ranges, scans, strict=True):
         covered = scan.covered()
-        of = {"range": label(keys)} if len(scans) > 1 else {}
+        range_field = {"range": label(keys)} if len(scans) > 1 else {}
         if covered.compacted and covered.compacted >= first:
             gap = {"gap": "compacted", "compact_revision": str(covered.compacted)}
-            lines.insert(0, _line(gap | of))
+            lines.insert(0, _line(gap | range_field))
         if not stopped_at and not covered.is_complete:
             gap = {"gap": "not exported", "from_revision": str(covered.read_to + 1)}
-            lines.append(_line(gap | of))
+            lines.append(_line(gap | range_field))
     if stopped_at:
         lines.append(_line({"gap": "not exported", "from_revision": str(stopped_at)}))
     name = file_name(f"watch-{request.cluster.slug}-{first}-{until}".encode())
@@ -67,8 +69,10 @@ def _line(record: dict[str, Any]) -> bytes:
 
 
 def _event(event: Event) -> dict[str, Any]:
-    """64-bit numbers are strings and bytes are base64: nothing is rounded or replaced. `key_text`
-    is for people."""
+    """Convert an event to JSON without loss: 64-bit numbers as strings, bytes as base64.
+
+    `key_text` is the key in readable form.
+    """
     return {
         "revision": str(event.revision),
         "type": event.kind.upper(),

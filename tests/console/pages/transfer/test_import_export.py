@@ -109,7 +109,7 @@ def export(browser, prefix: bytes, kind: str, **more: object) -> bytes:
 def test_export_can_be_imported_into_another_cluster(
     as_editor, store: Store, prefix, kind, monkeypatch
 ) -> None:
-    monkeypatch.setattr("console.pages.transfer.views_export.PAGE", 7)
+    monkeypatch.setattr("console.pages.transfer.views_export.PAGE_KEYS", 7)
     lease = store.grant_lease(3600)
     values = {prefix + b"%02d\xff" % n: bytes([n, 255]) for n in range(20)}
     values |= {prefix + b"text": "größe\n".encode(), prefix + b"empty": b""}
@@ -138,7 +138,7 @@ def test_export_can_be_imported_into_another_cluster(
 
 @pytest.mark.also_on_etcd
 def test_export_reads_one_revision(as_viewer, store: Store, prefix, monkeypatch) -> None:
-    monkeypatch.setattr("console.pages.transfer.views_export.PAGE", 2)
+    monkeypatch.setattr("console.pages.transfer.views_export.PAGE_KEYS", 2)
     for number in range(6):
         store.put(prefix + b"%d" % number, b"old")
     url = reverse("export_keys", args=["one"])
@@ -154,7 +154,7 @@ def test_export_reads_one_revision(as_viewer, store: Store, prefix, monkeypatch)
 def test_failed_export_is_marked_as_incomplete(
     as_viewer, store: Store, prefix, monkeypatch
 ) -> None:
-    monkeypatch.setattr("console.pages.transfer.views_export.PAGE", 2)
+    monkeypatch.setattr("console.pages.transfer.views_export.PAGE_KEYS", 2)
     for number in range(4):
         store.put(prefix + b"%d" % number, b"v")
     url = reverse("export_keys", args=["one"])

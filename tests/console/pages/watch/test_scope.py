@@ -53,7 +53,7 @@ def scope(query: str):
 )
 def test_all_forms_of_ranges_are_parsed(query: str, ranges: tuple[KeyRange, ...]) -> None:
     assert scope(query).ranges == ranges
-    assert not scope(query).mistakes
+    assert not scope(query).errors
 
 
 @pytest.mark.parametrize(
@@ -61,14 +61,14 @@ def test_all_forms_of_ranges_are_parsed(query: str, ranges: tuple[KeyRange, ...]
 )
 def test_invalid_range_is_reported_and_others_are_kept(query: str) -> None:
     found = scope("prefix=ok&" + query)
-    assert len(found.mistakes) == 1
-    assert found.asked == (prefix_range(b"ok"),)
+    assert len(found.errors) == 1
+    assert found.requested == (prefix_range(b"ok"),)
 
 
 def test_number_of_ranges_is_limited() -> None:
     found = scope("&".join(f"prefix={number}" for number in range(RANGES_MAX + 1)))
-    assert len(found.asked) == RANGES_MAX
-    assert found.mistakes
+    assert len(found.requested) == RANGES_MAX
+    assert found.errors
 
 
 @given(st.lists(RANGES, max_size=5, unique=True))
@@ -78,7 +78,7 @@ def test_url_of_a_scope_is_parsed_to_the_same_scope(asked: list[KeyRange]) -> No
         for name, value in pairs_of(keys):
             query.appendlist(name, value)
     # prefixes are read before exact ranges: the same ranges, perhaps in another order
-    assert set(scope_of(query).asked) == set(asked)
+    assert set(scope_of(query).requested) == set(asked)
     assert len({label(keys) for keys in asked}) == len(asked)
 
 
