@@ -1,5 +1,5 @@
-"""Sequences of events in which something goes wrong only with a certain planted bug. Each function
-returns whether it did."""
+"""Scripted scenarios that each expose one mutant. Each function returns whether the bug
+appeared."""
 
 from __future__ import annotations
 
@@ -28,18 +28,23 @@ def is_stale(scripted: Scripted) -> bool:
 
 
 def read_at_a_replaced_leader(scripted: Scripted) -> bool:
-    """A leader with a slow clock answers a read and is then isolated with one of four followers.
-    The others elect a new leader, which accepts a write. Then the old leader is sent another read
-    (thesis §6.4)."""
+    """Check for a stale read at a replaced leader (thesis §6.4). A leader with a slow clock answers
+    a read and is then isolated with one of four followers. The others elect a new leader, which
+    accepts a write. Then the old leader gets another read."""
     old = scripted.leader
     scripted.ask(old.name, put(b"old"))
     assert scripted.ask(old.name, READ).kvs[0].value == b"old"
     scripted.run(1.0)
     old.clock.set_rate(0.1)
     names = [process.name for process in scripted.followers]
-    here, there = {old.name, names[0]}, set(names[1:])
+    minority, majority = {old.name, names[0]}, set(names[1:])
     scripted.fabric.set_cut(
-        {(a, b) for a in here | there for b in here | there if (a in here) != (b in here)}
+        {
+            (a, b)
+            for a in minority | majority
+            for b in minority | majority
+            if (a in minority) != (b in minority)
+        }
     )
     scripted.until(lambda: scripted.leader is not old)
     scripted.ask(scripted.leader.name, put(b"new"))
@@ -50,8 +55,9 @@ def read_at_a_replaced_leader(scripted: Scripted) -> bool:
 
 
 def read_at_a_leader_that_has_sent_an_early_commit_hint(scripted: Scripted) -> bool:
-    """A follower forwards a write. It learns that leader and follower have it on disk, which is a
-    majority, and responds to its client before the leader knows (kvserver/raft/commits.py)."""
+    """Check for a stale read at the leader after an early commit. A follower forwards a write,
+    learns that a majority has it on disk, and responds before the leader knows
+    (kvserver/raft/commits.py)."""
     leader, by = scripted.leader, scripted.followers[0]
     scripted.ask(leader.name, put(b"old"))
     scripted.run(1.0)
@@ -61,8 +67,9 @@ def read_at_a_leader_that_has_sent_an_early_commit_hint(scripted: Scripted) -> b
 
 
 def ask_with_only_an_early_commit_hint(scripted: Scripted, by: Process, request: Any) -> Any:
-    """Send a request through `by` and return its response, which only the early commit hint allows:
-    the leader never receives `by`'s acknowledgement, and the third member writes slowly."""
+    """Send a request through the follower `by`, so that only an early commit hint can complete it.
+    The leader never receives that follower's acknowledgement, and the third member writes
+    slowly."""
     leader = scripted.leader
     (third,) = [process for process in scripted.followers if process is not by]
     third.machine.fsync_seconds = 0.3
@@ -78,7 +85,8 @@ def ask_with_only_an_early_commit_hint(scripted: Scripted, by: Process, request:
 
 
 def leader_replaced_after_a_lost_early_commit_hint(scripted: Scripted) -> bool:
-    """An entry and its hint reach no follower. The next leader commits another entry there."""
+    """Check the case that an entry and its commit hint reach no follower, and the next leader
+    commits a different entry at that index."""
     old, by = scripted.leader, scripted.followers[0]
     scripted.run(1.0)
     node = old.core.member.node
@@ -97,9 +105,9 @@ def leader_replaced_after_a_lost_early_commit_hint(scripted: Scripted) -> bool:
 
 
 def read_at_a_new_leader(scripted: Scripted) -> bool:
-    """A leader acknowledges a write and dies before the others learn of the commit. The new leader
-    has the entry and is sent a read before its own first entry is on its slow disk (thesis §6.4,
-    spec/raft.md §7)."""
+    """Check for a stale read at a new leader (thesis §6.4, spec/raft.md §7). The old leader
+    acknowledges a write and dies before the others learn of the commit. The new leader gets a read
+    before its first entry is on its slow disk."""
     old = scripted.leader
     scripted.ask(old.name, put(b"old"))
     scripted.run(1.0)
@@ -118,7 +126,7 @@ def read_at_a_new_leader(scripted: Scripted) -> bool:
 
 
 def read_on_a_slow_network(scripted: Scripted) -> bool:
-    """Confirming a read takes longer than the interval at which its request is repeated."""
+    """Check that a read completes even if its confirmation takes longer than the retry interval."""
     names = [process.name for process in scripted.cluster.processes()]
     scripted.fabric.slow.update({(a, b): 0.3 for a in names for b in names if a != b})
     scripted.run(2.0)
@@ -128,22 +136,22 @@ def read_on_a_slow_network(scripted: Scripted) -> bool:
 
 
 def renewal_at_a_leader_that_was_paused(scripted: Scripted) -> bool:
-    """A leader is paused and isolated while another one is elected. When it resumes, the first
-    thing it receives is a renewal of a lease that is still valid by its own clock (spec/lease.md
-    K7)."""
+    """Check that a replaced leader doesn't renew leases (spec/lease.md K7). The leader is paused
+    and isolated during an election. When it resumes, it first receives a renewal of a lease that is
+    still valid by its own clock."""
     old = scripted.leader
     granted = scripted.ask(old.name, rpc.LeaseGrantRequest(TTL=6))
     scripted.isolate(old.name)
     old.loop.pause()
     scripted.run(5.5)
     assert scripted.leader is not old
-    asked = scripted.world.now
+    sent_at = scripted.world.now
     renewed = scripted.renew(old.name, granted.ID)
     scripted.run(0.1)
     old.loop.resume()
     ended = scripted.cluster.invariants.revoked
     scripted.until(lambda: granted.ID in ended)
-    return any(ended[granted.ID] < asked + ttl for ttl in renewed if ttl > 0)
+    return any(ended[granted.ID] < sent_at + ttl for ttl in renewed if ttl > 0)
 
 
 def progress_asked_right_after_a_watch(scripted: Scripted) -> bool:
@@ -165,7 +173,8 @@ def progress_asked_right_after_a_watch(scripted: Scripted) -> bool:
 
 
 def watch_from_a_tombstone_at_the_compact_revision(scripted: Scripted) -> bool:
-    """A watcher that starts there must receive the deletion (spec/watch.md D5)."""
+    """Check that a watcher that starts at the compact revision receives a delete there
+    (spec/watch.md D5)."""
     target = scripted.leader.name
     scripted.ask(target, put(b"1"))
     deleted = scripted.ask(target, rpc.DeleteRangeRequest(key=b"k"))
@@ -200,8 +209,8 @@ def create_watcher(log: StreamLog, pipe: StreamPipe, start_revision: int) -> Non
 
 
 def database_of_a_removed_member(scripted: Scripted) -> bool:
-    """A leader is isolated and removed. Before it learns of that, it sends its database to a
-    remaining member."""
+    """Check that the database of a removed member is rejected. A leader is isolated and removed,
+    and sends its database before it learns of that."""
     old, receiver = scripted.leader, scripted.followers[0]
     scripted.isolate(old.name)
     scripted.until(lambda: scripted.leader is not old)
@@ -220,8 +229,8 @@ def database_of_a_removed_member(scripted: Scripted) -> bool:
 
 
 def database_of_a_sender_without_power(scripted: Scripted) -> bool:
-    """The sender loses power during a transfer, so its connection isn't closed. The receiver must
-    accept the next database nevertheless."""
+    """Check that a receiver accepts another database after a sender lost power during a transfer,
+    which leaves its connection open."""
     old, (receiver, other, *_) = scripted.leader, scripted.followers
     scripted.ask(old.name, rpc.PutRequest(key=b"k", value=bytes(1_000_000)))
     send_database(old, receiver)
@@ -236,7 +245,7 @@ def database_of_a_sender_without_power(scripted: Scripted) -> bool:
 
 
 def database_of_a_sender_that_dies_during_a_flush(scripted: Scripted) -> bool:
-    """The connection breaks while the receiver's flush thread writes the data."""
+    """Break a transfer's connection while the receiver's flush thread is writing the data."""
     old, receiver = scripted.leader, scripted.followers[0]
     for key in (b"1", b"2", b"3", b"4"):  # more than the connection buffers
         scripted.ask(old.name, rpc.PutRequest(key=key, value=bytes(400_000)))
@@ -265,6 +274,6 @@ def send_database(sender: Process, receiver: Process) -> None:
 
 
 def has_received(receiver: Process, what: str = "") -> bool:
-    """Whether files of an unfinished transfer exist."""
+    """Whether the receiver has files of an unfinished transfer."""
     directories = receiver.machine.disk.fs.directories.values()
     return any(name.startswith(f"tmp-received-{what}") for d in directories for name in d.live)

@@ -1,4 +1,4 @@
-"""The order in which simulated members pass the failpoints is etcd's."""
+"""Simulated members pass the failpoints in the same order as etcd."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from tests.support.sim.scripted import Scripted
 
 SECONDS = 30.0
 SEEDS = range(8, 14)
-"""One run passes some of the failpoints, these runs pass all."""
+"""Seeds whose runs together pass all failpoints."""
 SNAPSHOT_ENTRIES = 10
 
 
 class LookedUp(dict[str, object]):
-    """Replaces the armed failpoints: none is armed, and the names looked up are kept."""
+    """Replaces the table of armed failpoints: it arms none, and records which names are looked
+    up."""
 
     def __init__(self) -> None:
         self.names: set[str] = set()
@@ -39,19 +40,19 @@ class LookedUp(dict[str, object]):
 
 @pytest.fixture
 def scripted() -> Iterator[Scripted]:
-    made = Scripted(snapshot_entries=SNAPSHOT_ENTRIES, catch_up_entries=1)
-    yield made
-    made.close()
+    cluster = Scripted(snapshot_entries=SNAPSHOT_ENTRIES, catch_up_entries=1)
+    yield cluster
+    cluster.close()
     failpoints.disarm_all()
 
 
 def count_hits(scripted: Scripted, *names: str) -> list[tuple[Process, str]]:
-    """The members that pass these failpoints from now on, in order."""
+    """Return a list that records, from now on, each member that passes one of these failpoints."""
     hits: list[tuple[Process, str]] = []
 
     def note(name: str) -> None:
-        here = [p for p in scripted.cluster.processes() if p.loop is scripted.world.running]
-        hits.append((here[0], name))
+        running = [p for p in scripted.cluster.processes() if p.loop is scripted.world.running]
+        hits.append((running[0], name))
 
     for name in names:
         failpoints.arm_call(name, lambda name=name: note(name))
@@ -64,7 +65,7 @@ def put_many(scripted: Scripted) -> None:
 
 
 def test_simulated_members_pass_every_failpoint(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the fault "crash at a failpoint" would never occur there."""
+    """The fault "crash at a failpoint" can only occur at failpoints that a run passes."""
     assert set(PLACES) | NOT_SIMULATED == set(failpoints.NAMES)
     armed = LookedUp()
     monkeypatch.setattr(failpoints, "_armed", armed)
@@ -79,14 +80,14 @@ def test_simulated_members_pass_every_failpoint(monkeypatch: pytest.MonkeyPatch)
     assert set(PLACES) - armed.names == set()
 
 
-def test_snapshot_failpoints_are_passed_only_for_a_snapshot_of_the_leader(
+def test_snapshot_failpoints_trigger_only_for_a_snapshot_received_from_the_leader(
     scripted: Scripted,
 ) -> None:
     names = ("raftBeforeSaveSnap", "raftAfterSaveSnap", "raftAfterWALRelease")
     hits = count_hits(scripted, *names)
-    own = count_hits(scripted, "raftBeforeWALSaveSnaphot")
+    local_hits = count_hits(scripted, "raftBeforeWALSaveSnaphot")
     put_many(scripted)
-    scripted.until(lambda: len({member for member, _ in own}) == 3)
+    scripted.until(lambda: len({member for member, _ in local_hits}) == 3)
     assert hits == []
     receiver = scripted.followers[0]
     scripted.isolate(receiver.name)
@@ -96,8 +97,8 @@ def test_snapshot_failpoints_are_passed_only_for_a_snapshot_of_the_leader(
     assert hits == [(receiver, name) for name in names]
 
 
-def test_raft_before_save_is_passed_without_new_entries(scripted: Scripted) -> None:
-    """etcd's end-to-end tests delay an idle leader with it."""
+def test_raft_before_save_failpoint_triggers_on_an_idle_leader(scripted: Scripted) -> None:
+    """etcd's end-to-end tests use this failpoint to delay an idle leader."""
     leader = scripted.leader
     scripted.run(1.0)
     last = leader.core.member.node.storage.last_index

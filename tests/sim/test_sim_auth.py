@@ -20,7 +20,7 @@ PUT = rpc.PutRequest(key=b"a/1", value=b"1")
 
 @pytest.fixture
 def scripted() -> Iterator[Scripted]:
-    made = Scripted(snapshot_entries=10, catch_up_entries=1)
+    cluster = Scripted(snapshot_entries=10, catch_up_entries=1)
     permission = auth_pb2.Permission(
         permType=auth_pb2.Permission.READWRITE, key=b"a/", range_end=b"a0"
     )
@@ -33,9 +33,9 @@ def scripted() -> Iterator[Scripted]:
         rpc.AuthUserGrantRoleRequest(user="alice", role="ra"),
         rpc.AuthEnableRequest(),
     ):
-        assert not isinstance(made.ask(made.leader.name, request), Exception)
-    yield made
-    made.close()
+        assert not isinstance(cluster.ask(cluster.leader.name, request), Exception)
+    yield cluster
+    cluster.close()
 
 
 def message_of(answer: object) -> str:
@@ -43,7 +43,8 @@ def message_of(answer: object) -> str:
 
 
 def test_token_of_an_old_password_is_invalid_on_a_lagging_member(scripted: Scripted) -> None:
-    """It learns of the change from a snapshot, not from its entry (spec/auth.md §7.1)."""
+    """The member learns of the password change from a snapshot, not from its entry
+    (spec/auth.md §7.1)."""
     leader, lagging = scripted.leader.name, scripted.followers[0]
     login = rpc.AuthenticateRequest(name="alice", password="old")
     scripted.client.token = scripted.ask(leader, login).token
@@ -63,10 +64,10 @@ def test_token_of_an_old_password_is_invalid_on_a_lagging_member(scripted: Scrip
         assert message_of(scripted.ask(name, PUT)) == errors.InvalidAuthToken.message
 
 
-def test_revoked_permission_is_checked_by_linearizable_reads_at_a_lagging_member(
+def test_linearizable_read_at_a_lagging_member_is_denied_after_a_permission_is_revoked(
     scripted: Scripted,
 ) -> None:
-    """A linearizable read is checked by all changes acknowledged before it (spec/auth.md §3)."""
+    """The permission check includes all changes acknowledged before the read (spec/auth.md §3)."""
     leader, lagging = scripted.leader.name, scripted.followers[0]
     login = rpc.AuthenticateRequest(name="alice", password="old")
     token = scripted.ask(leader, login).token
@@ -86,8 +87,8 @@ def test_revoked_permission_is_checked_by_linearizable_reads_at_a_lagging_member
     assert message_of(scripted.ask(lagging.name, PUT)) in denials
 
 
-def test_run_with_auth_has_enough_events() -> None:
-    """It has log-ins, rejected requests and changed permissions while members restart and lag."""
+def test_simulation_with_auth_exercises_logins_denials_and_permission_changes() -> None:
+    """These events happen while members restart and lag."""
     settings = Settings(snapshot_entries=10, catch_up_entries=1)
     profile = focused(4, "membership", settings=settings, has_auth=True)
     cluster = Cluster(4, seconds=SECONDS, profile=profile)
@@ -101,6 +102,6 @@ def test_run_with_auth_has_enough_events() -> None:
     assert cluster.invariants.auth.writes > 20
 
 
-def test_auth_is_enabled_for_some_seeds() -> None:
-    """Also of the seeds that every test run uses (test_sim_seeds.py)."""
+def test_some_simulation_seeds_enable_auth() -> None:
+    """This includes some of the fixed seeds in test_sim_seeds.py."""
     assert 2 <= sum(profile_of(seed).has_auth for seed in range(1, 25)) <= 12

@@ -16,11 +16,11 @@ from tests.support.missing import missing
 
 SECONDS = 30.0
 SEEDS = (*range(1, 7), 54, 56)
-"""With and without authentication, and with transfers of whole databases."""
+"""Seeds that cover runs with and without authentication, and database transfers."""
 CODE = f"""
 from kvserver.platform.compiled import is_compiled, use_compiled_modules
 use_compiled_modules()
-from tests.support.sim.hunt import replay
+from tests.support.sim.runner import replay
 print(is_compiled())
 for seed in {SEEDS}:
     failure, lines, digest = replay(seed, {SECONDS})
@@ -29,7 +29,7 @@ for seed in {SEEDS}:
 
 
 def replay_all(*, compiled: bool) -> list[str]:
-    """The traces of all seeds and their violations, from a separate process."""
+    """Run all seeds in a separate process, and return their traces and violations."""
     run = subprocess.run(
         [sys.executable, "-c", CODE],
         env={**os.environ, SWITCH: str(int(compiled))},
@@ -43,7 +43,7 @@ def replay_all(*, compiled: bool) -> list[str]:
 
 
 @pytest.mark.processes
-def test_compiled_modules_give_the_same_traces_as_the_sources() -> None:
+def test_compiled_modules_give_the_same_simulation_traces_as_the_sources() -> None:
     if compiled_directory() is None:
         missing("compiled modules", "install gcc and python3-dev, then run `make compile`")
     traces = replay_all(compiled=True)

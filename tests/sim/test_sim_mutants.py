@@ -13,13 +13,15 @@ from tests.sim.mutants import MUTANTS
 from tests.support.sim.scripted import Scripted
 
 SEEDS_MAX = 10
-"""The bug must show with one of this many seeds, starting at the mutant's."""
+"""The number of consecutive seeds, starting at the mutant's, within which the bug must appear."""
 BY_SCHEDULE = sorted(name for name, mutant in MUTANTS.items() if mutant.schedule)
 BY_SEED = sorted(MUTANTS.keys() - set(BY_SCHEDULE))
 
 
 @pytest.mark.parametrize("name", BY_SEED)
-def test_random_faults_show_planted_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_finds_each_injected_bug_with_random_faults(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mutant = MUTANTS[name]
     mutant.plant(monkeypatch)
     for seed in range(mutant.seed, mutant.seed + SEEDS_MAX):
@@ -33,7 +35,9 @@ def test_random_faults_show_planted_bug(name: str, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("name", BY_SCHEDULE)
-def test_schedule_shows_planted_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_finds_each_injected_bug_with_its_scripted_scenario(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mutant = MUTANTS[name]
     assert mutant.schedule is not None
     with closing(Scripted(mutant.cluster_size)) as clean:

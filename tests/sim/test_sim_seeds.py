@@ -20,7 +20,7 @@ from kvserver.watch import WatchHub
 from kvserver.watch.deletion_sender import ResponseQueue
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
-from tests.support.sim.hunt import explain, run_seed
+from tests.support.sim.runner import explain, run_seed
 
 SECONDS = 30.0
 SEEDS = range(1, 25)
@@ -37,14 +37,14 @@ REPLAYED = (13, 18, 54, 56)
 
 
 @pytest.mark.parametrize("first", SEEDS[::GROUP])
-def test_random_run_has_no_violation(first: int) -> None:
+def test_simulation_with_random_faults_violates_no_invariant(first: int) -> None:
     for seed in range(first, first + GROUP):
         outcome = run_seed(seed, SECONDS)
         assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
 
 
-def test_fixed_seeds_reach_every_feature(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise their runs say nothing about it."""
+def test_fixed_simulation_seeds_exercise_every_feature(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run without violations says nothing about a feature that it never reaches."""
     places = {
         "long deletion": (WatchHub, "notify_deletion"),
         "output held behind a long deletion": (ResponseQueue, "send"),
@@ -93,13 +93,13 @@ def features_of(cluster: Cluster) -> set[str]:
 
 
 @pytest.mark.parametrize("seed", sorted(FOUND))
-def test_seed_that_found_a_bug_has_no_violation(seed: int) -> None:
+def test_simulation_seed_that_once_found_a_bug_now_passes(seed: int) -> None:
     outcome = run_seed(seed, FOUND[seed])
     assert not outcome.failure, explain(seed, FOUND[seed], outcome.failure)
 
 
-def test_random_run_has_enough_events() -> None:
-    """Otherwise a run without violations proves little."""
+def test_simulation_produces_enough_activity_to_be_meaningful() -> None:
+    """A run without violations proves little if hardly anything happens in it."""
     cluster = Cluster(2, seconds=SECONDS)
     cluster.run()
     assert cluster.history.acknowledged > 100
@@ -110,11 +110,11 @@ def test_random_run_has_enough_events() -> None:
 
 
 @pytest.mark.processes
-def test_seed_gives_the_same_trace_in_every_process() -> None:
+def test_same_simulation_seed_gives_the_same_trace_in_every_process() -> None:
     """The order of sets, which depends on the hashes of strings, must not change a run."""
     assert {profile_of(seed).has_auth for seed in REPLAYED} == {True, False}
     code = (
-        "from tests.support.sim.hunt import replay\n"
+        "from tests.support.sim.runner import replay\n"
         f"for seed in {REPLAYED}:\n"
         f"    failure, lines, digest = replay(seed, {SECONDS})\n"
         "    transfers = sum('database for' in line and 'ended' in line for line in lines)\n"

@@ -23,11 +23,11 @@ SECONDS = 30.0
 
 @pytest.fixture
 def scripted() -> Iterator[Scripted]:
-    made = Scripted(
+    cluster = Scripted(
         snapshot_entries=10, catch_up_entries=1, transfer_limits=LIMITS._replace(transfers_max=1)
     )
-    yield made
-    made.close()
+    yield cluster
+    cluster.close()
     failpoints.disarm_all()
 
 
@@ -41,12 +41,12 @@ def lag(scripted: Scripted) -> Process:
     return follower
 
 
-def told(scripted: Scripted, name: str, words: str) -> bool:
+def has_logged(scripted: Scripted, name: str, words: str) -> bool:
     lines = scripted.world.lines or []
     return any(line[12:].startswith(name) and words in line for line in lines)
 
 
-def come_level(scripted: Scripted, name: str) -> None:
+def wait_until_caught_up(scripted: Scripted, name: str) -> None:
     leader = scripted.leader
     applied = leader.core.member.applied_index
     machine = scripted.cluster.machines[name]
@@ -55,7 +55,7 @@ def come_level(scripted: Scripted, name: str) -> None:
     )
 
 
-def test_received_database_is_installed_by_the_next_start(scripted: Scripted) -> None:
+def test_received_database_is_installed_at_the_next_start_after_a_crash(scripted: Scripted) -> None:
     process = lag(scripted)
 
     def die() -> None:
@@ -67,11 +67,11 @@ def test_received_database_is_installed_by_the_next_start(scripted: Scripted) ->
     failpoints.arm_call("raftBeforeApplySnap", die)
     scripted.until(lambda: process.machine.process is None)
     process.machine.start()
-    assert told(scripted, process.name, "installing a received database")
-    come_level(scripted, process.name)
+    assert has_logged(scripted, process.name, "installing a received database")
+    wait_until_caught_up(scripted, process.name)
 
 
-def test_restarted_receiver_removes_an_unfinished_database_and_gets_another(
+def test_restarted_receiver_deletes_a_partial_database_and_receives_a_new_one(
     scripted: Scripted,
 ) -> None:
     process = lag(scripted)
@@ -84,8 +84,8 @@ def test_restarted_receiver_removes_an_unfinished_database_and_gets_another(
     assert has_received(process)
     machine.start()
     assert machine.process is not None and not has_received(machine.process)
-    assert told(scripted, process.name, "removed a leftover")
-    come_level(scripted, process.name)
+    assert has_logged(scripted, process.name, "removed a leftover")
+    wait_until_caught_up(scripted, process.name)
 
 
 def test_sender_without_a_response_sends_the_database_again(scripted: Scripted) -> None:
@@ -97,7 +97,7 @@ def test_sender_without_a_response_sends_the_database_again(scripted: Scripted) 
     scripted.until(lambda: ended[False] > 0)
     assert ended == {False: 1}
     scripted.heal()
-    come_level(scripted, process.name)
+    wait_until_caught_up(scripted, process.name)
 
 
 def test_concurrent_database_transfers_are_limited(scripted: Scripted) -> None:
@@ -111,7 +111,7 @@ def test_concurrent_database_transfers_are_limited(scripted: Scripted) -> None:
     scripted.until(lambda: ended[True] == 2)
 
 
-def test_log_is_not_compacted_during_and_shortly_after_a_transfer(
+def test_raft_log_is_not_compacted_during_and_shortly_after_a_database_transfer(
     scripted: Scripted,
 ) -> None:
     leader, receiver = scripted.leader, scripted.followers[0]
@@ -141,22 +141,23 @@ def test_database_of_another_cluster_is_rejected(scripted: Scripted) -> None:
     assert ended == {False: 1}
     # The receiver doesn't read the body, so the end of the connection may overtake its response.
     reasons = ("412 cluster ID mismatch", "snapshot: the connection was closed")
-    assert any(told(scripted, leader.name, reason) for reason in reasons)
+    assert any(has_logged(scripted, leader.name, reason) for reason in reasons)
     assert not has_received(receiver)
 
 
 def test_database_for_another_member_is_rejected(scripted: Scripted) -> None:
-    """Another member may have used the address before (spec/peer.md §4.1, `to`)."""
+    """The receiver's address may have belonged to another member before (spec/peer.md §4.1,
+    `to`)."""
     leader, receiver = scripted.leader, scripted.followers[0]
     receiver.network.identity = receiver.network.identity._replace(member_id=1)
     send_database(leader, receiver)
     ended = scripted.cluster.invariants.transfers.ended
     scripted.until(lambda: bool(ended))
     assert ended == {False: 1}
-    assert told(scripted, leader.name, "500 failed to process raft message")
+    assert has_logged(scripted, leader.name, "500 failed to process raft message")
 
 
-def test_random_runs_have_successful_and_failed_transfers() -> None:
+def test_simulations_include_successful_and_failed_database_transfers() -> None:
     ended: Counter[bool] = Counter()
     settings = Settings(snapshot_entries=10, catch_up_entries=1)
     for seed in range(1, 25):
@@ -168,5 +169,5 @@ def test_random_runs_have_successful_and_failed_transfers() -> None:
     raise AssertionError(f"only these transfers succeeded (True) and failed (False): {ended}")
 
 
-def test_many_seeds_have_transfer_faults() -> None:
+def test_many_simulation_seeds_inject_database_transfer_faults() -> None:
     assert 5 <= sum(DATABASE in profile_of(seed).faults for seed in range(1, 25)) <= 20

@@ -23,8 +23,8 @@ POLL_SECONDS = 0.5
 
 
 class KeepAlive:
-    """Renews as etcd's Go client does: it changes the member only when its stream ends, and gives
-    up after a TTL without a response."""
+    """Renews a lease as etcd's Go client does: it switches members only when its stream ends, and
+    gives up after one TTL without a response."""
 
     def __init__(self, scripted: Scripted, lease_id: int, endpoints: Sequence[str]) -> None:
         self.has_given_up = False
@@ -73,7 +73,8 @@ def start() -> Iterator[Callable[..., Scripted]]:
 
 
 def block_raft_loop(scripted: Scripted, leader: Process) -> None:
-    """All simulated members share the failpoints, so this one passes it at once."""
+    """Stall the leader at a failpoint. All simulated members share failpoints, so trigger it at
+    once."""
     failpoints.arm("raftBeforeSave", f'1*sleep("{STALL_SECONDS}s")')
     member, request = leader.core.member, rpc.PutRequest(key=b"k")
     member.proposals.propose_as_leader(Kind.PUT, request, None, NOBODY)
@@ -105,7 +106,7 @@ def assert_lease_outlasts(
 
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("stall", [block_raft_loop, freeze_disk, pause])
-def test_lease_renewed_at_a_follower_outlasts_a_stalled_leader(
+def test_lease_renewed_through_a_follower_survives_a_leader_stall(
     start: Callable[..., Scripted], stall: Callable[[Scripted, Process], None], size: int
 ) -> None:
     scripted = start(size)
@@ -114,7 +115,7 @@ def test_lease_renewed_at_a_follower_outlasts_a_stalled_leader(
 
 @pytest.mark.parametrize("size", [1, 3, 5])
 @pytest.mark.parametrize("stall", [block_raft_loop, freeze_disk])
-def test_lease_renewed_at_the_stalled_leader_outlasts_it(
+def test_lease_renewed_through_the_leader_survives_a_leader_stall(
     start: Callable[..., Scripted], stall: Callable[[Scripted, Process], None], size: int
 ) -> None:
     scripted = start(size)
@@ -129,7 +130,7 @@ def test_leader_with_a_frozen_disk_is_replaced(start: Callable[..., Scripted]) -
     assert isinstance(scripted.ask(scripted.leader.name, rpc.PutRequest(key=b"k")), rpc.PutResponse)
 
 
-def test_leader_stays_if_all_disks_are_slow(start: Callable[..., Scripted]) -> None:
+def test_leader_keeps_its_leadership_if_all_disks_are_slow(start: Callable[..., Scripted]) -> None:
     scripted = start()
     term = scripted.leader.core.member.node.term
     for machine in scripted.machines:

@@ -7,7 +7,7 @@ builds its members.
 from __future__ import annotations
 
 from tests.sim.mutants import auth, consensus, services, state, transfers
-from tests.sim.mutants.plant import Mutant
+from tests.sim.mutants.mutant import Mutant
 
 MUTANTS: dict[str, Mutant] = (
     consensus.MUTANTS | state.MUTANTS | auth.MUTANTS | transfers.MUTANTS | services.MUTANTS

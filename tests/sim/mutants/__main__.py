@@ -1,4 +1,5 @@
-"""Look for seeds that show each mutant: `python -m tests.sim.mutants [words of its name] …`."""
+"""Searches for seeds that expose each mutant: `python -m tests.sim.mutants [words of its name]
+…`."""
 
 from __future__ import annotations
 
@@ -7,8 +8,8 @@ import sys
 import pytest
 
 from tests.sim.mutants import MUTANTS
-from tests.sim.mutants.plant import Mutant
-from tests.support.sim.hunt import Outcome
+from tests.sim.mutants.mutant import Mutant
+from tests.support.sim.runner import Outcome
 
 SEEDS = range(1, 200)
 

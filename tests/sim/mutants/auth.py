@@ -10,12 +10,12 @@ from kvserver.apply.auth import AuthApplier
 from kvserver.auth import AuthStore
 from kvserver.auth.tokens import NoTokens, SimpleTokens
 from kvserver.member.applying.snapshot_installer import SnapshotInstaller
-from tests.sim.mutants.plant import Mutant, by_name
+from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support.sim.machine import Settings
 
 
 def keeps_old_permissions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cached permissions survive the change of a role."""
+    """Bug: cached permissions survive the change of a role."""
 
     def bump(self: AuthStore) -> None:
         self._set_revision(self.revision + 1)
@@ -24,21 +24,21 @@ def keeps_old_permissions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def ignores_users_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An installed database replaces all state except users and roles."""
+    """Bug: installing a received database replaces all state except users and roles."""
     restore = SnapshotInstaller._restore
 
-    class Forgetful:
+    class NoAuthRestore:
         def restore(self) -> None: ...
 
     def without_auth(self: SnapshotInstaller, *arguments: Any) -> None:
-        self._state = self._state._replace(auth=Forgetful())  # type: ignore[arg-type]
+        self._state = self._state._replace(auth=NoAuthRestore())  # type: ignore[arg-type]
         restore(self, *arguments)
 
     monkeypatch.setattr(SnapshotInstaller, "_restore", without_auth)
 
 
 def applies_writes_without_checking_permissions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every proposed write is applied, whatever its user's permissions."""
+    """Bug: every proposed write is applied, regardless of its user's permissions."""
     monkeypatch.setattr(AuthApplier, "authorize", lambda *arguments: None)
 
 
@@ -47,7 +47,7 @@ def keeps_tokens_of_an_old_password(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_tokens_over_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lagging member never applies the entry that invalidates them."""
+    """Bug: tokens survive a snapshot, although it may skip the entry that invalidates them."""
     restore = AuthStore.restore
 
     def without_clear(self: AuthStore) -> None:
@@ -59,7 +59,7 @@ def keeps_tokens_over_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_only_one_token_per_user(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A log-in invalidates the user's previous token."""
+    """Bug: a login invalidates the user's previous token."""
     assign = SimpleTokens.assign
 
     def assign_only(self: SimpleTokens, username: str, prefix: str, index: int) -> str:
@@ -70,7 +70,7 @@ def keeps_only_one_token_per_user(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_the_old_password(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A password change invalidates tokens but doesn't store the new hash."""
+    """Bug: a password change invalidates tokens but doesn't store the new hash."""
 
     def change(self: AuthStore, name: str, password_hash: bytes) -> None:
         self._existing_user(name)

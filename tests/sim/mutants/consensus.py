@@ -7,12 +7,12 @@ import pytest
 from kvserver.limits import READ_RETRY_SECONDS
 from kvserver.member.reads import ReadIndexQueue
 from tests.sim import schedules
-from tests.sim.mutants.plant import Mutant, by_name
+from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support import raft_mutants
 
 
 def repeats_reads_with_another_context(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each retry invalidates the previous request, whose response then comes too late."""
+    """Bug: each retry of a read invalidates the previous request, so slow responses never count."""
 
     def ask_again(self: ReadIndexQueue, now: float) -> None:
         for old in list(self.rounds.values()):

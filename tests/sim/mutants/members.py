@@ -24,19 +24,19 @@ from kvserver.storage.mvcc.store import Store
 from kvserver.transport.http2 import grpc_call
 from kvserver.watch.hub import WatchHub
 from kvserver.watch.watcher import Watcher
-from tests.sim.mutants.plant import Plant
+from tests.sim.mutants.mutant import Plant
 
 EVERY = 7
 
 
 def stale_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Linearizable reads are answered from local state, without asking the other members."""
+    """Bug: linearizable reads are answered from local state, without asking the other members."""
     always = property(lambda self: True, lambda self, value: None)
     monkeypatch.setattr(ReadIndexQueue, "is_immediate", always, raising=False)
 
 
 def diverging_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One member sometimes stores another value than the others."""
+    """Bug: one member sometimes stores a different value than the others."""
     if not any(argument == "--name=m1" for argument in sys.argv):
         return
     counter, good = itertools.count(1), Store.write_put
@@ -49,7 +49,7 @@ def diverging_state(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def lost_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Watchers that are up to date are not sent every revision."""
+    """Bug: synced watchers miss some revisions."""
     counter, good = itertools.count(1), WatchHub.notify
 
     def notify(self: WatchHub, revision: int, events: Sequence[Event]) -> None:
@@ -59,7 +59,7 @@ def lost_events(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def early_durability(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Entries count as durable while they are still being written."""
+    """Bug: entries count as durable while they are still being written."""
     append = MemberLoop._append_entries
 
     def append_entries(self: MemberLoop, step: AppendEntries) -> None:
@@ -73,7 +73,7 @@ def early_durability(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def skipped_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log is written, but not synced."""
+    """Bug: the WAL is written but not synced."""
     write = RealFileSystem.write
 
     def unsynced(
@@ -85,7 +85,7 @@ def skipped_sync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def watch_past_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A slow watcher continues at the compact revision instead of being cancelled."""
+    """Bug: a slow watcher continues at the compact revision instead of being cancelled."""
 
     def skip(self: WatchHub, watcher: Watcher) -> bool:
         watcher.next_revision = max(watcher.next_revision, self._history.compact_revision)
@@ -95,7 +95,7 @@ def watch_past_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def returning_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The record of a revoked lease is not deleted, so the lease is back after a restart."""
+    """Bug: a revoked lease stays in the database, so it returns after a restart."""
 
     def lease_revoke(self: Applier, request: Any, now: float) -> tuple[int, bytes]:
         keys = self.lessor.revoke(request.ID)
@@ -105,7 +105,7 @@ def returning_lease(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def entry_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a restart the last applied entry is applied again."""
+    """Bug: after a restart, the last applied entry is applied again."""
     reopen = bootstrap._reopen
 
     def one_too_early(*arguments: Any) -> bootstrap.Recovered:
@@ -116,7 +116,7 @@ def entry_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def early_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Writes end with DEADLINE_EXCEEDED before their deadline, so that clients repeat them."""
+    """Bug: writes fail with DEADLINE_EXCEEDED before their deadline, so clients retry them."""
     monkeypatch.setattr(services, "mark_writes", lambda methods: None)
     monkeypatch.setattr(grpc_call, "expiry_seconds", lambda method, seconds: seconds - 0.015)
 

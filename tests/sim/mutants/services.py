@@ -10,7 +10,7 @@ from kvserver.rpc.concurrency import lock_queue
 from kvserver.storage.mvcc import event
 from kvserver.watch.deletion_sender import ResponseQueue
 from kvserver.wire.varint import read_varint
-from tests.sim.mutants.plant import Mutant, by_name
+from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support.sim import machine
 
 EVERY_DELETION_IS_LONG = (
@@ -20,12 +20,12 @@ EVERY_DELETION_IS_LONG = (
 
 
 def ends_writes_with_deadline_exceeded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the client's own deadline hasn't passed yet, it repeats the write."""
+    """Bug: writes fail with DEADLINE_EXCEEDED early, so that clients retry them."""
     monkeypatch.setattr(machine, "mark_writes", lambda methods: None)
 
 
 def waits_only_for_the_direct_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A waiter that leaves the middle of the queue passes the lock to the next one."""
+    """Bug: a waiter that leaves the middle of the queue passes the lock to the next one."""
 
     async def wait(self: lock_queue.LockQueue, call: Any, participant: Any, **options: Any) -> None:
         order = lock_queue.rpc_pb2.RangeRequest.DESCEND
@@ -44,7 +44,7 @@ def sends_later_events_before_those_of_a_long_deletion(monkeypatch: pytest.Monke
 
 
 def assumes_that_every_record_has_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restore with bumped revisions leaves an empty record."""
+    """Bug: the empty record that a restore with bumped revisions leaves is not handled."""
 
     def create_revision_of(record: bytes) -> int:
         size, at = read_varint(record, 1)

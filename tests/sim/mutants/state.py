@@ -16,7 +16,7 @@ from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.watch.stream import BROADCAST_ID, WatchStream
 from tests.sim import schedules
-from tests.sim.mutants.plant import Mutant, by_name
+from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support.memory_backend import MemoryBackend
 from tests.support.sim.machine import Settings
 
@@ -41,7 +41,7 @@ def expires_leases_by_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def forwards_revokes_of_expired_leases(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A replaced leader forwards revokes of leases that the new leader has renewed."""
+    """Bug: a replaced leader forwards revokes of leases that the new leader has renewed."""
     monkeypatch.setattr(ProposalQueue, "propose_as_leader", ProposalQueue.propose)
 
 
@@ -52,7 +52,8 @@ def renews_leases_after_a_pause_without_confirming_leadership(
 
 
 def repeats_proposals_after_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Forwarded proposals may be in the log already, and are then applied twice."""
+    """Bug: proposals are sent again to a new leader, so those already in the log are applied
+    twice."""
     note_leader = MemberLoop._note_leader
 
     def note_and_repeat(self: MemberLoop, new: int) -> None:
@@ -76,7 +77,7 @@ def loses_the_tombstone_at_the_compact_revision(monkeypatch: pytest.MonkeyPatch)
 
 
 def sends_progress_before_earlier_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A progress response for the whole stream although some of its watchers lag."""
+    """Bug: a stream gets a progress response although some of its watchers lag."""
 
     def progress(self: WatchStream) -> None:
         self._respond(rpc_pb2.WatchResponse(watch_id=BROADCAST_ID))
@@ -85,7 +86,7 @@ def sends_progress_before_earlier_events(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def flushes_the_applied_index_without_its_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A flush contains an applied index but not the newest change before it."""
+    """Bug: a flush stores the applied index but omits the latest change before it."""
     begin_flush = MemoryBackend.begin_flush
 
     def begin(self: MemoryBackend) -> Job | None:
@@ -99,7 +100,7 @@ def flushes_the_applied_index_without_its_changes(monkeypatch: pytest.MonkeyPatc
 
 
 def ignores_leases_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The lessor keeps its previous leases, so members have different ones."""
+    """Bug: the lessor keeps its old leases after a snapshot, so the members' leases differ."""
     restore = SnapshotInstaller._restore
 
     def without_leases(self: SnapshotInstaller, snapshot: Any, done: Any) -> None:

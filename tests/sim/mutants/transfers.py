@@ -15,13 +15,13 @@ from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.timeout_reader import TimeoutReader
 from kvserver.storage.backend.api import FileBackend, Job
 from tests.sim import schedules
-from tests.sim.mutants.plant import Mutant, by_name
+from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support.sim.faults import DATABASE
 from tests.support.sim.machine import Settings
 from tests.support.sim.network import SimNetwork
 
 MANY = {"settings": Settings(snapshot_entries=10, catch_up_entries=1)}
-"""Settings with many transfers."""
+"""Settings that cause many database transfers."""
 
 
 def reports_a_snapshot_before_its_database_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,13 +49,13 @@ def reports_a_snapshot_before_its_last_flush(monkeypatch: pytest.MonkeyPatch) ->
 def reports_a_failed_transfer_as_a_success(monkeypatch: pytest.MonkeyPatch) -> None:
     send = SnapshotSender._send
 
-    async def hopeful(self: SnapshotSender, *arguments: Any) -> None:
+    async def report_success(self: SnapshotSender, *arguments: Any) -> None:
         try:
             await send(self, *arguments)
         except (KeydeckError, OSError):
             return
 
-    monkeypatch.setattr(SnapshotSender, "_send", hopeful)
+    monkeypatch.setattr(SnapshotSender, "_send", report_success)
 
 
 def reports_a_transfer_twice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,18 +93,19 @@ def accepts_the_database_of_a_removed_member(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def waits_forever_for_a_sender_without_power(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Since a member accepts one database at a time, it never accepts another."""
+    """Bug: the receiver has no read timeout. It accepts one database at a time, so it stays
+    blocked."""
 
-    async def patient(self: TimeoutReader) -> bytes:
+    async def read_without_timeout(self: TimeoutReader) -> bytes:
         return await anext(self._chunks)
 
-    monkeypatch.setattr(TimeoutReader, "__anext__", patient)
+    monkeypatch.setattr(TimeoutReader, "__anext__", read_without_timeout)
 
 
 def closes_a_file_that_the_flush_thread_uses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The connection of a dead sender is cleaned up during a flush."""
+    """Bug: the receiver cleans up after a dead sender while a flush is still running."""
 
-    async def impatient(self: SnapshotReceiver, backend: FileBackend) -> None:
+    async def flush_and_close_early(self: SnapshotReceiver, backend: FileBackend) -> None:
         job = backend.begin_flush()
         assert job is not None
         ended: asyncio.Future[None] = self._loop.create_future()
@@ -117,7 +118,7 @@ def closes_a_file_that_the_flush_thread_uses(monkeypatch: pytest.MonkeyPatch) ->
         self._flusher.submit(job, done)
         await ended
 
-    monkeypatch.setattr(SnapshotReceiver, "_flush", impatient)
+    monkeypatch.setattr(SnapshotReceiver, "_flush", flush_and_close_early)
 
 
 def _at_databases(plant: Any, seed: int, words: str) -> Mutant:

@@ -11,15 +11,15 @@
     clients, leases, watching, admin    clients, and what each of them checks
     locks      clients of the Lock and Election services
     backup     the backup from which some runs are restored
-    thresholds          sizes above which the server works in steps, lowered by some seeds
-    users, hashing      clients that log in while their rights change; password hashes without cost
+    thresholds          sizes above which the server splits work into steps, lowered by some seeds
+    users, hashing      clients that log in while permissions change; a cheap password hasher
     faults     the faults and settings of a seed, and the nemesis that injects them
     invariants          checks after every step of every member
     auth_invariants     the same for users, roles, permission checks and tokens
     transfer_invariants the same for database transfers
     cluster    one run, from its start to the final checks
     scripted   a cluster that a test controls step by step
-    hunt       the command that replays a seed or runs many
+    runner     the command that replays a seed or runs many
 
 A seed determines a run completely: it gives the same trace in every process. The simulator
 therefore reads no real clock and takes every random number from the seed.

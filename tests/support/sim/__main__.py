@@ -15,11 +15,11 @@ def main() -> int:
     wants_compiled = os.environ.get(SWITCH) == "1"
     if wants_compiled:
         use_compiled_modules()
-    from tests.support.sim import hunt  # imports the modules that may be compiled
+    from tests.support.sim import runner  # imports the modules that may be compiled
 
     if wants_compiled and not is_compiled():
         sys.exit("there are no compiled modules of these sources: run `make compile`")
-    return hunt.main()
+    return runner.main()
 
 
 sys.exit(main())

@@ -6,11 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.sim.clients import Caller, History
-from tests.support.sim.loop import SimLoop
+from tests.support.sim.clients import Caller, ClientContext
 from tests.support.sim.machine import peer_url
-from tests.support.sim.network import Fabric
-from tests.support.sim.world import World
 
 if TYPE_CHECKING:
     from tests.support.sim.cluster import Cluster
@@ -21,16 +18,8 @@ MACHINES_MAX = 9
 class Admin(Caller):
     """Makes one membership change at a time."""
 
-    def __init__(
-        self,
-        world: World,
-        fabric: Fabric,
-        loop: SimLoop,
-        name: str,
-        history: History,
-        cluster: Cluster,
-    ) -> None:
-        super().__init__(world, fabric, loop, name, history, cluster.serving_names)
+    def __init__(self, context: ClientContext, name: str, cluster: Cluster) -> None:
+        super().__init__(context, name)
         self._cluster = cluster
         self._is_busy = False
         self.timeout_seconds = 8.0
@@ -65,7 +54,8 @@ class Admin(Caller):
             self._is_busy = False
 
     async def _add(self, target: str, *, is_learner: bool) -> None:
-        """Add a member and start its machine even after an error: the change may have happened."""
+        """Add a member. Its machine is started even after an error, because the change may have
+        been applied."""
         name = self._cluster.new_name()
         answer: Any = await self.ask(
             target, rpc.MemberAddRequest(peerURLs=[peer_url(name)], isLearner=is_learner)

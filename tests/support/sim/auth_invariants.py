@@ -37,17 +37,18 @@ PROBES: tuple[Any, ...] = (
 
 
 class AuthInvariants:
-    """Owner: the run's invariants."""
+    """Checks the auth invariants on all members of one run."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.users: frozenset[str] = frozenset()
-        """Users whose writes are checked: their values begin with the user's name and a dot."""
+        """The users whose writes are checked. Their values begin with the user name and a dot."""
         self.tokens: dict[str, tuple[str, float]] = {}
-        """Tokens of acknowledged log-ins: the user, and when the log-in was sent."""
+        """For each token from an acknowledged login: the user, and the time when the login was
+        sent."""
         self.writes = 0
         self._dropped: dict[tuple[str, int], float] = {}
-        """When a user's tokens were first dropped at an auth revision, on any member."""
+        """The time when any member first invalidated a user's tokens, by user and auth revision."""
         self._states: dict[int, tuple[str, tuple[str, ...]]] = {}
         self._faults: list[str] = []
 
@@ -64,22 +65,22 @@ class AuthInvariants:
             try:
                 identity: Identity = resolve(token, revision, applied_index)
             except errors.InvalidAuthToken:
-                if self._is_due(process, token, applied_index):
-                    self._faults.append(f"{process.life}, at {applied_index}, refuses {token}")
+                if self._must_know_token(process, token, applied_index):
+                    self._faults.append(f"{process.label}, at {applied_index}, refuses {token}")
                 raise
             return identity
 
         tokens.drop_user, tokens.resolve = watched_drop, watched_resolve
 
-    def _is_due(self, process: Process, token: str, applied_index: int) -> bool:
+    def _must_know_token(self, process: Process, token: str, applied_index: int) -> bool:
         """Whether this process must know the token: it has applied the acknowledged log-in, and
         nothing has invalidated the token."""
         if token not in self.tokens:
             return False
-        user, asked = self.tokens[token]
+        user, sent_at = self.tokens[token]
         if not process.applied_from <= int(token.rpartition(".")[2]) < applied_index:
             return False
-        return not any(name == user and at >= asked for (name, _), at in self._dropped.items())
+        return not any(name == user and at >= sent_at for (name, _), at in self._dropped.items())
 
     def applied(self, process: Process, index: int) -> None:
         if self._faults:
@@ -88,26 +89,26 @@ class AuthInvariants:
         if not self.users:
             return
         known = self._states.get(index)
-        here = state_of(store), verdicts_of(process.core.member.applier.auth.checker)
-        self._compare_with_the_plain_reading(process, here[1])
+        state = state_of(store), verdicts_of(process.core.member.applier.auth.checker)
+        self._compare_with_reference(process, state[1])
         if known is None:
-            self._states[index] = here
-        elif known[0] != here[0]:
+            self._states[index] = state
+        elif known[0] != state[0]:
             raise Violation(f"users and roles of {process.name} after entry {index} are others")
-        elif known[1] != here[1]:
+        elif known[1] != state[1]:
             raise Violation(
-                f"{process.name} decides {here[1]} after entry {index}, others decide {known[1]}"
+                f"{process.name} decides {state[1]} after entry {index}, others decide {known[1]}"
             )
 
-    def _compare_with_the_plain_reading(self, process: Process, verdicts: tuple[str, ...]) -> None:
+    def _compare_with_reference(self, process: Process, verdicts: tuple[str, ...]) -> None:
         store, put = process.core.state.auth, PROBES[0]
-        for said in verdicts if store.is_enabled else ():
-            name, _, letters = said.partition(" ")
+        for decisions in verdicts if store.is_enabled else ():
+            name, _, letters = decisions.partition(" ")
             if name in self.users and (letters[0] == "y") != may_write(store, name, put.key):
-                raise Violation(f"{process.name} decides {said}: not what is granted")
+                raise Violation(f"{process.name} decides {decisions}: not what is granted")
 
     def written(self, process: Process, event: Event) -> None:
-        """Check an event of the entry that is being applied."""
+        """Check that the user was allowed to make this write, which is being applied."""
         if not self.users or event.is_delete:
             return
         value = kv_pb2.KeyValue.FromString(event.kv).value
@@ -137,25 +138,26 @@ def state_of(store: AuthStore) -> str:
 
 
 def verdicts_of(checker: Any) -> tuple[str, ...]:
-    """For each user, one letter per probed request: allowed (y) or not (n)."""
+    """Return the checker's decisions: for each user, one letter per probe request, y or n."""
     return tuple(f"{name} {''.join(_verdicts(checker, name))}" for name in ASKERS)
 
 
 def _verdicts(checker: Any, name: str) -> list[str]:
     identity = Identity(name, checker.store.revision)
-    said = []
+    letters = []
     for request in PROBES:
         try:
             checker.permit(identity, request)
         except errors.RequestError:
-            said.append("n")
+            letters.append("n")
         else:
-            said.append("y")
-    return said
+            letters.append("y")
+    return letters
 
 
 def may_write(store: AuthStore, name: str, key: bytes) -> bool:
-    """Check one permission after the other, without merging or caching them."""
+    """Whether the user may write the key. This reference implementation neither merges nor caches
+    permissions."""
     user = store.user(name)
     if user is None:
         return False

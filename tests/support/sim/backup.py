@@ -1,4 +1,4 @@
-"""A backup with a short history, from which the founders of a run are restored."""
+"""A backup with a short history, from which some runs restore their initial members."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from tests.support.sim.machine import TOKEN, Machine, peer_url
 
 
 class Backup:
-    """`bump`: as `--bump-revision` with `--mark-compacted`; 0 for a plain restore."""
+    """A random backup. If `bump` isn't 0, it is restored with `--bump-revision` and
+    `--mark-compacted`."""
 
     def __init__(self, rng: random.Random, keys: int, bump: int) -> None:
         model = Model()

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 CLIENT = Remote("sim")
 OPERATOR = Remote("sim", True, "root")
-"""A client with root's certificate: used by all clients except those of users.py."""
+"""The identity in root's certificate. All clients use it, except those in users.py."""
 UNAVAILABLE = 14
 BREAK_SECONDS = 1.5
-"""Until an end of a connection notices that the other is unreachable."""
+"""The time until one end of a connection notices that the other end is unreachable."""
 
 
 class ServerCall:
@@ -59,7 +59,7 @@ class ServerCall:
             self._answer(body)
 
     def fail_with(self, error: BaseException) -> None:
-        """An unexpected error ends only the call on a server, but fails a simulation."""
+        """Fail the call with an unexpected error. In a simulation, this also fails the run."""
         if not isinstance(error, RequestError):
             raise error
         self.fail(error.code, error.message)
@@ -70,13 +70,13 @@ class ServerCall:
             self._answer(RequestError(message, code))  # type: ignore[arg-type]
 
     def cancel(self) -> None:
-        """The client has cancelled the call."""
+        """Handle the client's cancellation of the call."""
         if not self.done:
             self.done = True
             self._stop_handler()
 
     def expire(self) -> None:
-        """The deadline has passed (called by the wheel)."""
+        """Handle the expiry of the deadline. The timer wheel calls this."""
         if not self.done:
             self.fail(*expiry_status(self.method))
             self._stop_handler()
@@ -111,11 +111,11 @@ class ServerCall:
 
 
 class Refused(Exception):
-    """The connection was refused, so the call has not happened."""
+    """The connection was refused, so the request was not applied."""
 
 
 class Broken(Exception):
-    """The connection broke; whether the call has happened is unknown."""
+    """The connection broke, so the outcome of the call is unknown."""
 
 
 def call(
@@ -134,11 +134,11 @@ def call(
     `settle(bytes or exception, label of the process)` runs on the client's loop, possibly more than
     once. Without a token the client uses root's certificate; an empty token means no identity.
     """
-    there, back = (client, target), (target, client)
+    to_server, to_client = (client, target), (target, client)
     served: list[tuple[Process, ServerCall]] = []
 
     def refused() -> None:
-        fabric.answer(back, loop, settle, Refused(), target)
+        fabric.answer(to_client, loop, settle, Refused(), target)
 
     def serve(process: Process) -> None:
         if not process.is_serving:
@@ -147,10 +147,10 @@ def call(
 
         def answer(outcome: Any) -> None:
             process.open_calls.pop(server_call, None)
-            fabric.answer(back, loop, settle, outcome, process.life)
+            fabric.answer(to_client, loop, settle, outcome, process.label)
 
         def broke() -> None:
-            fabric.answer(back, loop, settle, Broken(), process.life)
+            fabric.answer(to_client, loop, settle, Broken(), process.label)
 
         method = process.methods[path]
         server_call = ServerCall(method, answer, token)
@@ -163,9 +163,9 @@ def call(
     def cancel() -> None:
         for process, server_call in served:
             process.open_calls.pop(server_call, None)
-            fabric.world.call_later(fabric.delay(there), process.loop, server_call.cancel)
+            fabric.world.call_later(fabric.delay(to_server), process.loop, server_call.cancel)
 
-    fabric.connect(there, serve, refused)
+    fabric.connect(to_server, serve, refused)
     return cancel
 
 
@@ -202,13 +202,13 @@ class StreamPipe:
         on_broken: Callable[[str], None],
         read_seconds: float = 0.0,
     ) -> None:
-        """`read_seconds`: how long the client takes to read a response."""
+        """Open a stream. `read_seconds` is how long the client takes to read each response."""
         self.is_broken = False
-        self.life = target
+        self.label = target
         self._fabric = fabric
         self._loop = loop
-        self._there: Link = client, target
-        self._back: Link = target, client
+        self._to_server: Link = client, target
+        self._to_client: Link = target, client
         self._path = path
         self._on_body = on_body
         self._on_broken = on_broken
@@ -217,12 +217,12 @@ class StreamPipe:
         self._inner: LocalStream | None = None
         self._requests = Requests()
         self._last: dict[Link, float] = {}
-        self._pass(self._there, fabric, self._open)
+        self._pass(self._to_server, fabric, self._open)
 
     # -- the client's side
 
     def send(self, body: bytes) -> None:
-        self._pass(self._there, self._fabric, self._feed, body)
+        self._pass(self._to_server, self._fabric, self._feed, body)
 
     def close(self) -> None:
         """Close the client's end."""
@@ -268,11 +268,11 @@ class StreamPipe:
     # -- the server's side
 
     def _open(self) -> None:
-        process = self._fabric.processes.get(self._there[1])
+        process = self._fabric.processes.get(self._to_server[1])
         if process is None or not process.is_serving:
             self._break("refused")
             return
-        self._process, self.life = process, process.life
+        self._process, self.label = process, process.label
         process.open_calls[self] = lambda: self._break("the member is gone")
         process.loop.call_soon(self._serve, process)
 
@@ -295,7 +295,7 @@ class StreamPipe:
             while (body := await inner.take()) is not None:
                 if self.read_seconds:
                     await asyncio.sleep(self.read_seconds)
-                self._pass(self._back, self._loop, self._on_body, body)
+                self._pass(self._to_client, self._loop, self._on_body, body)
         except RequestError as error:
             reason = error.message
         self._break(reason)

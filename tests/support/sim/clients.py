@@ -1,4 +1,4 @@
-"""Clients that send one request at a time to some member and record the responses."""
+"""Simulated clients that send one request at a time and record the responses."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ AUTH = "/etcdserverpb.Auth/"
 LOCK = "/v3lockpb.Lock/"
 ELECTION = "/v3electionpb.Election/"
 SHORT_TIMEOUT_SHARE = 0.2
-"""Of the writes, so that deadlines pass while entries are on their way."""
+"""The fraction of writes with a short deadline, which may pass while the entry is being
+replicated."""
 ANSWERS: dict[type, tuple[str, Any]] = {
     lock_pb2.LockRequest: (LOCK + "Lock", lock_pb2.LockResponse),
     lock_pb2.UnlockRequest: (LOCK + "Unlock", lock_pb2.UnlockResponse),
@@ -76,50 +77,54 @@ class History:
     operations: list[Operation] = field(default_factory=list)
     acknowledged: int = 0
     repeated: int = 0
-    """Attempts after the first one of a call."""
+    """The number of retries."""
+
+
+@dataclass(frozen=True)
+class ClientContext:
+    """The objects that all clients of a run share."""
+
+    world: World
+    fabric: Fabric
+    loop: SimLoop
+    history: History
+    targets: Callable[[], list[str]] | None = None
+    """Returns the names of the machines that clients may use."""
 
 
 class Caller:
-    """A client with a name and a request timeout. With `targets`, it repeats calls at these as
-    etcd's Go client does."""
+    """Base class of the simulated clients. If the context has `targets`, it retries calls on those
+    members as etcd's Go client does."""
 
-    def __init__(
-        self,
-        world: World,
-        fabric: Fabric,
-        loop: SimLoop,
-        name: str,
-        history: History,
-        targets: Callable[[], list[str]] | None = None,
-    ) -> None:
-        self.world = world
-        self.fabric = fabric
-        self.loop = loop
+    def __init__(self, context: ClientContext, name: str) -> None:
+        self.world = context.world
+        self.fabric = context.fabric
+        self.loop = context.loop
         self.name = name
-        self.history = history
-        self._targets = targets or list
-        self._repeats = targets is not None
-        self.rng = world.rng(name)
+        self.history = context.history
+        self._targets = context.targets or list
+        self._repeats = context.targets is not None
+        self.rng = context.world.rng(name)
         self.is_stopped = False
         self.timeout_seconds = 3.0
         self.token: str | None = None
-        """None: use root's certificate."""
+        """The auth token. If None, the client uses root's certificate."""
 
     async def sign_in(self) -> bool:
-        """Get a new token; returns whether that has succeeded."""
+        """Get a new token and return whether that succeeded."""
         raise NotImplementedError
 
     async def ask(self, target: str, request: Any) -> Any:
-        """Send a request, first to `target`; returns the response or the last exception, after
-        recording all attempts as one operation."""
+        """Send a request to `target`, with retries, and record all attempts as one operation.
+        Returns the response or the last exception."""
         invoked, deadline = self.world.now, self.loop.time() + self.timeout_seconds
         endpoints = self._targets() or [target]
         attempts = Attempts(request, len(endpoints), has_password=bool(self.token))
         while True:
-            outcome, life = await self._attempt(target, request, deadline)
+            outcome, label = await self._attempt(target, request, deadline)
             if not isinstance(outcome, Exception):
                 self.history.acknowledged += 1
-                operation = Operation(self.name, life, request, invoked, self.world.now, outcome)
+                operation = Operation(self.name, label, request, invoked, self.world.now, outcome)
                 break
             is_repeated = attempts.repeats(*status_of(outcome)) and self._repeats
             if is_repeated and not isinstance(outcome, TimeoutError):
@@ -130,19 +135,22 @@ class Caller:
                     target = self.rng.choice([e for e in endpoints if e != target] or endpoints)
                     continue
             ended = self.world.now if attempts.is_refused else None
-            operation = Operation(self.name, life, request, invoked, ended, None, ended is not None)
+            operation = Operation(
+                self.name, label, request, invoked, ended, None, ended is not None
+            )
             break
         self.history.operations.append(operation)
         return outcome
 
     async def _attempt(self, target: str, request: Any, deadline: float) -> tuple[Any, str]:
-        """The response or the exception, and the process that it came from."""
+        """Send a request once. Returns the response or exception, and the label of the process that
+        sent it."""
         path, kind = ANSWERS[type(request)]
         future: asyncio.Future[tuple[Any, str]] = self.loop.create_future()
 
-        def settle(outcome: Any, life: str) -> None:
+        def settle(outcome: Any, label: str) -> None:
             if not future.done():
-                future.set_result((outcome, life))
+                future.set_result((outcome, label))
 
         self.world.trace(self.name, f"to {target}: {brief(request)}")
         cancel = call(
@@ -158,19 +166,19 @@ class Caller:
         )
         try:
             async with asyncio.timeout_at(deadline):
-                outcome, life = await future
+                outcome, label = await future
         except TimeoutError as late:
             cancel()
-            outcome, life = late, target
+            outcome, label = late, target
         if isinstance(outcome, bytes):
             outcome = kind.FromString(outcome)
         shown = repr(outcome) if isinstance(outcome, Exception) else brief(outcome)
-        self.world.trace(self.name, f"{life} answers: {shown}")
-        return outcome, life
+        self.world.trace(self.name, f"{label} answers: {shown}")
+        return outcome, label
 
 
 def status_of(failure: Exception) -> tuple[str, str]:
-    """The name of the status code and the text that gRPC gives a client."""
+    """Return the status name and message that a gRPC client would see for this failure."""
     if isinstance(failure, RequestError):
         return Code(failure.code).name, failure.message
     if isinstance(failure, TimeoutError):
@@ -184,20 +192,11 @@ def brief(message: Any) -> str:
 
 
 class Client(Caller):
-    """Puts, deletes, transactions and reads on a few keys; sometimes changes the member."""
+    """Sends random puts, deletes, transactions and reads on a few keys, and sometimes switches
+    members."""
 
-    def __init__(
-        self,
-        world: World,
-        fabric: Fabric,
-        loop: SimLoop,
-        name: str,
-        history: History,
-        targets: Callable[[], list[str]],
-        pause_seconds: float,
-        keys: int,
-    ) -> None:
-        super().__init__(world, fabric, loop, name, history, targets)
+    def __init__(self, context: ClientContext, name: str, pause_seconds: float, keys: int) -> None:
+        super().__init__(context, name)
         self._pause_seconds = pause_seconds
         self._keys = [b"k%d" % number for number in range(keys)]
         self._count = 0
@@ -228,7 +227,8 @@ class Client(Caller):
             is_short = not is_read and self.rng.random() < SHORT_TIMEOUT_SHARE
             self.timeout_seconds = self.rng.choice((0.02, 0.2, 1.0)) if is_short else 3.0
             if isinstance(request, rpc.DeleteRangeRequest) and request.range_end:
-                # Writes right behind a long deletion make watch streams hold their output.
+                # Writes that directly follow a long deletion make watch streams hold back their
+                # output.
                 for _ in range(2):
                     self.loop.create_task(self.ask(target, self._put(self.rng)))
             answer = await self.ask(target, request)
@@ -281,8 +281,8 @@ class Client(Caller):
             mod_revision=self._seen.get(key, 0),
         )
         put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=self._value()))
-        look = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
-        return rpc.TxnRequest(compare=[compare], success=[put, look], failure=[look])
+        read = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
+        return rpc.TxnRequest(compare=[compare], success=[put, read], failure=[read])
 
     def _batch(self, rng: random.Random) -> Any:
         keys = rng.sample(self._keys, min(3, len(self._keys)))

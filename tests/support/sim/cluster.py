@@ -15,7 +15,7 @@ from tests.support.linearizability import Operation, Start, check
 from tests.support.sim import thresholds
 from tests.support.sim.admin import Admin
 from tests.support.sim.backup import Backup
-from tests.support.sim.clients import Client, History
+from tests.support.sim.clients import Client, ClientContext, History
 from tests.support.sim.faults import Nemesis, Profile, profile_of
 from tests.support.sim.invariants import Invariants
 from tests.support.sim.leases import LeaseClient, lease_faults
@@ -32,15 +32,16 @@ ELECTION_SECONDS = 1.0
 LIVENESS_SECONDS = 10 * ELECTION_SECONDS
 """After the last fault every client must make progress within this time."""
 QUIET_SECONDS = 5.0
-"""For the last events to reach all members."""
+"""The time allowed for the last events to reach all members."""
 REST_SECONDS = 0.3
-"""Without a new revision for this time, the cluster counts as idle."""
+"""The cluster counts as idle after this time without a new revision."""
 FIRST_SECONDS = 3.0
-"""To elect a first leader and open the client ports."""
+"""The time allowed for electing the first leader and opening the client ports."""
 
 
 class Cluster:
-    """One run. Owner: the caller."""
+    """One simulation run: builds the cluster and its clients, injects faults, and checks the
+    result."""
 
     def __init__(
         self,
@@ -66,31 +67,25 @@ class Cluster:
             self.add_machine(name)
         self.start = Start() if self.profile.bump is None else self._restore(self.profile.bump)
         self.loop = SimLoop(self.world, SimClock(self.world), self._client_failed, self._raise)
-        around = self.world, self.fabric, self.loop
+        context = ClientContext(
+            self.world, self.fabric, self.loop, self.history, self.serving_names
+        )
         self.clients = [
-            Client(
-                *around,
-                f"c{number}",
-                self.history,
-                self.serving_names,
-                self.profile.pause_seconds,
-                self.profile.keys,
-            )
+            Client(context, f"c{number}", self.profile.pause_seconds, self.profile.keys)
             for number in range(1, self.profile.clients + 1)
         ]
-        self.lease_clients = [
-            LeaseClient(*around, f"l{number}", self.history, self.serving_names)
-            for number in (1, 2)
-        ]
+        self.lease_clients = [LeaseClient(context, f"l{number}") for number in (1, 2)]
         self.contenders = [
-            Contender(*around, f"q{number}", self.history, self.serving_names, self.invariants)
+            Contender(context, f"q{number}", self.invariants)
             for number in range(1, self.profile.contenders + 1)
         ]
         # After a restore, watchers resume at revisions of the old cluster.
         resumed = 0 if self.profile.bump is None else 2
         self.watches = [
             ResumingWatch(
-                *around,
+                self.world,
+                self.fabric,
+                self.loop,
                 f"w{number}",
                 self.serving_names,
                 lambda: self.invariants.compacted,
@@ -98,12 +93,12 @@ class Cluster:
             )
             for number in range(1, 4)
         ]
-        self.admins = [Admin(*around, f"adm{number}", self.history, self) for number in (1, 2)]
+        self.admins = [Admin(context, f"adm{number}", self) for number in (1, 2)]
         self.accounts = Accounts()
         self.users: list[User] = []
         self.operators: list[Operator] = []
         if self.profile.has_auth:
-            self._add_users()
+            self._add_users(context)
         self.client_names = [
             *(caller.name for caller in (*self.clients, *self.lease_clients, *self.users)),
             *(contender.name for contender in self.contenders),
@@ -121,12 +116,10 @@ class Cluster:
     def _callers(self) -> list[Any]:
         return [*self.clients, *self.lease_clients, *self.operators, *self.users, *self.contenders]
 
-    def _add_users(self) -> None:
-        around = self.world, self.fabric, self.loop
-        callers = self.history, self.serving_names
-        self.operators = [Operator(*around, "op", *callers, self.accounts)]
+    def _add_users(self, context: ClientContext) -> None:
+        self.operators = [Operator(context, "op", self.accounts)]
         self.users = [
-            User(*around, f"u{number}", *callers, name, self.accounts, self.invariants.auth)
+            User(context, f"u{number}", name, self.accounts, self.invariants.auth)
             for number, name in enumerate((*USERS, USERS[0]), 1)
         ]
         self.invariants.auth.users = frozenset(USERS)
@@ -147,14 +140,14 @@ class Cluster:
         return machine
 
     def new_name(self) -> str:
-        """A name for a new machine."""
+        """Return an unused machine name."""
         self.names_given += 1
         return f"m{self.names_given}"
 
     def start_missing(self) -> None:
-        """Start members that aren't running: their admin doesn't know that they were added, or they
-        found no member to join. Otherwise a single member that added a second voter would wait for
-        it forever."""
+        """Start added members that aren't running, because their admin missed the response or they
+        found no member to join. Otherwise a single member that added a second voter would wait
+        forever."""
         for process in self.processes():
             for member in process.core.state.membership.members():
                 name = name_of(member.peer_urls)
@@ -165,7 +158,7 @@ class Cluster:
             machine.start()
 
     def serving_names(self) -> list[str]:
-        """Machines on which a member may run; clients choose among them."""
+        """Return the names of the machines that may run a member. Clients choose among them."""
         return sorted(name for name, m in self.machines.items() if not m.is_removed)
 
     def processes(self) -> list[Process]:
@@ -215,11 +208,11 @@ class Cluster:
         for watch in self.watches:
             watch.settle()
         self._check_progress()
-        self._come_to_rest()
-        self._judge()
+        self._wait_until_idle()
+        self._run_final_checks()
 
     def _check_progress(self) -> None:
-        """Liveness: every client's requests succeed eventually (thesis §3.9)."""
+        """Check liveness: every client's requests must eventually succeed (Raft thesis §3.9)."""
         healed = self._healed = self.world.now
 
         def has_progress(name: str) -> bool:
@@ -238,8 +231,8 @@ class Cluster:
 
         self.world.run_until(healed + LIVENESS_SECONDS)
         if self.operators and not all_done():
-            # As in etcd, every change of a role rejects the writes that are on their way. Between
-            # distant members, a series of changes rejects all of them.
+            # As in etcd, every change of a role rejects the writes that are in flight. With distant
+            # members, a series of changes rejects all writes.
             for operator in self.operators:
                 operator.is_stopped = True
             self.world.run_until(self.world.now + LIVENESS_SECONDS)
@@ -250,7 +243,7 @@ class Cluster:
         if self.leader() is None:
             raise Violation("there is no leader although no fault is left")
 
-    def _come_to_rest(self) -> None:
+    def _wait_until_idle(self) -> None:
         for client in self._callers():
             client.is_stopped = True
         self.world.run_until(self.world.now + QUIET_SECONDS)
@@ -260,7 +253,7 @@ class Cluster:
             if len(self.invariants.events) == known:
                 return
 
-    def _judge(self) -> None:
+    def _run_final_checks(self) -> None:
         leader = self.leader()
         assert leader is not None
         faults = [*self._unequal(leader), *self.invariants.transfers.faults(self._healed)]
@@ -278,7 +271,7 @@ class Cluster:
             raise Violation(str(report)[:4000])
 
     def _unanswered_reads(self) -> list[str]:
-        """Reads that timed out long after the last fault."""
+        """Report reads that timed out long after the last fault."""
         settled = self._healed + LIVENESS_SECONDS / 2
         return [
             f"{read.client} got no response from {read.member} to a read at {read.invoked:.3f}"
@@ -289,18 +282,18 @@ class Cluster:
         ]
 
     def _unequal(self, leader: Process) -> list[str]:
-        """Differences between members once the cluster is idle."""
+        """Report differences between the members of the idle cluster."""
         core = leader.core
         members = {
             member.id
             for member in core.state.membership.members()
             if any(url in self.fabric.urls for url in member.peer_urls)
         }
-        here = {process.member_id: process for process in self.processes()}
+        by_id = {process.member_id: process for process in self.processes()}
         faults = []
         places = set()
         for member in sorted(members):
-            process = here.get(member)
+            process = by_id.get(member)
             if process is None and member in self.lost_members():
                 continue
             if process is None:
@@ -318,11 +311,11 @@ class Cluster:
         return faults
 
     def lost_members(self) -> set[int]:
-        """Members whose disks are damaged beyond repair."""
+        """Return the IDs of the members that can't start because their disks are damaged."""
         return {member for member, name in self.fabric.names.items() if self.machines[name].is_lost}
 
     def _operations(self) -> list[Operation]:
-        """All operations of clients; an expired lease is a revoke without a client."""
+        """Return all client operations, plus a revoke for each lease that expired."""
         return [*self.history.operations, *expiries(self.history)]
 
 

@@ -1,5 +1,5 @@
-"""The disk of one machine: files lose unsynced writes, databases keep what was flushed. The append
-and flush threads are queues whose jobs take simulated time."""
+"""The simulated disk of one machine. In a crash, files lose unsynced writes and databases keep only
+flushed data. The WAL and flush threads are queues whose jobs take simulated time."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ NUMBER_BYTES = 8
 
 
 class Disk:
-    """Survives the processes that use it."""
+    """The files and databases of one machine. They outlive the processes that use them."""
 
     def __init__(self, root: str) -> None:
         self.root = root
         self.fs = SimFs()
         self._databases: dict[int, Contents] = {}
-        """Durable contents of the databases, by the number that each file contains in place of LMDB
-        data. A commit is atomic; the file's name may be lost like that of any other file."""
+        """The durable contents of each database, by a number that its file stores instead of LMDB
+        data. A commit is atomic, but the file's name may be lost like any other."""
         path = ""
         for part in root.strip("/").split("/"):
             path += f"/{part}"
@@ -40,7 +40,7 @@ class Disk:
         """Lose unsynced data in a power failure, or nothing if only the process dies."""
         self.fs = self.fs.crash("all" if rng.random() < 0.3 else rng.getrandbits(32))
 
-    def rot(self, rng: random.Random) -> str:
+    def flip_bit(self, rng: random.Random) -> str:
         """Flip one bit of a log segment or snapshot file; returns the file's name."""
         files = [
             (f"{path}/{name}", inode)
@@ -78,8 +78,8 @@ class Disk:
         return int.from_bytes(self.fs.read_file(path))
 
     def received_position(self, index: int) -> tuple[int, int] | None:
-        """Index and term of a received database that would survive a crash now in the worst case;
-        None if the file would be lost."""
+        """Return the index and term of a received database as they would survive the worst possible
+        crash, or None if the file would be lost."""
         name = snapshot_db_name(index)
         for directory in self.fs.directories.values():
             inode = directory.disk.get(name)
@@ -95,7 +95,7 @@ class Disk:
 
 
 class SimBackend(MemoryBackend):
-    """Dictionaries whose flushed part survives a crash and a rename of the file."""
+    """An in-memory backend whose flushed data survives a crash and a rename of its file."""
 
     removed_temporaries = ()
 
@@ -125,7 +125,7 @@ class SimBackend(MemoryBackend):
 
 class _Nothing:
     def run(self, pause: Any) -> None:
-        """Nothing is left to delete."""
+        """Do nothing: no data is left to delete."""
 
 
 class SimAppendThread:
@@ -146,7 +146,7 @@ class SimAppendThread:
         self._has_failed = False
 
     def start(self) -> None:
-        """There is no thread."""
+        """Do nothing: there is no thread."""
 
     def stop(self) -> None:
         self._jobs.clear()
@@ -177,8 +177,8 @@ class SimAppendThread:
             self._begin()
 
     def crash(self, fs: SimFs, rng: random.Random) -> None:
-        """Stop in the middle of the current job, after some of its system calls. If a job kills the
-        process, later jobs have not begun."""
+        """Simulate a crash in the middle of the current job, after some of its system calls. Later
+        jobs don't run."""
         if self._is_busy and self._jobs and not self._is_running and rng.random() < 0.5:
             fs.crash_at = fs.calls + rng.randint(1, 4)
             with suppress(Crash, Death, Exception):  # it may reach a failpoint again
@@ -204,7 +204,7 @@ class SimFlushThread:
         return self._is_busy
 
     def start(self) -> None:
-        """There is no thread."""
+        """Do nothing: there is no thread."""
 
     def submit(self, job: Job, done: Callable[[Job], None]) -> None:
         self._jobs.append((job, done))

@@ -1,4 +1,4 @@
-"""The faults of a run, chosen by its seed: at least three kinds."""
+"""Chooses and injects the faults of a run. The seed selects at least three kinds."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ SUDDEN = (
 
 
 DATABASE = "broken database"
-"""Added to the others if the run has snapshots to send."""
+"""The fault that breaks database transfers. It is added only to runs that send snapshots."""
 
 
 NOT_SIMULATED = frozenset(
@@ -54,7 +54,8 @@ NOT_SIMULATED = frozenset(
         "beforeServeHTTPLeaseRenew",
     }
 )
-"""Failpoints in HTTP requests, or in requests that the simulated clients don't send."""
+"""Failpoints that no run reaches: in HTTP requests, or in requests that simulated clients don't
+send."""
 PLACES = tuple(name for name in failpoints.NAMES if name not in NOT_SIMULATED)
 """Failpoints at which a process may die."""
 
@@ -83,16 +84,17 @@ class Profile:
     distance_seconds: float = 0.0
     """Minimum delay of a message between members during the whole run; not counted as a fault."""
     has_auth: bool = False
-    """Whether authentication is enabled early, and users log in while rights change (users.py)."""
+    """Whether authentication is enabled, with users who log in while permissions change
+    (users.py)."""
     thresholds: Thresholds = ()
     contenders: int = 0
-    """Clients of the Lock and Election services."""
+    """The number of clients of the Lock and Election services."""
     bump: int | None = None
-    """None: a new cluster. Else it is restored from a backup, with revisions bumped by this."""
+    """If not None, the cluster is restored from a backup, with revisions bumped by this amount."""
 
 
 def focused(seed: int, *faults: str, **changes: Any) -> Profile:
-    """The profile of a seed with only these faults, and more of them."""
+    """Return the profile of a seed with only these faults, injected more often."""
     return replace(profile_of(seed), faults=faults, **changes)
 
 
@@ -158,7 +160,7 @@ class Nemesis:
             "crash in a plan": self._crash_in_a_plan,
             "crash at a failpoint": self._crash_at_a_failpoint,
             "crash all": self._crash_all,
-            "restart storm": self._storm,
+            "restart storm": self._restart_storm,
             "pause": self._pause,
             "clock drift": self._drift,
             "clock jump": self._jump,
@@ -264,7 +266,7 @@ class Nemesis:
             self._restart_later(machine, self._rng.uniform(1.0, 6.0))
 
     def _crash_at_a_failpoint(self) -> None:
-        """Die at a failpoint when it is next passed."""
+        """Crash a process the next time that it passes a randomly chosen failpoint."""
         machine = self._leader_or_some()
         process = machine.process if machine is not None else None
         if machine is None or process is None:
@@ -285,7 +287,7 @@ class Nemesis:
             machine.crash("crash of all")
             self._restart_later(machine, self._rng.uniform(0.01, 3.0))
 
-    def _storm(self) -> None:
+    def _restart_storm(self) -> None:
         """Restart all machines, some of them repeatedly."""
         for machine in list(self._cluster.machines.values()):
             at = self._rng.uniform(0, 1)
@@ -344,16 +346,16 @@ class Nemesis:
         """Damage the disks of a minority. A member that finds its log damaged refuses to start and
         is replaced by a new one."""
         machines = self._cluster.machines.values()
-        rotten = [machine for machine in machines if machine.has_rotten]
+        damaged = [machine for machine in machines if machine.has_bit_rot]
         machine = self._some()
         if machine is None or machine.process is None:
             return
         voters = machine.process.core.member.node.conf_state.voters
-        if len(rotten) >= (min(len(voters), len(self._cluster.founders)) - 1) // 2:
+        if len(damaged) >= (min(len(voters), len(self._cluster.founders)) - 1) // 2:
             return
         machine.crash()
-        machine.has_rotten = True
-        self._world.trace(machine.name, f"a bit turns over in {machine.disk.rot(self._rng)}")
+        machine.has_bit_rot = True
+        self._world.trace(machine.name, f"a bit turns over in {machine.disk.flip_bit(self._rng)}")
         self._restart_later(machine, self._rng.uniform(0.1, 1.0))
         self._later(self._rng.uniform(2.0, 4.0), self._cluster.admins[0].change_something)
 
@@ -368,7 +370,7 @@ class Nemesis:
             leader.core.member.wake()
 
     def _membership(self) -> None:
-        """Have one of two independent admins change the membership, or both at once."""
+        """Make one or both of two independent admins change the membership."""
         first, second = self._rng.sample(self._cluster.admins, 2)
         first.change_something()
         if self._rng.random() < 0.3:

@@ -1,5 +1,4 @@
-"""Replaces `PasswordHasher`: hashes that cost nothing and are ready after a simulated
-delay, the same in every run of a seed."""
+"""Replaces `PasswordHasher` with cheap, deterministic hashes that take simulated time."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ from kvserver.auth.passwords import hash_password, password_matches
 from tests.support.sim.loop import SimLoop
 
 HASH_SECONDS = 0.05
-"""About as long as bcrypt takes. Users and roles may change meanwhile."""
+"""The simulated duration of a hash, about that of bcrypt. Users and roles may change meanwhile."""
 
 
 def plain_hash(password: str, cost: int) -> bytes:
@@ -29,7 +28,7 @@ STAND_INS: dict[Any, Callable[..., Any]] = {
 
 
 class SimPasswordHasher:
-    """Owner: the loop."""
+    """Computes cheap password hashes after a simulated delay. Owner: the process's loop."""
 
     def __init__(self, loop: SimLoop) -> None:
         self._loop = loop

@@ -31,16 +31,16 @@ if TYPE_CHECKING:
 
 @dataclass
 class Durable:
-    """The durable part of a machine's log, as far as the process was notified."""
+    """The part of a machine's log that its process has been told is durable."""
 
     hard_state: HardState
     last_index: int
     last_term: int
 
 
-Meaning = tuple[HardState | None, int, int, bool]
-"""Contents of a log batch: hard state, last index and its term (0: no entries), and whether it is a
-snapshot record."""
+BatchSummary = tuple[HardState | None, int, int, bool]
+"""A summary of a WAL batch: hard state, last index and its term (0 without entries), and whether it
+is a snapshot record."""
 
 
 class WatchedLog:
@@ -50,7 +50,7 @@ class WatchedLog:
         self._process = process
         self._wal = wal
         self._durable = durable
-        self._meanings: dict[int, tuple[Any, Meaning]] = {}
+        self._summaries: dict[int, tuple[Any, BatchSummary]] = {}
         self._snapshot = 0, 0
         """Index and term of a received snapshot whose record isn't covered by a commit index
         yet."""
@@ -61,7 +61,7 @@ class WatchedLog:
     def encode(self, hard_state: HardState | None, entries: list[Entry], must_sync: bool) -> Any:
         batch = self._wal.encode(hard_state, entries, must_sync)
         index, term = (entries[-1].index, entries[-1].term) if entries else (0, 0)
-        self._meanings[id(batch)] = batch, (hard_state, index, term, False)
+        self._summaries[id(batch)] = batch, (hard_state, index, term, False)
         return batch
 
     def encode_snapshot(self, index: int, term: int, conf_state: Any) -> Any:
@@ -71,12 +71,12 @@ class WatchedLog:
             durable.last_index,
             durable.last_term,
         ) != (index, term)
-        self._meanings[id(batch)] = batch, (None, index if is_received else 0, term, True)
+        self._summaries[id(batch)] = batch, (None, index if is_received else 0, term, True)
         return batch
 
     def write(self, batch: Any) -> None:
         self._wal.write(batch)
-        _, (hard_state, index, term, is_snapshot) = self._meanings.pop(id(batch))
+        _, (hard_state, index, term, is_snapshot) = self._summaries.pop(id(batch))
         durable = self._durable
         if is_snapshot:  # it counts once the commit index covers it
             if index:
@@ -132,7 +132,7 @@ class WatchedBackend:
 
 
 class Invariants:
-    """Owner: the run."""
+    """Checks the invariants on all members of one run, across their crashes."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -143,17 +143,18 @@ class Invariants:
         self.revision = 1
         """The newest revision that any member has."""
         self.digests: dict[int, tuple[Any, ...]] = {}
-        """A digest of the state machines after the entry at an index."""
+        """For each log index, a digest of the state machines after applying that entry."""
         self.hashes: dict[tuple[int, int], tuple[int, str]] = {}
         """HashKV by revision and compact revision, and the first member that had it."""
         self.revoked: dict[int, float] = {}
-        """When a lease was first deleted on any member."""
+        """The time when any member first deleted each lease."""
         self.compacted = 0
         self.auth = AuthInvariants(world)
         self.transfers = TransferInvariants(world)
 
     def restored(self, events: dict[int, list[Event]], revision: int, founders: int) -> None:
-        """The cluster begins with these events, and a snapshot after one entry per founder."""
+        """Record that the cluster starts from a backup with these events, and from a snapshot that
+        covers one entry per initial member."""
         self.events, self.revision = events, revision
         self.raft.chain[founders] = 0
         self.raft.applied_max = founders
@@ -172,7 +173,7 @@ class Invariants:
                 state.term == before.term and before.vote not in (0, state.vote)
             )
             is_shorter = last < known.last_index and term <= known.last_term
-            if (is_older or is_shorter) and process.machine.has_rotten:
+            if (is_older or is_shorter) and process.machine.has_bit_rot:
                 # A flipped bit in a frame's length looks like a torn tail, also to etcd.
                 raise FatalError("the log is shorter than it was")
             if is_older:
@@ -225,7 +226,8 @@ class Invariants:
             self.world.trace(process.name, f"is {role} of term {node.term}, leader {leader}")
 
     def _check_commit(self, process: Process, node: RawNode) -> None:
-        """A leader commits by counting only up to an entry of its own term (thesis §3.6.2)."""
+        """Check that a leader counts replicas only to commit entries of its own term (thesis
+        §3.6.2)."""
         if node.term_at(node.committed) != node.term:
             raise Violation(
                 f"{process.name}, leader of term {node.term}, commits {node.committed}:"
@@ -247,7 +249,7 @@ class Invariants:
             self._check_changes(process, entries)
 
     def _check_changes(self, process: Process, entries: list[Entry]) -> None:
-        """A leader accepts one configuration change at a time (thesis §4.1)."""
+        """Check that a leader accepts only one configuration change at a time (thesis §4.1)."""
         for entry in entries:
             if entry.type is not EntryType.NORMAL:
                 if process.changed > process.core.member.node.applied_index:
@@ -296,7 +298,7 @@ class Invariants:
     # -- the state machines
 
     def applied(self, process: Process, index: int) -> None:
-        """The process has applied everything up to this entry."""
+        """Check the state of a process that has applied all entries up to `index`."""
         state = process.core.state
         store = state.store
         if index > process.core.member.node.committed:
@@ -338,24 +340,26 @@ class Invariants:
         self.revoked.setdefault(lease_id, self.world.now)
 
     def check_hash(self, process: Process) -> tuple[int, int]:
-        """HashKV is equal at equal revisions; returns this member's revisions."""
+        """Check that HashKV is equal on all members at equal revisions. Returns this member's
+        revision and compact revision."""
         store = process.core.state.store
         job = HashJob(store, 0)
         while not job.step():
             continue
         assert job.hash is not None
         where = store.revision, store.compact_revision
-        known, first = self.hashes.setdefault(where, (job.hash.hash, process.life))
+        known, first = self.hashes.setdefault(where, (job.hash.hash, process.label))
         if known != job.hash.hash:
             raise Violation(
-                f"HashKV of {process.life} at {where} is {job.hash.hash}, of {first} {known}"
+                f"HashKV of {process.label} at {where} is {job.hash.hash}, of {first} {known}"
             )
         return where
 
     # -- after the run
 
     def truth(self) -> dict[int, list[kv_pb2.Event]]:
-        """The events as clients receive them, with the key's previous state."""
+        """Return the true history: all events by revision, with `prev_kv`, as clients should
+        receive them."""
         truth: dict[int, list[kv_pb2.Event]] = {}
         newest: dict[bytes, bytes] = {}
         for revision in sorted(self.events):

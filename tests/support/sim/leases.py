@@ -4,20 +4,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.sim.calls import StreamPipe
-from tests.support.sim.clients import Caller, History
+from tests.support.sim.clients import Caller, ClientContext
 from tests.support.sim.invariants import Invariants
-from tests.support.sim.loop import SimLoop
-from tests.support.sim.network import Fabric
-from tests.support.sim.world import World
 
 KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
 SHORT_TTL_SECONDS = 5
-"""Such a lease has expired at the end of a run, even if its deadline restarted after the faults."""
+"""Leases with at most this TTL must have expired by the end of a run, even if their deadline was
+reset after the faults."""
 CLOCK_RATE_MAX = 1.1
 """No machine's clock runs faster than this (faults.py)."""
 
@@ -25,21 +23,13 @@ CLOCK_RATE_MAX = 1.1
 class LeaseClient(Caller):
     """Grants a lease, attaches a key, renews the lease for a while, and sometimes revokes it."""
 
-    def __init__(
-        self,
-        world: World,
-        fabric: Fabric,
-        loop: SimLoop,
-        name: str,
-        history: History,
-        targets: Callable[[], list[str]],
-    ) -> None:
-        super().__init__(world, fabric, loop, name, history, targets)
+    def __init__(self, context: ClientContext, name: str) -> None:
+        super().__init__(context, name)
         self.lasts_until: dict[int, float] = {}
-        """Until when each lease must last, in true seconds."""
+        """The time until which each lease must last, on the world's clock."""
         self.ttls: dict[int, int] = {}
         self.revoked_ids: set[int] = set()
-        """Leases that a revoke was sent for."""
+        """The IDs of the leases for which a revoke was sent."""
         self.renewals = 0
 
     async def run(self) -> None:
@@ -48,11 +38,11 @@ class LeaseClient(Caller):
             await asyncio.sleep(self.rng.uniform(0.1, 1.0))
             target = self.rng.choice(self._targets())
             ttl = self.rng.choice((2, 2, 3, 5, 10))
-            asked = self.world.now
+            sent_at = self.world.now
             answer = await self.ask(target, rpc.LeaseGrantRequest(TTL=ttl))
             if not isinstance(answer, rpc.LeaseGrantResponse):
                 continue
-            self._note_expiry(answer.ID, asked, answer.TTL)
+            self._note_expiry(answer.ID, sent_at, answer.TTL)
             self.ttls[answer.ID] = answer.TTL
             count += 1
             key = b"k.%s.%d" % (self.name.encode(), count % 3)
@@ -67,8 +57,8 @@ class LeaseClient(Caller):
                     self.rng.choice(self._targets()), rpc.LeaseRevokeRequest(ID=answer.ID)
                 )
 
-    def _note_expiry(self, lease_id: int, asked: float, ttl_seconds: int) -> None:
-        until = asked + ttl_seconds / CLOCK_RATE_MAX
+    def _note_expiry(self, lease_id: int, sent_at: float, ttl_seconds: int) -> None:
+        until = sent_at + ttl_seconds / CLOCK_RATE_MAX
         self.lasts_until[lease_id] = max(self.lasts_until.get(lease_id, 0.0), until)
 
     async def _keep_alive(self, lease_id: int, ttl_seconds: int) -> None:
@@ -80,7 +70,7 @@ class LeaseClient(Caller):
             pipe = self._open(target, answers)
             for _ in range(self.rng.randint(1, 6)):
                 left -= 1
-                asked = self.world.now
+                sent_at = self.world.now
                 request = rpc.LeaseKeepAliveRequest(ID=lease_id)
                 pipe.send(request.SerializeToString())
                 try:
@@ -95,7 +85,7 @@ class LeaseClient(Caller):
                     pipe.close()
                     return
                 self.renewals += 1
-                self._note_expiry(lease_id, asked, answer.TTL)
+                self._note_expiry(lease_id, sent_at, answer.TTL)
                 self._answer = self.loop.create_future()
                 await asyncio.sleep(self.rng.uniform(0.1, 0.6) * ttl_seconds)
             pipe.close()
@@ -121,8 +111,8 @@ class LeaseClient(Caller):
 def lease_faults(
     lease_clients: Iterable[LeaseClient], invariants: Invariants, healed: float
 ) -> list[str]:
-    """Leases that ended too early, and short ones that never ended although all faults were over at
-    `healed`."""
+    """Report leases that expired too early, and short leases that never expired although all faults
+    ended at time `healed`."""
     faults = []
     for lease_client in lease_clients:
         for lease_id, until in lease_client.lasts_until.items():

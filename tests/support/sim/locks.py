@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from kvserver.proto import election_pb2 as election
@@ -13,30 +13,18 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.support.linearizability import Operation, Start
 from tests.support.linearizability.timeline import Timeline, as_records
 from tests.support.sim.calls import StreamPipe
-from tests.support.sim.clients import ELECTION, Caller, History
+from tests.support.sim.clients import ELECTION, Caller, ClientContext, History
 from tests.support.sim.invariants import Invariants
-from tests.support.sim.loop import SimLoop
-from tests.support.sim.network import Fabric
-from tests.support.sim.world import World
 from tests.support.watch_checks import Truth
 
 LOCK_NAME, ELECTION_NAME = b"mutex", b"vote"
 
 
 class Contender(Caller):
-    """Takes the lock or leads the election for a moment, each time with a new lease."""
+    """A client that briefly holds the lock or leads the election, each time with a new lease."""
 
-    def __init__(
-        self,
-        world: World,
-        fabric: Fabric,
-        loop: SimLoop,
-        name: str,
-        history: History,
-        targets: Callable[[], list[str]],
-        invariants: Invariants,
-    ) -> None:
-        super().__init__(world, fabric, loop, name, history, targets)
+    def __init__(self, context: ClientContext, name: str, invariants: Invariants) -> None:
+        super().__init__(context, name)
         self.elected: list[tuple[election.LeaderKey, int]] = []
         """Successful campaigns, each with the cluster's revision when the response arrived."""
         self.observed: list[kv_pb2.KeyValue] = []
@@ -54,7 +42,7 @@ class Contender(Caller):
         return await self.ask(self.rng.choice(self._targets()), request)
 
     def _may_write(self, key: bytes, value: bytes, lease: int, *, may_delete: bool) -> None:
-        """Record the writes that the service makes for a call, each at most once."""
+        """Record the writes that the service may make for a call, each at most once."""
         requests: list[Any] = [rpc.PutRequest(key=key, value=value, lease=lease)]
         requests += [rpc.DeleteRangeRequest(key=key)] * may_delete
         self.history.operations += [
@@ -62,7 +50,8 @@ class Contender(Caller):
         ]
 
     async def _holds_for_a_while(self) -> bool:
-        """Whether the holder gives up its place itself, instead of letting its lease expire."""
+        """Hold for a while. Returns whether to release explicitly instead of letting the lease
+        expire."""
         await asyncio.sleep(self.rng.expovariate(1 / 0.4))
         return self.rng.random() < 0.9
 
@@ -104,7 +93,7 @@ class Contender(Caller):
 def queue_faults(
     contenders: Sequence[Contender], history: History, start: Start, truth: Truth
 ) -> Iterator[str]:
-    """Responses that contradict the queue of the lock or the election."""
+    """Report responses that contradict the wait queue of the lock or the election."""
     timeline = Timeline(start)
     leaders = []
     for revision in sorted(truth):

@@ -1,5 +1,5 @@
-"""An asyncio event loop on simulated time, for the real code's tasks, futures and timeouts. Each
-process has one; after its end none of its callbacks runs."""
+"""An asyncio event loop on simulated time, which runs the real code's tasks, futures and timeouts.
+Each process has one. After the process ends, none of its callbacks runs."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class SimClock:
         self._base = 0.0
         self._since = 0.0
         self.rate = 1.0
-        """Seconds of this machine per true second."""
+        """The speed of this machine's clock relative to the world's clock."""
         self.wall_offset = wall
         self.stutter = 0.0
-        """Seconds that pass between two reads of the clock within one callback: simulates a slow
-        processor, on which work in slices needs many of them."""
+        """Seconds that pass between two clock reads within one callback. This simulates a slow CPU,
+        on which sliced work needs many slices."""
         self._seen_at = self._seen = 0.0
 
     def set_rate(self, rate: float) -> None:
@@ -62,7 +62,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.paused: list[Handle] | None = None
         """Callbacks that are due while the process is paused; None if it isn't."""
         self.dial: Callable[..., Coroutine[Any, Any, Any]] | None = None
-        """(protocol factory, host): opens a connection to another machine."""
+        """Opens a connection to another machine, given a protocol factory and a host."""
         self.accept: Callable[[], asyncio.BaseProtocol] | None = None
         """Creates the protocol of an incoming connection; None if no port is open."""
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -134,7 +134,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- the simulator's side
 
     def kill(self) -> None:
-        """Run nothing of this process any more, not even the cleanup code of its coroutines."""
+        """Stop running this process's code, including the cleanup code of its coroutines."""
         self.is_dead = True
         tasks, self._tasks = list(self._tasks), {}
         for task in tasks:

@@ -76,14 +76,14 @@ class Settings:
     raft_limits: RaftLimits = field(default_factory=RaftLimits)
     compaction_batch: int = 1000
     fsync_seconds: float = 0.0005
-    """Approximate; some faults make it longer for a while."""
+    """The typical duration of an fsync. Some faults increase it temporarily."""
     auto_compaction_revisions: int = 0
     max_wals: int = 5
     is_strict: bool = True
     corruption_check_seconds: float = 0.0
     stutter_seconds: float = 0.0
     quota_bytes: int = 0
-    """0: etcd's default, which no run reaches."""
+    """The backend quota. 0 selects etcd's default, which no run reaches."""
     transfer_limits: TransferLimits = LIMITS
 
 
@@ -131,13 +131,13 @@ class Machine:
         self.rng = world.rng(name)
         self._latencies = world.rng(f"{name}/disk")
         self.process: Process | None = None
-        self.lives = 0
+        self.start_count = 0
         self.is_removed = False
         """Whether the member on this machine was removed from the cluster."""
         self.fsync_seconds = settings.fsync_seconds
         self.disk_fault_due = False
         """Whether an injected disk error is expected to end the process."""
-        self.has_rotten = False
+        self.has_bit_rot = False
         """Whether bits of its log or snapshots were flipped."""
         self.is_lost = False
         """Whether the member refuses to start because its disk is damaged."""
@@ -148,19 +148,19 @@ class Machine:
         return self.process is not None
 
     def start(self) -> None:
-        """Start a process from the contents of the disk. A joiner without a reachable member
-        fails."""
+        """Start a process from the contents of the disk. A joining member fails if it can't reach
+        the cluster."""
         assert self.process is None
-        self.lives += 1
-        self.world.trace(self.name, f"start (life {self.lives})")
+        self.start_count += 1
+        self.world.trace(self.name, f"start (life {self.start_count})")
         process = Process(self)
         try:
             process.run()
         except Death as death:
             process.on_death(str(death))
         except FatalError as error:
-            self.is_lost = self.is_removed = self.has_rotten
-            is_expected = self.has_rotten or isinstance(error, NoMemberToJoin)
+            self.is_lost = self.is_removed = self.has_bit_rot
+            is_expected = self.has_bit_rot or isinstance(error, NoMemberToJoin)
             process.exit(f"cannot start: {error}", is_expected=is_expected)
 
     def crash(self, reason: str = "crash") -> None:
@@ -173,7 +173,7 @@ class Machine:
 
 
 class NoMemberToJoin(FatalError):
-    """A new member reaches no member of its cluster."""
+    """A joining member can't reach any member of its cluster."""
 
 
 def peer_url(name: str) -> str:
@@ -190,7 +190,7 @@ class Process:
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self.name = machine.name
-        self.life = f"{machine.name}#{machine.lives}"
+        self.label = f"{machine.name}#{machine.start_count}"
         self.world = machine.world
         self.fabric = machine.fabric
         self.invariants = machine.invariants
@@ -201,11 +201,11 @@ class Process:
         self.deadlines = DeadlineWheel(self.loop, machine.clock.monotonic)
         self.log = Log(self.world, machine.name)
         self.steps_left: int | None = None
-        """Raft steps until this process dies; None: it doesn't."""
+        """The number of Raft steps until this process crashes, or None if no crash is scheduled."""
         self.spools = 0
         """Number of received databases that were stored in files."""
         self.on_end: list[Callable[[], None]] = []
-        """Breaks this process's connections."""
+        """Callbacks that break this process's connections when it ends."""
         self.open_calls: dict[Any, Callable[[], None]] = {}
         """Open client calls, with a function that breaks each of them."""
         self.member_id = 0
@@ -304,8 +304,8 @@ class Process:
         return NewCluster(machine.name, urls, TOKEN, cluster, join=self._join if joins else None)
 
     def _join(self) -> JoinedCluster:
-        """Cluster data for a new member, from the first member that responds (spec/cluster.md
-        §2.2)."""
+        """Fetch the cluster's data for a new member from the first member that responds
+        (spec/cluster.md §2.2)."""
         for name in sorted(self.fabric.processes):
             other = self.fabric.processes[name]
             if (name, self.name) in self.fabric.cut:
@@ -413,7 +413,7 @@ class Process:
         self.exit(f"fatal: {error}", is_expected=self.machine.disk_fault_due)
 
     def on_failure(self, error: BaseException) -> None:
-        """An unhandled exception ends a server."""
+        """Stop the process, as an unhandled exception stops a real server."""
         if self.machine.disk_fault_due and isinstance(error, FatalError | OSError):
             self.fatal(error)
             return

@@ -37,7 +37,7 @@ Link = tuple[str, str]
 
 @dataclass
 class LinkConditions:
-    """Current behaviour of all links: probabilities, and delays in seconds."""
+    """The current fault probabilities and delays (in seconds) of all links."""
 
     drop: float = 0.0
     duplicate: float = 0.0
@@ -47,7 +47,7 @@ class LinkConditions:
 
 
 class Fabric:
-    """All links and the processes at their ends."""
+    """The simulated network: all links, and the processes at their ends."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -57,7 +57,7 @@ class Fabric:
         self.cut: set[Link] = set()
         self.slow: dict[Link, float] = {}
         self.distance_seconds = 0.0
-        """Added to the delay of each message between two members."""
+        """Extra delay of each message between two members."""
         self.encodes = False
         """Whether raft messages are encoded and decoded."""
         self.processes: dict[str, Process] = {}
@@ -92,10 +92,11 @@ class Fabric:
         for other in self.urls.values():
             self._since[name, other] = self._since[other, name] = self.world.now
 
-    def up_since(self, one: str, other: str) -> float | None:
-        """Since when both directions and the other process have worked; None if they don't."""
-        links = (one, other), (other, one)
-        if other not in self.processes or any(link in self.cut for link in links):
+    def up_since(self, local: str, remote: str) -> float | None:
+        """Return the time since which both link directions and the other process have been up, or
+        None."""
+        links = (local, remote), (remote, local)
+        if remote not in self.processes or any(link in self.cut for link in links):
             return None
         return max(self._since.get(link, 0.0) for link in links)
 
@@ -106,8 +107,8 @@ class Fabric:
         )
 
     def _message_delay(self, link: Link) -> float:
-        """Delay of a whole message. Streams send one small piece at a time (streams.py); with the
-        distance added to each piece, a database transfer would take minutes."""
+        """Return the delay of a whole message, including the distance. Streams (streams.py) don't
+        add the distance to each small chunk, or a database transfer would take minutes."""
         is_between_members = self.distance_seconds and set(link) <= set(self.urls.values())
         return self.delay(link) + (self.distance_seconds if is_between_members else 0.0)
 
@@ -155,7 +156,7 @@ class Fabric:
         process.loop.call_soon(process.receive, source.member_id, messages)
 
     def _lost(self, source: Process, to: int) -> None:
-        """A lost message is often reported to the sender's raft."""
+        """Report a lost message to the sender's Raft node, with some probability."""
         if self.processes.get(source.name) is source and self._rng.random() < 0.5:
             source.loop.call_soon(source.core.member.inbox.report_unreachable, to)
 
@@ -206,7 +207,7 @@ class SimPeer:
         self._process = process
 
     def up(self) -> None:
-        """The simulated network tracks the state of links itself."""
+        """Do nothing: the simulated network tracks the state of links itself."""
 
     def down(self, reason: str) -> None:
         self._process.log.info(f"peer is down: {reason}")
@@ -242,14 +243,16 @@ class SimNetwork:
         self._is_started = True
 
     async def connected(self, count: int) -> None:
-        """Only links that are up soon after the start count."""
+        """Wait for `count` active peers. Blocks forever unless they are up soon after the start."""
         await asyncio.sleep(0.05)
         if self.active_count() < count:
             await asyncio.Event().wait()
 
     def reconcile(self) -> None:
-        own = self.identity.member_id
-        wanted = {m.id: m.peer_urls for m in self._membership.known_members(own) if m.id != own}
+        own_id = self.identity.member_id
+        wanted = {
+            m.id: m.peer_urls for m in self._membership.known_members(own_id) if m.id != own_id
+        }
         for number in [number for number in self._peers if number not in wanted]:
             del self._peers[number]
         for number, urls in wanted.items():
@@ -273,7 +276,8 @@ class SimNetwork:
             raise PeerRequestRejected(403, "cannot process message from removed member")
 
     def receive(self, message: Message, size_bytes: int = 0) -> None:
-        """Take a message that arrived with a database; all others use `Fabric.send_raft`."""
+        """Receive a message that arrived with a database. All others go through
+        `Fabric.send_raft`."""
         assert message.snapshot is not None
         process = self._process
         name = f"snapshot {message.snapshot.index}:{message.snapshot.term}"
@@ -330,8 +334,8 @@ class SimNetwork:
 
 
 class SimHttpClient(HttpClient):
-    """Sends streams through the real HTTP client. Short requests to peer ports bypass it and arrive
-    complete."""
+    """An HTTP client for peer ports. Streams use the real client; short requests bypass it and
+    arrive in one piece."""
 
     def __init__(self, process: Process) -> None:
         super().__init__(process.loop)
@@ -353,7 +357,7 @@ class SimHttpClient(HttpClient):
         if name is None:
             raise PeerUnreachable(f"dial {url}: connection refused")
         future: asyncio.Future[PeerResponse] = process.loop.create_future()
-        there, back = (process.name, name), (name, process.name)
+        outbound, inbound = (process.name, name), (name, process.name)
 
         def settle(answer: PeerResponse | PeerUnreachable) -> None:
             if future.done():
@@ -365,7 +369,7 @@ class SimHttpClient(HttpClient):
 
         def refused() -> None:
             unreachable = PeerUnreachable(f"dial {url}: refused")
-            fabric.answer(back, process.loop, settle, unreachable)
+            fabric.answer(inbound, process.loop, settle, unreachable)
 
         lower = {key.lower(): value for key, value in (headers or {}).items()}
         request = HttpRequest(method, path, "", lower, body, Remote("sim"))
@@ -374,11 +378,11 @@ class SimHttpClient(HttpClient):
             def reply(response: HttpResponse) -> None:
                 assert isinstance(response.body, bytes)
                 answer = PeerResponse(response.status, response.headers, response.body)
-                fabric.answer(back, process.loop, settle, answer)
+                fabric.answer(inbound, process.loop, settle, answer)
 
             other.serve_http(request, reply)
 
-        fabric.connect(there, serve, refused)
+        fabric.connect(outbound, serve, refused)
         try:
             async with asyncio.timeout(min(timeout_seconds, 7.0)):
                 return await future
@@ -387,17 +391,18 @@ class SimHttpClient(HttpClient):
 
 
 def split(rng: random.Random, names: Sequence[str]) -> set[Link]:
-    """The links cut by a partition: two sides, one isolated member, one direction, or a bridge."""
+    """Choose the links that a partition cuts: two sides, one isolated member, one direction, or a
+    bridge."""
     kind = rng.random()
     if kind < 0.45:
         side = set(rng.sample(list(names), rng.randint(1, max(1, len(names) // 2))))
         return {(a, b) for a in names for b in names if (a in side) != (b in side)}
     if kind < 0.65:
-        one = rng.choice(list(names))
-        others = [name for name in names if name != one]
+        chosen = rng.choice(list(names))
+        others = [name for name in names if name != chosen]
         if rng.random() < 0.5:
-            return {(one, other) for other in others}
-        return {(other, one) for other in others}
+            return {(chosen, other) for other in others}
+        return {(other, chosen) for other in others}
     if kind < 0.85:
         pairs = [(a, b) for a in names for b in names if a != b]
         return set(rng.sample(pairs, rng.randint(1, max(1, len(pairs) // 2))))

@@ -7,7 +7,7 @@ from typing import Any
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.sim.calls import StreamPipe
-from tests.support.sim.clients import Caller
+from tests.support.sim.clients import Caller, ClientContext
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import Profile
 from tests.support.sim.leases import KEEP_ALIVE
@@ -19,7 +19,8 @@ WAIT_SECONDS = 30.0
 
 
 class Scripted:
-    """A running cluster with a leader, and one client."""
+    """A running simulated cluster with a leader and one client, which a test drives step by
+    step."""
 
     def __init__(self, size: int = 3, seed: int = 1, **settings: Any) -> None:
         profile = Profile(size, (), Settings(**settings), 1, 3, 1.0, False)
@@ -27,7 +28,8 @@ class Scripted:
         self.world = self.cluster.world
         self.fabric = self.cluster.fabric
         cluster = self.cluster
-        self.client = Caller(cluster.world, cluster.fabric, cluster.loop, "c0", cluster.history)
+        context = ClientContext(cluster.world, cluster.fabric, cluster.loop, cluster.history)
+        self.client = Caller(context, "c0")
         for machine in self.machines:
             machine.start()
         self.until(lambda: all(p.is_serving for p in cluster.processes()))

@@ -35,7 +35,7 @@ class End(asyncio.Transport):
     """One end of a connection. Owner: its process's loop."""
 
     def __init__(self, process: Process, link: Link, sizes: Sizes) -> None:
-        """`link` leads from this end to the other."""
+        """Create one end. `link` leads from this end to the other."""
         super().__init__({"peername": (link[1], 0)})
         self.other: End
         self._process = process
@@ -101,7 +101,7 @@ class End(asyncio.Transport):
         if self._is_over or self._loop.is_dead:
             return
         self._unsent.clear()
-        self._say(self.other._reset)
+        self._send_control(self.other._reset)
         self._lose(None)
 
     # -- sending
@@ -113,7 +113,7 @@ class End(asyncio.Transport):
         if not self._unsent:
             if self._is_closing and not self._is_half_closed:
                 self._is_half_closed = True
-                self._say(self.other._ended)
+                self._send_control(self.other._ended)
                 self._lose(None)
             return
         room = self._sizes.unread_bytes_max - len(self.other._unread)
@@ -154,13 +154,14 @@ class End(asyncio.Transport):
         if not self._is_over:
             self._protocol.resume_writing()
 
-    def _say(self, what: Callable[[], None], attempt: int = 0) -> None:
-        """Send an event of the connection itself, retransmitted by the kernel."""
-        self._world.call_later(self._delay(), self._fabric, self._said, what, attempt)
+    def _send_control(self, what: Callable[[], None], attempt: int = 0) -> None:
+        """Send a connection event, such as a close or a reset. The kernel retransmits it if it is
+        lost."""
+        self._world.call_later(self._delay(), self._fabric, self._deliver_control, what, attempt)
 
-    def _said(self, what: Callable[[], None], attempt: int) -> None:
+    def _deliver_control(self, what: Callable[[], None], attempt: int) -> None:
         if self._link in self._fabric.cut:
-            self._retry(attempt, self._said, what)
+            self._retry(attempt, self._deliver_control, what)
         else:
             self.other._loop.call_soon(what)
 
@@ -204,43 +205,43 @@ class End(asyncio.Transport):
     def _process_ended(self) -> None:
         self._is_gone = True
         if self._fabric.stream_rng.random() < self._fabric.close_notice_chance:
-            self._say(self.other._reset)
+            self._send_control(self.other._reset)
 
 
 async def dial(process: Process, factory: Factory, host: str) -> tuple[End, asyncio.BaseProtocol]:
     """Replaces `loop.create_connection`. Raises OSError if the port is closed; waits while a link
     is cut."""
     fabric, loop = process.fabric, process.loop
-    made: asyncio.Future[End] = loop.create_future()
-    there, back = (process.name, host), (host, process.name)
+    future: asyncio.Future[End] = loop.create_future()
+    outbound, inbound = (process.name, host), (host, process.name)
     if host not in fabric.urls.values():
         raise OSError(f"no address for {host}")
 
     def connected(near: End) -> None:
-        if made.done():
+        if future.done():
             near.abort()
         else:
-            made.set_result(near)
+            future.set_result(near)
 
     def refuse() -> None:
-        if not made.done():
-            made.set_exception(ConnectionRefusedError("connection refused"))
+        if not future.done():
+            future.set_exception(ConnectionRefusedError("connection refused"))
 
     def serve(other: Process) -> None:
         if loop.is_dead:
             return
         if other.loop.accept is None:
-            fabric.answer(back, loop, refuse)
+            fabric.answer(inbound, loop, refuse)
             return
         sizes = Sizes(fabric.stream_rng)
-        near, far = End(process, there, sizes), End(other, back, sizes)
+        near, far = End(process, outbound, sizes), End(other, inbound, sizes)
         near.other, far.other = far, near
         far.set_protocol(other.loop.accept())
         far.get_protocol().connection_made(far)
-        fabric.answer(back, loop, connected, near)
+        fabric.answer(inbound, loop, connected, near)
 
-    fabric.connect(there, serve, lambda: fabric.answer(back, loop, refuse))
-    near = await made
+    fabric.connect(outbound, serve, lambda: fabric.answer(inbound, loop, refuse))
+    near = await future
     protocol = factory()
     near.set_protocol(protocol)
     protocol.connection_made(near)

@@ -1,4 +1,5 @@
-"""Sizes above which the server works in steps. A run has few keys, so its seed may lower them."""
+"""Lowers the sizes above which the server splits work into steps. A run has too few keys to reach
+the real ones."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ CHOICES = {
     "member.applying.apply_loop.LONG_DELETES_MAX": (1, 3, 64),
     "member.applying.apply_loop.DELETION_PAUSE_SECONDS": (0.001, 0.05, 0.5),
 }
-"""These constants aren't `Final`, which would compile their values in."""
+"""The values that a seed may choose for each constant. The constants must not be `Final`, or the
+compiler would inline them."""
 
 Thresholds = tuple[tuple[str, float], ...]
 

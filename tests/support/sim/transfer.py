@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from tests.support.sim.machine import Process
 
 LIMITS = TransferLimits(stall_seconds=3.0, response_seconds=5.0, log_hold_seconds=5.0)
-"""The real limits are minutes; these fit a run of one minute."""
+"""Timeouts that fit a run of one minute. The real ones are several minutes."""
 PORT_LIMITS = TransportLimits(stream_window_bytes=8192)
-"""Small, so that a body has to wait for its reader."""
+"""A small flow-control window, so that a request body has to wait for its reader."""
 
 
 class Transfers:
@@ -92,11 +92,11 @@ class Transfers:
     def listen(self, app: PeerApp) -> None:
         """Open the peer port."""
         server = Server(
-            (), app, PORT_LIMITS, self._tell, wants_body_stream=wants_body_stream, kind="peer"
+            (), app, PORT_LIMITS, self._log_line, wants_body_stream=wants_body_stream, kind="peer"
         )
         self._process.loop.accept = Acceptor(server.context)
 
-    def _tell(self, level: str, message: str, fields: dict[str, Any]) -> None:
+    def _log_line(self, level: str, message: str, fields: dict[str, Any]) -> None:
         """Log a line. A failed request handler is a violation unless the disk has failed."""
         error = fields.get("exc")
         if error is not None and not isinstance(error, OSError | FatalError):
@@ -109,7 +109,7 @@ class Transfers:
 
 
 class SimThread(Executor):
-    """Replaces an executor with one thread: jobs run in order, each in the disk's time."""
+    """Replaces a single-threaded executor. Jobs run in order, and each takes the disk's latency."""
 
     def __init__(self, loop: SimLoop, latency: Latency) -> None:
         self._loop = loop
@@ -160,7 +160,7 @@ class SimThread(Executor):
         self._begin()
 
     def crash(self, fs: SimFs, rng: random.Random) -> None:
-        """Stop in the middle of the current job, after some of its system calls."""
+        """Simulate a crash in the middle of the current job, after some of its system calls."""
         if self._is_busy and self._jobs and not self._is_running and rng.random() < 0.5:
             fs.crash_at = fs.calls + rng.randint(1, 4)
             with suppress(Crash, Death, Exception):

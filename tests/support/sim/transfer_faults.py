@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 Later = Callable[[float, Callable[[], None]], None]
 Restart = Callable[["Machine", float], None]
 SHARE = 0.6
-"""Share of the seeds with snapshots that have these faults."""
+"""The fraction of the seeds with snapshots that get these faults."""
 
 
 class TransferFaults:

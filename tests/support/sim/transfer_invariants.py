@@ -14,9 +14,10 @@ if TYPE_CHECKING:
     from tests.support.sim.machine import Process
 
 SECONDS_MAX = 13.0
-"""Longest transfer without faults: both stall limits, the response and a slow disk."""
-Way = tuple[str, int]
-"""The label of the sending process, and the receiver's ID."""
+"""The maximum duration of a transfer without faults: both stall limits, the response and a slow
+disk."""
+Route = tuple[str, int]
+"""Identifies a transfer route: the label of the sending process and the receiver's member ID."""
 
 
 class WatchedInbox:
@@ -36,26 +37,26 @@ class WatchedInbox:
 
 
 class TransferInvariants:
-    """Owner: the run."""
+    """Checks the invariants of database transfers on all members of one run."""
 
     def __init__(self, world: World) -> None:
         self.ended = Counter[bool]()
         """Number of reported transfers, by success."""
         self._world = world
-        self._open: dict[Way, deque[float]] = {}
+        self._open: dict[Route, deque[float]] = {}
         """Start times of transfers that were not reported yet."""
-        self._taken = Counter[Way]()
+        self._taken = Counter[Route]()
         """Transfers that the receiver passed to raft, minus those reported."""
 
     def died(self, process: Process) -> None:
-        for way in [way for way in self._open if way[0] == process.life]:
-            del self._open[way]
+        for route in [route for route in self._open if route[0] == process.label]:
+            del self._open[route]
 
     def sent(self, process: Process, message: Message) -> None:
-        way = process.life, message.to
-        began = self._open.setdefault(way, deque())
+        route = process.label, message.to
+        began = self._open.setdefault(route, deque())
         if not began:
-            self._taken[way] = 0
+            self._taken[route] = 0
         began.append(self._world.now)
 
     def received(self, process: Process, message: Message) -> None:
@@ -74,11 +75,11 @@ class TransferInvariants:
             )
         sender = process.fabric.processes.get(process.fabric.names.get(message.from_, ""))
         if sender is not None:
-            self._taken[sender.life, process.member_id] += 1
+            self._taken[sender.label, process.member_id] += 1
 
     def reported(self, process: Process, member: int, is_success: bool) -> None:
-        way = process.life, member
-        began = self._open.get(way)
+        route = process.label, member
+        began = self._open.get(route)
         if not began:
             raise Violation(f"{process.name} reports a database for {member:x} that is not sent")
         began.popleft()
@@ -86,15 +87,15 @@ class TransferInvariants:
         name = process.fabric.names.get(member, "")
         self._world.trace(process.name, f"database for {name} ended: {is_success}")
         if is_success:
-            if not self._taken[way]:
+            if not self._taken[route]:
                 raise Violation(f"{process.name} reports a database that {name} has not taken")
-            self._taken[way] -= 1
+            self._taken[route] -= 1
 
-    def faults(self, well_since: float) -> list[str]:
-        """Transfers that were never reported to raft."""
+    def faults(self, healed_at: float) -> list[str]:
+        """Return a violation for each transfer whose result was never reported to Raft."""
         before = self._world.now - SECONDS_MAX
         return [
-            f"{life} has been sending a database to {to:x} since {began[0]:.1f}"
-            for (life, to), began in self._open.items()
-            if began and max(began[0], well_since) < before
+            f"{label} has been sending a database to {to:x} since {began[0]:.1f}"
+            for (label, to), began in self._open.items()
+            if began and max(began[0], healed_at) < before
         ]

@@ -1,5 +1,5 @@
-"""Users with authentication enabled: an operator changes rights, passwords and users continuously,
-and clients log in and send allowed and forbidden requests (spec/auth.md).
+"""Clients of runs with authentication. An operator keeps changing permissions, passwords and users,
+while other clients log in and send allowed and forbidden requests (spec/auth.md).
 
 All other clients use root's certificate. No role ever gets access to the key `Z`.
 """
@@ -7,7 +7,6 @@ All other clients use root's certificate. No role ever gets access to the key `Z
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,10 +14,8 @@ from kvserver import errors
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.sim.auth_invariants import AuthInvariants
-from tests.support.sim.clients import Caller, History
-from tests.support.sim.loop import SimLoop
-from tests.support.sim.network import Fabric
-from tests.support.sim.world import Violation, World
+from tests.support.sim.clients import Caller, ClientContext
+from tests.support.sim.world import Violation
 
 USERS = ("alice", "bob")
 ROLES = {"ra": (b"a/", b"a0"), "rb": (b"b/", b"b0")}
@@ -32,46 +29,38 @@ READWRITE = auth_pb2.Permission.READWRITE
 class Accounts:
     """The state of all accounts, as far as the operator knows it."""
 
-    given: dict[str, list[str]] = field(default_factory=lambda: {name: [] for name in USERS})
-    """Passwords that a user may have had."""
+    passwords: dict[str, list[str]] = field(default_factory=lambda: {name: [] for name in USERS})
+    """For each user, all passwords that it may have had."""
     replaced: dict[str, float] = field(default_factory=dict)
-    """Replaced passwords, and since when they are certainly invalid."""
+    """For each replaced password, the time since which it is certainly invalid."""
     dropped: dict[str, list[tuple[float, float]]] = field(
         default_factory=lambda: {name: [] for name in USERS}
     )
-    """When a change that invalidates all tokens of a user was sent, and when acknowledged."""
+    """For each user, the send and acknowledgement times of changes that invalidate all its
+    tokens."""
     logins: int = 0
     allowed: int = 0
     denied: int = 0
     _certain: dict[str, list[str]] = field(default_factory=lambda: {name: [] for name in USERS})
 
-    def note(self, user: str, password: str, asked: float, now: float, *, is_first: bool) -> None:
+    def note(self, user: str, password: str, sent_at: float, now: float, *, is_first: bool) -> None:
         """Record an acknowledged password change, or a deletion if there is no password. A request
         that was sent more than once may still be applied again."""
         for old in self._certain[user]:
             self.replaced.setdefault(old, now)
         self._certain[user] = [password] if password and is_first else []
-        self.dropped[user].append((asked, now))
+        self.dropped[user].append((sent_at, now))
 
-    def is_over(self, user: str, token_since: float, asked: float) -> bool:
-        """Whether a token issued at `token_since` must be invalid for a request sent at `asked`."""
-        return any(token_since < begin and end < asked for begin, end in self.dropped[user])
+    def must_be_invalid(self, user: str, token_since: float, sent_at: float) -> bool:
+        """Whether a token issued at `token_since` must be invalid at the time `sent_at`."""
+        return any(token_since < begin and end < sent_at for begin, end in self.dropped[user])
 
 
 class Operator(Caller):
     """Enables authentication, then makes one change after another."""
 
-    def __init__(
-        self,
-        world: World,
-        fabric: Fabric,
-        loop: SimLoop,
-        name: str,
-        history: History,
-        targets: Callable[[], list[str]],
-        accounts: Accounts,
-    ) -> None:
-        super().__init__(world, fabric, loop, name, history, targets)
+    def __init__(self, context: ClientContext, name: str, accounts: Accounts) -> None:
+        super().__init__(context, name)
         self._accounts = accounts
         self._passwords = 0
         self.changes = 0
@@ -109,16 +98,16 @@ class Operator(Caller):
 
     async def _make_user(self, user: str, role: str) -> None:
         password = self._password(user)
-        asked = self.world.now
+        sent_at = self.world.now
         times = await self._settle(rpc.AuthUserAddRequest(name=user, password=password))
         if times:
-            self._accounts.note(user, password, asked, self.world.now, is_first=times == 1)
+            self._accounts.note(user, password, sent_at, self.world.now, is_first=times == 1)
         await self._settle(rpc.AuthUserGrantRoleRequest(user=user, role=role))
 
     def _password(self, user: str) -> str:
         self._passwords += 1
         password = f"{user}-{self._passwords}"
-        self._accounts.given[user].append(password)
+        self._accounts.passwords[user].append(password)
         return password
 
     async def _change(self) -> None:
@@ -127,15 +116,15 @@ class Operator(Caller):
         pick = rng.random()
         if pick < 0.2:
             password = self._password(user)
-            asked = self.world.now
+            sent_at = self.world.now
             change = rpc.AuthUserChangePasswordRequest(name=user, password=password)
             times = await self._settle(change)
             if times:
-                self._accounts.note(user, password, asked, self.world.now, is_first=times == 1)
+                self._accounts.note(user, password, sent_at, self.world.now, is_first=times == 1)
         elif pick < 0.35:
-            asked = self.world.now
+            sent_at = self.world.now
             if await self._settle(rpc.AuthUserDeleteRequest(name=user)):
-                self._accounts.note(user, "", asked, self.world.now, is_first=False)
+                self._accounts.note(user, "", sent_at, self.world.now, is_first=False)
             await asyncio.sleep(rng.uniform(0, 1))
             await self._make_user(user, role)
         elif pick < 0.5:
@@ -164,22 +153,19 @@ class User(Caller):
 
     def __init__(
         self,
-        world: World,
-        fabric: Fabric,
-        loop: SimLoop,
+        context: ClientContext,
         name: str,
-        history: History,
-        targets: Callable[[], list[str]],
         user: str,
         accounts: Accounts,
         invariants: AuthInvariants,
     ) -> None:
-        super().__init__(world, fabric, loop, name, history, targets)
+        super().__init__(context, name)
         self._user = user
         self._accounts = accounts
         self._invariants = invariants
         self._tokens: list[tuple[str, float, int]] = []
-        """The latest is last; each with the time of the response and its revision."""
+        """The user's tokens, oldest first, each with the time and revision of its login
+        response."""
         self._is_logged_in = False
         self._count = 0
 
@@ -198,32 +184,32 @@ class User(Caller):
         return self._is_logged_in
 
     async def _log_in(self) -> None:
-        given = self._accounts.given[self._user]
-        if not given:
+        passwords = self._accounts.passwords[self._user]
+        if not passwords:
             return
         pick = self.rng.random()
-        password = given[-1] if pick < 0.7 else self.rng.choice(given)
+        password = passwords[-1] if pick < 0.7 else self.rng.choice(passwords)
         if pick > 0.95:
             password = "never given"
         self.token = ""
-        asked = self.world.now
+        sent_at = self.world.now
         request = rpc.AuthenticateRequest(name=self._user, password=password)
         answer = await self.ask(self.rng.choice(self._targets()), request)
         if not isinstance(answer, rpc.AuthenticateResponse):
             return
-        if password not in given or self._accounts.replaced.get(password, asked) < asked:
+        if password not in passwords or self._accounts.replaced.get(password, sent_at) < sent_at:
             raise Violation(f"{self.name} logs in as {self._user} with password {password!r}")
         self._accounts.logins += 1
-        self._invariants.tokens[answer.token] = self._user, asked
-        made = answer.token, self.world.now, answer.header.revision
-        self._tokens = [*self._tokens, made][-TOKENS_KEPT:]
+        self._invariants.tokens[answer.token] = self._user, sent_at
+        issued = answer.token, self.world.now, answer.header.revision
+        self._tokens = [*self._tokens, issued][-TOKENS_KEPT:]
         self._is_logged_in = True
 
     async def _work(self) -> None:
         is_newest = self.rng.random() < 0.75
         used = self._tokens[-1] if is_newest else self.rng.choice(self._tokens)
         self.token, since, revision = used
-        asked = self.world.now
+        sent_at = self.world.now
         request, is_forbidden = self._request()
         answer = await self.ask(self.rng.choice(self._targets()), request)
         if self.token != used[0]:  # the call was repeated with a new one
@@ -234,15 +220,15 @@ class User(Caller):
             return
         self._accounts.allowed += 1
         is_local = isinstance(request, rpc.RangeRequest) and request.serializable
-        # A lagging member may not have applied that authentication is enabled. As in etcd, it
-        # checks a serializable read by its own state. It has applied it at the log-in's revision.
+        # A lagging member may not know yet that authentication is enabled, and checks a
+        # serializable read against its own state, as in etcd. At the login's revision it must know.
         if is_forbidden and not (is_local and answer.header.revision <= revision):
             raise Violation(f"{self.name} as {self._user} is allowed {request}")
-        if not is_local and self._accounts.is_over(self._user, since, asked):
+        if not is_local and self._accounts.must_be_invalid(self._user, since, sent_at):
             raise Violation(f"{self.name}: invalid token {self.token} is accepted for {request}")
 
     def _request(self) -> tuple[Any, bool]:
-        """A random request, and whether it must always be rejected."""
+        """Return a random request, and whether it must always be rejected."""
         rng = self.rng
         key = Z + b"0" if rng.random() < 0.15 else rng.choice(KEYS)
         pick = rng.random()

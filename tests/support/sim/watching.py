@@ -1,4 +1,4 @@
-"""Clients that watch, lose their streams and resume."""
+"""Simulated clients that watch keys, lose their streams and resume."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class ResumingWatch:
         compacted: Callable[[], int],
         start: int = 0,
     ) -> None:
-        """`compacted()` returns the compact revision, for watchers that start in the past. `start`
-        is the revision of the first watcher."""
+        """Create a watch that starts at revision `start`. `compacted()` returns the compact
+        revision, for watchers that start in the past."""
         self.world = world
         self.fabric = fabric
         self.loop = loop
@@ -37,7 +37,8 @@ class ResumingWatch:
         self.rng: random.Random = world.rng(name)
         self.is_stopped = False
         self.sessions: list[StreamLog] = []
-        """One per stream. Each watcher continues directly after the events of the previous one."""
+        """The log of each stream. Each watcher continues directly after the events of the previous
+        one."""
         self.events = 0
         self._targets = targets
         self._compacted = compacted

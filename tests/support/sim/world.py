@@ -16,15 +16,16 @@ from heapq import heappop, heappush
 from typing import Any
 
 STEPS_MAX = 20_000_000
-"""Maximum number of callbacks of a run; more mean an endless loop."""
+"""The maximum number of callbacks in a run. More indicate an endless loop."""
 
 
 class Death(BaseException):
-    """Ends the running process immediately. Not an Exception, so that no code handles it."""
+    """Ends the running process immediately. It is not an `Exception`, so that no code under test
+    catches it."""
 
 
 class Violation(AssertionError):
-    """A check has failed."""
+    """An invariant or a final check of the simulation has failed."""
 
 
 class _Environment:
@@ -56,7 +57,7 @@ class Handle:
 
 
 class World:
-    """Owner: the run."""
+    """The simulated clock, the queue of callbacks and the trace of one run."""
 
     def __init__(self, seed: int, *, keeps_trace: bool = False) -> None:
         self.seed = seed
@@ -71,7 +72,8 @@ class World:
         self._sequence = 0
 
     def rng(self, purpose: str) -> random.Random:
-        """A separate random source for each purpose, so that they don't affect each other."""
+        """Return a separate random generator for each purpose, so that they don't affect each
+        other."""
         return random.Random(f"{self.seed}/{purpose}")
 
     # -- events

@@ -83,14 +83,14 @@ def replay_command(seed: int, seconds: float) -> str:
 
 
 def explain(seed: int, seconds: float, failure: str) -> str:
-    """The text printed for a failure: the violation, the end of the trace, the replay command."""
+    """Format a failure: the violation, the end of the trace and the command that replays it."""
     again, lines, _ = replay(seed, seconds)
     tail = "\n".join(lines[-TRACE_LINES:])
     doubt = "" if again else "\n(the replay did not fail: the run is not deterministic)"
     return f"{tail}\n\nseed {seed}: {failure}{doubt}\nreplay: {replay_command(seed, seconds)}"
 
 
-def hunt(arguments: argparse.Namespace) -> int:
+def run_seeds(arguments: argparse.Namespace) -> int:
     """Run seeds until the limit is reached or Ctrl-C is pressed; returns the number of failures.
 
     Runs that are in progress at the end are abandoned.
@@ -123,7 +123,7 @@ def hunt(arguments: argparse.Namespace) -> int:
 
 @dataclass
 class EventCounts:
-    """The results of a hunt so far."""
+    """Totals over all runs so far."""
 
     first_seed: int
     runs: int = 0
@@ -161,8 +161,8 @@ def _report(outcome: Outcome, arguments: argparse.Namespace) -> None:
 
 
 def _workers(count: int) -> Pool:
-    """Processes that Ctrl-C doesn't interrupt, although it reaches all processes of the terminal:
-    they inherit the blocked signal, and the hunt ends them."""
+    """Start worker processes with SIGINT blocked. Ctrl-C reaches all processes of the terminal, but
+    only the parent should handle it and stop the workers."""
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         return multiprocessing.Pool(count, maxtasksperchild=50)
@@ -181,7 +181,7 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=0, help="run this many seeds")
     parser.add_argument("--first", type=int, help="first seed of many; default: a random one")
     parser.add_argument("--seconds", type=float, default=SECONDS, help="simulated, of each run")
-    parser.add_argument("--jobs", type=int, default=1, help="processes of a hunt")
+    parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
     parser.add_argument("--go-on", action="store_true", help="continue after a failing seed")
     parser.add_argument("--failures", type=Path, default=FAILURES, help="file for failing seeds")
     arguments = parser.parse_args()
@@ -192,7 +192,7 @@ def main() -> int:
         return bool(failure)
     if not arguments.minutes and not arguments.runs:
         parser.error("one of --seed, --minutes and --runs is needed")
-    return bool(hunt(arguments))
+    return bool(run_seeds(arguments))
 
 
 if __name__ == "__main__":

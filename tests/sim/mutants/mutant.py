@@ -1,4 +1,4 @@
-"""The definition of a mutant."""
+"""Defines `Mutant`: a deliberate bug that the simulator must find."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.sim.faults import Profile, focused
-from tests.support.sim.hunt import Outcome, run_seed
+from tests.support.sim.runner import Outcome, run_seed
 from tests.support.sim.scripted import Scripted
 
 SECONDS = 30.0
@@ -18,11 +18,11 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 @dataclass(frozen=True)
 class Mutant:
-    """A planted bug and how to find it.
+    """A deliberate bug, and how to make the simulator find it.
 
-    Either a `seed` that shows it quickly, with `words` of the resulting violation and the `faults`
-    that it needs (none: those of the seed). Or, for bugs that random faults show too rarely, a
-    `schedule` (tests/sim/schedules.py) that returns whether something went wrong.
+    Most mutants have a `seed` that exposes the bug quickly, `words` from the expected violation,
+    and the `faults` to inject (by default those of the seed). Bugs that random faults expose too
+    rarely have a `schedule` instead (tests/sim/schedules.py).
     """
 
     plant: Plant

@@ -1,4 +1,4 @@
-"""Many simulator runs end in time although some of them are still in progress."""
+"""The simulator's command stops on time, even while runs are in progress."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.etcd_binaries import REPOSITORY
 from tests.support.servers import wait_for_output
-from tests.support.sim import hunt
+from tests.support.sim import runner
 
 pytestmark = pytest.mark.processes
 
@@ -26,17 +26,17 @@ def run_for_ever(*arguments: object) -> None:
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_hunt_ends_during_a_run_when_its_time_is_up(
+def test_simulator_command_abandons_a_run_when_its_time_is_up(
     jobs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hunt, "run_seed", run_for_ever)
+    monkeypatch.setattr(runner, "run_seed", run_for_ever)
     arguments = argparse.Namespace(
         minutes=0.001, runs=0, first=1, seconds=1.0, jobs=jobs, go_on=False, failures=tmp_path / "f"
     )
-    assert hunt.hunt(arguments) == 0
+    assert runner.run_seeds(arguments) == 0
 
 
-def test_hunt_ends_with_a_summary_after_ctrl_c() -> None:
+def test_simulator_command_prints_a_summary_after_ctrl_c() -> None:
     command = [sys.executable, "-m", "tests.support.sim", "--minutes", "60", "--jobs", "2"]
     with subprocess.Popen(
         command,

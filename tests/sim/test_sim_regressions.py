@@ -23,15 +23,15 @@ Make = Callable[..., Scripted]
 
 @pytest.fixture
 def make() -> Iterator[Make]:
-    made: list[Scripted] = []
+    clusters: list[Scripted] = []
 
     def build(**settings: Any) -> Scripted:
-        made.append(Scripted(**settings))
-        return made[-1]
+        clusters.append(Scripted(**settings))
+        return clusters[-1]
 
     yield build
-    for each in made:
-        each.close()
+    for cluster in clusters:
+        cluster.close()
 
 
 def keys_of(scripted: Scripted, target: str) -> list[bytes]:
@@ -40,8 +40,9 @@ def keys_of(scripted: Scripted, target: str) -> list[bytes]:
 
 
 def test_replaced_leader_does_not_expire_leases(make: Make) -> None:
-    """It was paused while a new leader was elected and renewed the lease. When it resumes, its
-    timers run before it learns of the new leader (spec/lease.md E1; found by seed 10)."""
+    """The old leader was paused while a new leader was elected and renewed the lease. When it
+    resumes, its timers run before it learns of the new leader (spec/lease.md E1; found by seed
+    10)."""
     scripted = make()
     old = scripted.leader
     granted = scripted.ask(old.name, rpc.LeaseGrantRequest(TTL=3))
@@ -77,14 +78,14 @@ def test_paused_leader_confirms_its_leadership_before_it_continues(make: Make) -
 @pytest.mark.parametrize("is_asked_directly", [True, False])
 @pytest.mark.parametrize("is_renewed", [True, False])
 @pytest.mark.parametrize("is_revoked", [True, False])
-def test_leader_answers_lease_requests_up_to_its_early_commits(
+def test_leader_answers_lease_requests_only_after_applying_early_commits(
     make: Make, is_revoked: bool, is_renewed: bool, is_asked_directly: bool
 ) -> None:
     """A follower may know that a lease was granted or revoked before its leader (spec/lease.md
     K7)."""
     scripted = make()
     leader, (by, third) = scripted.leader, scripted.followers
-    asked = leader if is_asked_directly else third
+    receiver = leader if is_asked_directly else third
     if is_revoked:
         lease_id = scripted.ask(leader.name, rpc.LeaseGrantRequest(TTL=60)).ID
         scripted.run(1.0)
@@ -93,17 +94,20 @@ def test_leader_answers_lease_requests_up_to_its_early_commits(
         request = rpc.LeaseGrantRequest(TTL=60)
         lease_id = ask_with_only_an_early_commit_hint(scripted, by, request).ID
     if is_renewed:
-        answers = scripted.renew(asked.name, lease_id)
+        answers = scripted.renew(receiver.name, lease_id)
         scripted.until(lambda: bool(answers))
         assert answers == [0 if is_revoked else 60]
     else:
-        left = scripted.ask(asked.name, rpc.LeaseTimeToLiveRequest(ID=lease_id))
+        left = scripted.ask(receiver.name, rpc.LeaseTimeToLiveRequest(ID=lease_id))
         assert (left.TTL == -1) is is_revoked
 
 
 @pytest.mark.parametrize("is_reached", [True, False])
-def test_write_during_a_leadership_transfer_waits_for_its_end(make: Make, is_reached: bool) -> None:
-    """The new leader applies it, or the old one after giving up the transfer (spec/kv.md E6)."""
+def test_write_during_a_leadership_transfer_waits_until_the_transfer_ends(
+    make: Make, is_reached: bool
+) -> None:
+    """The new leader applies the write, or the old one does after aborting the transfer
+    (spec/kv.md E6)."""
     scripted = make()
     old, target = scripted.leader, scripted.followers[0]
     if not is_reached:
@@ -121,11 +125,11 @@ def test_write_during_a_leadership_transfer_waits_for_its_end(make: Make, is_rea
 
 @pytest.mark.parametrize("is_reached", [True, False])
 @pytest.mark.parametrize("is_target", [True, False])
-def test_forwarded_write_during_a_leadership_transfer_waits_for_its_end(
+def test_forwarded_write_during_a_leadership_transfer_waits_until_the_transfer_ends(
     make: Make, is_reached: bool, is_target: bool
 ) -> None:
-    """It is forwarded to the new leader, or applied by the old one in the end. The member that
-    forwarded it gives up only if it reaches neither (spec/kv.md E5, E6)."""
+    """The write goes to the new leader, or the old one finally applies it. The forwarding member
+    gives up only if it reaches neither (spec/kv.md E5, E6)."""
     scripted = make()
     old = scripted.leader
     target, other = scripted.followers
@@ -140,11 +144,14 @@ def test_forwarded_write_during_a_leadership_transfer_waits_for_its_end(
     assert answered == []
     if is_reached:
         scripted.heal()
-        giver, taker = old.core.member, target.core.member
+        old_member, target_member = old.core.member, target.core.member
         last_word = Message(
-            MessageType.TIMEOUT_NOW, taker.member_id, giver.member_id, giver.node.term
+            MessageType.TIMEOUT_NOW,
+            target_member.member_id,
+            old_member.member_id,
+            old_member.node.term,
         )
-        taker.inbox.receive([last_word])
+        target_member.inbox.receive([last_word])
     scripted.until(lambda: not held)
     scripted.heal()
     scripted.until(lambda: bool(answered))
@@ -155,8 +162,8 @@ def test_forwarded_write_during_a_leadership_transfer_waits_for_its_end(
 def test_lease_expired_during_a_leadership_transfer_is_not_revoked_by_the_next_leader(
     make: Make,
 ) -> None:
-    """A lease expired while its leader was transferring leadership. The next leader, where it had
-    been renewed, revoked it (spec/lease.md E1; found by seed 700108)."""
+    """Regression test: a lease expired during a leadership transfer, and the next leader revoked it
+    although it had been renewed there (spec/lease.md E1; found by seed 700108)."""
     scripted = make()
     old, target = scripted.leader, scripted.followers[0]
     granted = scripted.ask(old.name, rpc.LeaseGrantRequest(TTL=60))
@@ -168,10 +175,10 @@ def test_lease_expired_during_a_leadership_transfer_is_not_revoked_by_the_next_l
     answered = scripted.begin(old.name, rpc.PutRequest(key=b"k"))
     scripted.until(lambda: len(member.proposals) == 1)
     request = rpc.LeaseRevokeRequest(ID=granted.ID)
-    told: list[errors.RequestError | None] = []
-    waiter = CallbackWaiter(told.append)
+    results: list[errors.RequestError | None] = []
+    waiter = CallbackWaiter(results.append)
     member.proposals.propose_as_leader(Kind.LEASE_REVOKE, request, waiter, NOBODY)
-    assert told and told[0] is not None
+    assert results and results[0] is not None
     assert len(member.proposals) == 1, "the put is still waiting"
     scripted.heal()
     scripted.until(lambda: bool(answered))
@@ -180,7 +187,7 @@ def test_lease_expired_during_a_leadership_transfer_is_not_revoked_by_the_next_l
 
 
 @pytest.mark.parametrize(("size", "write_seconds"), [(1, 0.12), (1, 3.0), (3, 1.2)])
-def test_disk_slower_than_ticks_does_not_prevent_an_election(
+def test_disk_slower_than_the_raft_tick_does_not_prevent_an_election(
     make: Make, size: int, write_seconds: float
 ) -> None:
     """A campaign must not begin while the vote of the previous one is being written."""
@@ -191,7 +198,7 @@ def test_disk_slower_than_ticks_does_not_prevent_an_election(
 
 
 @pytest.mark.parametrize("is_leader", [True, False])
-def test_write_without_response_after_link_was_down_names_the_lost_connection(
+def test_write_timeout_after_a_link_failure_reports_the_lost_connection(
     make: Make, is_leader: bool
 ) -> None:
     """The connections work again when the write times out, but it may have been lost before
@@ -243,7 +250,8 @@ def test_write_forwarded_to_a_dead_leader_fails(make: Make) -> None:
 
 
 def test_rejected_conf_change_does_not_extend_leases(make: Make) -> None:
-    """An empty entry replaces it, like the one at the start of a term (found by seed 901783)."""
+    """An empty entry replaces the rejected change, and looks like the entry at the start of a term
+    (found by seed 901783)."""
     scripted = make()
     leader = scripted.leader
     granted = scripted.ask(leader.name, rpc.LeaseGrantRequest(TTL=60))
@@ -260,7 +268,8 @@ def test_rejected_conf_change_does_not_extend_leases(make: Make) -> None:
 def test_removed_leader_does_not_retry_proposals_endlessly(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It rejects all proposals until it ends, including its own (found by seed 9001850)."""
+    """A removed leader rejects all proposals until it exits, including its own (found by seed
+    9001850)."""
     scripted = make(is_strict=False)
     leader = scripted.leader
     cluster, member = leader.core.cluster, leader.core.member
@@ -281,7 +290,8 @@ def test_removed_leader_does_not_retry_proposals_endlessly(
 def test_last_member_remembers_the_removal_of_the_other_after_a_crash(
     make: Make, seed: int
 ) -> None:
-    """The other member never votes again (found by seed 800357)."""
+    """The removed member never votes again, so the last member must not wait for it (found by seed
+    800357)."""
     scripted = make(size=2, seed=seed, is_strict=False)
     leader, left = scripted.leader, scripted.followers[0]
     member_id = leader.core.member.member_id
@@ -297,7 +307,7 @@ def test_last_member_remembers_the_removal_of_the_other_after_a_crash(
     assert isinstance(answer, rpc.PutResponse)
 
 
-def test_flush_during_a_slice_of_entries_keeps_changes_and_applied_index_together(
+def test_flush_in_the_middle_of_an_apply_batch_keeps_data_and_applied_index_consistent(
     make: Make,
 ) -> None:
     """A physical compaction waits for the disk and is answered in the middle of a slice of entries,
