@@ -1,7 +1,7 @@
-"""The types of fields: each reads its protobuf form into JSON and writes it back.
+"""Codecs that convert field values between protobuf and JSON.
 
-Most types are messages of the table (`messages.py`). Here are the scalars and the messages that
-Go shows in a form of their own, under the names that the table uses for them.
+Most types are messages described by the table (`messages.py`). This module has the scalars and the
+messages with a custom JSON form in Go, under the names that the table uses for them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvserver.wire.fields import BYTES, FIXED64, VARINT, Value, signed, write_fi
 
 
 class Codec(Protocol):
-    """A type of field."""
+    """Converts the values of one field type between protobuf and JSON."""
 
     @property
     def wire_type(self) -> int: ...
@@ -43,7 +43,7 @@ class Simple:
 
 @dataclass(frozen=True, slots=True)
 class Scalar(Simple):
-    """A type whose zero value `omitempty` leaves out."""
+    """The codec of a scalar type, whose zero value `omitempty` omits."""
 
 
 # Scalars
@@ -102,16 +102,16 @@ def write_base64(value: Json) -> bytes:
 
 
 def abbreviated(value: Json) -> str:
-    """A value in an error message."""
+    """Shorten a value for use in an error message."""
     text = compact(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
 
-# Messages with a JSON form of their own
+# Messages with a custom JSON form
 
 
 def _read_raw(data: bytes) -> Json:
-    """`RawExtension`, `FieldsV1` and `JSON`: JSON text inside a message."""
+    """Read a `RawExtension`, `FieldsV1` or `JSON` message, which contains JSON text."""
     text = last_values(data).get(1)
     return parse(read_text(text)) if isinstance(text, bytes) and text else None
 
@@ -137,7 +137,7 @@ def _write_quantity(value: Json) -> bytes:
 
 
 def _read_int_or_string(data: bytes) -> int | str:
-    """The message has a type (0 or 1), a number and a text."""
+    """Read an `IntOrString` message, which has a type (0 or 1), a number and a string."""
     fields = last_values(data)
     kind, number, text = fields.get(1, 0), fields.get(2, 0), fields.get(3, b"")
     if kind == 0 and isinstance(number, int):
@@ -158,7 +158,7 @@ def _write_int_or_string(value: Json) -> bytes:
 
 
 def _read_strings(data: bytes) -> list[str]:
-    """A list that is a message: its items are field 1."""
+    """Read a list of strings that is wrapped in a message as field 1."""
     return [read_text(value) for _, _, value in read_fields(data) if isinstance(value, bytes)]
 
 

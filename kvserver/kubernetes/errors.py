@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 
 class ObjectError(ValueError):
-    """The input is no Kubernetes object that can be read or written; the message says where."""
+    """A Kubernetes object can't be decoded or encoded. The message includes the field's path."""
 
     def __init__(self, reason: str, path: str = "") -> None:
         super().__init__(f"{path}: {reason}" if path else reason)
@@ -15,14 +15,14 @@ class ObjectError(ValueError):
         self.path = path
 
     def within(self, name: str) -> ObjectError:
-        """The same error, seen from the object that contains `name`."""
+        """Return a copy of this error with the field `name` prepended to its path."""
         separator = "." if self.path and not self.path.startswith("[") else ""
         return ObjectError(self.reason, name + separator + self.path)
 
 
 @contextmanager
 def limited_nesting() -> Iterator[None]:
-    """Decorates the functions that follow the nesting of their input."""
+    """Convert a RecursionError caused by deeply nested input into an ObjectError."""
     try:
         yield
     except RecursionError:

@@ -17,15 +17,15 @@ from kvserver.kubernetes.read_fields import read_packed, read_typed
 from kvserver.wire.fields import BYTES, VARINT, Value, write_field
 
 ABSENT: Final = object()
-"""In place of a value that JSON leaves out."""
+"""A marker for a field that is omitted from JSON."""
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A plain scalar."""
+    """A field of a Go struct. This base class handles scalars that are not pointers."""
 
     name: str
-    """In JSON. Empty for an embedded struct, whose fields JSON shows as those of the outer one."""
+    """The name in JSON. Empty for an embedded struct, whose fields appear in the outer object."""
     number: int
     codec: Codec
     omits_empty: bool
@@ -33,16 +33,16 @@ class Field:
 
     @property
     def wire_types(self) -> tuple[int, ...]:
-        """Those in which the field can arrive."""
+        """The wire types that are accepted for this field."""
         return (self.codec.wire_type,)
 
     def read(self, values: Sequence[Value]) -> Json:
-        """The JSON value of the field's occurrences, or ABSENT."""
+        """Convert the field's occurrences in a message to a JSON value, or to ABSENT."""
         value = self.codec.read(values[-1] if values else self._zero())
         return value if value or not self.omits_empty else ABSENT
 
     def write(self, value: Json) -> bytes:
-        """The field with its tag. None stands for a value that JSON does not have."""
+        """Encode the field with its tag. `value` is None if the field is missing from the JSON."""
         return self._tagged(self._zero() if value is None else self.codec.write(value))
 
     def _zero(self) -> Value:
@@ -56,7 +56,7 @@ class Field:
 
 
 class Struct(Field):
-    """A plain struct."""
+    """A field whose type is a struct, not a pointer to one."""
 
     def read(self, values: Sequence[Value]) -> Json:
         value = self.codec.read(values[-1] if values else b"")
@@ -85,11 +85,11 @@ class Bytes(Pointer):
 
 
 class List(Field):
-    """A slice."""
+    """A field whose type is a slice."""
 
     @property
     def wire_types(self) -> tuple[int, ...]:
-        """Readers accept packed numbers, although Kubernetes writes none."""
+        """The accepted wire types. Packed numbers are included, although Kubernetes writes none."""
         return (self.codec.wire_type, BYTES)
 
     def read(self, values: Sequence[Value]) -> Json:

@@ -18,13 +18,13 @@ from typing import Final
 RELEASE: Final = "1.37.3"
 HERE: Final = Path(__file__).parent
 MODULES: Final = ("api", "apimachinery", "apiextensions-apiserver", "client-go", "kube-aggregator")
-"""Modules of k8s.io, which have version 0 where Kubernetes has 1."""
+"""The k8s.io modules to fetch. Their version is 0.x.y for Kubernetes 1.x.y."""
 STORAGE_TESTS: Final = Path("test", "integration", "etcd", "data.go")
 STORED: Final = re.compile(
     r'gvr\("([^"]*)", "[^"]*", "([^"]*)"\): \{.*?ExpectedEtcdPath:\s*"/registry/([^"]*)"',
     re.DOTALL,
 )
-"""The group and name of a resource, and its key up to the namespace or name of an object."""
+"""Matches a resource's group, its name, and its key prefix before the namespace or object name."""
 
 
 def main() -> None:
@@ -37,7 +37,7 @@ def main() -> None:
 
 
 def run_go(program: Path, *arguments: str) -> bytes:
-    """The output of a Go program that uses the modules of the release."""
+    """Run a Go program with the modules of the release and return its output."""
     with TemporaryDirectory() as folder:
         required = "".join(f"require k8s.io/{name} v0{RELEASE[1:]}\n" for name in MODULES)
         Path(folder, "go.mod").write_text(f"module keydeck\n{required}")

@@ -30,7 +30,7 @@ class Embedded(dict[str, Json]):
 
 
 def parse(text: str) -> Json:
-    """Any JSON value. The dict that an object becomes is `Embedded`."""
+    """Parse any JSON value. An object is returned as an `Embedded`."""
     try:
         value = json.loads(text, parse_constant=_reject)
     except json.JSONDecodeError as error:
@@ -49,7 +49,7 @@ def _reject(constant: str) -> None:
 
 
 def compact(value: Json) -> str:
-    """One line, members in their own order."""
+    """Format JSON on one line, keeping the order of object members."""
     if isinstance(value, Embedded) and json.loads(value.source) == value:
         return value.source
     return "".join(_pieces(value, "", "", is_sorted=False))
@@ -57,12 +57,12 @@ def compact(value: Json) -> str:
 
 @limited_nesting()
 def pretty(value: Json) -> str:
-    """What `kubectl get -o json` prints: members by name, indented by four spaces."""
+    """Format JSON like `kubectl get -o json`: sorted by name and indented by four spaces."""
     return "".join(_pieces(value, "\n", KUBECTL_INDENT, is_sorted=True)) + "\n"
 
 
 def _pieces(value: Json, line: str, indent: str, is_sorted: bool) -> Iterator[str]:
-    """`line` is what a new line begins with; empty when there are no lines."""
+    """Yield the pieces of a value's JSON text. `line` starts each new line; empty for one line."""
     if isinstance(value, dict) and value:
         names: Sequence[str] = sorted(value) if is_sorted else list(value)
         colon = ": " if line else ":"
@@ -88,18 +88,20 @@ def _pieces(value: Json, line: str, indent: str, is_sorted: bool) -> Iterator[st
 
 
 def quoted(text: str) -> str:
-    """Go escapes what HTML and JavaScript could misread."""
+    """Quote a string like Go, which also escapes characters that are unsafe in HTML or
+    JavaScript."""
     written: str = encode_basestring(valid_text(text))
     return written.translate(ESCAPED) if NEEDS_ESCAPE.search(written) else written
 
 
 def valid_text(text: str) -> str:
-    """Bytes that are not UTF-8, which `surrogateescape` has kept, become replacement characters."""
+    """Replace invalid UTF-8 bytes, kept by `surrogateescape`, with replacement characters."""
     return UNDECODED.sub("\ufffd", text) if not text.isascii() else text
 
 
 def float_text(number: float) -> str:
-    """Plain digits between 1e-6 and 1e21, else an exponent without leading zeros."""
+    """Format a float like Go: plain digits from 1e-6 to 1e21, otherwise with an unpadded
+    exponent."""
     if not math.isfinite(number):
         raise ObjectError(f"{number} is no JSON number")
     shortest = f"{number!r}"

@@ -1,4 +1,4 @@
-"""Messages of the table: protobuf on one side, JSON with Go's names on the other."""
+"""Converts the Go structs described by the table between protobuf and JSON."""
 
 from __future__ import annotations
 
@@ -18,26 +18,27 @@ TYPE_META: Final = ("kind", "apiVersion")
 
 
 class Message:
-    """A Go struct as the codec of a field."""
+    """The codec of a Go struct."""
 
     wire_type = BYTES
 
     def __init__(
         self, find_fields: Callable[[], Iterable[Field]], type_meta: Mapping[str, str]
     ) -> None:
-        """Fields are looked up at first use, because types refer to each other. `type_meta` is the
-        kind and version that JSON shows and protobuf leaves out; empty unless this is an object."""
+        """Create a codec whose fields are resolved on first use, because types refer to each other.
+        `type_meta` is the kind and version, which only the JSON form has; empty for nested
+        structs."""
         self._find_fields = find_fields
         self._type_meta = type_meta
 
     @cached_property
     def fields(self) -> dict[int, Field]:
-        """By number, in Go's order."""
+        """The fields by protobuf number, in Go's order."""
         return {field.number: field for field in self._find_fields()}
 
     @cached_property
     def names(self) -> dict[str, Field]:
-        """By name in JSON, those of embedded structs included."""
+        """The fields by JSON name, including those of embedded structs."""
         found: dict[str, Field] = {}
         for field in self.fields.values():
             if isinstance(field.codec, Message) and not field.name:
@@ -100,7 +101,7 @@ class Message:
 
 
 def _renamed(content: dict[str, Json], number: int) -> dict[str, Json]:
-    """The fields of an embedded struct; unknown ones say which struct they belong to."""
+    """Return an embedded struct's fields, with its number added to the names of unknown fields."""
     return {
         f"field{number}.{match[1]}" if (match := NAME.fullmatch(name)) else name: value
         for name, value in content.items()

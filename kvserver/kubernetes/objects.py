@@ -23,9 +23,8 @@ ENCRYPTED: Final = b"k8s:enc:"
 
 
 def embedded(data: bytes) -> bytes:
-    """The protobuf form of an object without the bytes around it, such as the key that
-    `etcdctl get` prints before it. Returns `data` if there is none. Raises ObjectError if it is
-    cut off."""
+    """Extract an object's protobuf form from surrounding bytes, such as the key that `etcdctl get`
+    prints. Returns `data` if it contains none. Raises ObjectError if the object is truncated."""
     start = end = data.find(MAGIC)
     if start < 0:
         return data
@@ -36,7 +35,7 @@ def embedded(data: bytes) -> bytes:
 
 
 def type_of(value: bytes) -> tuple[str, str]:
-    """The version and the kind, without reading the whole object. Raises ObjectError."""
+    """Return an object's API version and kind without decoding all of it. Raises ObjectError."""
     if value.startswith(MAGIC):
         start, end = read_extent(value, len(MAGIC))
         return _read_type(value[start:end])
@@ -46,7 +45,7 @@ def type_of(value: bytes) -> tuple[str, str]:
 
 @limited_nesting()
 def decode(value: bytes) -> dict[str, Json]:
-    """The object as `kubectl get -o json` shows it. Raises ObjectError."""
+    """Decode a stored value to the form that `kubectl get -o json` shows. Raises ObjectError."""
     if value.startswith(MAGIC):
         return _read_protobuf(value[len(MAGIC) :])
     if value.startswith(ENCRYPTED):
@@ -63,7 +62,7 @@ def decode(value: bytes) -> dict[str, Json]:
 
 @limited_nesting()
 def encode(content: Mapping[str, Json]) -> bytes:
-    """The value that an apiserver stores for an object. Raises ObjectError."""
+    """Encode an object as an apiserver would store it. Raises ObjectError."""
     version, kind = content.get("apiVersion"), content.get("kind")
     if not (isinstance(version, str) and isinstance(kind, str) and version and kind):
         raise ObjectError("an object has an apiVersion and a kind")

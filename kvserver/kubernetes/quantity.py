@@ -1,7 +1,7 @@
 """Quantities such as `500m`, `1536Mi` and `12e6`, in the canonical form in which they are stored.
 
-The canonical form has no fraction and the largest suffix that needs none. What is smaller than a
-billionth is rounded up to it.
+The canonical form has no fraction and the largest suffix that needs none. Amounts below a
+billionth are rounded up to one billionth.
 https://kubernetes.io/docs/reference/kubernetes-api/common-definitions/quantity/
 """
 
@@ -17,14 +17,14 @@ FORM: Final = re.compile(
     r"([+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+))(?:([KMGTPE]i)|([numkMGTPE]?)|[eE]([+-]?[0-9]{1,4}))"
 )
 BINARY: Final = {"": 0, "Ki": 1, "Mi": 2, "Gi": 3, "Ti": 4, "Pi": 5, "Ei": 6}
-"""Powers of 1024."""
+"""The binary suffixes and their powers of 1024."""
 DECIMAL: Final = {
     "n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18
 }  # fmt: skip
 BINARY_MAX: Final = Decimal(2**63 - 1)
 LEAST: Final = Decimal("1e-9")
 DIGITS_MAX: Final = 4000
-"""Python converts at most 4300 digits between numbers and text."""
+"""The longest accepted quantity. Python converts at most 4300 digits between int and str."""
 EXACT: Final = Context(prec=10_000, rounding=ROUND_UP)
 _TOO_LONG: Final = f"a quantity has at most {DIGITS_MAX} digits"
 
@@ -50,7 +50,8 @@ def to_integer(text: str) -> int:
 
 
 def _parsed(text: str) -> tuple[Decimal, str | None, str | None]:
-    """The amount, and the binary suffix or the exponent that it was written with."""
+    """Parse a quantity into its amount and the binary suffix or exponent that it was written
+    with."""
     if len(text) > DIGITS_MAX:
         raise ObjectError(_TOO_LONG)
     match = FORM.fullmatch(text)
@@ -74,7 +75,7 @@ def _with_suffix(number: int, base: int, suffixes: list[str]) -> str:
 
 
 def _factored(number: int, base: int, power_max: int) -> tuple[int, int]:
-    """`number` as a mantissa and the largest power of `base` that divides it."""
+    """Split `number` into a mantissa and the largest power of `base` that divides it."""
     power = 0
     while number % base == 0 and power < power_max:
         number //= base

@@ -20,12 +20,12 @@ def read_fields(data: bytes) -> list[WireField]:
 
 
 def last_values(data: bytes) -> dict[int, Value]:
-    """By field number. Of a field that is repeated, protobuf uses the last value."""
+    """Return a message's values by field number. If a field is repeated, the last value wins."""
     return {number: value for number, _, value in read_fields(data)}
 
 
 def read_typed(data: bytes, wire_types: Mapping[int, int]) -> list[tuple[int, Value]]:
-    """Numbers and values of the fields of a small message, which must have these wire types."""
+    """Return (number, value) for the fields of a small message, and check their wire types."""
     fields = read_fields(data)
     for number, wire_type, _ in fields:
         if wire_types.get(number, wire_type) != wire_type:

@@ -1,4 +1,4 @@
-"""Where an apiserver stores objects, by the names of resources that `kubectl` accepts."""
+"""Maps the resource names that `kubectl` accepts to the keys that an apiserver uses."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvserver.kubernetes.table import Resource, table
 ETCD_PREFIX: Final = "/registry"
 """The default of an apiserver's option `--etcd-prefix`."""
 DEFINITIONS: Final = "apiextensions.k8s.io/customresourcedefinitions"
-"""The folder of the definitions of custom resources."""
+"""The key folder of the CustomResourceDefinitions."""
 
 
 def find_resource(word: str, definitions: Callable[[], Iterable[Mapping[str, Json]]]) -> Resource:
@@ -44,8 +44,8 @@ def custom_resource(definition: Mapping[str, Json]) -> Resource:
 
 
 def object_key(resource: Resource, prefix: str, namespace: str, name: str) -> str:
-    """The key of an object, or what the keys of several begin with: of one namespace if `name` is
-    empty, of all if `namespace` is empty too."""
+    """Return an object's key. If `name` is empty, return the key prefix of the namespace; if
+    `namespace` is empty too, that of the whole resource."""
     folder = f"{prefix}/{resource.folder}/"
     if resource.is_namespaced and namespace:
         folder += f"{namespace}/"

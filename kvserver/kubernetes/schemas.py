@@ -1,6 +1,6 @@
-"""Three types of CustomResourceDefinitions that are a JSON schema or something else.
+"""Codecs for the three union types in CustomResourceDefinitions: a JSON schema or another value.
 
-Each is a message with both, of which JSON shows the one that is set.
+In protobuf each is a message with both alternatives; JSON shows the one that is set.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvserver.wire.fields import BYTES, VARINT, Value, write_field
 
 @dataclass(frozen=True, slots=True)
 class SchemaOrBool:
-    """`allows` is field 1, the schema field 2."""
+    """The codec of a union of a boolean (`allows`, field 1) and a schema (field 2)."""
 
     schema: Message
     wire_type: int = BYTES
@@ -35,7 +35,7 @@ class SchemaOrBool:
 
 @dataclass(frozen=True, slots=True)
 class SchemaOrList:
-    """The schema is field 1; field 2 is a list of schemas, or of names."""
+    """The codec of a union of a schema (field 1) and a list of schemas or names (field 2)."""
 
     schema: Message
     has_names: bool

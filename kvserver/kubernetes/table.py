@@ -38,20 +38,20 @@ FIELD: Final = re.compile(r"([^\s:]*):(\d+):(\*|\[\]|\{\})?([\w.|]+)(\??)(!?)")
 SHAPES: Final[dict[str, type[Field]]] = {"*": Pointer, "[]": List, "{}": Map}
 OBJECT: Final = "TypeMeta "
 UNKNOWN_KIND: Final = OBJECT + "metadata:1:meta.v1.ObjectMeta?"
-"""Nearly every object has its metadata in the same field."""
+"""The fields assumed for an unknown kind: nearly every object has its metadata in field 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """A kind as clients name it."""
+    """A Kubernetes resource: a kind, its names and the location of its objects."""
 
     group: str
-    """Empty for the core group."""
+    """The API group; empty for the core group."""
     plural: str
     kind: str
     is_namespaced: bool
     folder: str
-    """Where its objects are, below `/registry/`."""
+    """The key folder of its objects, below `/registry/`."""
     short_names: tuple[str, ...] = ()
 
 
@@ -72,7 +72,8 @@ class Table:
         self.resources = tuple(map(_resource, lines["resource"]))
 
     def kind(self, api_version: str, kind: str) -> Message:
-        """The type of an object; of a kind that this release does not have, only the metadata."""
+        """Return the codec of a kind. For a kind unknown to this release, it has only the
+        metadata."""
         name = f"{self._packages.get(api_version)}.{kind}"
         if self._types.get(name, "").startswith(OBJECT):
             return self._message(name)
@@ -87,8 +88,8 @@ class Table:
             package, _, kind = name.rpartition(".")
             text = self._types[name]
             type_meta = {}
-            for version, own in self._packages.items():
-                if own == package and text.startswith(OBJECT):
+            for version, version_package in self._packages.items():
+                if version_package == package and text.startswith(OBJECT):
                     type_meta = {"kind": kind, "apiVersion": version}
             self._messages[name] = self._make(text, package, type_meta)
         return self._messages[name]

@@ -37,7 +37,7 @@ def write_microtime(text: str | None) -> bytes:
 
 
 def _read(data: bytes) -> tuple[datetime | None, int]:
-    """The moment in whole seconds, and the nanoseconds after it."""
+    """Decode a timestamp into a time in whole seconds and the remaining nanoseconds."""
     numbers = {number: value for number, _, value in read_fields(data) if isinstance(value, int)}
     seconds, nanoseconds = signed(numbers.get(1, 0)), signed(numbers.get(2, 0))
     if not data or seconds == ZERO_SECONDS:

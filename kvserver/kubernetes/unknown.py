@@ -26,7 +26,8 @@ from kvserver.wire.fields import BYTES, FIXED32, FIXED64, VARINT, WireField, sig
 NAME: Final = re.compile(r"field([1-9][0-9]{0,8})(?:\.(.+))?")
 CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 DEPTH_MAX: Final = 32
-"""Deeper messages are shown as bytes: every level writes all levels below it again."""
+"""The nesting depth beyond which messages are shown as bytes; each level re-encodes all below
+it."""
 
 
 def read_unknown(fields: Iterable[WireField], depth: int = 0) -> dict[str, Json]:
@@ -60,14 +61,14 @@ def _read_bytes(value: bytes, depth: int) -> Json:
 
 
 def write_unknown(name: str, value: Json) -> bytes:
-    """The bytes of the field `name`, with its tag."""
+    """Encode the unknown field `name`, with its tag."""
     match = NAME.fullmatch(name)
     if match is None or match[2]:
         raise ObjectError("unknown field", name)
     number = int(match[1])
     values = value if isinstance(value, list) else [value]
     try:
-        return b"".join(_write(number, one) for one in values)
+        return b"".join(_write(number, item) for item in values)
     except ObjectError as error:
         raise error.within(name) from None
 

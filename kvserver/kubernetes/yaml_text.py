@@ -12,7 +12,8 @@ from kvserver.kubernetes.json_text import Json, compact, valid_text
 from kvserver.platform.yaml_values import YamlLoader
 
 VALUES_MAX: Final = 2_000_000
-"""More than a stored object can have. A few lines of aliases can stand for billions."""
+"""The limit on values in a document: more than an object can have. Aliases can expand to
+billions."""
 
 
 class _Dumper(yaml.SafeDumper):
@@ -39,7 +40,7 @@ def to_yaml(value: Json) -> str:
 
 @limited_nesting()
 def from_yaml(text: str) -> Json:
-    """Raises ObjectError."""
+    """Parse YAML into a JSON value. Raises ObjectError."""
     try:
         value = yaml.load(text, YamlLoader)
     except yaml.YAMLError as error:
@@ -55,7 +56,7 @@ def from_yaml(text: str) -> Json:
 
 
 def _as_json(value: object, budget: Iterator[int]) -> Json:
-    """Keys become strings, as with kubectl. Values that JSON doesn't have are refused."""
+    """Convert parsed YAML to JSON types, or reject it. Keys become strings, as with kubectl."""
     if next(budget, None) is None:
         raise ObjectError(f"the YAML has more than {VALUES_MAX} values")
     if isinstance(value, dict):

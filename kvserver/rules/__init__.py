@@ -2,4 +2,4 @@
 
 RULES_PREFIX = b"keydeck/rules/"
 RULES_MAX = 200
-"""Members read only the first keys under RULES_PREFIX."""
+"""The maximum number of rules. Members ignore further keys under RULES_PREFIX."""

@@ -23,7 +23,7 @@ from kvserver import errors
 
 CHECK_SECONDS_BASE: Final = 2.0
 CHECK_SECONDS_PER_BYTE: Final = 5e-6
-"""The limit of processor time; several times what parsing YAML takes."""
+"""The CPU time limit per byte of input; several times the cost of parsing YAML."""
 WAIT_SECONDS_MAX: Final = 60.0
 
 _ABORTS: Final = {
@@ -34,22 +34,24 @@ _ABORTS: Final = {
 
 
 class CheckAborted(Exception):
-    """The input has ended the child; the text says how."""
+    """A check's input has terminated the child process; the message gives the reason."""
 
 
 class RuleChecker:
-    """Owner: the event loop; `_child` belongs to the thread, which waits for its answers."""
+    """Runs rule checks in a child process. Owner: the event loop, except for `_child`, which
+    belongs to the thread that waits for its results."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "rules")
         self._child: subprocess.Popen[bytes] | None = None
         self._is_stopped = False
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """Each user has one job in the thread's queue, so users take turns."""
+        """One lock per user. A user has at most one job in the thread's queue, so users take
+        turns."""
 
     async def run(self, user: str, size: int, check: Callable[..., Any], *arguments: Any) -> None:
-        """Call `check`, whose input has `size` bytes. Raises what it raises, `CheckAborted`, or
-        `RequestError` if too many checks wait."""
+        """Call `check` in the child process; `size` is its input in bytes. Raises its exception,
+        `CheckAborted`, or `RequestError` if too many checks are waiting."""
         seconds = CHECK_SECONDS_BASE + CHECK_SECONDS_PER_BYTE * size
         loop = asyncio.get_running_loop()
         try:
@@ -57,13 +59,13 @@ class RuleChecker:
                 asyncio.timeout(WAIT_SECONDS_MAX + seconds),
                 self._turns.setdefault(user, asyncio.Lock()),
             ):
-                await loop.run_in_executor(self._thread, self._ask, (seconds, check, arguments))
+                await loop.run_in_executor(self._thread, self._run_job, (seconds, check, arguments))
         except TimeoutError:
             raise errors.RequestTooManyRequests from None
 
     def run_blocking(self, check: Callable[..., Any], *arguments: Any) -> None:
         """Like `run`, from any thread and for a small input."""
-        self._thread.submit(self._ask, (CHECK_SECONDS_BASE, check, arguments)).result()
+        self._thread.submit(self._run_job, (CHECK_SECONDS_BASE, check, arguments)).result()
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -72,18 +74,18 @@ class RuleChecker:
         self._thread.shutdown(cancel_futures=True)
         self._end_child()
 
-    def _ask(self, job: tuple[Any, ...]) -> None:
+    def _run_job(self, job: tuple[Any, ...]) -> None:
         if self._child is None or self._child.poll() is not None:
             self._end_child()
             self._child = _start_child()
-        requests, answers = self._child.stdin, self._child.stdout
-        assert requests is not None and answers is not None
+        requests, results = self._child.stdin, self._child.stdout
+        assert requests is not None and results is not None
         if self._is_stopped:
             raise errors.Stopped
         try:
             requests.write(pickle.dumps(job))
             requests.flush()
-            error = pickle.load(answers)
+            error = pickle.load(results)
         except (OSError, EOFError, pickle.UnpicklingError):
             status = self._end_child()
             if status in _ABORTS:
@@ -93,7 +95,7 @@ class RuleChecker:
             raise error
 
     def _end_child(self) -> int:
-        """Returns its exit status."""
+        """Kill the child process and return its exit status."""
         child, self._child = self._child, None
         if child is None:
             return 0
@@ -103,7 +105,7 @@ class RuleChecker:
 
 
 def _start_child() -> subprocess.Popen[bytes]:
-    """It imports from where this process does, and not from the working directory (`-P`)."""
+    """Start the child with this process's import path, without the working directory (`-P`)."""
     return subprocess.Popen(
         [sys.executable, "-P", "-m", __name__],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},

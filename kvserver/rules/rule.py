@@ -1,4 +1,4 @@
-"""One rule for a prefix: how it is written, and whether a value obeys it.
+"""Parses the rule for a key prefix and checks values against it.
 
 All functions take time linear in their input. That can still be seconds, so only `parse_rule` and
 checks of short values without a schema run on the event loop (checker.py).
@@ -16,38 +16,40 @@ from kvserver.rules.values import children, depth_of, load_json, load_yaml
 
 RULE_BYTES_MAX: Final = 64 * 1024
 RULE_NODES_MAX: Final = 5000
-"""Keys and values. The event loop reads new rules, so their size is limited."""
+"""The limit on keys and values in a rule, because new rules are parsed on the event loop."""
 NUMBER_MAX: Final = 2**53
 MESSAGE_CHARACTERS_MAX: Final = 500
-"""Messages quote keys and values, and clients limit the size of a status."""
+"""The length limit of error messages. They quote keys and values, and clients limit status
+sizes."""
 EXPLAINED_BYTES_MAX: Final = 64 * 1024
 EXPLAINED_DEPTH_MAX: Final = 16
-"""Beyond these, the error doesn't say where a value differs from its schema: the validator's report
-repeats the value and its path for each alternative at each level."""
+"""The size and depth beyond which an error doesn't say where a value violates its schema: the
+validator's report repeats the value and its path for each alternative at each level."""
 
 
 class BadRule(ValueError):
-    """The value of a rule's key is not a rule; the text says why."""
+    """The value of a rule's key is not a valid rule; the message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """The fields are those of the value. None: not limited."""
+    """The restrictions on the keys with a prefix, as stored in a rule's key. None means no
+    limit."""
 
     name: str
     prefix: str = ""
     user: str | None = None
-    """Only requests of this user are concerned."""
+    """The user whose requests the rule applies to; None for all users."""
     format: str | None = None
-    """json or yaml."""
+    """The required format of values: "json" or "yaml"."""
     schema: dict[str, Any] | None = None
-    """A JSON Schema. Without a format it expects JSON."""
+    """A JSON Schema for values. Without a `format`, they must be JSON."""
     max_value_bytes: int | None = None
     max_keys: int | None = None
     max_deletes: int | None = None
-    """Keys that one request may delete."""
+    """The number of keys that one request may delete."""
     max_writes_per_second: int | None = None
-    """Through one member, as `max_reads_per_second`."""
+    """The write rate limit. Like `max_reads_per_second`, it applies to each member separately."""
     max_reads_per_second: int | None = None
     owner: str | None = None
     note: str | None = None
@@ -79,7 +81,8 @@ KIND_NAMES: Final[dict[type, str]] = {
 
 
 def parse_rule(name: str, value: bytes) -> Rule:
-    """Raises `BadRule`. The schema is checked by `check_schema`."""
+    """Parse a stored rule. Raises `BadRule`. Its schema is checked separately, by
+    `check_schema`."""
     if len(value) > RULE_BYTES_MAX:
         raise BadRule(f"a rule has at most {RULE_BYTES_MAX} bytes")
     try:
@@ -103,7 +106,8 @@ def parse_rule(name: str, value: bytes) -> Rule:
 
 
 def _load_rule(value: bytes) -> Any:
-    """The YAML parser refuses some JSON: surrogate pairs and long keys. Raises ValueError."""
+    """Parse a rule as JSON, or else as YAML. Raises ValueError. JSON is tried first because the
+    YAML parser rejects surrogate pairs and long keys."""
     with suppress(ValueError):
         content = load_json(value)
         json.dumps(content, ensure_ascii=False).encode()  # fails for half of a surrogate pair
@@ -118,7 +122,7 @@ def _nodes_of(content: Any) -> int:
 
 
 def check_schema(schema: dict[str, Any]) -> Any:
-    """Returns its validator. Raises `BadRule`."""
+    """Compile a schema and return its validator. Raises `BadRule`."""
     from kvserver.rules.schema import validator  # a large library
 
     try:
@@ -128,7 +132,8 @@ def check_schema(schema: dict[str, Any]) -> Any:
 
 
 def check_value(rule: Rule, key: str, value: bytes) -> None:
-    """Format and schema. Raises `RequestError`, or `BadRule` for an invalid schema."""
+    """Check a value against a rule's format and schema. Raises `RequestError`, or `BadRule` for an
+    invalid schema."""
     validator = None if rule.schema is None else check_schema(rule.schema)
     load = load_yaml if rule.format == "yaml" else load_json
     try:
@@ -149,7 +154,8 @@ def check_value(rule: Rule, key: str, value: bytes) -> None:
 
 
 def check_rule(name: str, value: bytes, *, skips_schema: bool = False) -> Rule:
-    """Whether a value may be stored as a rule. Raises `RequestError`."""
+    """Validate a value that is about to be stored as a rule, and return it. Raises
+    `RequestError`."""
     try:
         rule = parse_rule(name, value)
         if rule.schema is not None and not skips_schema:

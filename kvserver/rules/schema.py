@@ -17,20 +17,21 @@ import jsonschema_rs
 from kvserver.rules.values import children
 
 APPLIED_MAX: Final = 1000
-"""Subschemas that apply to one part of a value."""
+"""The limit on subschemas that apply to one part of a value."""
 APPLIED_DEPTH_MAX: Final = 32
-"""Nesting of these subschemas. The validator recurses."""
+"""The nesting limit of these subschemas, because the validator is recursive."""
 ANALYSIS_STEPS_MAX: Final = 200_000
 
 UNSUPPORTED: Final = ("unevaluatedProperties", "unevaluatedItems", "$dynamicRef", "$recursiveRef")
-"""The first two evaluate their siblings again; the targets of the others depend on the value."""
+"""The rejected keywords. The first two evaluate their siblings again; the targets of the others
+depend on the value."""
 
 Schema = dict[str, Any]
 
 
 @lru_cache(maxsize=64)
 def validator(schema_json: str) -> jsonschema_rs.Validator:
-    """Raises ValueError, or `jsonschema_rs.ReferencingError`."""
+    """Compile a schema into a validator. Raises ValueError or `jsonschema_rs.ReferencingError`."""
     schema = json.loads(schema_json)
     _refuse_other_resources(schema)
     _limit_subschemas(schema)
@@ -44,7 +45,7 @@ def validator(schema_json: str) -> jsonschema_rs.Validator:
 
 
 class UniqueItems:
-    """The library's keyword takes quadratic time for large numbers that are close together."""
+    """A linear-time `uniqueItems`. The library's is quadratic for large numbers close together."""
 
     def __init__(self, parent_schema: Schema, value: Any, schema_path: list[str | int]) -> None:
         self._is_required = value is True
@@ -62,19 +63,20 @@ def _whole_as_int(text: str) -> float:
 
 
 def _refuse_other_resources(root: Schema) -> None:
-    """A nested identifier would change what references point to."""
+    """Reject nested schema identifiers, which would change the targets of references."""
     names = ["$id", "$schema"] + (["id"] if "draft-04" in str(root.get("$schema")) else [])
     level = list(children(root))
     while level:
         for name in names:
-            if any(isinstance(each, dict) and isinstance(each.get(name), str) for each in level):
+            if any(isinstance(node, dict) and isinstance(node.get(name), str) for node in level):
                 raise ValueError(f"{name} is supported only at the top")
-        level = [each for parent in level for each in children(parent)]
+        level = [child for parent in level for child in children(parent)]
 
 
 def _limit_subschemas(root: Schema) -> None:
-    """Visit each combination of subschemas that can apply to one part of a value. A recursion that
-    multiplies them exceeds `APPLIED_MAX` after a few levels."""
+    """Reject a schema in which too many subschemas can apply to one part of a value. Every
+    combination is visited; a recursion that multiplies them exceeds `APPLIED_MAX` after a few
+    levels."""
     seen = set()
     waiting = [[root]]
     steps = 0
@@ -109,8 +111,8 @@ def _add_applied(root: Schema, schema: Any, applied: list[Schema], depth: int) -
         inner += children(schema.get(name))
     if "$ref" in schema:
         inner.append(_target(root, schema["$ref"]))
-    for each in inner:
-        _add_applied(root, each, applied, depth + 1)
+    for subschema in inner:
+        _add_applied(root, subschema, applied, depth + 1)
 
 
 def _target(root: Schema, reference: Any) -> Any:
@@ -127,10 +129,10 @@ def _target(root: Schema, reference: Any) -> Any:
 
 
 def _for_each_part(applied: list[Schema]) -> Iterator[list[Any]]:
-    """The subschemas for each named property, any other one, each leading item, any later one, and
-    the names of properties."""
+    """Yield the subschemas for each part of a value: each named property, all other properties,
+    each leading item, all later items, and the property names."""
     objects = [(_field(s, "properties", dict), s.get("additionalProperties")) for s in applied]
-    patterns = [each for s in applied for each in children(s.get("patternProperties"))]
+    patterns = [pattern for s in applied for pattern in children(s.get("patternProperties"))]
     for name in {None, *(name for named, _ in objects for name in named)}:
         yield [named.get(name, other) for named, other in objects] + patterns
     arrays = [(_field(s, "prefixItems", list), s.get("items")) for s in applied]

@@ -17,10 +17,10 @@ from kvserver.platform.yaml_values import YamlLoader
 
 DEPTH_MAX: Final = 100
 NUMBER_CHARACTERS_MAX: Final = 100
-"""Converting a number takes quadratic time."""
+"""The length limit of a number, because converting it takes quadratic time."""
 
 _TAG_DIRECTIVE: Final = re.compile(r"(?:^|[\r\n\x85\u2028\u2029\ufeff])%TAG")
-"""The parser takes quadratic time for these."""
+"""Matches `%TAG` directives, for which the YAML parser takes quadratic time."""
 _TOO_DEEP: Final = f"nested more than {DEPTH_MAX} levels deep"
 _TOO_LARGE: Final = "a number is too large"
 _Parser: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -30,7 +30,7 @@ _TYPED: Final = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int",
 
 
 def load_json(value: bytes, *, is_read: bool = True) -> Any:
-    """JSON as in RFC 8259: UTF-8, without NaN and Infinity."""
+    """Parse JSON as defined in RFC 8259: UTF-8, without NaN and Infinity."""
     try:
         content = json.loads(
             value.decode(),
@@ -48,9 +48,9 @@ def load_json(value: bytes, *, is_read: bool = True) -> Any:
 def depth_of(content: Any) -> int:
     """The number of levels of mappings and lists."""
     depth, level = 0, [content]
-    while level := [each for each in level if isinstance(each, (dict, list))]:
+    while level := [node for node in level if isinstance(node, (dict, list))]:
         depth += 1
-        level = [each for parent in level for each in children(parent)]
+        level = [child for parent in level for child in children(parent)]
     return depth
 
 
@@ -75,8 +75,8 @@ def _number(convert: Any, text: str) -> Any:
 
 
 def load_yaml(value: bytes, *, is_read: bool = True, nodes_max: int = sys.maxsize) -> Any:
-    """One document. Keys and dates are text. It is built from the parser's events, because PyYAML's
-    own loader recurses, expands merge keys, and hashes numbers that a client has chosen."""
+    """Parse one YAML document; keys and dates become strings. It is built from parser events,
+    because PyYAML's loader recurses, expands merge keys, and hashes numbers chosen by a client."""
     text = value.decode()
     if _TAG_DIRECTIVE.search(text):
         raise ValueError("%TAG is not supported here")

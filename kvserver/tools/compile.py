@@ -4,8 +4,8 @@ Takes about two minutes of processor time and needs mypy and a C compiler. With 
 compiler optimizes nothing, which takes half the time: for tests. A member uses the result from its
 next start on. `manage.py serve` runs this in the background.
 
-`--annotate FILE` compiles nothing and writes the sources as HTML, in which the lines are marked
-that stay slow when compiled, each with the reason.
+`--annotate FILE` compiles nothing and writes the sources as HTML. Lines that stay slow when
+compiled are marked, each with the reason.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from setuptools import Distribution
 from kvserver.platform.compiled import PACKAGE, QUICK, SHARED_LIBRARY, cache_directory, source_files
 
 KEPT = 4
-"""Directories of earlier builds, complete or interrupted, that stay in the cache."""
+"""How many directories of earlier builds, complete or interrupted, stay in the cache."""
 MYPY_OPTIONS = ("--config-file=", "--ignore-missing-imports", "--follow-imports=silent")
 
 
 def extensions(target: str, *, optimizes: bool = True, annotated: str = "") -> list[Any]:
-    """The C extensions, whose sources are written to the directory `target`, and the marked sources
-    to the file `annotated`."""
+    """Return the C extensions to build. Their C sources are written to the directory `target`, and
+    mypyc's HTML report to the file `annotated`."""
     from mypyc.build import mypycify
 
     files = [str(file.relative_to(PACKAGE.parent)) for file in source_files()]
@@ -42,13 +42,13 @@ def extensions(target: str, *, optimizes: bool = True, annotated: str = "") -> l
         group_name=SHARED_LIBRARY.removesuffix("__mypyc"),
         target_dir=target,
     )
-    for module in modules:  # calls within the library need no look-up then
+    for module in modules:  # so that calls within the library need no lookup
         module.extra_compile_args.append("-fvisibility=hidden")
     return modules
 
 
 def main() -> None:
-    """Compile these sources, unless that has been done."""
+    """Compile the modules, unless the cache already has a build of the same sources."""
     parser = argparse.ArgumentParser(prog="python -m kvserver.tools.compile")
     parser.add_argument("--quick", action="store_true", help="optimize nothing, for tests")
     parser.add_argument("--annotate", metavar="FILE", help="show which lines are slow, as HTML")

@@ -222,7 +222,7 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
         ),
         patch("kvserver.rafthttp.snapshot_receiver.ThreadPoolExecutor", InlineExecutor),
         patch("kvserver.rafthttp.snapshot_sender.ThreadPoolExecutor", InlineExecutor),
-        patch.object(RuleChecker, "_ask", lambda _, job: job[1](*job[2])),  # no child process
+        patch.object(RuleChecker, "_run_job", lambda _, job: job[1](*job[2])),  # no child process
         patch("kvserver.app.new_cluster.refuse_if_bootstrapped"),
     ):
         log = Logger((Log(),), Level.WARN, clock=loop.clock)

@@ -1,4 +1,4 @@
-"""Any stored value and any YAML gives an object or an `ObjectError`."""
+"""Decoding any stored value or YAML text returns an object or raises `ObjectError`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_deeply_nested_json_is_refused() -> None:
         to_yaml(decode(b'{"a":' * 600 + b"1" + b"}" * 600))
 
 
-def test_envelope_that_is_cut_off_is_refused() -> None:
+def test_truncated_protobuf_envelope_is_rejected() -> None:
     with pytest.raises(ObjectError, match="cut off"):
         embedded(MAGIC + b"\n\x20")
 

@@ -1,4 +1,4 @@
-"""The decoder against the objects that Kubernetes tests its own with: every kind, every field."""
+"""Tests the decoder with Kubernetes' own test objects, which cover every kind and field."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STORED_KINDS_MIN = 150
 
 @pytest.fixture(scope="module")
 def samples(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    """One file per stored kind with its protobuf form; .json and .yaml stand next to it."""
+    """One protobuf file per stored kind; the .json and .yaml forms are next to it."""
     folder = tmp_path_factory.mktemp("module")
     (folder / "go.mod").write_text("module keydeck\n")
     found = run_go("mod", "download", "-json", f"k8s.io/api@v0{RELEASE[1:]}", directory=folder)
@@ -37,7 +37,7 @@ def is_stored(path: Path) -> bool:
 
 
 @pytest.mark.processes
-def test_every_kind_is_read_and_written(samples: list[Path]) -> None:
+def test_every_kubernetes_kind_is_decoded_and_encoded(samples: list[Path]) -> None:
     for path in samples:
         stored, content = path.read_bytes(), json.loads(path.with_suffix(".json").read_text())
         found = decode(stored)
@@ -51,7 +51,7 @@ def test_every_kind_is_read_and_written(samples: list[Path]) -> None:
 
 
 @pytest.mark.processes
-def test_yaml_is_that_of_kubectl(samples: list[Path]) -> None:
+def test_yaml_output_matches_kubectl(samples: list[Path]) -> None:
     for path in samples:
         content, text = (path.with_suffix(suffix).read_text() for suffix in (".json", ".yaml"))
         assert to_yaml(json.loads(content)) == text, path.name
@@ -68,7 +68,7 @@ def test_object_is_found_between_other_bytes() -> None:
     assert decode(value)["metadata"]["name"] == "web"
 
 
-def test_fields_of_newer_releases_are_kept() -> None:
+def test_unknown_fields_of_newer_kubernetes_releases_are_kept() -> None:
     content: Json = POD | {"field99": "later", "spec": {"containers": None, "field98": 7}}
     found = decode(encode(content))
     assert (found["field99"], found["spec"]["field98"]) == ("later", 7)
@@ -81,7 +81,7 @@ def test_unknown_kind_shows_its_metadata() -> None:
     assert (found["kind"], found["metadata"]) == ("New", POD["metadata"])
 
 
-def test_custom_resource_is_json() -> None:
+def test_custom_resource_is_stored_as_json() -> None:
     text = b'{"apiVersion":"example.com/v1","kind":"Tab","spec":{"cron":"* * \\u003c"},"n":1.0}\n'
     assert compact(decode(text)).encode() == text[:-1]
     assert encode(decode(text)) == text
@@ -99,7 +99,7 @@ def test_custom_resource_is_json() -> None:
         (encode(POD)[:-12], "cut off"),
     ],
 )
-def test_other_values_are_refused(value: bytes, message: str) -> None:
+def test_decode_rejects_values_that_are_not_kubernetes_objects(value: bytes, message: str) -> None:
     with pytest.raises(ObjectError, match=message):
         decode(value)
 
@@ -113,7 +113,7 @@ def test_other_values_are_refused(value: bytes, message: str) -> None:
         ({"kind": ""}, "an object has an apiVersion and a kind"),
     ],
 )
-def test_wrong_objects_are_refused(change: Json, message: str) -> None:
+def test_encode_rejects_invalid_objects(change: Json, message: str) -> None:
     with pytest.raises(ObjectError, match=message):
         encode(POD | change)
 

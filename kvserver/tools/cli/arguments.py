@@ -58,12 +58,12 @@ def bad_arguments(message: str) -> NoReturn:
 
 
 def os_reason(error: OSError) -> str:
-    """The reason as Go prints it: `no such file or directory`."""
+    """Return the reason for an OS error as Go prints it: `no such file or directory`."""
     return (error.strerror or str(error)).lower()
 
 
 class ParsedType(click.ParamType[object]):
-    """A value that `convert` reads with one function, whose ValueError says what is wrong."""
+    """A parameter type defined by a `parse` function, which raises ValueError for bad input."""
 
     def __init__(self, name: str, parse: Callable[[str], object]) -> None:
         self.name = name
@@ -106,7 +106,7 @@ DURATION = ParsedType("duration", parse_duration)
 
 
 class Strings(click.Option):
-    """A list with commas, read as CSV, without its empty items. The option may be repeated."""
+    """A repeatable option whose value is a comma-separated list (CSV). Empty items are dropped."""
 
     def __init__(self, names: Sequence[str], **settings: Any) -> None:
         super().__init__(names, multiple=True, metavar="STRINGS", **settings)
@@ -129,7 +129,7 @@ class Switch(click.Option):
 
     @classmethod
     def option(cls, *names: str, **settings: Any) -> Callable[[T], T]:
-        """The decorator `click.option` for a switch."""
+        """Return a `click.option` decorator that declares a switch."""
         return click.option(*names, cls=cls, **settings)
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
@@ -138,11 +138,11 @@ class Switch(click.Option):
 
 
 class Settings:
-    """Values of the options of the whole program, as attributes."""
+    """The values of the global options, as attributes."""
 
     def __init__(self) -> None:
         self.given: set[str] = set()
-        """Names of those from the command line, not from the environment or a default."""
+        """The names of the options that were set on the command line."""
 
     def store(self, name: str, value: object, *, is_given: bool) -> None:
         """Store a value. The command line takes precedence over the environment; if an option is
@@ -154,18 +154,18 @@ class Settings:
 
 
 class GlobalOption(click.Option):
-    """An option of the whole program, whose value goes to the `Settings` of the run."""
+    """An option that every command accepts. Its value is stored in `Settings`."""
 
     def __init__(self, names: Sequence[str], **settings: Any) -> None:
         super().__init__(names, expose_value=False, callback=_store_global, **settings)
 
 
 class GlobalSwitch(GlobalOption, Switch):
-    """A switch of the whole program."""
+    """A switch that every command accepts."""
 
 
 class GlobalStrings(GlobalOption, Strings):
-    """A list of the whole program."""
+    """A list option that every command accepts."""
 
 
 def _store_global(ctx: click.Context, option: click.Parameter, value: object) -> None:
@@ -175,7 +175,7 @@ def _store_global(ctx: click.Context, option: click.Parameter, value: object) ->
 
 
 class WithGlobalOptions(click.Command):
-    """Accepts the options of the whole program: its own `global_options`, or those of the root."""
+    """A command that also accepts global options: its `global_options`, or the root command's."""
 
     global_options: Sequence[GlobalOption] = ()
 
@@ -185,8 +185,8 @@ class WithGlobalOptions(click.Command):
 
 
 class Command(WithGlobalOptions):
-    """`arguments` is the text that the usage line shows for them; the function gets a tuple of all
-    arguments and checks it itself."""
+    """A command whose callback receives all positional arguments as a tuple and validates them.
+    `arguments` is their description in the usage line."""
 
     def __init__(
         self, name: str, *, arguments: str = "", has_program: bool = False, **settings: Any
@@ -201,20 +201,21 @@ class Command(WithGlobalOptions):
         """Whether a program may follow after `--`; the function gets it as `program`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        own, after = _normalize(_options(self, ctx), args)
+        words, after = _normalize(_options(self, ctx), args)
         if self.has_program:
             ctx.params["program"] = tuple(after)
             after = []
-        return super().parse_args(ctx, own + (["--", *after] * bool(after)))
+        return super().parse_args(ctx, words + (["--", *after] * bool(after)))
 
 
 class Group(WithGlobalOptions, click.Group):
-    """Finds a command by a unique beginning of its name, and gives all options to it."""
+    """A command group that accepts abbreviated command names and passes all options to the
+    command."""
 
     command_class: type[Command] = Command
     group_class = type
     additions: frozenset[str] = frozenset()
-    """Commands that etcd's tool doesn't have. They don't make its abbreviations ambiguous."""
+    """The commands that etcd's tool doesn't have. They don't make its abbreviations ambiguous."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         options = _options(self, ctx)
@@ -227,8 +228,8 @@ class Group(WithGlobalOptions, click.Group):
             return super().parse_args(
                 ctx, [args[position], *args[:position], *args[position + 1 :]]
             )
-        own, after = _normalize(options, args)
-        return super().parse_args(ctx, own + after)
+        words, after = _normalize(options, args)
+        return super().parse_args(ctx, words + after)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         exact = super().get_command(ctx, cmd_name)
@@ -262,7 +263,7 @@ def version_command(ctx: click.Context, /, arguments: tuple[str, ...]) -> None:
 
 
 def completion_command(group: click.Group) -> Command:
-    """The command `completion` for a program."""
+    """Return the `completion` command, which prints a shell completion script for `group`."""
 
     def print_script(arguments: tuple[str, ...]) -> None:
         if len(arguments) != 1:
@@ -297,21 +298,21 @@ def help_command(arguments: tuple[str, ...]) -> None:
 
 
 def _options(command: click.Command, ctx: click.Context) -> dict[str, click.Option]:
-    """By each of their names."""
+    """Return the command's options, indexed by each of their names."""
     found = (param for param in command.get_params(ctx) if isinstance(param, click.Option))
     return {name: option for option in found for name in option.opts}
 
 
 def _takes_value(option: click.Option | None) -> bool:
-    """Whether the next word is its value. That is assumed of an unknown option."""
+    """Whether the option takes the next word as its value. Unknown options are assumed to."""
     return option is None or not (isinstance(option, Switch) or option.is_flag)
 
 
 def _normalize(
     options: Mapping[str, click.Option], args: Sequence[str]
 ) -> tuple[list[str], list[str]]:
-    """The words before `--`, with every option as its name and its value; and those after it."""
-    own: list[str] = []
+    """Split the arguments at `--`. In the first part, every option becomes a name and a value."""
+    normalized: list[str] = []
     words = deque(args)
     while words and (word := words.popleft()) != "--":
         name, equals, value = word.partition("=")
@@ -322,12 +323,12 @@ def _normalize(
                 equals = ""
         option = options.get(name)
         if option is None or option.is_flag:
-            own.append(word)
+            normalized.append(word)
         elif equals or isinstance(option, Switch):
-            own += [name, value if equals else "true"]
+            normalized += [name, value if equals else "true"]
         else:
-            own += [name, words.popleft()] if words else [name]
-    return own, list(words)
+            normalized += [name, words.popleft()] if words else [name]
+    return normalized, list(words)
 
 
 def run(
@@ -337,8 +338,8 @@ def run(
     settings: Settings,
     hint: Callable[[str], str] = lambda message: "",
 ) -> int:
-    """Run a program's command; returns its exit code. `hint` may suggest a next step after an error
-    message; it is shown on a terminal only."""
+    """Run a command and return its exit code. `hint` may suggest a next step after an error
+    message; it is shown only on a terminal."""
     try:
         code = command.main(
             list(arguments),
@@ -376,8 +377,8 @@ def run(
 
 
 def prepare_process() -> None:
-    """If a tool is interrupted, or the reader of its output has ended, it ends without a
-    traceback. Its output can't control a terminal."""
+    """Set up the process: exit without a traceback on Ctrl-C or a closed pipe, and escape control
+    characters in terminal output."""
     escape_terminal_output()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)

@@ -60,13 +60,13 @@ def delete_fields(response: rpc_pb2.DeleteRangeResponse, is_hex: bool) -> Iterat
 def txn_fields(response: rpc_pb2.TxnResponse, is_hex: bool) -> Iterator[str]:
     yield from header_fields(response.header, is_hex)
     yield f'"Succeeded" : {_truth(response.succeeded)}'
-    for each in response.responses:
-        if each.HasField("response_range"):
-            yield from range_fields(each.response_range, is_hex)
-        elif each.HasField("response_put"):
-            yield from put_fields(each.response_put, is_hex)
+    for operation in response.responses:
+        if operation.HasField("response_range"):
+            yield from range_fields(operation.response_range, is_hex)
+        elif operation.HasField("response_put"):
+            yield from put_fields(operation.response_put, is_hex)
         else:
-            yield from delete_fields(each.response_delete_range, is_hex)
+            yield from delete_fields(operation.response_delete_range, is_hex)
 
 
 def watch_fields(

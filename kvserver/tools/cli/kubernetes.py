@@ -32,11 +32,11 @@ from kvserver.tools.cli.terminal import one_line
 
 class ReadKeys(Protocol):
     def __call__(self, key: bytes, *, is_prefix: bool) -> Iterable[kv_pb2.KeyValue]:
-        """One key, or all that begin with `key`, in order."""
+        """Return one key, or with `is_prefix` all keys that begin with `key`, in order."""
 
 
 def decoded(value: bytes, name: str) -> dict[str, Json]:
-    """Raises CommandFailed, whose message begins with `name`."""
+    """Decode a stored object. Raises CommandFailed with a message that begins with `name`."""
     try:
         return decode(value)
     except ObjectError as error:
@@ -51,7 +51,7 @@ def text_of(content: Json, form: str) -> str:
 
 
 def get_options(function: Callable[..., None]) -> Callable[..., None]:
-    """The options of `get`, for both programs."""
+    """Add the options of `get` to a command of `kvctl` or `kvutl`."""
     for option in (
         click.option("--namespace", "-n", default="default", help="default: default"),
         Switch.option("--all-namespaces", "-A", help="the objects of all namespaces"),
@@ -84,7 +84,7 @@ def get_objects(
     show_managed_fields: bool,
     etcd_prefix: str,
 ) -> None:
-    """Prints what `kubectl get` would print, from the keys that `read` returns."""
+    """Print what `kubectl get` would print, from the keys that `read` returns."""
     if not arguments:
         bad_arguments("get needs a type of resource, such as pods")
     word, *names = arguments
@@ -163,7 +163,7 @@ def _table(
 def print_sizes(
     kvs: Iterable[kv_pb2.KeyValue], history_bytes: Mapping[bytes, int] | None = None
 ) -> None:
-    """How many objects there are of each kind, and how large they are, the largest sum first.
+    """Print the number and size of the objects of each kind, largest total first.
 
     `history_bytes` is the size of all stored versions of each key, if it is known.
     """

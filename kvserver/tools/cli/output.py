@@ -29,7 +29,7 @@ class Output:
     format: str
     is_hex: bool = False
     is_interactive: bool = False
-    """No format was chosen and the output is a terminal: tables are aligned."""
+    """Whether to align tables: no format was chosen and the output is a terminal."""
 
     def __post_init__(self) -> None:
         if self.format not in FORMATS:
@@ -73,13 +73,13 @@ class Output:
 
 
 def columns(titles: Sequence[str], rows: Rows) -> list[str]:
-    """The lines of an aligned table with foreign text."""
+    """Return the lines of an aligned table whose cells may contain untrusted text."""
     return aligned(titles, [[one_line(cell) for cell in row] for row in rows])
 
 
 def write_lines(lines: Iterable[str | bytes]) -> None:
-    """Keys and values may be any bytes, so nothing is decoded. Whoever reads an unbuffered output
-    gets whole lines."""
+    """Write lines to standard output, each in one piece. Bytes are not decoded, because keys and
+    values may be binary."""
     write = sys.stdout.buffer.write
     for line in lines:
         data = line if isinstance(line, bytes) else line.encode("utf-8", "surrogateescape")
@@ -87,7 +87,7 @@ def write_lines(lines: Iterable[str | bytes]) -> None:
 
 
 def json_text(value: object) -> str:
-    """In one line, with `<`, `>` and `&` escaped, as Go's encoder writes it."""
+    """Return one line of JSON, with `<`, `>` and `&` escaped as Go's encoder does."""
     text = json.dumps(_plain(value), ensure_ascii=False, separators=(",", ":"))
     return text.translate(_HTML)
 
@@ -105,7 +105,7 @@ def _plain(value: object) -> object:
 
 
 def json_fields(message: Message) -> dict[str, Any]:
-    """Fields by their names in the .proto file, without empty ones; enums are numbers."""
+    """Return a message's non-empty fields by their names in the .proto file; enums are numbers."""
     found: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)

@@ -1,4 +1,4 @@
-"""Text as Go programs print it: sizes, quoted strings, tables (spec/tools.md §1)."""
+"""Formats sizes, quoted strings and tables as Go programs do (spec/tools.md §1)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ESCAPES = {
 
 
 def human_size(size_bytes: int) -> str:
-    """`20 kB`, `1.5 MB`: powers of a thousand, one decimal below ten."""
+    """Format a size in powers of 1000, with one decimal below ten: `20 kB`, `1.5 MB`."""
     if size_bytes < 10:
         return f"{size_bytes} B"
     exponent = 0
@@ -34,7 +34,7 @@ def human_size(size_bytes: int) -> str:
 
 
 def quoted(text: str | bytes) -> str:
-    """In double quotes, with Go's escapes; bytes that are not UTF-8 become `\\xff`."""
+    """Put text in double quotes with Go's escapes; bytes that are not UTF-8 become `\\xff`."""
     if isinstance(text, bytes):
         text = text.decode("utf-8", "surrogateescape")
     return '"' + "".join(map(_escaped, text)) + '"'
@@ -61,7 +61,7 @@ _UNESCAPED = {escape[1]: character for character, escape in ESCAPES.items()}
 
 
 def unquoted(text: str) -> bytes:
-    """The bytes of a string in double quotes with Go's escapes."""
+    """Parse a double-quoted string with Go's escapes into bytes."""
     data = b""
     position = 1
     for escape in _ESCAPE.finditer(text, 1, len(text) - 1):
@@ -79,7 +79,7 @@ def unquoted(text: str) -> bytes:
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A box with centred titles and cells to the right, ending in a newline."""
+    """Format a table with borders, centred titles, right-aligned cells and a final newline."""
     widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
     bars = ["─" * (width + 2) for width in widths]
     lines = ["┌" + "┬".join(bars) + "┐", _line(map(_centred, header, widths))]
@@ -89,7 +89,7 @@ def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def aligned(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Lines with columns that begin below their titles, without borders."""
+    """Return the lines of a table with left-aligned columns and no borders."""
     widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in (header, *rows)]
 

@@ -1,4 +1,4 @@
-"""Files with keys and values: only their owner can read them."""
+"""Creates files that only their owner can read, for output that contains keys and values."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ MODE = 0o600
 
 
 def _refuse_special_file(path: str) -> None:
-    """Replacing a pipe or a device, such as /dev/null or /dev/stdout, breaks other programs."""
+    """Fail if `path` is a pipe or a device such as /dev/null: replacing it breaks other
+    programs."""
     is_special = os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
     if is_special or os.path.dirname(os.path.abspath(path)) == "/dev":
         raise OSError(errno.EINVAL, "not a regular file", path)
 
 
 def create_private(path: str) -> int:
-    """The descriptor of a new file. An existing file or symbolic link is removed instead of opened,
-    because another user may have put it there."""
+    """Create a private file and return its descriptor. An existing file or symbolic link is removed
+    instead of opened, because another user may have put it there."""
     _refuse_special_file(path)
     with suppress(FileNotFoundError):
         os.unlink(path)
@@ -29,7 +30,7 @@ def create_private(path: str) -> int:
 
 @contextmanager
 def atomic_write(path: str) -> Iterator[BinaryIO]:
-    """A file that replaces `path` when the block ends, and is removed after an error."""
+    """Yield a temporary file that replaces `path` when the block ends, or is removed on error."""
     _refuse_special_file(path)
     partial = f"{path}.part"
     descriptor = create_private(partial)

@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 Update = Callable[[float, float], object]
-"""Takes what is done and the total."""
+"""A callback that updates a progress bar with the completed amount and the total."""
 
 
 @contextmanager
 def progress_bar(*, counts_bytes: bool = False) -> Iterator[Update]:
-    """A bar that disappears at the end; nothing if standard output isn't a terminal."""
+    """Show a progress bar during the block, if standard output is a terminal."""
     if not os.isatty(1):
         yield lambda done, total: None
         return
-    # Only here, because the import takes longer than most commands.
+    # Imported here because the import takes longer than most commands.
     from rich.console import Console
     from rich.progress import (
         BarColumn,

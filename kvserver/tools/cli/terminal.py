@@ -1,4 +1,4 @@
-"""Keeps keys, values and other foreign text from controlling the user's terminal.
+"""Prevents keys, values and other untrusted text from controlling the user's terminal.
 
 Standard output and standard error escape control characters if they are terminals, so no command
 has to. Pipes and files get the bytes unchanged.
@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 from kvserver.tools.cli.printing import quoted
 
 CONTROLS = re.compile(r"[\0-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\udc80-\udcff]")
-"""All but tab and newline; also changes of the writing direction, and bytes that aren't UTF-8."""
+"""The characters to escape: controls except tab and newline, bidi controls and non-UTF-8 bytes."""
 
 
 def escaped(text: str) -> str:
@@ -23,13 +23,13 @@ def escaped(text: str) -> str:
 
 
 def one_line(name: str | bytes) -> str:
-    """A name in a list. On a terminal its newlines are escaped too: they could fake other lines."""
+    """Format a name for a list. On a terminal, newlines are escaped so that it can't fake lines."""
     text = os.fsdecode(name)
     return escaped(text).replace("\n", "\\n") if sys.stdout.isatty() else text
 
 
 class Terminal(io.RawIOBase):
-    """Escapes what is written to a terminal. Each write consists of whole characters."""
+    """An output stream that escapes control characters. A write must not split a character."""
 
     def __init__(self, unescaped: BinaryIO) -> None:
         self.unescaped = unescaped
@@ -50,7 +50,8 @@ class Terminal(io.RawIOBase):
 
 
 def escape_terminal_output() -> None:
-    """Programs that draw on the terminal have to use `sys.__stdout__` afterwards."""
+    """Make stdout and stderr escape control characters if they are terminals. Code that draws on
+    the terminal must use `sys.__stdout__` afterwards."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is not None and stream.isatty():
@@ -62,7 +63,7 @@ def escape_terminal_output() -> None:
 
 
 def write_binary(data: bytes) -> None:
-    """For a binary format that the user has asked for."""
+    """Write bytes to standard output without escaping, for a binary format chosen by the user."""
     stream = getattr(sys.stdout.buffer, "unescaped", sys.stdout.buffer)
     stream.write(data)
     stream.flush()

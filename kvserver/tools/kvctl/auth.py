@@ -31,7 +31,7 @@ def _expect(arguments: Sequence[str], count: int, error: str) -> None:
 
 
 def _change(settings: CtlSettings, select_method: MethodSelector, request: Any, done: str) -> None:
-    """A request whose response has a header only."""
+    """Send a write request whose response has only a header, and print the message `done`."""
     connection = Connection(settings)
     response = connection.write(select_method, request)
     connection.output.show([done], response, fields=header_fields(response.header, settings.hex))
@@ -45,7 +45,7 @@ auth = CtlGroup("auth", help="Turn authentication on and off.")
 
 @auth.command("enable", arguments=" ", help="From now on clients have to sign in.")
 def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    """The user root gets the role root if it is missing."""
+    """Enable authentication. First grants the role `root` to the user `root` if necessary."""
     _expect(arguments, 0, "auth enable command does not accept any arguments")
     connection = Connection(settings)
 
@@ -125,7 +125,7 @@ def add_user(
 
 
 def _new_password(name: str, *, is_interactive: bool) -> str:
-    """Read from standard input, or typed twice."""
+    """Prompt twice for a new password or, if not interactive, read it from standard input."""
     if not is_interactive:
         return next(iter(sys.stdin.readline().split()), "")
     first: str = click.prompt(
@@ -244,7 +244,9 @@ def _role_lines(name: str, permissions: Sequence[auth_pb2.Permission]) -> Iterat
         yield title
         if name == ROOT and not permissions:
             yield "\t[, <open ended>"
-        yield from (b"\t" + _range(each) for each in permissions if each.permType in kinds)
+        yield from (
+            b"\t" + _range(permission) for permission in permissions if permission.permType in kinds
+        )
 
 
 def _range(permission: auth_pb2.Permission) -> bytes:
@@ -320,7 +322,7 @@ def revoke_permission(
 def permission_range(
     keys: Sequence[str], *, is_prefix: bool, is_from_key: bool
 ) -> tuple[bytes, bytes]:
-    """(key, range_end). An empty key with either option means all keys."""
+    """Return a permission's (key, range_end). An empty key with either option means all keys."""
     if is_prefix and is_from_key:
         bad_arguments("--from-key and --prefix flags are mutually exclusive")
     key = os.fsencode(keys[0])

@@ -1,7 +1,7 @@
 """`kvctl blame` and `log`: who changed keys, when, and from where.
 
-Keydeck's members record it; etcd's don't. Only the member that a client wrote through knows the
-client's address, so all members are asked.
+Keydeck records this; etcd doesn't. Only the member that received a write has the client's address,
+so all members are queried.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
-    """What the members know of these revisions. Members that don't answer are left out."""
+    """Return the authors of these revisions, from the records of all members that respond."""
     wanted = sorted(set(revisions))
     if not wanted:
         return {}
@@ -44,7 +44,7 @@ def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, 
     is_supported = False
     for start in range(0, len(wanted), REVISIONS_PER_CALL):
         request = changes_pb2.AuthorsRequest(revisions=wanted[start : start + REVISIONS_PER_CALL])
-        for result in connection.ask_each(lambda stubs: stubs.changes.Authors, request):
+        for result in connection.fan_out(lambda stubs: stubs.changes.Authors, request):
             if result.response is None:
                 assert result.failure is not None
                 if result.failure.code is Code.PERMISSION_DENIED:

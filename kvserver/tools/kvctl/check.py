@@ -42,7 +42,7 @@ MEMORY_METRIC = "process_resident_memory_bytes"
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """How much a check writes."""
+    """The size of the workload of a check."""
 
     puts_per_second: int
     keys: int
@@ -63,7 +63,7 @@ check = CtlGroup("check", help="Measure what a cluster can do, by writing to it.
 
 @dataclass(slots=True)
 class Results:
-    """The outcomes of the puts."""
+    """The latencies and errors of a check's puts."""
 
     seconds: list[float] = field(default_factory=list)
     errors: Counter[str] = field(default_factory=Counter)
@@ -77,7 +77,7 @@ class Results:
 def write_keys(
     connection: Connection, requests: Iterable[rpc_pb2.PutRequest], clients: int
 ) -> Results:
-    """Send puts, at most `clients` at a time, and wait for all answers."""
+    """Send puts, at most `clients` at a time, and wait for all responses."""
     client = connection.client
     endpoints = client.config.endpoints
     puts = [client.stubs(endpoint).kv.Put for endpoint in endpoints]
@@ -116,7 +116,7 @@ def random_puts(prefix: bytes, key_bytes: int, value_bytes: int) -> Iterator[rpc
 
 
 def paced(requests: Iterator[rpc_pb2.PutRequest], per_second: int, seconds: int) -> Iterator[Any]:
-    """Yields the requests at a constant rate, for some seconds."""
+    """Yield `per_second` requests per second, for `seconds` seconds."""
     start = monotonic()
     pause = threading.Event()
     with progress_bar() as update:
@@ -170,8 +170,8 @@ def _clean_up(
     if auto_defrag:
         for endpoint in connection.endpoints:
             print(f'Defragmenting "{endpoint}"')
-            one = Connection(settings, [endpoint])
-            one.write(
+            endpoint_connection = Connection(settings, [endpoint])
+            endpoint_connection.write(
                 lambda stubs: stubs.maintenance.Defragment,
                 rpc_pb2.DefragmentRequest(),
                 CLEAN_UP_SECONDS_MAX,
@@ -285,8 +285,8 @@ def datascale(
 
 
 def _memory_bytes(connection: Connection, settings: CtlSettings, when: str) -> float:
-    """The memory of the first endpoint's process, from its metrics."""
-    from kvserver.client.metrics import read_metrics  # only here: it takes a while to import
+    """Return the memory usage of the first endpoint's process, from its metrics."""
+    from kvserver.client.metrics import read_metrics  # a slow import
 
     try:
         config = connection.client.config

@@ -1,4 +1,4 @@
-"""`kvctl clients`: who is connected to the members. Keydeck knows; etcd doesn't say."""
+"""`kvctl clients`: lists and disconnects the clients of the members. etcd doesn't support it."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     lines = columns(COLUMNS, [client_cells(client) for client in found])
     for client in found:
         lines += [
-            f"  watch {one.stream_id}/{one.watch_id}: {range_text(one.key, one.range_end)}"
-            for one in client.watches
+            f"  watch {watch.stream_id}/{watch.watch_id}: {range_text(watch.key, watch.range_end)}"
+            for watch in client.watches
         ]
     connection.output.show(lines, data=[json_fields(client) for client in found])
 
@@ -80,7 +80,7 @@ def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @contextmanager
 def requiring_clients_service() -> Iterator[None]:
-    """Explain the error of a cluster that doesn't have the Clients service."""
+    """Report a clear error if a call in the block fails because there is no Clients service."""
     try:
         yield
     except CallFailed as failure:
@@ -103,7 +103,7 @@ def client_cells(client: clients_pb2.ConnectedClient) -> tuple[str, ...]:
 
 
 def range_text(key: bytes, end: bytes) -> str:
-    """A key, or "under" a prefix, or a range; an end that is a zero byte stands for none."""
+    """Describe a key, a prefix or a key range in words. An `end` of a zero byte means no end."""
     if not end:
         return repr(os.fsdecode(key))
     if end == b"\0":

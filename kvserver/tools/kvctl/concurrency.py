@@ -24,11 +24,10 @@ SESSION_SECONDS = 60
 
 
 class EventQueue:
-    """Wakes the main thread with a signal, or with the result of a function in another thread.
+    """A queue on which the main thread waits for a signal or for the result of a worker thread.
 
-    The operating system may interrupt any thread with a signal, and Python handles it in the main
-    thread only, which a signal for another thread doesn't wake. So a thread reads signals from a
-    pipe.
+    The operating system may deliver a signal to any thread. That doesn't wake the main thread,
+    where Python runs signal handlers, so a separate thread reads signals from a pipe.
     """
 
     SIGNAL = object()
@@ -47,7 +46,7 @@ class EventQueue:
         return self.SIGNAL
 
     def run(self, function: Callable[[], object]) -> None:
-        """Run it in a thread; its result or exception becomes an outcome."""
+        """Run `function` in a thread and put its result or exception into the queue."""
 
         def work() -> None:
             try:
@@ -58,7 +57,7 @@ class EventQueue:
         threading.Thread(target=work, daemon=True).start()
 
     def next(self) -> object:
-        """Wait for the next outcome; an exception is raised."""
+        """Wait for the next item of the queue and return it, or raise it if it is an exception."""
         found = self._queue.get()
         if isinstance(found, Exception):
             raise found
@@ -102,8 +101,8 @@ def hold(
     expired: str,
     work: Callable[[rpc_pb2.RangeResponse], None] | None = None,
 ) -> None:
-    """Wait for the lock or the leadership, then do `work` with its key, or print the key and wait
-    for a signal. Raises CommandFailed with `expired` when the session is lost."""
+    """Acquire the lock or the leadership, then call `work` with its key, or print the key and wait
+    for a signal. Raises CommandFailed with the message `expired` if the session is lost."""
     events = EventQueue()
     try:
         session = Session(connection.client, ttl)
@@ -146,31 +145,31 @@ def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         {
             "name": lock.name,
             "holder": _participant(lock.holder),
-            "waiting": [_participant(one) for one in lock.waiting],
+            "waiting": [_participant(waiter) for waiter in lock.waiting],
         }
         for lock in found
     ]
     connection.output.show(_lock_lines(found), data=data)
 
 
-def _participant(one: Participant) -> dict[str, object]:
+def _participant(participant: Participant) -> dict[str, object]:
     return {
-        "lease": one.lease_hex,
-        "value": one.value,
-        "since_revision": one.created_revision,
-        "remaining_seconds": one.remaining_seconds,
+        "lease": participant.lease_hex,
+        "value": participant.value,
+        "since_revision": participant.created_revision,
+        "remaining_seconds": participant.remaining_seconds,
     }
 
 
 def _lock_lines(found: list[Lock]) -> Iterator[str]:
     for lock in found:
         yield one_line(lock.name)
-        for one in (lock.holder, *lock.waiting):
-            what = "held by" if one is lock.holder else "wanted by"
-            value = f" ({one_line(one.value)})" if one.value else ""
-            since = f"since revision {one.created_revision}"
-            end = f"ends in {one.remaining_seconds} s unless it is renewed"
-            yield f"  {what} lease {one.lease_hex}{value} {since}; {end}"
+        for participant in (lock.holder, *lock.waiting):
+            what = "held by" if participant is lock.holder else "wanted by"
+            value = f" ({one_line(participant.value)})" if participant.value else ""
+            since = f"since revision {participant.created_revision}"
+            end = f"ends in {participant.remaining_seconds} s unless it is renewed"
+            yield f"  {what} lease {participant.lease_hex}{value} {since}; {end}"
 
 
 def _show(connection: Connection, response: rpc_pb2.RangeResponse) -> None:

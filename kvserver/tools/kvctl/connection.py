@@ -1,6 +1,5 @@
-"""How `kvctl` reaches a cluster: the options of every command, and calls that end in a message and
-an exit code (spec/tools.md §1).
-"""
+"""The global options of `kvctl` and its connection to a cluster. A failed call becomes an error
+message and an exit code (spec/tools.md §1)."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ from kvserver.tools.cli.output import FORMATS, Output
 T = TypeVar("T")
 RETRY_SECONDS = 0.2
 KEEPALIVE_SECONDS_MIN = 10.0
-"""Of gRPC's client: it sends no pings more often (spec/wire-api.md §3.3)."""
+"""The shortest ping interval of gRPC's client (spec/wire-api.md §3.3)."""
 SEND_BYTES_MAX = 2 * 1024 * 1024
 RECEIVE_BYTES_MAX = 2**31 - 1
 
@@ -146,7 +145,7 @@ OPTIONS: tuple[GlobalOption, ...] = (
 
 
 class CtlSettings(Settings):
-    """The values of `OPTIONS`."""
+    """The values of kvctl's global options (`OPTIONS`)."""
 
     endpoints: tuple[str, ...]
     write_out: str
@@ -170,7 +169,7 @@ class CtlSettings(Settings):
     insecure_discovery: bool
     debug: bool
     cluster: bool = False
-    """Of `endpoint` and `defrag`: use the endpoints of all members."""
+    """Whether `endpoint` and `defrag` use the endpoints of all members."""
 
 
 class CtlCommand(Command):
@@ -193,7 +192,7 @@ class CtlGroup(Group):
 
 
 class Connection:
-    """Calls to the members at the endpoints of the command line, or at `endpoints`.
+    """A client for `endpoints`, by default those of the command line.
 
     Failed calls raise CommandFailed with etcdctl's message.
     """
@@ -222,7 +221,7 @@ class Connection:
         seconds: float | None = None,
         code: int = EXIT_FAILED,
     ) -> Any:
-        """Ask any member. If none answers, ask again until `seconds` are over."""
+        """Send a read request to any member. While none is reachable, retry for up to `seconds`."""
         return self._call(
             lambda left: self.client.read(select_method, request, left), seconds, code
         )
@@ -234,7 +233,7 @@ class Connection:
         seconds: float | None = None,
         code: int = EXIT_FAILED,
     ) -> Any:
-        """Send a request once, as soon as a member answers."""
+        """Send a write request at most once, as soon as a member is reachable."""
         return self._call(
             lambda left: self.client.write(select_method, request, left), seconds, code
         )
@@ -246,7 +245,7 @@ class Connection:
         seconds: float | None = None,
         code: int = EXIT_FAILED,
     ) -> Any:
-        """Like `write`, for a stream that answers each of its requests once."""
+        """Like `write`, for a streaming method that sends one response per request."""
         return self._call(
             lambda left: self.client.write_once(select_method, request, left), seconds, code
         )
@@ -266,14 +265,16 @@ class Connection:
         return self.write(lambda stubs: stubs.kv.Txn, txn_request(txn))
 
     def revision(self, key: bytes, range_end: bytes = b"") -> int:
-        """The current revision, from a read of keys that the user has permission for."""
+        """Return the current revision by reading a key range, which the user must be allowed to
+        read."""
         request = rpc_pb2.RangeRequest(key=key, range_end=range_end, count_only=True)
         return int(self.read(lambda stubs: stubs.kv.Range, request).header.revision)
 
-    def ask_each(
+    def fan_out(
         self, select_method: MethodSelector, request: Any, seconds: float | None = None
     ) -> list[EndpointResult]:
-        """Ask every endpoint at once; answers in the order of `endpoints`."""
+        """Send a request to all endpoints concurrently; the results are in the order of
+        `endpoints`."""
         return self.client.fan_out(
             self.client.config.endpoints,
             select_method,
@@ -291,7 +292,8 @@ def command_failure(failure: CallFailed, code: int = EXIT_FAILED) -> CommandFail
 
 
 def failure_text(failure: CallFailed) -> str:
-    """As the Go client words it: etcd's own errors without their code."""
+    """Return the error text that etcd's Go client would print. etcd's own errors have no gRPC
+    code."""
     if failure.message.startswith(("etcdserver: ", "auth: ")):
         return failure.message
     if failure.code is Code.DEADLINE_EXCEEDED or _is_unreachable(failure):
@@ -301,10 +303,10 @@ def failure_text(failure: CallFailed) -> str:
 
 
 def endpoint_texts(settings: CtlSettings) -> list[str]:
-    """The endpoints from DNS if that is asked for, else those of the command line."""
+    """Return the endpoints from DNS if discovery is enabled, otherwise from the command line."""
     if not settings.discovery_srv:
         return list(settings.endpoints)
-    from kvserver.discovery.srv import SystemDns, client_endpoints  # only here: it takes a while
+    from kvserver.discovery.srv import SystemDns, client_endpoints  # a slow import
 
     try:
         found = client_endpoints(
@@ -320,7 +322,8 @@ def endpoint_texts(settings: CtlSettings) -> list[str]:
 
 
 def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConfig:
-    """Raises CommandFailed for a malformed endpoint or a file that can't be read."""
+    """Build the client configuration from the global options. Raises CommandFailed for a malformed
+    endpoint or an unreadable file."""
     for name in ("cert", "key", "cacert"):
         if name in settings.given and not getattr(settings, name):
             bad_arguments(f"empty string is passed to --{name} option")
@@ -355,7 +358,7 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
 
 
 def credentials(user: str, password: str, prompt: str) -> tuple[str | None, str | None]:
-    """Name and password from `NAME[:PASSWORD]`; a missing password is asked for."""
+    """Split `NAME[:PASSWORD]` into name and password, and prompt for a missing password."""
     if not user:
         return None, None
     if password:
@@ -374,7 +377,7 @@ def _read_file(path: str) -> bytes | None:
 
 
 def _system_certificates() -> bytes | None:
-    """Those of the operating system; gRPC would use its own."""
+    """Return the operating system's CA certificates. By default gRPC would use its bundled ones."""
     path = ssl.get_default_verify_paths().cafile
     return _read_file(path) if path else None
 
@@ -382,8 +385,11 @@ def _system_certificates() -> bytes | None:
 def _unverified(
     endpoints: Sequence[Endpoint], seconds: float
 ) -> tuple[tuple[Endpoint, ...], bytes, str]:
-    """gRPC can't skip the verification, so the certificate that an endpoint shows is trusted. Their
-    names differ, so only the first endpoint that answers is used."""
+    """Return the first endpoint that responds, its certificate and its server name.
+
+    gRPC can't skip TLS verification, so the certificate that the endpoint presents is trusted
+    instead. The names in the certificates differ, so only one endpoint can be used.
+    """
     from kvserver.discovery.insecure_tls import disable_verification
     from kvserver.errors import FatalError
 
@@ -412,7 +418,7 @@ def member_endpoints(settings: CtlSettings) -> list[str]:
 
 
 def parse_id(text: str, error: str, *, is_signed: bool = False) -> int:
-    """An ID in hexadecimal. `error` is the message with a place for Go's reason."""
+    """Parse a hexadecimal ID. `error` is the error message, with `{}` for Go's parse error."""
     function = "ParseInt" if is_signed else "ParseUint"
     reason = ""
     if not re.fullmatch(r"[+-]?[0-9a-fA-F]+" if is_signed else r"[0-9a-fA-F]+", text):

@@ -38,8 +38,8 @@ INTERVAL_SECONDS_MAX = 60
 
 
 def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
-    """Update until a signal; without a terminal print it once. `interval` is in seconds, `depth`
-    the number of levels in a prefix."""
+    """Redraw the dashboard every `interval` seconds until interrupted; without a terminal, print it
+    once. `depth` is the number of levels in a key prefix."""
     connection = connect_to_all_members(settings)
     writes = WriteCounter(connection, max(depth, 1))
     threading.Thread(target=writes.run, daemon=True).start()
@@ -51,7 +51,7 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
         after = sample(connection, observer)
         Console(width=100, markup=False).print(*tables(before, after, writes.take(), keys))
         return
-    # A key may contain what would be markup.
+    # Keys may contain text that rich would interpret as markup.
     with Live(
         console=Console(file=sys.__stdout__, markup=False), screen=True, auto_refresh=False
     ) as live:
@@ -63,7 +63,7 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
 
 
 def count_keys(connection: Connection, seconds: int) -> Sequence[clients_pb2.BusyKey]:
-    """Wait for this time. If the members are Keydeck's, they count requests by key meanwhile."""
+    """Wait for `seconds` and return the keys requested most often in that time (Keydeck only)."""
     began = monotonic()
     keys: Sequence[clients_pb2.BusyKey] = ()
     with suppress(CallFailed):
@@ -73,7 +73,7 @@ def count_keys(connection: Connection, seconds: int) -> Sequence[clients_pb2.Bus
 
 
 class WriteCounter:
-    """Counts changes by prefix, as a watch of all keys sees them."""
+    """Counts changes by key prefix, using a watch of all keys."""
 
     def __init__(self, connection: Connection, depth: int) -> None:
         self._connection = connection
@@ -103,7 +103,8 @@ class WriteCounter:
                 self._bytes[prefix] += len(event.kv.value)
 
     def take(self) -> list[tuple[str, float, float]]:
-        """(prefix, changes per second, bytes per second) since the last call, most first."""
+        """Return (prefix, changes per second, bytes per second) since the last call, busiest
+        first."""
         with self._lock:
             seconds = max(monotonic() - self._since, 0.001)
             rows = [
@@ -122,13 +123,13 @@ class WriteCounter:
 
 @dataclass(slots=True)
 class Sample:
-    """What the members say at one moment, by name."""
+    """The statistics of the members at one point in time, by member name."""
 
     at: float
     members: dict[str, Member]
     metrics: dict[str, Metrics] = field(default_factory=dict)
     clients: dict[str, clients_pb2.ConnectedClient] = field(default_factory=dict)
-    """By address. Only Keydeck's members know them."""
+    """The connected clients by address. Only Keydeck reports them."""
 
 
 def sample(connection: Connection, observer: Observer) -> Sample:
@@ -166,7 +167,7 @@ def tables(
 
 
 class EscapingTable(Table):
-    """It is drawn on the terminal directly, so its cells are escaped here."""
+    """A table that escapes control characters in its cells, because it bypasses `sys.stdout`."""
 
     def add_row(self, *cells: Any, **settings: Any) -> None:
         safe = (one_line(cell) if isinstance(cell, str) else cell for cell in cells)
@@ -204,7 +205,7 @@ def _member_table(before: Sample, after: Sample) -> Table:
 
 
 def _client_table(before: Sample, after: Sample) -> Table:
-    """Clients, sorted by their traffic since the previous sample."""
+    """Return a table of clients, sorted by their traffic since the previous sample."""
     table = _table("Busiest clients", "address", "user", "client", "requests/s", "traffic/s")
     seconds = after.at - before.at
     nothing = clients_pb2.ConnectedClient()
@@ -221,15 +222,15 @@ def _client_table(before: Sample, after: Sample) -> Table:
 
 def _key_table(keys: Sequence[clients_pb2.BusyKey], seconds: float) -> Table:
     table = _table("Busiest keys", "key or range", "reads/s", "writes/s")
-    for one in keys[:ROWS_MAX]:
-        rates = (f"{count / seconds:.1f}" for count in (one.reads, one.writes))
-        table.add_row(range_text(one.key, one.range_end), *rates)
+    for busy_key in keys[:ROWS_MAX]:
+        rates = (f"{count / seconds:.1f}" for count in (busy_key.reads, busy_key.writes))
+        table.add_row(range_text(busy_key.key, busy_key.range_end), *rates)
     return table
 
 
 def _request_table(before: Sample, after: Sample) -> Table:
-    """Requests by method, of all members together. For streams, the messages of clients are
-    counted."""
+    """Return a table of requests by method, summed over all members. For streams, the client's
+    messages are counted."""
     rates: Counter[str] = Counter()
     for name, now in after.metrics.items():
         then = before.metrics.get(name)

@@ -57,8 +57,11 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @contextmanager
 def draft(value: bytes, kind: str) -> Iterator[str]:
-    """The path of a file with the value. Its directory is private, because editors write copies
-    next to it. It stays only if the block fails after the file was changed; the error names it."""
+    """Write `value` to a temporary file and yield its path.
+
+    The directory is private, because editors write backup copies there. The file is kept only if
+    the block fails after the file was changed; the error then includes its path.
+    """
     path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{kind or 'txt'}")
     on_interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
     is_kept = False
@@ -79,8 +82,8 @@ def draft(value: bytes, kind: str) -> Iterator[str]:
 
 
 def edited(path: str, before: bytes, kind: str) -> bytes:
-    """The text after the editor has ended. If it is invalid, the user can correct it. Raises
-    CommandFailed if nothing is to be stored."""
+    """Run the user's editor on `path` and return the new text. If it is invalid, the user can
+    correct it. Raises CommandFailed if nothing should be stored."""
     editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
     while True:
         try:
@@ -92,7 +95,7 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
         with open(path, "rb") as file:
             after = file.read()
         if after != before and not before.endswith(b"\n") and after == before + b"\n":
-            after = before  # editors end the last line
+            after = before  # editors add a final newline
         reason = problem(after, kind)
         if not reason:
             return after
@@ -102,7 +105,7 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
 
 
 def kind_of(name: str, value: bytes) -> str:
-    """`json`, `yaml` or nothing, from the key's name or the current value."""
+    """Guess a value's format from the key's name or the content: `json`, `yaml` or ""."""
     kind = KINDS.get(os.path.splitext(name)[1].lower(), "")
     if kind:
         return kind
@@ -113,7 +116,7 @@ def kind_of(name: str, value: bytes) -> str:
 
 
 def problem(value: bytes, kind: str) -> str:
-    """Why a value isn't valid, or nothing."""
+    """Return the syntax error of a JSON or YAML value, or "" if it is valid."""
     try:
         if kind == "json":
             json.loads(value)

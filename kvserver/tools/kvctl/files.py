@@ -30,7 +30,7 @@ from kvserver.tools.kvctl.ranges import all_keys, write_guarded
 from kvserver.tools.kvctl.revision_at import AT_HELP, revision_at
 
 KEYS_PER_READ = 100
-"""Keys of a file that are compared with the cluster in one request."""
+"""How many keys of an imported file are compared with the cluster in one request."""
 
 
 # -- tree
@@ -58,7 +58,7 @@ def tree(settings: CtlSettings, arguments: tuple[str, ...], depth: int, separato
 
 
 class Folder:
-    """A level of the tree; `count` is the number of keys in it and below."""
+    """A node of the key tree; `count` is the number of keys in it and below it."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -66,7 +66,7 @@ class Folder:
         self.is_key = False
 
     def add(self, parts: list[bytes], depth: int) -> None:
-        """`depth`: the levels below that are kept, 0 for all."""
+        """Add a key, given as its path segments. Only `depth` levels are kept; 0 keeps all."""
         folder = self
         for level, part in enumerate(parts):
             folder.count += 1

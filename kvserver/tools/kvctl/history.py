@@ -1,4 +1,4 @@
-"""`kvctl history`, `diff` and `undelete`: what the cluster still knows of earlier revisions."""
+"""`kvctl history`, `diff` and `undelete`: commands that read earlier revisions."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ DELETE = kv_pb2.Event.DELETE
 def read_changes(
     connection: Connection, arguments: tuple[str, ...], *, is_prefix: bool, start: int = 1
 ) -> tuple[list[kv_pb2.Event], int]:
-    """(all changes that aren't compacted, oldest first; the revision of the last compaction)."""
+    """Return the uncompacted events of the keys, oldest first, and the last compaction's
+    revision."""
     key, range_end = key_range(arguments, is_prefix=is_prefix)
     replay = Replay(
         connection.client,
@@ -86,7 +87,7 @@ def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
 
 
 def _summary(value: bytes) -> str:
-    """The size, and the beginning in quotes."""
+    """Describe a value by its size and its quoted first characters."""
     shown = quoted(value[: SHOWN_CHARACTERS * 4])[1:-1]
     if len(shown) > SHOWN_CHARACTERS or len(value) > SHOWN_CHARACTERS * 4:
         shown = shown[:SHOWN_CHARACTERS] + "…"
@@ -126,7 +127,7 @@ def diff(
 def changed_pairs(
     old: Iterator[kv_pb2.KeyValue], new: Iterator[kv_pb2.KeyValue]
 ) -> Iterator[tuple[kv_pb2.KeyValue | None, kv_pb2.KeyValue | None]]:
-    """Both sides of every key that isn't the same on both; each side is in order."""
+    """Yield (old, new) for every key whose value differs. Both inputs must be sorted by key."""
     before, after = next(old, None), next(new, None)
     while before is not None or after is not None:
         if after is None or (before is not None and before.key < after.key):
@@ -144,7 +145,7 @@ def changed_pairs(
 def difference(
     before: kv_pb2.KeyValue | None, after: kv_pb2.KeyValue | None, from_rev: int, to_rev: int
 ) -> Iterator[str]:
-    """In the unified format of `diff -u`."""
+    """Format the change of one key as a unified diff, like `diff -u`."""
     present = before or after
     assert present is not None
     name = quoted(present.key)[1:-1]

@@ -42,7 +42,7 @@ TARGETS = {"": 0, "KEY": 0, "VERSION": 1, "CREATE": 2, "MODIFY": 3, "VALUE": 4}
 def kv_lines(
     kvs: Iterable[kv_pb2.KeyValue], is_hex: bool, *, has_keys: bool = True
 ) -> Iterator[bytes]:
-    """A line with the key and one with the value."""
+    """Format a key and its value as one line each."""
     for kv in kvs:
         if has_keys:
             yield _shown(kv.key, is_hex)
@@ -56,7 +56,7 @@ def _shown(data: bytes, is_hex: bool) -> bytes:
 def key_range(
     arguments: Sequence[str], *, is_prefix: bool, is_from_key: bool = False
 ) -> tuple[bytes, bytes]:
-    """(key, range_end) of a request. With either option an empty key means all keys."""
+    """Return a request's (key, range_end). With either option, an empty key means all keys."""
     key, range_end = (os.fsencode(text) for text in (*arguments, "")[:2])
     if is_prefix and key:
         return key, prefix_end(key)
@@ -229,23 +229,23 @@ def range_request(
 
 
 def parse_consistency(text: str) -> bool:
-    """Whether reads are serializable."""
+    """Parse `--consistency` and return whether it selects serializable reads."""
     if text not in ("l", "s"):
         raise CommandFailed(f'unknown consistency flag "{text}"', EXIT_BAD_FORMAT)
     return text == "s"
 
 
 def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-    """One response from the parts that `RangeStream` sends."""
-    whole = rpc_pb2.RangeResponse()
+    """Call `RangeStream` and merge its parts into one response."""
+    merged = rpc_pb2.RangeResponse()
     client = connection.client
     for endpoint in client.reachable_endpoints():
         parts = Download(
             client, endpoint, lambda stubs: stubs.kv.RangeStream, request, connection.seconds
         )
         for part in parts:
-            whole.MergeFrom(part.range_response)
-        return whole
+            merged.MergeFrom(part.range_response)
+        return merged
     raise CommandFailed("context deadline exceeded")
 
 
@@ -350,7 +350,7 @@ def txn(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) ->
 
 
 def input_lines(stream: IO[bytes]) -> Iterator[str]:
-    """Lines up to an empty one."""
+    """Read lines until the first empty one."""
     while True:
         line = stream.readline()
         if not line.endswith(b"\n"):
@@ -371,7 +371,7 @@ RESULTS = {"=": 0, ">": 1, "<": 2, "!=": 3}
 
 
 def parse_comparison(line: str) -> rpc_pb2.Compare:
-    """For example `mod("key") > "0"`."""
+    """Parse a comparison of a transaction, such as `mod("key") > "0"`."""
     found = _COMPARISON.match(line)
     if found is None or found["operator"] not in RESULTS:
         raise CommandFailed(f"malformed comparison: {line}", EXIT_BAD_INPUT)
@@ -400,7 +400,7 @@ def parse_comparison(line: str) -> rpc_pb2.Compare:
 
 
 def _operation(line: str) -> rpc_pb2.RequestOp:
-    """A `put`, `get` or `del` with the options of the command."""
+    """Parse a `put`, `get` or `del` line of a transaction, which has that command's options."""
     words = split_words(line)
     requests: dict[str, tuple[click.Command, str, Callable[..., Any]]] = {
         "put": (put, "request_put", put_request),
@@ -418,7 +418,8 @@ def _operation(line: str) -> rpc_pb2.RequestOp:
 
 
 def split_words(line: str) -> list[str]:
-    """Words between spaces. Those in double quotes may have Go's escapes, others are literal."""
+    """Split a line at spaces. Words in double quotes may contain Go's escapes; others are
+    literal."""
 
     def plain(word: str) -> str:
         if word.startswith('"'):
@@ -430,23 +431,23 @@ def split_words(line: str) -> list[str]:
 
 def txn_lines(response: rpc_pb2.TxnResponse, is_hex: bool) -> Iterator[str | bytes]:
     yield "SUCCESS" if response.succeeded else "FAILURE"
-    for each in response.responses:
+    for operation in response.responses:
         yield ""
-        if each.HasField("response_range"):
-            yield from kv_lines(each.response_range.kvs, is_hex)
-        elif each.HasField("response_put"):
-            yield from put_lines(each.response_put, is_hex)
+        if operation.HasField("response_range"):
+            yield from kv_lines(operation.response_range.kvs, is_hex)
+        elif operation.HasField("response_put"):
+            yield from put_lines(operation.response_put, is_hex)
         else:
-            yield from delete_lines(each.response_delete_range, is_hex)
+            yield from delete_lines(operation.response_delete_range, is_hex)
 
 
 def txn_data(response: rpc_pb2.TxnResponse) -> dict[str, object]:
-    """For json, where every response has one more level."""
+    """Return a transaction's JSON output, in which each response is nested under "Response"."""
     data: dict[str, object] = {"header": response.header}
     if response.succeeded:
         data["succeeded"] = True
     if response.responses:
-        data["responses"] = [{"Response": each} for each in response.responses]
+        data["responses"] = [{"Response": operation} for operation in response.responses]
     return data
 
 

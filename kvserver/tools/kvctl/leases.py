@@ -117,10 +117,11 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         rpc_pb2.LeaseLeasesRequest(),
         code=EXIT_BAD_CONNECTION,
     )
-    ids = [each.ID for each in response.leases]
+    ids = [lease.ID for lease in response.leases]
     connection.output.show(
         [f"found {len(ids)} leases", *map(lease_text, ids)],
-        data=json_fields(response.header) | {"leases": [{"id": each} for each in ids] or None},
+        data=json_fields(response.header)
+        | {"leases": [{"id": lease_id} for lease_id in ids] or None},
         protobuf=response.header,
         fields=lease_list_fields(response, settings.hex),
     )
@@ -134,7 +135,7 @@ def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) ->
     request = rpc_pb2.LeaseKeepAliveRequest(ID=number)
     deadline = monotonic() + ENDLESS_SECONDS
     while True:
-        # A member that doesn't answer is asked again for as long as the lease may still exist.
+        # Retry an unresponsive member for as long as the lease may still exist.
         seconds = None if once else deadline - monotonic()
         response = connection.write_once(
             lambda stubs: stubs.lease.LeaseKeepAlive, request, seconds, EXIT_BAD_CONNECTION

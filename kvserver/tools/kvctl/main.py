@@ -25,11 +25,13 @@ from kvserver.tools.kvctl import (
     concurrency,
     doctor,
     edit,
+    endpoints,
     files,
     history,
     keys,
     kubernetes,
     leases,
+    maintenance,
     members,
     mirror,
     snapshot,
@@ -61,11 +63,11 @@ SECTIONS: dict[str, tuple[click.Command, ...]] = {
     ),
     "Cluster": (
         members.member,
-        members.endpoint,
-        members.alarm,
-        members.defrag,
-        members.move_leader,
-        members.downgrade,
+        endpoints.endpoint,
+        maintenance.alarm,
+        maintenance.defrag,
+        maintenance.move_leader,
+        maintenance.downgrade,
         snapshot.snapshot,
     ),
     "Find problems": (doctor.doctor, top.top, clients.clients, check.check),
@@ -86,7 +88,7 @@ HINTS = {
 
 
 class RootGroup(CtlGroup):
-    """Lists its commands in sections."""
+    """The top-level command, whose help lists the commands in sections."""
 
     additions = frozenset(
         {command.name or "" for command in SECTIONS["More for keys"]}
@@ -97,7 +99,7 @@ class RootGroup(CtlGroup):
         for title, commands in SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl(
-                    [(each.name or "", each.get_short_help_str(90)) for each in commands]
+                    [(command.name or "", command.get_short_help_str(90)) for command in commands]
                 )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -136,7 +138,7 @@ for _commands in SECTIONS.values():
 
 
 def run_kvctl(arguments: Sequence[str]) -> int:
-    """Run one command; returns its exit code."""
+    """Run one command and return its exit code."""
     settings = CtlSettings()
 
     def hint(message: str) -> str:
@@ -152,4 +154,4 @@ def main() -> NoReturn:
     code = run_kvctl(sys.argv[1:])
     sys.stdout.flush()
     sys.stderr.flush()
-    os._exit(code)  # threads of gRPC can keep the interpreter from ending
+    os._exit(code)  # gRPC's threads can prevent the interpreter from exiting

@@ -106,13 +106,13 @@ class Mirror:
         self._count = 0
 
     def print_count(self) -> None:
-        """Print the number of copied changes now and then."""
+        """Print the number of copied changes periodically."""
         while True:
             threading.Event().wait(COUNT_SECONDS)
             print(self._count, flush=True)
 
     def copy_keys(self) -> int:
-        """Copy all keys as they are at one revision, and return it."""
+        """Copy all keys as of one revision, and return that revision."""
         revision = self._source.revision(self._keys.start, self._keys.end)
         kvs = all_keys(self._source, self._prefix, revision)
         self._write((kv.key, kv.value) for kv in kvs)
@@ -129,7 +129,8 @@ class Mirror:
                 self._copy_events(item.events)
 
     def _copy_events(self, events: Sequence[kv_pb2.Event]) -> None:
-        """One transaction for the changes of each revision, unless they are too many."""
+        """Write the events of each revision in one transaction, or in several if there are too
+        many."""
         for _, group in groupby(events, lambda event: event.kv.mod_revision):
             self._write(
                 (event.kv.key, event.kv.value if event.type == kv_pb2.Event.PUT else None)
@@ -137,7 +138,7 @@ class Mirror:
             )
 
     def _write(self, values: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Write without guards. A value of None deletes the key."""
+        """Write keys to the destination unconditionally. A value of None deletes the key."""
         changes = (
             Change(self._target_prefix + key.removeprefix(self._prefix), 0, value)
             for key, value in values

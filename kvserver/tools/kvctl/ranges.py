@@ -1,4 +1,4 @@
-"""Reads and writes of many keys, in parts that servers accept."""
+"""Reads and writes many keys in batches that fit the server's request limits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ KEYS_ONLY_PAGE_KEYS = 10_000
 def all_keys(
     connection: Connection, prefix: bytes, revision: int = 0, *, keys_only: bool = False
 ) -> Iterator[kv_pb2.KeyValue]:
-    """The keys with a prefix as they were at one revision, in order."""
+    """Iterate over the keys with a prefix, in order and as of one revision."""
     read = partial(connection.read, lambda stubs: stubs.kv.Range)
     page_keys = KEYS_ONLY_PAGE_KEYS if keys_only else PAGE_KEYS
     return read_pages(read, prefix_range(prefix), page_keys, revision, keys_only=keys_only)

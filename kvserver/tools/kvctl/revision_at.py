@@ -1,4 +1,4 @@
-"""Revisions by wall clock, for `--at`. Only Keydeck records when a revision was written."""
+"""Finds the revision at a given time, for `--at`. Only Keydeck records the times of revisions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NOT_RECORDED = "this cluster doesn't record when and by whom keys are changed: o
 
 
 def connect_to_all_members(settings: CtlSettings) -> Connection:
-    """A connection to all members, because each has records of its own."""
+    """Connect to all members, because each keeps separate records."""
     request = rpc_pb2.MemberListRequest()
     listed = Connection(settings).read(lambda stubs: stubs.cluster.MemberList, request)
     urls = [url for member in listed.members for url in member.clientURLs]
@@ -21,8 +21,8 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
 
 
 def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
-    """The newest revision at a time. `key` is one that the user may read. Raises `CommandFailed`
-    if the revision isn't known exactly."""
+    """Return the revision that was current at the time `text`. The user must be allowed to read
+    `key`. Raises `CommandFailed` if the exact revision isn't known."""
     now = datetime.now(UTC)
     moment = parse_time(text)
     # Read first: a later write then can't look like a gap at the end of the records.
@@ -42,17 +42,17 @@ def revision_at(settings: CtlSettings, text: str, key: bytes) -> int:
 
 
 def revision_bounds(settings: CtlSettings, moment: datetime) -> tuple[int, int]:
-    """The lowest and the highest revision that may have been the newest then, from the records of
-    all members that respond; 0 for a bound that isn't known."""
+    """Return lower and upper bounds for the revision that was current at `moment`, from the records
+    of all members that respond. An unknown bound is 0."""
     request = changes_pb2.RevisionAtRequest(time=int(moment.timestamp()))
-    results = connect_to_all_members(settings).ask_each(
+    results = connect_to_all_members(settings).fan_out(
         lambda stubs: stubs.changes.RevisionAt, request
     )
     known = [result.response for result in results if result.response is not None]
     if not known:
         raise CommandFailed(NOT_RECORDED)
-    highest = min((each.revision_max for each in known if each.revision_max), default=0)
-    return max(each.revision_min for each in known), highest
+    highest = min((bounds.revision_max for bounds in known if bounds.revision_max), default=0)
+    return max(bounds.revision_min for bounds in known), highest
 
 
 def parse_time(text: str) -> datetime:

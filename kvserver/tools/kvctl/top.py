@@ -18,6 +18,6 @@ from kvserver.tools.kvctl.connection import CtlCommand, CtlSettings
 @click.option("--interval", type=INTEGER, default=2, help="seconds between updates (default 2)")
 @click.option("--depth", type=INTEGER, default=2, help="levels of a prefix (default 2)")
 def top(settings: CtlSettings, arguments: tuple[str, ...], interval: int, depth: int) -> None:
-    from kvserver.tools.kvctl.dashboard import show_dashboard  # only here: rich takes a while
+    from kvserver.tools.kvctl.dashboard import show_dashboard  # a slow import
 
     show_dashboard(settings, interval, depth)

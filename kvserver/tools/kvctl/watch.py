@@ -85,7 +85,7 @@ def _range_of_environment() -> list[str]:
 def watch_request(
     arguments: Sequence[str], *, is_prefix: bool, has_prev_kv: bool
 ) -> rpc_pb2.WatchCreateRequest:
-    """Raises CommandFailed for a wrong number of arguments."""
+    """Build a watch request. Raises CommandFailed for a wrong number of arguments."""
     if not 1 <= len(arguments) <= 2:
         bad_arguments(BAD_COUNT)
     if is_prefix and len(arguments) > 1:
@@ -95,7 +95,7 @@ def watch_request(
 
 
 def _read_commands(connection: Connection, from_environment: Sequence[str]) -> None:
-    """Starts the watches that lines of standard input ask for; they run until the input ends."""
+    """Read watch commands from standard input and start them. They run until the input ends."""
     printers: list[EventPrinter] = []
     for line in sys.stdin:
         words = split_words(line)
@@ -147,7 +147,7 @@ class EventPrinter:
             self._watch.request_progress()
 
     def print_events(self, request: rpc_pb2.WatchCreateRequest, revision: int) -> None:
-        """Ends when the server cancels the watch, after a message about the reason."""
+        """Print events until the server cancels the watch, then print the reason."""
         output = self._connection.output
         start = revision or self._connection.revision(request.key, request.range_end) + 1
         resumable = self._watch = ResumableWatch(self._connection.client, request, start=start)
@@ -181,11 +181,11 @@ class EventPrinter:
             if reason:
                 shown = " ".join(map(quoted, self._program))
                 print(f"command [{shown}] error ({reason})", file=sys.stderr, flush=True)
-                os._exit(1)  # from any thread, with nothing left to write
+                os._exit(1)  # works from any thread; all output has been flushed
 
 
 def run_program(program: Sequence[str], environment: dict[str, str]) -> str:
-    """Run it with our output; returns why it failed, or nothing."""
+    """Run a program that inherits our output; return why it failed, or "" on success."""
     try:
         code = subprocess.run(program, env=os.environ | environment, check=False).returncode
     except OSError as error:
@@ -203,7 +203,7 @@ def _show(
     events: list[kv_pb2.Event],
     compact_revision: int = 0,
 ) -> None:
-    """Print a response. One with a `compact_revision` has cancelled the watch."""
+    """Print a watch response. A `compact_revision` means that the watch was cancelled."""
     response = rpc_pb2.WatchResponse(
         header=header,
         events=events,

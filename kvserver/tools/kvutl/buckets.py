@@ -1,5 +1,5 @@
-"""`kvutl buckets`, `keys`, `get`, `stats`, `info` and `compact`, as bbolt's own tool has them
-(spec/tools.md §4.4)."""
+"""`kvutl buckets`, `keys`, `get`, `stats`, `info` and `compact`, the equivalents of the `bbolt`
+tool's commands (spec/tools.md §4.4)."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
 
 
 def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
-    """In the same format. Raises CommandFailed."""
+    """Write a compacted copy of a database, in the same file format. Raises CommandFailed."""
     with open_database(path) as database:
         try:
             descriptor = create_private(output)

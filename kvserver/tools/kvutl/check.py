@@ -1,4 +1,4 @@
-"""`kvutl check`: a member's database, log and snapshots against each other."""
+"""`kvutl check`: verifies that a member's database, log and snapshots are consistent."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
 
 
 def _problems(path: str, wal_dir: str) -> Iterator[str]:
-    """Everything that is wrong, as sentences."""
+    """Yield a sentence for every problem found."""
     log = None
     if os.path.isdir(path):
         try:
@@ -81,7 +81,8 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
 
 
 def check_records(database: Database, *, prints_summary: bool = False) -> Iterator[str]:
-    """Revisions are in order, records are readable, and versions of a key follow one another."""
+    """Yield the problems of the key table: revisions out of order, unreadable records, and versions
+    of a key that are not consecutive."""
     names = database.buckets()
     compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
     newest: dict[bytes, kv_pb2.KeyValue] = {}
@@ -95,14 +96,16 @@ def check_records(database: Database, *, prints_summary: bool = False) -> Iterat
                 continue
             main = main_of(revision_key)
             revision = max(revision, main)
-            if not record and main <= compacted:  # of a bumped restore (spec/bbolt.md R5)
+            if (
+                not record and main <= compacted
+            ):  # left by a restore with --bump-revision (spec/bbolt.md R5)
                 continue
             try:
                 kv = kv_pb2.KeyValue.FromString(record)
             except DecodeError:
                 yield f"Revision {main} is not readable"
                 continue
-            kv.value = b""  # only the rest is compared
+            kv.value = b""  # values are not compared
             yield from _check_version(kv, revision_key, newest.get(kv.key), compacted)
             newest[kv.key] = kv
     leases = _leases(database)
@@ -116,7 +119,7 @@ def check_records(database: Database, *, prints_summary: bool = False) -> Iterat
 def _check_version(
     kv: kv_pb2.KeyValue, revision_key: bytes, before: kv_pb2.KeyValue | None, compacted: int
 ) -> Iterator[str]:
-    """Compare a record with the one before it of the same key. Tombstones have version 0."""
+    """Compare a record with the previous record of the same key. Tombstones have version 0."""
     main = main_of(revision_key)
     if is_tombstone(revision_key):
         return
@@ -141,13 +144,13 @@ def _leases(database: Database) -> set[int]:
 
 
 def _number(database: Database, bucket: str, key: bytes) -> int:
-    """A number, or the first one of a revision."""
+    """Read a stored 64-bit number or the main part of a revision; 0 if the key is missing."""
     value = database.get(bucket, key) if bucket in database.buckets() else None
     return int.from_bytes(value[:8]) if value else 0
 
 
 def check_log(database: Database, log: LogFiles) -> Iterator[str]:
-    """Whether the log continues where the database ends, and belongs to the same member."""
+    """Check that the log continues where the database ends and belongs to the same member."""
     applied = _number(database, META, CONSISTENT_INDEX)
     if applied > log.last_index:
         yield f"The database has applied entry {applied}, but the log ends at {log.last_index}"
@@ -156,7 +159,7 @@ def check_log(database: Database, log: LogFiles) -> Iterator[str]:
             f"The database has applied entry {applied}, but the log begins after "
             f"{log.snapshot_index}"
         )
-    own = f"{log.node_id:x}".encode()
+    member_key = f"{log.node_id:x}".encode()
     members = [key for pairs in database.items(MEMBERS) for key, _ in pairs]
-    if members and own not in members:
-        yield f"The log belongs to member {own.decode()}, which the database doesn't know"
+    if members and member_key not in members:
+        yield f"The log belongs to member {member_key.decode()}, which the database doesn't know"

@@ -20,7 +20,7 @@ from kvserver.tools.cli.arguments import CommandFailed
 
 
 class TreeStats(NamedTuple):
-    """The shape of one bucket's tree, with LMDB's names."""
+    """Statistics of a bucket's B+tree, named as in LMDB."""
 
     depth: int
     branch_pages: int
@@ -29,20 +29,20 @@ class TreeStats(NamedTuple):
 
 
 class Database(Protocol):
-    """Buckets of pairs. bbolt calls them buckets, LMDB named databases."""
+    """Read-only access to buckets of key-value pairs. LMDB calls buckets named databases."""
 
     path: str
     format: str
     page_bytes: int
 
     def buckets(self) -> list[str]:
-        """In the order of their names."""
+        """Return the names of the buckets, sorted."""
 
     def items(self, bucket: str) -> Iterator[list[Pair]]:
-        """The pairs in ascending order, piece by piece."""
+        """Yield a bucket's pairs in ascending key order, in batches."""
 
     def newest_first(self, bucket: str) -> Iterator[Pair]:
-        """The pairs in descending order."""
+        """Yield a bucket's pairs in descending key order."""
 
     def get(self, bucket: str, key: bytes) -> bytes | None: ...
 
@@ -50,7 +50,7 @@ class Database(Protocol):
 
 
 def database_path(path: str) -> str:
-    """The database in a data directory, or the file itself."""
+    """Return the database file of a data directory, or `path` itself if it is a file."""
     return DataDir.at(path).database if os.path.isdir(path) else path
 
 
@@ -73,7 +73,7 @@ def open_database(path: str) -> Iterator[Database]:
 
 
 class BboltDatabase:
-    """etcd's format."""
+    """A `Database` in a bbolt file, etcd's format."""
 
     format = "bbolt"
 
@@ -112,7 +112,7 @@ class BboltDatabase:
 
 
 class LmdbDatabase:
-    """Keydeck's format."""
+    """A `Database` in an LMDB file, Keydeck's format."""
 
     format = "LMDB"
 

@@ -98,7 +98,8 @@ def scan_keys(arguments: tuple[str, ...]) -> None:
 
 @dump_db.command("hash", arguments="<data-dir|file>", help="Print the hash of the whole database.")
 def hash_database(arguments: tuple[str, ...]) -> None:
-    """CRC-32C of all names, keys and values but raft's progress and the storage version."""
+    """Print the CRC-32C of all bucket names, keys and values, except for the applied Raft position
+    and the storage version."""
     [path] = _arguments(arguments, 1, "<data-dir|file>")
     with open_database(path) as database:
         print(f"db path: {database.path}\nHash: {database_hash(database)}")
@@ -146,7 +147,9 @@ def _auth(key: bytes, value: bytes) -> str:
 
 def _role(key: bytes, value: bytes) -> str:
     role = auth_pb2.Role.FromString(value)
-    permissions = " ".join(message_text(each, quoted).strip() for each in role.keyPermission)
+    permissions = " ".join(
+        message_text(permission, quoted).strip() for permission in role.keyPermission
+    )
     return f"role={quoted(role.name)}, keyPermission=[{permissions}]"
 
 
@@ -229,9 +232,9 @@ def dump_logs(
     if raw:
         write_lines(_raw_lines(log))
         return
-    entries = [each for each in log.entries if not end_index or each.index < end_index]
+    entries = [entry for entry in log.entries if not end_index or entry.index < end_index]
     write_lines(_head(log, entries, start_index))
-    shown = [each for each in entries if any(_has_type(each, name) for name in types)]
+    shown = [entry for entry in entries if any(_has_type(entry, name) for name in types)]
     if stream_decoder:
         with decoder(stream_decoder) as columns:
             write_lines(_entry_line(entry) + columns(entry) for entry in shown)
@@ -276,7 +279,7 @@ def _conf_name(entry: Entry) -> str:
 
 
 def _request(entry: Entry) -> internal_pb2.InternalRaftRequest | None:
-    """None for a configuration change, and for data of etcd's v2 API."""
+    """Decode an entry's request; None for a configuration change or data of etcd's v2 API."""
     if entry.type != EntryType.NORMAL:
         return None
     try:
@@ -313,12 +316,13 @@ def _conf_text(entry: Entry) -> str:
         return f"method={name} id={change.node_id:x}"
     changes = raft_pb2.ConfChangeV2.FromString(entry.data).changes
     return ", ".join(
-        f"method={raft_pb2.ConfChangeType.Name(each.type)} id={each.node_id:x}" for each in changes
+        f"method={raft_pb2.ConfChangeType.Name(change.type)} id={change.node_id:x}"
+        for change in changes
     )
 
 
 def _request_text(request: internal_pb2.InternalRaftRequest) -> str:
-    """The header first, as etcd declares it; nothing that is a password or made of one."""
+    """Format a request without passwords or their hashes. The header comes first, as in etcd."""
     for secret in (request.authenticate, request.auth_user_add, request.auth_user_change_password):
         _without_passwords(secret)
     header = internal_pb2.InternalRaftRequest(header=request.header)
@@ -335,8 +339,8 @@ def _without_passwords(message: Any) -> None:
 
 @contextmanager
 def decoder(command: str) -> Iterator[Callable[[Entry], str]]:
-    """Another program that explains the data of entries, such as auger: gives the function that
-    returns an entry's additional columns."""
+    """Start an external decoder such as auger; yield a function that returns the additional columns
+    that it produces for an entry."""
     try:
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

@@ -45,8 +45,8 @@ kubernetes = Group("kubernetes", help="Read the objects that Kubernetes has stor
 
 
 def versions(database: Database, revision: int = 0) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
-    """Every stored version of every key up to a revision, newest first, with its place in the
-    table; revision 0 stands for the newest."""
+    """Yield (revision key, record) for every stored version of every key up to `revision`, newest
+    first. Revision 0 means the newest."""
     for revision_key, record in database.newest_first(KEY):
         if not revision or main_of(revision_key) <= revision:
             yield revision_key, kv_pb2.KeyValue.FromString(record)
@@ -56,7 +56,7 @@ class FileKeys:
     """The keys of a database at one revision."""
 
     def __init__(self, database: Database, revision: int = 0) -> None:
-        """Reads the file once, and keeps the names of the keys, not their values."""
+        """Read the file once and keep the names of the keys, but not their values."""
         self._database = database
         self._revision_keys: dict[bytes, bytes] = {}
         self.history_bytes: defaultdict[bytes, int] = defaultdict(int)

@@ -49,7 +49,7 @@ for _command in (
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one command; returns its exit code."""
+    """Run one command and return its exit code."""
     return run_command(kvutl, "kvutl", arguments, UtlSettings())
 
 

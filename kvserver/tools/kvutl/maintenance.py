@@ -37,7 +37,7 @@ RETRY_SECONDS = 0.1
 
 @contextmanager
 def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
-    """The data directory of a stopped member. A running one is waited for; 0 waits without end."""
+    """Lock a data directory, waiting up to `wait_seconds` (0: forever) for its member to stop."""
     fs, clock = RealFileSystem(), SystemClock()
     if not fs.exists(layout.database):
         raise CommandFailed(f"{layout.root!r} isn't a member's data directory")
@@ -111,14 +111,14 @@ def hashkv(settings: UtlSettings, arguments: tuple[str, ...], rev: int) -> None:
 
 
 class KeyTableScanner:
-    """The key table, read once from the beginning, as `HashScan` asks for it."""
+    """Gives `HashScan` sequential access to the key table of a database file."""
 
     def __init__(self, database: Database) -> None:
         self._pieces = database.items(KEY)
         self._waiting: list[Pair] = []
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
-        """Ignores `bytes_max`, which only keeps the steps of a running member short."""
+        """Return the next records. Ignores `bytes_max`, which only matters in a running member."""
         while len(self._waiting) < limit:
             piece = next(self._pieces, None)
             if piece is None:
@@ -130,7 +130,7 @@ class KeyTableScanner:
 
 
 def hash_history(database: Database, revision: int) -> KVHash:
-    """Raises CommandFailed for a revision that doesn't exist any more, or not yet."""
+    """Compute the HashKV at `revision`. Raises CommandFailed for a compacted or future revision."""
     compacted = database.get(META, SCHEDULED_COMPACT_REVISION)
     compact_revision = main_of(compacted) if compacted else -1
     newest = next((main_of(revision_key) for revision_key, _ in database.newest_first(KEY)), 1)

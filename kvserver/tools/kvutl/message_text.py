@@ -1,4 +1,4 @@
-"""Messages as text in one line, as older Go programs print them: `key:"a" lease:5 `."""
+"""Formats protobuf messages on one line, as older Go programs do: `key:"a" lease:5 `."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ def octal_quoted(data: bytes) -> str:
 
 
 def message_text(message: Message, quote: Callable[[bytes], str] = octal_quoted) -> str:
-    """Every field that is set, each followed by a space."""
+    """Format every field that is set, each followed by a space."""
     pieces = []
-    pending: list[Message | str] = [message]  # the next one is the last; entries have any depth
+    pending: list[Message | str] = [message]  # a stack, because nesting is unlimited
     while pending:
         item = pending.pop()
         if isinstance(item, str):
@@ -30,11 +30,11 @@ def message_text(message: Message, quote: Callable[[bytes], str] = octal_quoted)
 
 def _fields(message: Message, quote: Callable[[bytes], str]) -> Iterator[Message | str]:
     for field, value in message.ListFields():
-        for each in value if field.is_repeated else [value]:
-            if isinstance(each, Message):
-                yield from (f"{field.name}:<", each, "> ")
+        for item in value if field.is_repeated else [value]:
+            if isinstance(item, Message):
+                yield from (f"{field.name}:<", item, "> ")
             else:
-                yield f"{field.name}:{_value(field, each, quote)} "
+                yield f"{field.name}:{_value(field, item, quote)} "
 
 
 def _value(field: FieldDescriptor, value: Any, quote: Callable[[bytes], str]) -> str:

@@ -20,10 +20,10 @@ OPTIONS = (
 
 
 class UtlSettings(CtlSettings):
-    """The values of `OPTIONS`, and of those that `snapshot save` shares with `kvctl`."""
+    """The values of kvutl's global options and of those that `snapshot save` shares with kvctl."""
 
     timeout: float
-    """How long to wait for a member that is running; 0 without end."""
+    """How many seconds to wait for a running member to stop; 0 waits forever."""
 
 
 def one_file(arguments: tuple[str, ...], command: str) -> str:

@@ -18,7 +18,7 @@ from kvserver.tools.cli.arguments import CommandFailed
 
 @dataclass(frozen=True, slots=True)
 class LogFiles:
-    """What a log has after its newest snapshot, or from another index on."""
+    """The contents of a write-ahead log after its newest snapshot, or from a given index on."""
 
     node_id: int
     cluster_id: int
@@ -45,12 +45,12 @@ def read_log(fs: FileSystem, layout: DataDir, start_index: int = 0) -> LogFiles:
         try:
             return _read_from(fs, layout, (snapshot.index, snapshot.term), snapshot, problems)
         except (SnapshotNotFound, SnapshotMismatch):
-            continue  # it was written, but its record in the log wasn't
+            continue  # the snapshot file was written, but its record in the log wasn't
     return _read_from(fs, layout, (0, 0), None, problems)
 
 
 def _snapshots(fs: FileSystem, layout: DataDir, problems: list[str]) -> list[Snapshot]:
-    """Newest first; unreadable ones are problems."""
+    """Return the snapshots, newest first, and add the unreadable ones to `problems`."""
     found = []
     for file in Snapshotter(fs, layout.snap).files() if fs.is_dir(layout.snap) else ():
         try:
@@ -61,7 +61,7 @@ def _snapshots(fs: FileSystem, layout: DataDir, problems: list[str]) -> list[Sna
 
 
 class UnanchoredLogReader(LogReader):
-    """Reads from any index, without a snapshot record there."""
+    """A log reader that can start at any index, even one without a snapshot record."""
 
     def __init__(self, at: tuple[int, int]) -> None:
         super().__init__(at)
@@ -85,7 +85,7 @@ def _read_from(
         try:
             reader.read(path, fs.read_file(path), is_last=segment is chosen[-1])
         except WalTorn:
-            break  # a running member is writing there, or one was killed
+            break  # a running member is writing here, or was killed while writing
         except WalError as error:
             raise CommandFailed(str(error)) from None
     contents = reader.finish()

@@ -128,20 +128,21 @@ def restore(
 
 
 def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: str) -> NewCluster:
-    """Raises RestoreRefused, and ValueError for malformed options."""
+    """Validate the cluster options of a restore and return the new cluster's configuration. Raises
+    RestoreRefused, or ValueError for malformed options."""
     peers = parse_initial_cluster(initial_cluster)
     advertised = parse_urls(advertised_urls)
     if name not in peers:
         raise RestoreRefused(
             f'couldn\'t find local name "{name}" in the initial cluster configuration'
         )
-    own = peers[name]
-    if sorted(own) != sorted(advertised):
+    member_urls = peers[name]
+    if sorted(member_urls) != sorted(advertised):
         raise RestoreRefused(
-            f"--initial-cluster has {name}={','.join(own)} but missing from "
+            f"--initial-cluster has {name}={','.join(member_urls)} but missing from "
             f"--initial-advertise-peer-urls={','.join(advertised)}"
         )
-    urls = [url for of_member in peers.values() for url in of_member]
+    urls = [url for peer_urls in peers.values() for url in peer_urls]
     if len(set(urls)) != len(urls):
         raise RestoreRefused("--initial-cluster has the same URL twice")
     return NewCluster(name, peers, token)

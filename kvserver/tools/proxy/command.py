@@ -69,8 +69,13 @@ def start_gateway(
     if discovery_srv:
         found = discovered(discovery_srv, discovery_srv_name, log, accepts_http=insecure_discovery)
         if trusted_ca_file:
-            found = [(url, each) for url, each in found if _is_trusted(url, each, trusted_ca_file)]
-        remotes = [Remote(each.target, each.port, each.priority, each.weight) for _, each in found]
+            found = [
+                (url, record) for url, record in found if _is_trusted(url, record, trusted_ca_file)
+            ]
+        remotes = [
+            Remote(record.target, record.port, record.priority, record.weight)
+            for _, record in found
+        ]
     else:
         remotes = [Remote(*host_port(text, "error parsing endpoint")) for text in endpoints]
     if not remotes:
@@ -81,7 +86,7 @@ def start_gateway(
 
 
 def host_port(text: str, error: str) -> tuple[str, int]:
-    """Of `host:port`, with or without a scheme. Raises CommandFailed."""
+    """Parse `host:port`, with or without a scheme. Raises CommandFailed."""
     address = text.partition("://")[2] or text
     host, _, port = address.strip().rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
@@ -92,7 +97,7 @@ def host_port(text: str, error: str) -> tuple[str, int]:
 def discovered(
     domain: str, suffix: str, log: Logger, *, accepts_http: bool
 ) -> list[tuple[str, SrvRecord]]:
-    """(URL, record) of the endpoints in DNS. Raises CommandFailed if there are none."""
+    """Return (URL, SRV record) for each endpoint in DNS. Raises CommandFailed if there are none."""
     try:
         found = client_endpoints(
             domain, suffix, SystemDns(), accepts_http=accepts_http, warn=log.warn
@@ -104,7 +109,7 @@ def discovered(
 
 
 def _is_trusted(url: str, record: SrvRecord, authority: str) -> bool:
-    """Whether an endpoint with TLS has a certificate of this authority."""
+    """Whether a TLS endpoint has a certificate signed by `authority`."""
     if not url.startswith("https://"):
         return True
     try:
@@ -123,10 +128,10 @@ def _is_trusted(url: str, record: SrvRecord, authority: str) -> bool:
 
 
 def _reject_own_address(host: str, port: int, remotes: Iterable[Remote]) -> None:
-    """A proxy that connects to itself would open connections without end."""
-    own = addresses(host, "failed to resolve listen host:")
+    """Fail if an endpoint is the proxy's listen address, which would cause a connection loop."""
+    listen_addresses = addresses(host, "failed to resolve listen host:")
     for remote in remotes:
-        shared = own & addresses(remote.host, "failed to resolve endpoint host:")
+        shared = listen_addresses & addresses(remote.host, "failed to resolve endpoint host:")
         if shared and remote.port == port:
             raise CommandFailed(
                 f"SRV or endpoint ({remote}) should not resolve to the gateway listen addr "

@@ -22,12 +22,13 @@ CONNECT_SECONDS_MAX = 10.0
 PROBE_INTERVAL_SECONDS = 1.0
 PROBE_SECONDS_MAX = 2.0
 UNWEIGHTED_SHARE = 0.01
-"""How often an endpoint of weight 0 is used while others have a weight (RFC 2782)."""
+"""The share of connections for an endpoint of weight 0 if others have a weight (RFC 2782)."""
 
 
 @dataclass(eq=False, slots=True)
 class Remote:
-    """An endpoint. Lower priorities come first; weights share the connections within one."""
+    """An endpoint of the gateway. The lowest priority is preferred; within a priority, connections
+    are distributed by weight."""
 
     host: str
     port: int
@@ -43,7 +44,7 @@ class Remote:
 
 
 class Gateway:
-    """Owner: the event loop."""
+    """A TCP proxy that connects each client to an active endpoint. Owner: the event loop."""
 
     def __init__(self, remotes: Sequence[Remote], retry_seconds: float, log: Logger) -> None:
         self._remotes = list(remotes)
@@ -57,7 +58,7 @@ class Gateway:
         server = await loop.create_server(lambda: Inbound(self), host, port)
         monitoring = asyncio.create_task(self._monitor())
         self._log.info(
-            "ready to proxy client requests", endpoints=[str(each) for each in self._remotes]
+            "ready to proxy client requests", endpoints=[str(remote) for remote in self._remotes]
         )
         try:
             await asyncio.Event().wait()
@@ -69,7 +70,7 @@ class Gateway:
         """Connect a client to an endpoint; None if none can be reached."""
         inactive = [remote for remote in self._remotes if not remote.is_active]
         while (remote := self.pick()) is not None:
-            has_others = sum(each.is_active for each in self._remotes) > 1
+            has_others = sum(other.is_active for other in self._remotes) > 1
             seconds = PROBE_SECONDS_MAX if has_others else CONNECT_SECONDS_MAX
             if outbound := await _connect(remote, client, seconds):
                 return outbound
@@ -94,7 +95,8 @@ class Gateway:
             )
 
     async def _monitor(self) -> None:
-        """Move clients away from frozen endpoints, and look for endpoints that are back."""
+        """Close the connections to frozen endpoints, and reactivate endpoints that respond
+        again."""
         while len(self._remotes) > 1:
             await asyncio.sleep(PROBE_INTERVAL_SECONDS)
             errors = await asyncio.gather(*map(_probe, self._remotes))
@@ -114,7 +116,7 @@ class Gateway:
                         connection.abort()
 
     def pick(self) -> Remote | None:
-        """The next active endpoint of the best priority."""
+        """Choose the next active endpoint with the lowest priority value."""
         active = [remote for remote in self._remotes if remote.is_active]
         best = min((remote.priority for remote in active), default=0)
         candidates = [remote for remote in active if remote.priority == best]
@@ -141,8 +143,11 @@ async def _connect(remote: Remote, client: asyncio.Transport, seconds: float) ->
 
 
 async def _probe(remote: Remote) -> OSError | None:
-    """The kernel accepts connections for a frozen process too, but only a running one closes its
-    end after ours. This works with and without TLS."""
+    """Check that an endpoint's process is running; return the error if it isn't.
+
+    The kernel accepts connections for a frozen process too, but only a running process closes its
+    side after we close ours. This works with and without TLS.
+    """
     try:
         async with asyncio.timeout(PROBE_SECONDS_MAX):
             reader, writer = await asyncio.open_connection(remote.host, remote.port)
@@ -155,7 +160,7 @@ async def _probe(remote: Remote) -> OSError | None:
 
 
 class Side(Relay):
-    """One end of a proxied connection; each direction may end by itself."""
+    """One side of a proxied connection. Each direction can be closed separately."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -163,7 +168,7 @@ class Side(Relay):
         self.has_ended = False
 
     def eof_received(self) -> bool:
-        """Returns whether the connection stays open for the other direction."""
+        """Handle a half-close; return whether the connection stays open for the other direction."""
         self.has_ended = True
         if self.other is None or self.opposite is None or self.opposite.has_ended:
             return False
@@ -177,14 +182,14 @@ class Side(Relay):
 
 
 class Inbound(Side):
-    """A client's end."""
+    """The client's side of a proxied connection."""
 
     def __init__(self, gateway: Gateway) -> None:
         super().__init__()
         self._gateway = gateway
         self._connecting: asyncio.Task[None] | None = None
         self._early: list[bytes] = []
-        """Data from before the endpoint was connected."""
+        """The data received before the endpoint was connected."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -204,7 +209,7 @@ class Inbound(Side):
             transport.close()
             return
         assert outbound.transport is not None
-        if transport.is_closing() or outbound.transport.is_closing():  # one has left meanwhile
+        if transport.is_closing() or outbound.transport.is_closing():  # a side closed meanwhile
             outbound.transport.close()
             return
         outbound.transport.writelines(self._early)
@@ -214,7 +219,7 @@ class Inbound(Side):
 
 
 class Outbound(Side):
-    """An endpoint's end."""
+    """The endpoint's side of a proxied connection."""
 
     def __init__(self, client: asyncio.Transport, remote: Remote) -> None:
         super().__init__()

@@ -50,7 +50,7 @@ METHODS = {
     for method in service.methods
 }
 REPEATABLE = READS | {"Authenticate"}
-"""They change no data, so another member may be asked as well."""
+"""The methods that change no data and can therefore be retried on another member."""
 OBSERVE = "/v3electionpb.Election/Observe"
 HEALTH_SECONDS_MAX = 5.0
 TEXT = {"Content-Type": "text/plain; charset=utf-8"}
@@ -58,7 +58,7 @@ FetchMetrics = Callable[[str], bytes]
 
 
 class GrpcProxy:
-    """The methods and pages of the proxy. Owner: the event loop."""
+    """The gRPC methods and HTTP endpoints of the proxy. Owner: the event loop."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class GrpcProxy:
         try:
             reply = await self._forward(call, body, is_read=method.name in REPEATABLE)
         finally:
-            # Once more: an answer from before the change may have been kept meanwhile.
+            # Invalidate again: a response from before the change may have been cached meanwhile.
             self._invalidate(method.name, body)
         return self._strip_namespace(method, reply)
 
@@ -114,7 +114,7 @@ class GrpcProxy:
         return await self._upstream.unary(call.method.path, body, metadata, is_repeatable=is_read)
 
     async def _range(self, call: UnaryCall, body: bytes) -> bytes:
-        """Serializable reads may be answered from the cache."""
+        """Serve `Range`, from the cache if the read is serializable and cached."""
         request = rpc_pb2.RangeRequest.FromString(body)
         if self._namespace.prefix:
             self._namespace.prefix_range(request)
@@ -149,16 +149,17 @@ class GrpcProxy:
             self._cache.clear()
 
     async def _member_list(self, call: UnaryCall, body: bytes) -> bytes:
-        """The proxies in place of the members, so that clients that follow the list stay here."""
+        """Serve `MemberList` with the proxies instead of the members, so that clients that sync
+        their endpoints keep using the proxies."""
         if not self._advertised_url:
             return await self._forward(call, body, is_read=True)
         members = await self._registration.members() if self._registration else []
-        own = rpc_pb2.Member(name=platform.node(), clientURLs=[self._advertised_url])
-        return rpc_pb2.MemberListResponse(members=members or [own]).SerializeToString()
+        this_proxy = rpc_pb2.Member(name=platform.node(), clientURLs=[self._advertised_url])
+        return rpc_pb2.MemberListResponse(members=members or [this_proxy]).SerializeToString()
 
     async def _stream(self, stream: StreamingCall) -> None:
-        """A stream of responses to one request. It fails over until the first response, because
-        the parts of two members don't fit together."""
+        """Forward a server-streaming call. It fails over only until the first response, because
+        responses from two members can't be combined."""
         method = METHODS[stream.method.path]
         body = self._add_namespace(method, await anext(stream, b""))
         path, metadata = stream.method.path, metadata_of(stream.metadata)
@@ -179,7 +180,8 @@ class GrpcProxy:
             call.cancel()
 
     async def _observe(self, stream: StreamingCall) -> None:
-        """The method `Observe`. After a failover it continues with the current leader."""
+        """Serve `Observe`. After a failover, the stream continues with the election's current
+        leader."""
         request = election_pb2.LeaderRequest.FromString(await anext(stream, b""))
         self._namespace.prefix_name(request)
         body, metadata = request.SerializeToString(), metadata_of(stream.metadata)
@@ -214,7 +216,8 @@ class GrpcProxy:
         return self._renamed(method.output_type, body, RESPONSES)
 
     def _renamed(self, kind: Any, body: bytes, rules: Any) -> bytes:
-        """The message with its keys in or out of the namespace."""
+        """Add the namespace to the keys of a serialized message or remove it, according to
+        `rules`."""
         message_type = message_factory.GetMessageClass(kind)
         rename = rules.get(message_type) if self._namespace.prefix else None
         if rename is None:
@@ -229,7 +232,7 @@ class GrpcProxy:
     # -- HTTP
 
     async def __call__(self, request: HttpRequest) -> HttpResponse:
-        """/health and /metrics of the cluster, /proxy/health and /proxy/metrics of the proxy."""
+        """Serve the cluster's /health and /metrics, and /proxy/health and /proxy/metrics."""
         if request.path in ("/health", "/proxy/health"):
             return await self._health()
         if request.path == "/proxy/metrics":
@@ -249,7 +252,7 @@ class GrpcProxy:
             raise RpcError(Code.UNAVAILABLE, str(error)) from None
 
     async def _health(self) -> HttpResponse:
-        """Healthy if a member can read with the agreement of the cluster."""
+        """Serve /health: the cluster is healthy if a linearizable read succeeds."""
         read = rpc_pb2.RangeRequest(key=b"a").SerializeToString()
         reason = ""
         try:
@@ -265,7 +268,7 @@ class GrpcProxy:
         return HttpResponse(503 if reason else 200, TEXT, text)
 
     def _make_registry(self) -> Registry:
-        """With the names that etcd's proxy has."""
+        """Create the proxy's metrics, with the same names as in etcd's proxy."""
         registry, cache, watches = Registry(), self._cache, self._watches
         registry.gauge("etcd_grpc_proxy_cache_hits_total", "Cache hits.", lambda: cache.hits)
         registry.gauge("etcd_grpc_proxy_cache_misses_total", "Cache misses.", lambda: cache.misses)
@@ -284,7 +287,7 @@ class GrpcProxy:
 
 
 def fetch_metrics(url: str, context: Any) -> bytes:
-    """The metrics of a member. Blocks; raises OSError."""
+    """Fetch the metrics of a member. Blocks; raises OSError."""
     with urllib.request.urlopen(
         f"{url}/metrics", timeout=HEALTH_SECONDS_MAX, context=context
     ) as response:

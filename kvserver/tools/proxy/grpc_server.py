@@ -39,13 +39,13 @@ Options = Mapping[str, Any]
 DRAIN_SECONDS = 1.0
 DIAL_SECONDS_MAX = 5.0
 KEEPALIVE_SECONDS = 10.0
-"""Without --dial-keepalive-time. Pings end the writes that wait at a frozen member."""
+"""The ping interval without --dial-keepalive-time. Pings end writes stuck at a frozen member."""
 VERSIONS = ("TLS1.2", "TLS1.3")
 UNSUPPORTED = ("experimental_leasing_prefix", "experimental_serializable_ordering")
 
 
 def check_options(options: Options) -> None:
-    """Raises CommandFailed with etcd's message."""
+    """Validate the command's options. Raises CommandFailed with etcd's message."""
     prefix, ttl = options["resolver_prefix"], options["resolver_ttl"]
     if prefix and ttl < 1:
         raise CommandFailed(f"invalid resolver-ttl {ttl}")
@@ -87,7 +87,9 @@ async def run_server(options: Options, log: Logger) -> None:
             log,
         )
         tasks.append(asyncio.create_task(registration.run()))
-    context = _metrics_context(options) if any(each.is_tls for each in config.endpoints) else None
+    context = (
+        _metrics_context(options) if any(endpoint.is_tls for endpoint in config.endpoints) else None
+    )
     proxy = GrpcProxy(
         upstream,
         os.fsencode(options["namespace"]),
@@ -159,7 +161,7 @@ def _address(text: str) -> tuple[str, int]:
 
 
 def upstream_config(options: Options) -> ClientConfig:
-    """How the members are reached. Raises CommandFailed."""
+    """Build the configuration for connecting to the members. Raises CommandFailed."""
     if not options["endpoints"]:
         raise CommandFailed("no endpoints found")
     is_secure = any(options[name] for name in ("cert", "key", "cacert"))
@@ -168,7 +170,7 @@ def upstream_config(options: Options) -> ClientConfig:
             Endpoint.of_flag(text, prefers_tls=is_secure) for text in options["endpoints"]
         )
         authority, name = _read(options["cacert"]), None
-        if options["insecure_skip_tls_verify"] and any(each.is_tls for each in endpoints):
+        if options["insecure_skip_tls_verify"] and any(endpoint.is_tls for endpoint in endpoints):
             authority, name = disable_verification(endpoints, DIAL_SECONDS_MAX)
     except (ValueError, FatalError) as error:
         raise CommandFailed(str(error)) from None
@@ -189,7 +191,7 @@ def upstream_config(options: Options) -> ClientConfig:
 
 
 def _reject_common_name(certificate: bytes) -> None:
-    """The members would take all clients for the user of that name."""
+    """Reject a certificate with a common name: members would treat all clients as that user."""
     subject = x509.load_pem_x509_certificate(certificate).subject
     for name in subject.get_attributes_for_oid(NameOID.COMMON_NAME):
         if name.value:
@@ -210,7 +212,7 @@ def _metrics_context(options: Options) -> ssl.SSLContext:
 
 
 def _server_tls(options: Options, log: Logger) -> ServerTls | None:
-    """For clients; None without a certificate. Raises CommandFailed."""
+    """Return the TLS settings for clients, or None without a certificate. Raises CommandFailed."""
     cert, key, is_self_signed = options["cert_file"], options["key_file"], False
     try:
         if options["auto_tls"] and not cert:

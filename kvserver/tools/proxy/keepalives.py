@@ -10,28 +10,28 @@ from kvserver.transport import StreamingCall
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 REUSE_SHARE = 0.1
-"""An answer is reused for this share of the TTL."""
+"""The fraction of a lease's TTL for which a renewal response is reused."""
 REUSE_SECONDS_MAX = 1.0
 ATTEMPT_SECONDS = 2.0
-"""A renewal that takes longer is sent to the next member."""
+"""The time after which a renewal is retried on the next member."""
 
 
 class KeepAlives:
-    """A member is asked once for renewals that come at nearly the same time."""
+    """Combines nearly simultaneous renewals of a lease into one request to a member."""
 
     def __init__(self, upstream: Upstream) -> None:
         self._upstream = upstream
         self._replies: dict[tuple[int, Metadata], asyncio.Future[bytes]] = {}
 
     async def serve(self, stream: StreamingCall) -> None:
-        """The method `LeaseKeepAlive`."""
+        """Serve `LeaseKeepAlive`."""
         metadata = metadata_of(stream.metadata)
         async for body in stream:
             lease = rpc_pb2.LeaseKeepAliveRequest.FromString(body).ID
             stream.send(await self.renew(lease, metadata))
 
     async def renew(self, lease: int, metadata: Metadata) -> bytes:
-        """The answer of a member, perhaps to another client. Raises RpcError."""
+        """Renew a lease and return the response, which other clients may share. Raises RpcError."""
         cache_key = (lease, metadata)
         known = self._replies.get(cache_key)
         if known is not None:
@@ -41,7 +41,7 @@ class KeepAlives:
         return await asyncio.shield(pending)
 
     def forget(self, lease: int) -> None:
-        """It has been revoked: don't reuse answers."""
+        """Discard the cached responses for a revoked lease."""
         for cache_key in [cache_key for cache_key in self._replies if cache_key[0] == lease]:
             del self._replies[cache_key]
 
@@ -57,7 +57,8 @@ class KeepAlives:
         asyncio.get_running_loop().call_later(seconds, self._replies.pop, cache_key, None)
 
     async def _forward(self, lease: int, metadata: Metadata) -> bytes:
-        """A stream of one request and one response is the same as a unary call."""
+        """Send one renewal to a member, as a unary call: on the wire it equals a one-message
+        stream."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString()
         return await self._upstream.unary(
             PATH, request, metadata, is_repeatable=True, attempt_seconds=ATTEMPT_SECONDS

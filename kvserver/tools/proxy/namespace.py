@@ -13,14 +13,14 @@ from kvserver.proto import election_pb2, kv_pb2, lock_pb2, rpc_pb2
 
 
 class Namespace:
-    """Without a prefix nothing changes."""
+    """Adds a prefix to the keys of requests and strips it from responses. It may be empty."""
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
         self._end = prefix_end(prefix)
 
     def prefix_range(self, message: Any) -> None:
-        """For messages with `key` and `range_end`."""
+        """Prefix the `key` and `range_end` of a message."""
         message.key = self.prefix + message.key
         if message.range_end == FROM_NUL:
             message.range_end = self._end
@@ -28,7 +28,8 @@ class Namespace:
             message.range_end = self.prefix + message.range_end
 
     def prefix_key(self, request: Any) -> None:
-        """Raises EmptyKey, which the member would not see any more."""
+        """Prefix a request's key. Raises EmptyKey, because the member can't detect that
+        afterwards."""
         if not request.key:
             raise errors.EmptyKey
         request.key = self.prefix + request.key
@@ -42,7 +43,7 @@ class Namespace:
                 REQUESTS[type(getattr(operation, kind))](self, getattr(operation, kind))
 
     def prefix_name(self, request: Any) -> None:
-        """For locks and elections."""
+        """Prefix the name of a lock or an election."""
         request.name = self.prefix + request.name
 
     def prefix_leader(self, request: Any) -> None:
@@ -60,19 +61,19 @@ class Namespace:
                 self.strip_keys([event.prev_kv])
 
     def strip_txn(self, response: rpc_pb2.TxnResponse) -> None:
-        for each in response.responses:
-            kind = each.WhichOneof("response")
+        for operation in response.responses:
+            kind = operation.WhichOneof("response")
             if kind is not None:
-                RESPONSES[type(getattr(each, kind))](self, getattr(each, kind))
+                RESPONSES[type(getattr(operation, kind))](self, getattr(operation, kind))
 
     def strip_previous(self, response: rpc_pb2.PutResponse) -> None:
         if response.HasField("prev_kv"):
             self.strip_keys([response.prev_kv])
 
     def strip_lease(self, response: rpc_pb2.LeaseTimeToLiveResponse) -> None:
-        own = [key for key in response.keys if key.startswith(self.prefix)]
+        keys = [key for key in response.keys if key.startswith(self.prefix)]
         del response.keys[:]
-        response.keys.extend(key.removeprefix(self.prefix) for key in own)
+        response.keys.extend(key.removeprefix(self.prefix) for key in keys)
 
     def strip_campaign(self, response: election_pb2.CampaignResponse) -> None:
         response.leader.name = response.leader.name.removeprefix(self.prefix)
@@ -102,4 +103,4 @@ RESPONSES: dict[type[Message], Callable[[Namespace, Any], None]] = {
     election_pb2.CampaignResponse: Namespace.strip_campaign,
     election_pb2.LeaderResponse: lambda ns, response: ns.strip_keys([response.kv]),
 }
-"""What to do with the keys of a message, by its type. Other messages have none."""
+"""The function that rewrites the keys of each message type. Other types contain no keys."""

@@ -1,4 +1,4 @@
-"""Answers of serializable reads, which may be old anyway."""
+"""The gRPC proxy's cache of serializable reads, which are allowed to be stale."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvserver.proto import rpc_pb2
 ENTRIES_MAX = 2048
 ENTRY_BYTES_MAX = 1 << 20
 AGE_SECONDS_MAX = 5.0
-"""For writes that don't pass through this proxy."""
+"""The lifetime of a cache entry. It limits staleness after writes that bypass this proxy."""
 
 
 @dataclass(slots=True)
@@ -23,7 +23,7 @@ class Entry:
 
 
 class ReadCache:
-    """For clients without credentials. Writes through the proxy remove what they change."""
+    """Caches reads by clients without credentials. Writes through the proxy invalidate entries."""
 
     def __init__(self) -> None:
         self._entries: OrderedDict[bytes, Entry] = OrderedDict()
@@ -50,7 +50,7 @@ class ReadCache:
             self._entries.popitem(last=False)
 
     def forget(self, key: bytes, range_end: bytes = b"") -> None:
-        """Remove all answers that a change of these keys makes wrong."""
+        """Remove the cached responses that a change of this key range invalidates."""
         changed = [
             cache_key
             for cache_key, entry in self._entries.items()

@@ -20,7 +20,7 @@ CALL_SECONDS_MAX = 5.0
 
 
 class Registration:
-    """The key `<prefix>/<address>`, which disappears `ttl_seconds` after the proxy has ended."""
+    """A proxy's key `<prefix>/<address>`, which expires `ttl_seconds` after the proxy stops."""
 
     def __init__(
         self, upstream: Upstream, prefix: str, address: str, ttl_seconds: int, log: Logger
@@ -32,7 +32,7 @@ class Registration:
         self._log = log
 
     async def run(self) -> None:
-        """Register again and again with a new lease, until cancelled."""
+        """Keep the proxy registered until cancelled, with a new lease after each failure."""
         while True:
             try:
                 await self._register()
@@ -58,7 +58,7 @@ class Registration:
         await self._call(PUT, put.SerializeToString())
 
     async def members(self) -> list[rpc_pb2.Member]:
-        """All registered proxies, as if they were members."""
+        """Return all registered proxies as member list entries."""
         request = rpc_pb2.RangeRequest(key=self._prefix, range_end=prefix_end(self._prefix))
         reply = await self._call(RANGE, request.SerializeToString())
         found = []
@@ -72,7 +72,8 @@ class Registration:
         return found
 
     async def _call(self, path: str, body: bytes) -> bytes:
-        """All calls may be repeated: an extra lease expires, and the value is always the same."""
+        """Call a member, with retries. They are safe: an extra lease expires and the value is
+        fixed."""
         try:
             async with asyncio.timeout(CALL_SECONDS_MAX):
                 return await self._upstream.unary(path, body, is_repeatable=True)

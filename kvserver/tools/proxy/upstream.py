@@ -2,7 +2,7 @@
 
 Every call goes through `Upstream.call`, which chooses the member and fails over:
 
-- The first member of the list is used. One whose call fails or is given up moves to the end.
+- The first member of the list is used. One whose call fails or is abandoned moves to the end.
 - All members are probed every second and sorted by the result. Repeatable calls that wait at a
   member continue at a healthier one, so a frozen or isolated member doesn't hold them up.
 - A write goes to another member only if it has certainly had no effect.
@@ -38,7 +38,7 @@ NOT_FORWARDED = frozenset({"content-type", "user-agent", "host"})
 CREDENTIALS = frozenset({"token", "authorization"})
 FOR_LEARNER = errors.NotSupportedForLearner.message
 WITHOUT_EFFECT = ("failed to connect", "connections to all backends failing", FOR_LEARNER)
-"""Beginnings of the messages for a request that has not left the proxy, or was not looked at."""
+"""Prefixes of error messages which prove that a request was not sent or not processed."""
 NO_RESPONSE = errors.TimeoutDueToConnectionLost.message
 PROBE = rpc_pb2.RangeRequest(key=b"health", count_only=True).SerializeToString()
 PROBE_INTERVAL_SECONDS = 1.0
@@ -47,7 +47,7 @@ SYNC_SECONDS_MAX = 5.0
 
 
 def metadata_of(metadata: Mapping[str, str | bytes]) -> Metadata:
-    """The metadata of a client's call that is sent to the members: its token and its own fields."""
+    """Select the metadata of a client's call to forward: its token and its custom fields."""
     return tuple(
         (name, value)
         for name, value in metadata.items()
@@ -56,7 +56,7 @@ def metadata_of(metadata: Mapping[str, str | bytes]) -> Metadata:
 
 
 def has_credentials(metadata: Metadata) -> bool:
-    """Answers to such calls are never reused, because the permission may have ended since."""
+    """Whether a call has credentials. Its response is then never reused: permissions can change."""
     return any(name in CREDENTIALS for name, _ in metadata)
 
 
@@ -65,7 +65,7 @@ class Health(IntEnum):
 
     SERVING = 0
     LIMITED = 1
-    """It responds, but has no leader or is a learner."""
+    """The member responds, but has no leader or is a learner."""
     SILENT = 2
 
 
@@ -77,7 +77,7 @@ class Member:
         self.channel = _open_channel(endpoint, config)
         self.health = Health.SERVING
         self.failover_timeouts: set[asyncio.Timeout] = set()
-        """The time limits of the calls that may continue at another member."""
+        """The timeouts of the running calls that can fail over to another member."""
 
     async def probe(self) -> Health:
         read = self.channel.unary_unary(RANGE)
@@ -90,7 +90,7 @@ class Member:
         return Health.SERVING
 
     async def connect(self) -> None:
-        """Wait until the attempt to connect has ended. Raises RpcError if it has failed."""
+        """Wait for the connection attempt to finish. Raises RpcError if it fails."""
         while (state := self.channel.get_state(True)) != grpc.ChannelConnectivity.READY:
             if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                 raise RpcError(Code.UNAVAILABLE, f"failed to connect to {self.endpoint}")
@@ -103,13 +103,13 @@ class Member:
 
 
 class Upstream:
-    """The members at some endpoints. Owner: the event loop."""
+    """Sends calls to the cluster's members, with failover. Owner: the event loop."""
 
     def __init__(self, config: ClientConfig, log: Logger) -> None:
         self._config = config
         self._log = log
         self._known: dict[Endpoint, Member] = {}
-        """Former members too, because their calls may still be running."""
+        """All members by endpoint, including former ones, whose calls may still be running."""
         self._members: list[Member] = []
         self._set_endpoints(config.endpoints)
 
@@ -126,7 +126,7 @@ class Upstream:
         is_repeatable: bool = False,
         attempt_seconds: float | None = None,
     ) -> bytes:
-        """The answer of a member. See `call`."""
+        """Make a unary call with failover (see `call`) and return the response."""
 
         async def send(member: Member) -> bytes:
             try:
@@ -176,7 +176,7 @@ class Upstream:
         raise max(failures.values(), key=_is_response)
 
     def _deprioritize(self, member: Member) -> None:
-        self._members.sort(key=lambda each: (each.health, each is member))
+        self._members.sort(key=lambda other: (other.health, other is member))
 
     async def monitor(self) -> None:
         """Probe the members until cancelled."""
@@ -203,7 +203,9 @@ class Upstream:
                 async with asyncio.timeout(SYNC_SECONDS_MAX):
                     reply = await self.unary(MEMBER_LIST, request, is_repeatable=True)
                 members = rpc_pb2.MemberListResponse.FromString(reply).members
-                urls = [url for each in members if not each.isLearner for url in each.clientURLs]
+                urls = [
+                    url for member in members if not member.isLearner for url in member.clientURLs
+                ]
                 endpoints = {Endpoint.of_flag(url, prefers_tls=False) for url in urls}
             except (RpcError, TimeoutError, ValueError) as error:
                 self._log.warn("failed to update the endpoints", error=str(error) or NO_RESPONSE)
@@ -224,7 +226,7 @@ class Upstream:
 
 
 def status_of(error: grpc.aio.AioRpcError) -> RpcError:
-    """The status for the client."""
+    """Convert the error of a call to a member into the error for the client."""
     if error.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
         return RpcError(Code.UNAVAILABLE, NO_RESPONSE)
     return RpcError(error.code().value[0], error.details() or "")

@@ -1,9 +1,9 @@
-"""Combines equal watches of many clients into one watch of a member.
+"""Combines identical watches of many clients into one watch on a member.
 
-Watches are equal if range, options and credentials are. One of each kind is the live one: it has
-been told everything that happened so far. Every client first gets a watch of its own, so that a
-member checks its permission. That watch joins the live one when it has caught up. A client that
-reads too slowly leaves the live one in the same way, so it doesn't hold up the others.
+Watches are identical if they have the same range, options and credentials. Among identical watches,
+the live one is the one that has received all events so far. Every client first gets a separate
+watch, so that a member checks its permission. That watch joins the live one when it has caught up.
+A client that reads too slowly gets a separate watch again, so that it doesn't delay the others.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvserver.transport import RpcError, StreamingCall
 
 WATCH = "/etcdserverpb.Watch/Watch"
 NO_WATCH = -1
-"""The watch ID of a refusal and of an answer to a progress request."""
+"""The watch ID in a rejection and in the response to a progress request."""
 PAUSE_SECONDS = 0.2
 PROGRESS_SECONDS_MAX = 5.0
 PERMANENT = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
@@ -32,7 +32,7 @@ WatchKey = tuple[bytes, Metadata]
 
 
 class WatchRejected(Exception):
-    """The members don't serve this watch. The response says why."""
+    """The members have rejected a watch; `response` contains the reason."""
 
     def __init__(self, response: rpc_pb2.WatchResponse) -> None:
         super().__init__(response.cancel_reason)
@@ -69,42 +69,44 @@ class Watches:
         self.namespace = namespace
         self.live: dict[WatchKey, SharedWatch] = {}
         self.combined = 0
-        """Client watches that share one of a member with others, now."""
+        """The number of client watches that currently share a watch on a member."""
         self.combined_events = 0
 
     async def serve(self, stream: StreamingCall) -> None:
-        """The method `Watch`."""
-        own: dict[int, Subscriber] = {}
-        free_ids = (n for n in itertools.count() if n not in own)
+        """Serve `Watch`."""
+        subscribers: dict[int, Subscriber] = {}
+        free_ids = (n for n in itertools.count() if n not in subscribers)
         metadata = metadata_of(stream.metadata)
         try:
             async for body in stream:
                 request = rpc_pb2.WatchRequest.FromString(body)
                 if request.HasField("create_request"):
-                    await self._create(stream, own, free_ids, request.create_request, metadata)
+                    await self._create(
+                        stream, subscribers, free_ids, request.create_request, metadata
+                    )
                 elif request.HasField("cancel_request"):
-                    subscriber = own.pop(request.cancel_request.watch_id, None)
+                    subscriber = subscribers.pop(request.cancel_request.watch_id, None)
                     if subscriber is not None:
                         subscriber.watch.leave(subscriber)
                         header = subscriber.watch.header
                         subscriber.send(rpc_pb2.WatchResponse(header=header, canceled=True))
                 elif request.HasField("progress_request"):
-                    await self._send_progress(stream, own)
+                    await self._send_progress(stream, subscribers)
             await asyncio.Event().wait()  # half-closed: until the client leaves
         finally:
-            for subscriber in own.values():
+            for subscriber in subscribers.values():
                 subscriber.watch.leave(subscriber)
 
     async def _create(
         self,
         stream: StreamingCall,
-        own: dict[int, Subscriber],
+        subscribers: dict[int, Subscriber],
         free_ids: Iterator[int],
         request: rpc_pb2.WatchCreateRequest,
         metadata: Metadata,
     ) -> None:
         watch_id = request.watch_id or next(free_ids)
-        if watch_id in own:
+        if watch_id in subscribers:
             reason = "mvcc: duplicate watch ID provided on the WatchStream"
             _reject(stream, rpc_pb2.WatchResponse(cancel_reason=reason))
             return
@@ -115,7 +117,7 @@ class Watches:
             _reject(stream, rejection.response)
             return
         subscriber = Subscriber(stream, watch_id, start, request.progress_notify, watch)
-        own[watch_id] = subscriber
+        subscribers[watch_id] = subscriber
         subscriber.send(rpc_pb2.WatchResponse(header=watch.header, created=True))
         watch.join(subscriber)
 
@@ -130,9 +132,11 @@ class Watches:
         self.namespace.prefix_range(shared)
         return shared.SerializeToString(), metadata
 
-    async def _send_progress(self, stream: StreamingCall, own: dict[int, Subscriber]) -> None:
+    async def _send_progress(
+        self, stream: StreamingCall, subscribers: dict[int, Subscriber]
+    ) -> None:
         """Respond when all watches of the stream have reported their progress."""
-        watches = {subscriber.watch for subscriber in own.values()}
+        watches = {subscriber.watch for subscriber in subscribers.values()}
         try:
             async with asyncio.timeout(PROGRESS_SECONDS_MAX):
                 await asyncio.gather(*(watch.progress() for watch in watches))
@@ -159,14 +163,15 @@ def _rejection_of(error: RpcError) -> rpc_pb2.WatchResponse:
 
 
 class SharedWatch:
-    """A watch of a member for some subscribers. It is resumed when its stream breaks."""
+    """A watch on a member, shared by one or more subscribers. It is resumed if its stream
+    breaks."""
 
     def __init__(self, watches: Watches, key: WatchKey, start: int) -> None:
         self._watches = watches
         self._key = key
         self.header = rpc_pb2.ResponseHeader()
         self.next_revision = start
-        """All events before it have been sent."""
+        """The first revision whose events have not been sent yet."""
         self._subscribers: list[Subscriber] = []
         self._created: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._requests: asyncio.Queue[bytes] = asyncio.Queue()
@@ -174,8 +179,8 @@ class SharedWatch:
         self._task: asyncio.Task[None] | None = None
 
     async def begin(self) -> int:
-        """Start, and return the first revision whose events will be sent. Raises Refused, or
-        RpcError if no member is available: clients then open their stream again."""
+        """Start the watch and return the first revision whose events will be sent. Raises
+        WatchRejected, or RpcError if no member is available: clients then reopen their stream."""
         self._task = asyncio.create_task(self._run())
         try:
             await self._created
@@ -210,7 +215,7 @@ class SharedWatch:
             del self._watches.live[self._key]
 
     async def progress(self) -> None:
-        """Return when the member has said how far it is."""
+        """Request a progress notification from the member and wait for it."""
         waiter = asyncio.get_running_loop().create_future()
         self._progress.append(waiter)
         request = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
@@ -234,9 +239,12 @@ class SharedWatch:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read(self, member: Member) -> None:
-        """One stream, to its end."""
+        """Open a watch stream to `member` and process its responses until it ends."""
         # Revisions that no subscriber needs may have been compacted.
-        needed = min((each.next_revision for each in self._subscribers), default=self.next_revision)
+        needed = min(
+            (subscriber.next_revision for subscriber in self._subscribers),
+            default=self.next_revision,
+        )
         self.next_revision = max(self.next_revision, needed)
         request, metadata = self._key
         create = rpc_pb2.WatchCreateRequest.FromString(request)
@@ -298,7 +306,7 @@ class SharedWatch:
             subscriber.send(rpc_pb2.WatchResponse(header=response.header, events=new))
 
     def _join_live(self) -> None:
-        """Become the live watch, or hand all subscribers to it, if that one is not behind."""
+        """Become the live watch, or move all subscribers to the live watch unless it is behind."""
         if self.next_revision == self.header.revision + 1:
             self._watches.live.setdefault(self._key, self)
         live = self._watches.live.get(self._key, self)
@@ -311,13 +319,13 @@ class SharedWatch:
                 live.join(subscriber)
 
     async def _detach_slow_subscribers(self) -> None:
-        """A slow client that is alone on this watch is waited for, and no other client joins
-        meanwhile. If there are others, each slow client gets a watch of its own."""
+        """Move each slow subscriber to a separate watch. If it is the only subscriber, wait for it
+        instead; no other client can join meanwhile."""
         if len(self._subscribers) == 1 and not self._subscribers[0].stream.writable:
             self._stop_sharing()
             await self._subscribers[0].stream.drain()
             return
-        for subscriber in [each for each in self._subscribers if not each.stream.writable]:
+        for subscriber in [other for other in self._subscribers if not other.stream.writable]:
             self.leave(subscriber)
             subscriber.next_revision = max(subscriber.next_revision, self.next_revision)
             alone = SharedWatch(self._watches, self._key, subscriber.next_revision)

@@ -30,4 +30,6 @@ def call(
         code = program(arguments)
         sys.stdout.flush()
         sys.stderr.flush()
-    return Result(code, *(each.getvalue().decode(errors="backslashreplace") for each in (out, err)))
+    return Result(
+        code, *(stream.getvalue().decode(errors="backslashreplace") for stream in (out, err))
+    )

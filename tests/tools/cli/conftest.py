@@ -1,4 +1,4 @@
-"""A member and `kvctl` for it, running in this process."""
+"""Fixtures: a running member, and a `kvctl` for it that runs in the test's process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def kvctl(server: ServerProcess) -> Callable[..., Result]:
 
 @pytest.fixture
 def done(kvctl: Callable[..., Result]) -> Callable[..., str]:
-    """The output of a command that must succeed."""
+    """A function that runs a kvctl command, asserts that it succeeds and returns its output."""
 
     def run(*arguments: str, stdin: bytes = b"", **environment: str) -> str:
         result = kvctl(*arguments, stdin=stdin, **environment)

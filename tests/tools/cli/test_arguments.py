@@ -32,16 +32,16 @@ def test_text_is_quoted_like_in_go(data: bytes, text: str) -> None:
 
 
 @given(st.binary())
-def test_quoted_bytes_can_be_read_again(data: bytes) -> None:
+def test_unquoting_quoted_bytes_returns_the_original(data: bytes) -> None:
     assert unquoted(quoted(data)) == data
 
 
-def test_words_of_a_line_may_be_quoted() -> None:
+def test_split_words_supports_quoted_words() -> None:
     line = """put 'a b' "c\\td" "'" e\\f 'g\\h'"""
     assert split_words(line) == ["put", "a b", "c\td", "'", "e\\f", "g\\h"]
 
 
-def test_comparisons_are_read() -> None:
+def test_txn_comparisons_are_parsed() -> None:
     compare = parse_comparison('mod("key1") > "7"')
     assert (compare.key, compare.mod_revision) == (b"key1", 7)
     assert (compare.target, compare.result) == (rpc_pb2.Compare.MOD, rpc_pb2.Compare.GREATER)
@@ -76,14 +76,16 @@ def test_comparisons_are_read() -> None:
         (["completion", "tcsh"], 1, 'invalid argument "tcsh" for "kvctl completion"'),
     ],
 )
-def test_bad_arguments_are_explained(arguments: list[str], code: int, error: str) -> None:
+def test_bad_arguments_give_error_message_and_exit_code(
+    arguments: list[str], code: int, error: str
+) -> None:
     result = call(*arguments)
     assert result.code == code
     assert result.err.startswith(f"Error: {error}")
     assert result.out == ""
 
 
-def test_similar_command_is_suggested() -> None:
+def test_unknown_command_suggests_a_similar_one() -> None:
     assert "Did you mean this?\n\tcompaction" in call("compacton").err
 
 
@@ -119,11 +121,11 @@ def test_table_for_a_terminal_has_aligned_columns() -> None:
         ("/a", b"just text", ""),
     ],
 )
-def test_format_of_an_edited_value_is_recognized(name: str, value: bytes, kind: str) -> None:
+def test_edit_detects_the_format_of_a_value(name: str, value: bytes, kind: str) -> None:
     assert kind_of(name, value) == kind
 
 
-def test_invalid_values_are_explained() -> None:
+def test_edit_reports_syntax_errors_of_a_value() -> None:
     assert "line 1 column 2" in problem(b"{", "json")
     assert "line 1" in problem(b"a: [", "yaml")
     assert problem(b"{", "") == ""

@@ -1,4 +1,4 @@
-"""`kvctl blame`, `log` and `--at`: who changed what, and what it looked like then."""
+"""`kvctl blame`, `log` and `--at`: the authors of changes, and reads at a past time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Done = Callable[..., str]
 
 
 def moment() -> str:
-    """A time after all writes so far and before all later ones, which are recorded in whole
+    """Return a time after all writes so far and before all later ones. Writes are recorded in whole
     seconds."""
     second = int(time.time()) + 1
     wait_until(lambda: time.time() > second + 1, 60, "the next second is over")
@@ -35,13 +35,13 @@ def moment() -> str:
 
 
 def get_at(member: ServerProcess, at: str) -> str:
-    """The value of `k`, or the error."""
+    """Run `kvctl get k --at` and return the value or the error."""
     flags = (f"--endpoints={member.endpoint}", "--command-timeout=60s")
     result = call(*flags, "get", "k", "--print-value-only", f"--at={at}")
     return result.err if result.code else result.out.strip()
 
 
-def test_author_of_each_change_is_shown(done: Done) -> None:
+def test_blame_shows_the_author_of_each_change(done: Done) -> None:
     done("put", "blame/a", "1")
     done("del", "blame/a")
     deleted, put = json.loads(done("blame", "blame/a", "-w", "json"))
@@ -53,7 +53,7 @@ def test_author_of_each_change_is_shown(done: Done) -> None:
     assert lines[0].endswith("deleted blame/a") and "127.0.0.1:" in lines[1]
 
 
-def test_log_lists_changes_of_a_time(done: Done) -> None:
+def test_log_since_lists_only_later_changes(done: Done) -> None:
     done("put", "log/old", "1")
     between = moment()
     done("put", "log/new", "1")
@@ -66,7 +66,7 @@ def test_log_lists_changes_of_a_time(done: Done) -> None:
         assert [line.split()[-1] for line in lines] == keys, since
 
 
-def test_compacted_revision_is_refused(tmp_path: Path) -> None:
+def test_read_at_time_of_compacted_revision_fails(tmp_path: Path) -> None:
     with running_cluster(KEYDECK, tmp_path) as [server]:
 
         def run(*arguments: str) -> Result:
@@ -81,7 +81,7 @@ def test_compacted_revision_is_refused(tmp_path: Path) -> None:
             assert result.code == 1 and "has been compacted" in result.err, command
 
 
-def test_keys_are_read_as_they_were(kvctl: Run, done: Done) -> None:
+def test_at_option_reads_keys_as_of_a_past_time(kvctl: Run, done: Done) -> None:
     done("put", "at/a", "old")
     between = moment()
     done("put", "at/a", "new")
@@ -95,7 +95,7 @@ def test_keys_are_read_as_they_were(kvctl: Run, done: Done) -> None:
     assert nonsense.code != 0 and "is not a time" in nonsense.err
 
 
-def test_last_write_before_a_shutdown_is_recorded(tmp_path: Path) -> None:
+def test_time_of_last_write_before_shutdown_is_recorded(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
         member.put(b"k", b"old")
@@ -107,7 +107,7 @@ def test_last_write_before_a_shutdown_is_recorded(tmp_path: Path) -> None:
         assert get_at(member.process, moment()) == "new"
 
 
-def test_revision_whose_record_a_crash_has_lost_is_not_known(tmp_path: Path) -> None:
+def test_get_at_fails_if_a_crash_lost_the_author_record(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member = cluster[0]
         member.put(b"k", b"old")
@@ -124,15 +124,15 @@ def test_revision_whose_record_a_crash_has_lost_is_not_known(tmp_path: Path) -> 
         assert "is not known: it is between 2 and 3" in get_at(member.process, after)
 
 
-def test_only_the_present_is_known_without_the_author_log(tmp_path: Path) -> None:
+def test_get_at_without_author_log_works_only_for_now(tmp_path: Path) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND, flags=["--author-log-bytes=0"]) as cluster:
         cluster[0].put(b"k", b"v")
         assert "don't go back" in get_at(cluster[0].process, "1 second ago")
         assert get_at(cluster[0].process, "now") == "v"
 
 
-def test_member_that_has_caught_up_does_not_date_the_writes_it_missed(tmp_path: Path) -> None:
-    """The other members record nothing, like etcd or a member that is unreachable."""
+def test_member_does_not_record_times_for_writes_received_while_catching_up(tmp_path: Path) -> None:
+    """Only the lagging member has an author log, as if the others were etcd or unreachable."""
     command = KEYDECK_COMMAND
     silent = [*command, "--author-log-bytes=0"]
     with cluster_of(tmp_path, command, silent, silent) as cluster:
@@ -146,7 +146,7 @@ def test_member_that_has_caught_up_does_not_date_the_writes_it_missed(tmp_path: 
         assert get_at(recording.process, moment()) == "new"
 
 
-def test_holder_of_a_lock_and_who_waits_are_shown(server: ServerProcess, done: Done) -> None:
+def test_locks_command_shows_holder_and_waiters(server: ServerProcess, done: Done) -> None:
     with closing(Client(ClientConfig((Endpoint.parse(server.client_url),)))) as client:
         sessions = [Session(client, 60) for _ in range(2)]
         claims = [Claim(session, b"locks/a", b"") for session in sessions]

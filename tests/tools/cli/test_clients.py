@@ -1,4 +1,4 @@
-"""`kvctl clients`: who is connected, and how to get rid of them."""
+"""`kvctl clients`: listing and disconnecting clients."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def watch(server: ServerProcess) -> Iterator[grpc.Call]:
 
 def address_of(done: Done) -> str:
     listed = json.loads(done("clients", "list", "-w", "json"))
-    [address] = [one["address"] for one in listed if one["agent"].startswith("cron/1")]
+    [address] = [client["address"] for client in listed if client["agent"].startswith("cron/1")]
     return address
 
 
@@ -52,7 +52,7 @@ def test_watch_of_a_client_is_listed_and_cancelled(
     assert again.code == 1 and "there is no such watch" in again.err
 
 
-def test_client_is_disconnected(watch: grpc.Call, kvctl: Run, done: Done) -> None:
+def test_clients_disconnect_closes_the_connection(watch: grpc.Call, kvctl: Run, done: Done) -> None:
     address = address_of(done)
     assert done("clients", "disconnect", address) == f"Disconnected {address}\n"
     with pytest.raises(grpc.RpcError):
@@ -61,8 +61,8 @@ def test_client_is_disconnected(watch: grpc.Call, kvctl: Run, done: Done) -> Non
     assert again.code == 1 and "no client is connected from" in again.err
 
 
-def test_busiest_clients_and_keys_are_part_of_top(server: ServerProcess, done: Done) -> None:
-    """Also keys that look like markup."""
+def test_top_shows_the_busiest_clients_and_keys(server: ServerProcess, done: Done) -> None:
+    """Keys that look like rich's markup are shown too."""
     channel = grpc.insecure_channel(server.client_url.removeprefix("http://"))
     get = rpc_pb2_grpc.KVStub(channel).Range
     is_over = threading.Event()

@@ -60,7 +60,8 @@ Get = Callable[..., Result]
 
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]]:
-    """`kubernetes get` for a cluster, for a snapshot and for the directory of a running member."""
+    """Functions that run `kubernetes` commands on a cluster, a snapshot and a live data
+    directory."""
     directory = tmp_path_factory.mktemp("kubernetes")
     with running_cluster(KEYDECK, directory) as [server]:
         endpoints = f"--endpoints={server.client_url}"
@@ -84,7 +85,7 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]
 
 @pytest.fixture(params=["cluster", "snapshot", "directory"])
 def get(request: pytest.FixtureRequest, sources: dict[str, Get]) -> Callable[..., str]:
-    """The output of `kubernetes get`, which must succeed."""
+    """A function that runs `kubernetes get`, asserts that it succeeds and returns its output."""
 
     def run(*arguments: str) -> str:
         result = sources[request.param]("get", *arguments)
@@ -94,7 +95,7 @@ def get(request: pytest.FixtureRequest, sources: dict[str, Get]) -> Callable[...
     return run
 
 
-def test_single_object_is_printed(get: Callable[..., str]) -> None:
+def test_kubernetes_get_prints_a_single_object(get: Callable[..., str]) -> None:
     found = json.loads(get("pods", "web", "-o", "json"))
     assert found["spec"]["containers"][0]["image"] == "nginx:2"
     assert int(found["metadata"]["resourceVersion"]) > 1
@@ -102,7 +103,7 @@ def test_single_object_is_printed(get: Callable[..., str]) -> None:
     assert "\n  name: dns\n" in get("po/dns", "-n", "kube-system", "-o", "yaml")
 
 
-def test_objects_of_a_namespace_are_listed(get: Callable[..., str]) -> None:
+def test_kubernetes_get_lists_the_objects_of_a_namespace(get: Callable[..., str]) -> None:
     assert get("pod", "-o", "name") == "pods/web\npods/web-2\n"
     listed = json.loads(get("pods", "-A", "-o", "json"))
     assert listed["kind"] == "List"
@@ -112,20 +113,20 @@ def test_objects_of_a_namespace_are_listed(get: Callable[..., str]) -> None:
     assert rows[0].split()[:4] == ["default", "web", "2026-01-31T12:00:00Z", "2"]
 
 
-def test_resources_are_found_by_all_their_names(get: Callable[..., str]) -> None:
+def test_kubernetes_get_accepts_all_names_of_a_resource(get: Callable[..., str]) -> None:
     assert get("no", "-o", "name") == "nodes/worker\n"
     for word in ("ct", "crontabs.example.com", "CronTab"):
         assert get(word, "-o", "name") == "crontabs.example.com/nightly\n"
 
 
-def test_missing_objects(sources: dict[str, Get]) -> None:
+def test_kubernetes_get_reports_missing_objects_and_resource_types(sources: dict[str, Get]) -> None:
     get = sources["cluster"]
     assert get("get", "pods", "we").err == 'Error: pods "we" not found\n'
     assert get("get", "pods", "-n", "no").err == "No resources found in no namespace.\n"
     assert get("get", "podz").err == 'Error: there is no resource type "podz"\n'
 
 
-def test_analyze(sources: dict[str, Get]) -> None:
+def test_kubernetes_analyze_prints_count_and_size_per_kind(sources: dict[str, Get]) -> None:
     size = sum(len(key) + len(encode(content)) for key, content in OBJECTS[:4]) / 1000
     for name, source in sources.items():
         lines = source("analyze").out.splitlines()
@@ -137,7 +138,7 @@ def test_analyze(sources: dict[str, Get]) -> None:
             assert pods[-2:] == [f"{size * 1000:.0f}", "B"]
 
 
-def test_extract_reads_old_versions(sources: dict[str, Get]) -> None:
+def test_kubernetes_extract_reads_old_versions(sources: dict[str, Get]) -> None:
     extract = sources["snapshot"]
     key = OBJECTS[0][0]
     assert "image: nginx:2" in extract("extract", "-k", key).out
@@ -149,7 +150,7 @@ def test_extract_reads_old_versions(sources: dict[str, Get]) -> None:
     assert extract("extract", "-k", "/registry/x").err == "Error: /registry/x is not there\n"
 
 
-def test_decode_and_encode(tmp_path: Path) -> None:
+def test_kubernetes_decode_then_encode_returns_the_stored_bytes(tmp_path: Path) -> None:
     stored = encode(NODE)
     printed = call("kubernetes", "decode", stdin=b"/registry/minions/worker\n" + stored + b"\n").out
     assert printed.startswith("apiVersion: v1\nkind: Node\nmetadata:\n  name: worker\nspec: {}\n")
@@ -158,7 +159,7 @@ def test_decode_and_encode(tmp_path: Path) -> None:
     assert call("kubernetes", "encode", "--file", str(path)).out.encode() == stored
 
 
-def test_batches_are_decoded_line_by_line() -> None:
+def test_kubernetes_decode_in_batch_mode_processes_each_line() -> None:
     lines = f"{encode(NODE).hex()}\nzz\n"
     printed = call("kubernetes", "decode", "--batch-process", stdin=lines.encode()).out
     first, second = printed.splitlines()
@@ -166,5 +167,7 @@ def test_batches_are_decoded_line_by_line() -> None:
     assert second.startswith("ERROR:")
 
 
-def test_checksum_is_that_of_the_cluster(sources: dict[str, Get]) -> None:
+def test_kubernetes_checksum_is_equal_for_snapshot_and_data_directory(
+    sources: dict[str, Get],
+) -> None:
     assert sources["snapshot"]("checksum").out == sources["directory"]("checksum").out

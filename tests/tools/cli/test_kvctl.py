@@ -28,7 +28,7 @@ def revision(done: Done) -> int:
 
 @pytest.fixture
 def editor(tmp_path: Path) -> Callable[[str], str]:
-    """An editor that runs a shell script with the file as `$1`."""
+    """A function that creates a fake editor: a shell script that gets the file as `$1`."""
 
     def make(script: str) -> str:
         path = tmp_path / "editor"
@@ -54,7 +54,9 @@ def test_edit_creates_a_key(done: Done, editor: Callable[[str], str]) -> None:
     assert done("get", "edit/new") == "edit/new\nhello\n"
 
 
-def test_invalid_json_is_not_stored(kvctl: Run, done: Done, editor: Callable[[str], str]) -> None:
+def test_edit_does_not_store_invalid_json(
+    kvctl: Run, done: Done, editor: Callable[[str], str]
+) -> None:
     done("put", "edit/b", '{"n": 1}')
     result = kvctl("edit", "edit/b", VISUAL=editor("printf '{' > $1"))
     assert result.code == 1
@@ -63,7 +65,7 @@ def test_invalid_json_is_not_stored(kvctl: Run, done: Done, editor: Callable[[st
     assert done("get", "edit/b") == 'edit/b\n{"n": 1}\n'
 
 
-def test_edit_overwrites_no_other_change(
+def test_edit_does_not_overwrite_a_concurrent_change(
     kvctl: Run, done: Done, editor: Callable[[str], str], server
 ) -> None:
     done("put", "edit/c", "old")
@@ -76,7 +78,7 @@ def test_edit_overwrites_no_other_change(
 
 
 @pytest.mark.parametrize("script", ["exit 1", "printf mine > $1; exit 1"])
-def test_edit_editor_fails_only_changed_text_is_kept_and_named(
+def test_edit_keeps_the_file_after_editor_failure_only_if_it_was_changed(
     kvctl: Run, done: Done, editor: Callable[[str], str], tmp_path: Path, script: str
 ) -> None:
     done("put", "edit/d", "secret")
@@ -90,22 +92,22 @@ def test_edit_editor_fails_only_changed_text_is_kept_and_named(
 
 
 @pytest.mark.parametrize("command", [("export", "", "-o"), ("snapshot", "save")])
-@pytest.mark.parametrize("plant", [Path.symlink_to, Path.hardlink_to])
-def test_written_file_links_exist_is_private_and_follows_none(
-    done: Done, tmp_path: Path, command: tuple[str, ...], plant: Callable[[Path, Path], None]
+@pytest.mark.parametrize("create_link", [Path.symlink_to, Path.hardlink_to])
+def test_output_file_is_private_and_does_not_follow_existing_links(
+    done: Done, tmp_path: Path, command: tuple[str, ...], create_link: Callable[[Path, Path], None]
 ) -> None:
     done("put", "private", "secret")
     other, path = tmp_path / "other", tmp_path / "out"
     other.write_text("unchanged")
-    plant(path, other)
-    plant(tmp_path / "out.part", other)
+    create_link(path, other)
+    create_link(tmp_path / "out.part", other)
     done(*command, str(path))
     assert other.read_text() == "unchanged"
     assert path.lstat().st_mode == stat.S_IFREG | 0o600
 
 
 @pytest.mark.parametrize("command", [("export", "", "-o"), ("snapshot", "save")])
-def test_output_is_pipe_or_device_is_not_replaced(
+def test_output_path_that_is_a_pipe_is_not_replaced(
     kvctl: Run, tmp_path: Path, command: tuple[str, ...]
 ) -> None:
     os.mkfifo(path := tmp_path / "pipe")
@@ -157,7 +159,7 @@ def test_diff_shows_what_changed_between_revisions(done: Done) -> None:
     ]
 
 
-def test_deleted_keys_are_restored(kvctl: Run, done: Done) -> None:
+def test_undelete_restores_deleted_keys(kvctl: Run, done: Done) -> None:
     for name in "abc":
         done("put", f"undelete/{name}", f"value {name}")
     done("del", "undelete/", "--prefix")
@@ -217,7 +219,7 @@ def test_top_prints_every_table_once_without_a_terminal(done: Done) -> None:
 
 
 def test_doctor_checks_a_running_member(kvctl: Run) -> None:
-    """Only the disk of the testing machine may be too slow."""
+    """The only finding allowed is a slow disk, which the test machine may have."""
     result = kvctl("doctor")
     problems = [line for line in result.out.splitlines() if line.startswith("✗")]
     assert all("p99" in line for line in problems)
@@ -225,7 +227,9 @@ def test_doctor_checks_a_running_member(kvctl: Run) -> None:
     assert result.code == bool(problems)
 
 
-def test_snapshot_is_complete_or_missing(kvctl: Run, done: Done, tmp_path: Path) -> None:
+def test_snapshot_save_writes_a_complete_file_or_none(
+    kvctl: Run, done: Done, tmp_path: Path
+) -> None:
     path = tmp_path / "backup.db"
     assert done("snapshot", "save", str(path)).startswith(f"Snapshot saved at {path}\n")
     assert path.stat().st_size % 512 == 32
@@ -245,7 +249,7 @@ def test_snapshot_with_a_wrong_digest_is_not_saved(
 
 
 def test_diff_of_repeating_lines_shows_only_the_changed_ones(done: Done) -> None:
-    """difflib ignores lines that are frequent, and reports all of them as changed."""
+    """Guards against difflib's heuristic, which reports all frequent lines as changed."""
     done("put", "repeating", "first\n" + "x\n" * 8000 + "last\n")
     before = revision(done)
     done("put", "repeating", "FIRST\n" + "x\n" * 8000 + "LAST\n")
@@ -254,7 +258,7 @@ def test_diff_of_repeating_lines_shows_only_the_changed_ones(done: Done) -> None
 
 
 def test_import_of_long_keys_stays_below_the_request_limit(done: Done) -> None:
-    """Each key is also in the guard of its transaction."""
+    """Long keys count twice, because each is also in a comparison of its transaction."""
     entries = (f'{{"key": "long/{number:08000}", "value": ""}}\n' for number in range(120))
     assert done("import", "--yes", stdin="".join(entries).encode()).endswith("120 keys stored\n")
     assert done("del", "--prefix", "long/") == "120\n"

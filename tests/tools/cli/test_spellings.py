@@ -1,4 +1,4 @@
-"""`kvctl`, `kvutl` and the proxies accept the spellings that etcd's programs accept."""
+"""`kvctl`, `kvutl` and the proxies accept the same command-line syntax as etcd's programs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.tools.cli.calling import call
 pytestmark = pytest.mark.processes
 
 NOT_OFFERED = {"etcdutl migrate --target-version", "etcdutl migrate --force"}
-"""`kvutl migrate` converts between the programs, not between etcd's storage versions."""
+"""The flags that kvutl lacks: `migrate` converts between etcd and Keydeck, not storage versions."""
 
 
 def etcd_tool(name: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -39,14 +39,14 @@ def etcd_tool(name: str, *arguments: str, **environment: str) -> subprocess.Comp
     )
 
 
-def lacking(
+def missing_from(
     words: list[str], command: click.Command, parent: click.Context | None = None
 ) -> Iterator[str]:
-    """The flags and commands in the help of etcd's command that ours doesn't have."""
+    """List the flags and subcommands in the help of etcd's command that our command lacks."""
     shown = etcd_tool(*words, *["--help"] * (words[-1] != "options"))
     text = shown.stdout + shown.stderr
     context = click.Context(command, parent)
-    options = {name for each in command.get_params(context) for name in each.opts}
+    options = {name for param in command.get_params(context) for name in param.opts}
     for names in re.findall(r"^ +(?:(-\w), )?(--\w[\w-]*)", text, re.MULTILINE):
         yield from (" ".join([*words, name]) for name in set(names) - options - {"", "-h"})
     if isinstance(command, click.Group):
@@ -54,15 +54,15 @@ def lacking(
         assert names, text
         for name in names:
             if name in command.commands:
-                yield from lacking([*words, name], command.commands[name], context)
+                yield from missing_from([*words, name], command.commands[name], context)
             else:
                 yield " ".join([*words, name])
 
 
 def test_every_command_and_flag_of_etcd_exists() -> None:
-    found = {*lacking(["etcdctl"], kvctl), *lacking(["etcdutl"], kvutl)}
+    found = {*missing_from(["etcdctl"], kvctl), *missing_from(["etcdutl"], kvutl)}
     for name, command in proxies.commands.items():
-        found |= set(lacking(["etcd", name], command))
+        found |= set(missing_from(["etcd", name], command))
     assert found == NOT_OFFERED
 
 
@@ -100,15 +100,15 @@ def test_every_command_and_flag_of_etcd_exists() -> None:
         "{to} t -i=false",
     ],
 )
-def test_kvctl_spelling_has_the_result_of_etcdctl(
+def test_kvctl_argument_syntax_gives_the_same_result_as_etcdctl(
     server: ServerProcess, keys: None, line: str
 ) -> None:
     host = server.client_url.partition("//")[2]
     words = shlex.split(line.format(to=f"--endpoints={host}", host=host, port=host.split(":")[1]))
     environment = dict([words.pop(0).split("=")]) if line.startswith("ETCDCTL") else {}
     environment["ETCDCTL_COMMAND_TIMEOUT"] = environment["ETCDCTL_DIAL_TIMEOUT"] = "60s"
-    theirs, ours = etcd_tool("etcdctl", *words, **environment), call(*words, **environment)
-    assert (ours.code, ours.out) == (theirs.returncode, theirs.stdout), (ours, theirs)
+    expected, actual = etcd_tool("etcdctl", *words, **environment), call(*words, **environment)
+    assert (actual.code, actual.out) == (expected.returncode, expected.stdout), (actual, expected)
 
 
 @pytest.fixture(scope="module")
@@ -120,11 +120,11 @@ def keys(server: ServerProcess) -> None:
 
 def test_endpoint_status_has_the_fields_of_etcdctl(server: ServerProcess) -> None:
     words = (f"--endpoints={server.client_url}", "endpoint", "status", "-w", "fields")
-    ours, theirs = call(*words).out, etcd_tool("etcdctl", *words).stdout
-    assert re.findall('"(.*)" :', ours) == re.findall('"(.*)" :', theirs) != []
+    actual, expected = call(*words).out, etcd_tool("etcdctl", *words).stdout
+    assert re.findall('"(.*)" :', actual) == re.findall('"(.*)" :', expected) != []
 
 
-def test_snapshot_status_is_that_of_etcdutl(
+def test_snapshot_status_matches_etcdutl(
     done: Callable[..., str], keys: None, tmp_path: Path
 ) -> None:
     path = str(tmp_path / "backup")
@@ -140,7 +140,7 @@ def test_snapshot_status_is_that_of_etcdutl(
         ("grpc-proxy --resolver-ttl 5 start", 'invalid resolver-prefix ""'),
     ],
 )
-def test_proxy_flag_before_the_command_is_read(line: str, error: str) -> None:
+def test_proxy_accepts_flags_before_the_subcommand(line: str, error: str) -> None:
     result = call(*line.split(), program=lambda words: run(proxies, "kvserver", words, Settings()))
     assert result.err == f"Error: {error}\n"
 
@@ -149,5 +149,5 @@ def test_proxy_flag_before_the_command_is_read(line: str, error: str) -> None:
     ("text", "path", "is_tls"),
     [("unix:a", "a", False), ("unix:///a", "/a", False), ("unixs://a:1", "a:1", True)],
 )
-def test_endpoint_of_a_socket_is_read(text: str, path: str, is_tls: bool) -> None:
+def test_unix_socket_endpoint_is_parsed(text: str, path: str, is_tls: bool) -> None:
     assert Endpoint.of_flag(text, prefers_tls=False) == Endpoint(path, 0, is_tls, is_socket=True)

@@ -1,4 +1,4 @@
-"""Foreign text can't control the terminal on which `kvctl` or `kvutl` runs."""
+"""Untrusted text can't control the terminal on which `kvctl` or `kvutl` runs."""
 
 from __future__ import annotations
 
@@ -25,18 +25,19 @@ KEY = f"t/{HOSTILE}\nfake"
 
 
 def on_terminal(program: str, *arguments: str, until: bytes = b"") -> bytes:
-    """All output, or with `until` the output up to there. It must not contain `HOSTILE`."""
-    ours, theirs = pty.openpty()
+    """Run a program on a pseudo-terminal and return its output, up to `until` if given. Asserts
+    that the output doesn't contain `HOSTILE`."""
+    primary, secondary = pty.openpty()
     command = [sys.executable, "-m", f"kvserver.tools.{program}", *arguments]
     environment = os.environ | {"TERM": "xterm", "COLUMNS": "200", "LINES": "100"}
     shown = b""
-    with subprocess.Popen(command, stdout=theirs, stderr=theirs, env=environment) as process:
-        os.close(theirs)
+    with subprocess.Popen(command, stdout=secondary, stderr=secondary, env=environment) as process:
+        os.close(secondary)
         with suppress(OSError):  # the end of a terminal's output
-            while not (until and until in shown) and (more := os.read(ours, 65536)):
+            while not (until and until in shown) and (more := os.read(primary, 65536)):
                 shown += more
         process.kill()
-    os.close(ours)
+    os.close(primary)
     assert b"\x1b]0" not in shown
     assert "\x9b".encode() not in shown
     return shown
@@ -44,7 +45,8 @@ def on_terminal(program: str, *arguments: str, until: bytes = b"") -> bytes:
 
 @pytest.fixture
 def endpoint(server: ServerProcess, done: Callable[..., str]) -> Iterator[str]:
-    """The flag for a member with a hostile key, value and client."""
+    """The `--endpoints` flag of a member with control characters in a key, value and client
+    name."""
     done("put", KEY, HOSTILE)
     options = [("grpc.primary_user_agent", HOSTILE)]
     with closing(grpc.insecure_channel(server.client_url.partition("//")[2], options)) as channel:
@@ -56,19 +58,19 @@ def endpoint(server: ServerProcess, done: Callable[..., str]) -> Iterator[str]:
     "command",
     ["clients list", "tree t/", "log", "history --prefix t/", "diff --from-rev=1 t/"],
 )
-def test_kvctl_hostile_text_is_escaped(endpoint: str, command: str) -> None:
+def test_kvctl_escapes_control_characters_on_a_terminal(endpoint: str, command: str) -> None:
     shown = on_terminal("kvctl", endpoint, "--command-timeout=60s", *command.split())
     assert ESCAPED[:10] in shown
     assert b"\nfake" not in shown
 
 
-def test_top_hostile_text_is_escaped_and_screen_is_drawn(endpoint: str) -> None:
+def test_top_escapes_control_characters_and_still_draws_the_screen(endpoint: str) -> None:
     shown = on_terminal("kvctl", endpoint, "top", "--interval=1", until=b"Most written")
     assert ESCAPED[:10] in shown
     assert b"\x1b[?1049h" in shown
 
 
-def test_import_preview_and_error_are_escaped(
+def test_import_escapes_control_characters_in_preview_and_error(
     endpoint: str, done: Callable[..., str], tmp_path: Path
 ) -> None:
     path = str(tmp_path / "keys")
@@ -80,7 +82,7 @@ def test_import_preview_and_error_are_escaped(
     assert b"Error: " + ESCAPED in on_terminal("kvctl", endpoint, "import", HOSTILE)
 
 
-def test_kvutl_hostile_bucket_is_escaped_only_on_a_terminal(tmp_path: Path) -> None:
+def test_kvutl_escapes_bucket_names_only_on_a_terminal(tmp_path: Path) -> None:
     path = tmp_path / "db"
     path.write_bytes(write_image([(HOSTILE.encode(), [])]))
     assert ESCAPED in on_terminal("kvutl", "stats", str(path))

@@ -43,17 +43,20 @@ def freeze(member: ClusterMember) -> None:
 
 
 @contextmanager
-def fronted(cluster: Cluster, kind: str, *flags: str) -> Iterator[tuple[Proxy, ClusterMember]]:
-    """A proxy, and the follower that it uses. The follower is repaired afterwards."""
+def proxy_with_follower(
+    cluster: Cluster, kind: str, *flags: str
+) -> Iterator[tuple[Proxy, ClusterMember]]:
+    """Start a proxy; yield it and the follower that it uses. The follower is restored
+    afterwards."""
     leader, followers = cluster.roles()
     endpoints = [member.process.endpoint for member in (*followers, leader)]
     try:
         with running_proxy(kind, endpoints, *flags) as proxy:
             status = MaintenanceStub(proxy.channel).Status(rpc.StatusRequest(), SECONDS_MAX)
             (used,) = (
-                each
-                for each in cluster.members
-                if each.status().header.member_id == status.header.member_id
+                member
+                for member in cluster.members
+                if member.status().header.member_id == status.header.member_id
             )
             if used is leader:  # after a slow probe
                 cluster.lead(followers[0])
@@ -77,9 +80,11 @@ def page(proxy: Proxy, path: str) -> bytes:
 
 
 @pytest.mark.parametrize("fault", [kill, freeze])
-def test_grpc_proxy_member_fails_calls_and_streams_continue(cluster: Cluster, fault: Fault) -> None:
+def test_grpc_proxy_calls_and_streams_continue_after_member_failure(
+    cluster: Cluster, fault: Fault
+) -> None:
     key = fault.__name__.encode()
-    with fronted(cluster, "grpc-proxy") as (proxy, used):
+    with proxy_with_follower(cluster, "grpc-proxy") as (proxy, used):
         leader, kv = cluster.leader(), KVStub(proxy.channel)
         lease = leader.lease.LeaseGrant(rpc.LeaseGrantRequest(TTL=600), SECONDS_MAX).ID
         election = ElectionStub(leader.stubs())
@@ -93,7 +98,7 @@ def test_grpc_proxy_member_fails_calls_and_streams_continue(cluster: Cluster, fa
         assert next(established).created
 
         fault(used)
-        # All of these begin before the proxy can know of the fault.
+        # All of these calls begin before the proxy can detect the fault.
         new = watch(proxy, key)
         renewals = LeaseStub(proxy.channel).LeaseKeepAlive(
             iter([rpc.LeaseKeepAliveRequest(ID=lease)]), SECONDS_MAX
@@ -104,7 +109,7 @@ def test_grpc_proxy_member_fails_calls_and_streams_continue(cluster: Cluster, fa
         assert b'"health":"true"' in page(proxy, "/health")
         assert next(renewals).TTL == 600
         assert read.result().count == 1
-        assert [each.key for part in parts for each in part.range_response.kvs] == [elected.key]
+        assert [kv.key for part in parts for kv in part.range_response.kvs] == [elected.key]
         assert not next(new).canceled
 
         revision = kv.Put(rpc.PutRequest(key=key), SECONDS_MAX).header.revision
@@ -114,9 +119,9 @@ def test_grpc_proxy_member_fails_calls_and_streams_continue(cluster: Cluster, fa
         assert next(observer).kv.value == b"next"
 
 
-def test_grpc_proxy_member_frozen_registration_is_renewed(cluster: Cluster) -> None:
+def test_grpc_proxy_renews_its_registration_while_a_member_is_frozen(cluster: Cluster) -> None:
     flags = ("--resolver-prefix=/proxies", "--resolver-ttl=3", "--advertise-client-url=one:1")
-    with fronted(cluster, "grpc-proxy", *flags) as (_, used):
+    with proxy_with_follower(cluster, "grpc-proxy", *flags) as (_, used):
         leader = cluster.leader()
         freeze(used)
         since = leader.put(b"frozen", b"")
@@ -128,7 +133,7 @@ def test_grpc_proxy_member_frozen_registration_is_renewed(cluster: Cluster) -> N
         wait_until(is_renewed, SECONDS_MAX, "the proxy registers again", 0.1)
 
 
-def test_grpc_proxy_write_at_frozen_member_is_ended_by_pings(cluster: Cluster) -> None:
+def test_grpc_proxy_write_to_frozen_member_fails_after_ping_timeout(cluster: Cluster) -> None:
     used = cluster.followers()[0].process
     flags = ("--dial-keepalive-time=6s", "--dial-keepalive-timeout=3s")
     with running_proxy("grpc-proxy", [used.endpoint], *flags) as proxy:
@@ -156,8 +161,10 @@ def test_grpc_proxy_auto_sync_finds_and_logs_other_members(cluster: Cluster) -> 
 
 
 @pytest.mark.parametrize("fault", [kill, freeze])
-def test_gateway_member_fails_client_is_moved(cluster: Cluster, fault: Fault) -> None:
-    with fronted(cluster, "gateway") as (proxy, used):
+def test_gateway_moves_client_to_another_member_after_failure(
+    cluster: Cluster, fault: Fault
+) -> None:
+    with proxy_with_follower(cluster, "gateway") as (proxy, used):
         requests: SimpleQueue[rpc.LeaseKeepAliveRequest] = SimpleQueue()
         requests.put(rpc.LeaseKeepAliveRequest(ID=1))
         renewals = LeaseStub(proxy.channel).LeaseKeepAlive(iter(requests.get, None), SECONDS_MAX)
@@ -173,7 +180,7 @@ def test_gateway_member_fails_client_is_moved(cluster: Cluster, fault: Fault) ->
             assert b"etcdserver" in page(proxy, "/version")
 
 
-def test_gateway_only_endpoint_returns_is_used_at_once_and_connections_are_freed() -> None:
+def test_gateway_uses_its_only_endpoint_as_soon_as_it_recovers_and_leaks_no_sockets() -> None:
     with socket.socket() as endpoint:
         endpoint.bind(("127.0.0.1", 0))
         endpoint.settimeout(SECONDS_MAX)

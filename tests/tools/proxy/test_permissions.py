@@ -1,4 +1,4 @@
-"""What the gRPC proxy shares between clients doesn't outlive a permission."""
+"""Watches and responses that the gRPC proxy shares can't be used after a permission is revoked."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def add_users(auth: AuthStub) -> None:
     auth.RoleGrantPermission(rpc.AuthRoleGrantPermissionRequest(name="app", perm=permission))
 
 
-def test_permission_ends_watches_reads_and_renewals_are_refused(tmp_path: Path) -> None:
+def test_proxy_rejects_watches_reads_and_renewals_after_permission_is_revoked(
+    tmp_path: Path,
+) -> None:
     with (
         running(keydeck_server(tmp_path / "data", flags=["--bcrypt-cost=4"])) as member,
         member.channel() as direct,

@@ -1,4 +1,4 @@
-"""Clients work through `kvserver gateway` and `kvserver grpc-proxy` as they do without."""
+"""Clients behave the same through `kvserver gateway` and `kvserver grpc-proxy` as without them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PROXIES = ("gateway", "grpc-proxy")
 
 @contextmanager
 def proxy(kind: str, member: ServerProcess, *flags: str) -> Iterator[int]:
-    """A proxy in front of the member, and of an endpoint that doesn't answer; gives its port."""
+    """Start a proxy for the member and for an unresponsive endpoint; yield the proxy's port."""
     with running_proxy(kind, ["127.0.0.1:1", member.endpoint], *flags) as running:
         yield running.port
 
@@ -41,14 +41,14 @@ def proxy(kind: str, member: ServerProcess, *flags: str) -> Iterator[int]:
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     with quick_directory(tmp_path_factory.mktemp("proxied")) as directory:
-        one = make_subject(directory / "data")
-        one.start()
-        yield one
-        one.terminate()
+        server = make_subject(directory / "data")
+        server.start()
+        yield server
+        server.terminate()
 
 
-class Fronted(Ctl):
-    """etcdctl at a proxy's port."""
+class ProxyCtl(Ctl):
+    """Runs etcdctl against a proxy's port."""
 
     port = 0
 
@@ -65,10 +65,10 @@ def twins(
     with ExitStack() as ends:
         directory = ends.enter_context(quick_directory(tmp_path_factory.mktemp("twins")))
         members = [make_subject(directory / name / "data") for name in ("plain", "fronted")]
-        for one in members:
-            one.start()
-            ends.callback(one.terminate)
-        fronted = Fronted(etcdctl, members[1])
+        for server in members:
+            server.start()
+            ends.callback(server.terminate)
+        fronted = ProxyCtl(etcdctl, members[1])
         fronted.port = ends.enter_context(proxy(request.param, members[1]))
         yield Twins(Ctl(etcdctl, members[0]), fronted)
 
@@ -81,19 +81,19 @@ def test_etcdctl_prints_the_same_through_a_proxy(
 
 
 @pytest.mark.parametrize("kind", PROXIES)
-def test_etcd3_client_session_has_the_same_output(kind: str, tmp_path: Path) -> None:
-    told = []
+def test_etcd3_client_gives_the_same_output_through_a_proxy(kind: str, tmp_path: Path) -> None:
+    outputs = []
     for name in ("plain", "fronted"):
         with quick_directory(tmp_path) as directory, ExitStack() as ends:
-            one = make_subject(directory / name / "data")
-            one.start()
-            ends.callback(one.terminate)
+            server = make_subject(directory / name / "data")
+            server.start()
+            ends.callback(server.terminate)
             if name == "fronted":
-                one.client_port = ends.enter_context(
-                    proxy(kind, one, *["--advertise-client-url="] * (kind == "grpc-proxy"))
+                server.client_port = ends.enter_context(
+                    proxy(kind, server, *["--advertise-client-url="] * (kind == "grpc-proxy"))
                 )
-            told.append(run_etcd3_session(one))
-    assert told[0] == told[1]
+            outputs.append(run_etcd3_session(server))
+    assert outputs[0] == outputs[1]
 
 
 # -- the gRPC proxy
@@ -123,7 +123,7 @@ def metric(port: int, name: str) -> float:
     return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
 
 
-def test_clients_stay_in_their_namespace(member: ServerProcess) -> None:
+def test_grpc_proxy_confines_clients_to_its_namespace(member: ServerProcess) -> None:
     direct = client_at(member.client_port)
     put(direct, b"other", b"hidden")
     with proxy("grpc-proxy", member, "--namespace=/team/") as port:
@@ -163,7 +163,7 @@ def test_serializable_reads_are_cached_until_the_key_is_written(member: ServerPr
         client.close()
 
 
-def test_equal_watches_are_one_watch_of_the_member(member: ServerProcess) -> None:
+def test_grpc_proxy_combines_identical_watches_into_one(member: ServerProcess) -> None:
     """Clients that begin with an earlier revision get all events too, and then join the others."""
     with proxy("grpc-proxy", member) as port:
         writer = client_at(port)
@@ -194,7 +194,7 @@ def test_equal_watches_are_one_watch_of_the_member(member: ServerProcess) -> Non
         writer.close()
 
 
-def test_registered_proxies_are_the_member_list(member: ServerProcess) -> None:
+def test_grpc_proxy_member_list_returns_the_registered_proxies(member: ServerProcess) -> None:
     flags = ("--resolver-prefix=/proxies", "--resolver-ttl=60")
     with (
         proxy("grpc-proxy", member, *flags, "--advertise-client-url=one:1") as first,
@@ -205,7 +205,7 @@ def test_registered_proxies_are_the_member_list(member: ServerProcess) -> None:
         def urls() -> list[str]:
             request = rpc_pb2.MemberListRequest()
             found = client.read(lambda s: s.cluster.MemberList, request, SECONDS_MAX).members
-            return [url for each in found for url in each.clientURLs]
+            return [url for proxy_member in found for url in proxy_member.clientURLs]
 
         wait_until(lambda: urls() == ["one:1", "two:2"], SECONDS_MAX, "both proxies")
         stored = get(client, key=b"/proxies/one:1").kvs[0].value
@@ -225,7 +225,9 @@ def test_registered_proxies_are_the_member_list(member: ServerProcess) -> None:
         (["grpc-proxy", "start", "--bogus"], "unknown flag: --bogus"),
     ],
 )
-def test_bad_options_end_with_a_message(arguments: list[str], error: str) -> None:
+def test_proxy_with_invalid_options_exits_with_an_error_message(
+    arguments: list[str], error: str
+) -> None:
     ended = subprocess.run(
         [sys.executable, "-m", "kvserver", *arguments],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""A client of the gRPC proxy isn't harmed by the clients that share its watch."""
+"""Clients that share a watch in the gRPC proxy don't affect each other."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SECONDS_MAX = 10.0
 
 
 class MemberWatch:
-    """A stream to a member. The test decides what it answers."""
+    """A fake watch stream to a member, whose responses the test controls."""
 
     def __init__(self, requests: AsyncIterator[bytes]) -> None:
         self.requests = requests
@@ -129,7 +129,9 @@ async def test_compaction_cancels_only_watches_that_need_its_revisions(proxy: Pr
     assert proxy.watches.combined == 0
 
 
-async def test_token_expired_at_failover_client_is_asked_to_reconnect(proxy: Proxy) -> None:
+async def test_proxy_watch_with_expired_token_at_failover_makes_client_reconnect(
+    proxy: Proxy,
+) -> None:
     client, member = await proxy.watch(1)
     member.responses.put_nowait(None)
     (await proxy.opened()).send(1, created=True, canceled=True, cancel_reason="invalid auth token")

@@ -1,4 +1,5 @@
-"""The gRPC proxy neither repeats a write nor gives an answer on which etcd's Go client does."""
+"""The gRPC proxy never repeats a write or returns a status that makes etcd's Go client repeat
+it."""
 
 from __future__ import annotations
 
@@ -25,7 +26,8 @@ Code = grpc.StatusCode
 
 
 class Members(KVServicer):
-    """Records puts. The key of a put names its status, or is `hang`; the value is the message."""
+    """A fake KV service that records puts. A put's key is the status to return, or `hang`; its
+    value is the error message."""
 
     def __init__(self) -> None:
         self.puts: list[bytes] = []
@@ -44,7 +46,7 @@ class Members(KVServicer):
 
 
 @pytest.fixture
-def fronted() -> Iterator[tuple[Proxy, Members, Callable[[], None]]]:
+def proxy_setup() -> Iterator[tuple[Proxy, Members, Callable[[], None]]]:
     """A proxy, its two members, and a function that closes their connections."""
     members = Members()
     server = grpc.server(ThreadPoolExecutor(8))
@@ -60,11 +62,13 @@ def fronted() -> Iterator[tuple[Proxy, Members, Callable[[], None]]]:
         )
 
 
-Fronted = tuple[Proxy, Members, Callable[[], None]]
+ProxySetup = tuple[Proxy, Members, Callable[[], None]]
 
 
-def test_write_fails_at_member_is_sent_once_and_unavailable(fronted: Fronted) -> None:
-    proxy, members, _ = fronted
+def test_proxy_write_that_fails_at_member_is_not_retried_and_returns_unavailable(
+    proxy_setup: ProxySetup,
+) -> None:
+    proxy, members, _ = proxy_setup
     failures = [
         (b"DEADLINE_EXCEEDED", b"context deadline exceeded"),
         (b"CANCELLED", b"context canceled"),
@@ -77,9 +81,11 @@ def test_write_fails_at_member_is_sent_once_and_unavailable(fronted: Fronted) ->
     assert members.puts == [code for code, _ in failures]
 
 
-def test_write_expires_before_the_clients_timer_is_unavailable(fronted: Fronted) -> None:
-    """The client here has no timer at all, and only sends the header."""
-    proxy, members, _ = fronted
+def test_proxy_write_that_times_out_before_the_client_does_returns_unavailable(
+    proxy_setup: ProxySetup,
+) -> None:
+    """The client sends the timeout header but doesn't enforce the timeout itself."""
+    proxy, members, _ = proxy_setup
     headers = [(":method", "POST"), (":scheme", "http"), (":authority", "proxy")]
     headers += [(":path", "/etcdserverpb.KV/Put"), ("content-type", "application/grpc")]
     body = rpc.PutRequest(key=b"hang").SerializeToString()
@@ -98,8 +104,10 @@ def test_write_expires_before_the_clients_timer_is_unavailable(fronted: Fronted)
 
 
 @pytest.mark.parametrize("stopped", ["proxy", "member"])
-def test_write_during_shutdown_is_sent_once_and_unavailable(fronted: Fronted, stopped: str) -> None:
-    proxy, members, stop_members = fronted
+def test_proxy_write_during_shutdown_is_not_retried_and_returns_unavailable(
+    proxy_setup: ProxySetup, stopped: str
+) -> None:
+    proxy, members, stop_members = proxy_setup
     put = KVStub(proxy.channel).Put.future(rpc.PutRequest(key=b"hang"), SECONDS_MAX)
     wait_until(lambda: members.puts, SECONDS_MAX, "a member has the put")
     (proxy.process.terminate if stopped == "proxy" else stop_members)()

@@ -1,0 +1,212 @@
+"""`kvctl endpoint` (spec/tools.md §2.3)."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import click
+
+from kvserver.client import EndpointResult
+from kvserver.client.client import MethodSelector
+from kvserver.platform.durations import format_duration
+from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.arguments import (
+    EXIT_FAILED,
+    INTEGER,
+    CommandFailed,
+    GlobalSwitch,
+)
+from kvserver.tools.cli.fields import hash_fields, status_fields
+from kvserver.tools.cli.output import Rows
+from kvserver.tools.cli.printing import human_size, quoted
+from kvserver.tools.kvctl.connection import (
+    Connection,
+    CtlGroup,
+    CtlSettings,
+    failure_text,
+    member_endpoints,
+)
+
+CLUSTER = GlobalSwitch(["--cluster"], help="use the endpoints of all members")
+
+
+endpoint = CtlGroup("endpoint", params=[CLUSTER], help="Ask each endpoint for itself.")
+
+
+def call_endpoints(
+    settings: CtlSettings, select_method: MethodSelector, request: Any
+) -> tuple[Connection, list[tuple[str, EndpointResult]]]:
+    """Send a request to all endpoints; return each result with the endpoint's original text."""
+    texts = member_endpoints(settings)
+    connection = Connection(settings, texts)
+    return connection, list(zip(texts, connection.fan_out(select_method, request), strict=True))
+
+
+def _report_failures(
+    results_by_endpoint: Iterable[tuple[str, EndpointResult]], what: str
+) -> tuple[list[tuple[str, Any]], str]:
+    """Print each failure; return the successful responses and the text of the last failure."""
+    responses, last = [], ""
+    for text, result in results_by_endpoint:
+        if result.failure is None:
+            responses.append((text, result.response))
+        else:
+            last = failure_text(result.failure)
+            print(f"Failed to get the {what} of endpoint {text} ({last})", file=sys.stderr)
+    return responses, last
+
+
+@endpoint.command(
+    "health",
+    arguments=" ",
+    params=[CLUSTER],
+    help="Check that each endpoint can read with the agreement of the cluster and has no alarm.",
+)
+def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    texts = member_endpoints(settings)
+    connection = Connection(settings, texts)
+    request = rpc_pb2.RangeRequest(key=b"health")
+    results = connection.fan_out(lambda stubs: stubs.kv.Range, request)
+    alarms = connection.fan_out(lambda stubs: stubs.maintenance.Alarm, rpc_pb2.AlarmRequest())
+    found = [
+        (text, format_duration(round(result.round_trip_seconds, 9)), _health_error(result, alarm))
+        for text, result, alarm in zip(texts, results, alarms, strict=True)
+    ]
+    for text, _, problem in found:
+        if problem and connection.output.format == "simple":
+            print(f"{text} is unhealthy: failed to commit proposal: {problem}", file=sys.stderr)
+
+    def fields() -> Iterator[str]:
+        for text, took, problem in found:
+            yield f'"Endpoint" : {quoted(text)}'
+            yield f'"Health" : {str(not problem).lower()}'
+            yield f'"Took" : {took}'
+            yield f'"Error" : {problem}'
+            yield ""
+
+    connection.output.show(
+        (
+            f"{text} is healthy: successfully committed proposal: took = {took}"
+            for text, took, problem in found
+            if not problem
+        ),
+        data=[
+            {"endpoint": text, "health": not problem, "took": took}
+            | ({"error": problem} if problem else {})
+            for text, took, problem in found
+        ],
+        fields=fields(),
+        table=[
+            ("endpoint", "health", "took", "error"),
+            *((text, str(not problem).lower(), took, problem) for text, took, problem in found),
+        ],
+    )
+    if any(problem for _, _, problem in found):
+        raise CommandFailed("unhealthy cluster")
+
+
+def _health_error(result: EndpointResult, alarm: EndpointResult) -> str:
+    """Return why an endpoint is unhealthy, or "". A read that is rejected for lack of permission
+    counts as healthy."""
+    if result.failure is not None:
+        text = failure_text(result.failure)
+        if text != "etcdserver: permission denied":
+            return text
+    if alarm.response is None:
+        return "Unable to fetch the alarm list"
+    names = [rpc_pb2.AlarmType.Name(active.alarm) for active in alarm.response.alarms]
+    return "Active Alarm(s): " + "".join(f"{name} " for name in names) if names else ""
+
+
+@endpoint.command(
+    "status",
+    arguments=" ",
+    params=[CLUSTER],
+    help="Print the version, size and Raft state of each endpoint.",
+)
+def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    connection, results_by_endpoint = call_endpoints(
+        settings, lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest()
+    )
+    responses, failure = _report_failures(results_by_endpoint, "status")
+    table = status_table(responses, STATUS_COLUMNS)
+    connection.output.show(
+        map(", ".join, table[1:]),
+        data=[{"Endpoint": text, "Status": response} for text, response in responses] or None,
+        fields=(
+            line
+            for text, response in responses
+            for line in status_fields(text, response, settings.hex)
+        ),
+        table=table,
+        terminal_table=status_table(responses, TERMINAL_STATUS_COLUMNS),
+    )
+    if failure:
+        click.get_current_context().exit(EXIT_FAILED)
+
+
+def role_of(status: rpc_pb2.StatusResponse) -> str:
+    if status.leader == status.header.member_id:
+        return "leader"
+    return "learner" if status.isLearner else "follower"
+
+
+STATUS_COLUMNS: dict[str, Callable[[rpc_pb2.StatusResponse], object]] = {
+    "ID": lambda status: f"{status.header.member_id:x}",
+    "version": lambda status: status.version,
+    "storage version": lambda status: status.storageVersion,
+    "db size": lambda status: human_size(status.dbSize),
+    "in use": lambda status: human_size(status.dbSizeInUse),
+    "percentage not in use": lambda s: f"{100 - s.dbSizeInUse * 100 // max(s.dbSize, 1)}%",
+    "quota": lambda status: human_size(status.dbSizeQuota),
+    "is leader": lambda status: str(status.leader == status.header.member_id).lower(),
+    "is learner": lambda status: str(status.isLearner).lower(),
+    "raft term": lambda status: status.raftTerm,
+    "raft index": lambda status: status.raftIndex,
+    "raft applied index": lambda status: status.raftAppliedIndex,
+    "errors": lambda status: ", ".join(status.errors),
+    "downgrade target version": lambda status: status.downgradeInfo.targetVersion,
+    "downgrade enabled": lambda status: str(status.downgradeInfo.enabled).lower(),
+}
+TERMINAL_STATUS_COLUMNS = {
+    "role": role_of,
+    **{title: STATUS_COLUMNS[title] for title in ("version", "db size", "in use")},
+    "quota": lambda status: human_size(status.dbSizeQuota) if status.dbSizeQuota else "-",
+    **{title: STATUS_COLUMNS[title] for title in ("raft index", "errors")},
+}
+
+
+def status_table(responses: Iterable[tuple[str, Any]], columns: Mapping[str, Any]) -> Rows:
+    rows = [
+        (text, *(str(cell(response)) for cell in columns.values())) for text, response in responses
+    ]
+    return [("endpoint", *columns), *rows]
+
+
+@endpoint.command(
+    "hashkv",
+    arguments=" ",
+    params=[CLUSTER],
+    help="Print the hash of each endpoint's history, which is equal for equal data.",
+)
+@click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")
+def hashkv(settings: CtlSettings, arguments: tuple[str, ...], rev: int) -> None:
+    connection, results_by_endpoint = call_endpoints(
+        settings, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=rev)
+    )
+    responses, failure = _report_failures(results_by_endpoint, "hash")
+    rows = [(text, str(response.hash), str(response.hash_revision)) for text, response in responses]
+    connection.output.show(
+        map(", ".join, rows),
+        data=[{"Endpoint": text, "HashKV": response} for text, response in responses] or None,
+        fields=(
+            line
+            for text, response in responses
+            for line in hash_fields(text, response, settings.hex)
+        ),
+        table=[("endpoint", "hash", "hash revision"), *rows],
+    )
+    if failure:
+        raise CommandFailed(failure)

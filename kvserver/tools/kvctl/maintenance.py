@@ -1,0 +1,181 @@
+"""`kvctl move-leader`, `alarm`, `defrag` and `downgrade` (spec/tools.md §2.3)."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import click
+
+from kvserver.client.client import monotonic
+from kvserver.platform.durations import format_duration
+from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.arguments import (
+    EXIT_FAILED,
+    CommandFailed,
+    bad_arguments,
+)
+from kvserver.tools.cli.fields import alarm_fields
+from kvserver.tools.kvctl.connection import (
+    Connection,
+    CtlCommand,
+    CtlGroup,
+    CtlSettings,
+    failure_text,
+    member_endpoints,
+    parse_id,
+)
+from kvserver.tools.kvctl.endpoints import CLUSTER
+
+# -- move-leader
+
+
+@click.command(
+    "move-leader",
+    cls=CtlCommand,
+    arguments="<memberID>",
+    help="Make another member the leader. The endpoints must include the current one.",
+)
+def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    if len(arguments) != 1:
+        bad_arguments("move-leader command needs 1 argument")
+    target = parse_id(arguments[0], "{}")
+    connection = Connection(settings)
+    results = connection.fan_out(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
+    for result in results:
+        found = result.response
+        if found is not None and found.header.member_id == found.leader:
+            leader = Connection(settings, [str(result.endpoint)])
+            request = rpc_pb2.MoveLeaderRequest(targetID=target)
+            response = leader.write(lambda stubs: stubs.maintenance.MoveLeader, request)
+            connection.output.show(
+                [f"Leadership transferred from {found.leader:x} to {target:x}"], response
+            )
+            return
+    failure = next((result.failure for result in results if result.failure), None)
+    if failure is not None:
+        raise CommandFailed(failure_text(failure))
+    bad_arguments(f"no leader endpoint given at [{' '.join(connection.endpoints)}]")
+
+
+# -- alarm
+
+
+alarm = CtlGroup("alarm", help="List and disarm alarms.")
+
+
+def _alarms(
+    settings: CtlSettings, arguments: Sequence[str], name: str, call: Callable[[Connection], Any]
+) -> None:
+    if arguments:
+        bad_arguments(f"alarm {name} command accepts no arguments")
+    connection = Connection(settings)
+    response = call(connection)
+    connection.output.show(
+        (
+            f"memberID:{active.memberID} alarm:{rpc_pb2.AlarmType.Name(active.alarm)}"
+            for active in response.alarms
+        ),
+        response,
+        fields=alarm_fields(response, settings.hex),
+    )
+
+
+@alarm.command("list", arguments=" ", help="Print the active alarms.")
+def list_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
+    _alarms(settings, arguments, "list", lambda c: c.read(lambda s: s.maintenance.Alarm, request))
+
+
+@alarm.command("disarm", arguments=" ", help="Disarm all alarms.")
+def disarm_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _alarms(settings, arguments, "disarm", disarm_all)
+
+
+def disarm_all(connection: Connection) -> rpc_pb2.AlarmResponse:
+    """Disarm all active alarms and return them in one response."""
+    request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
+    active = connection.read(lambda stubs: stubs.maintenance.Alarm, request)
+    disarmed = rpc_pb2.AlarmResponse()
+    for alarm in active.alarms:
+        request = rpc_pb2.AlarmRequest(
+            action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm
+        )
+        response = connection.write(lambda stubs: stubs.maintenance.Alarm, request)
+        disarmed.alarms.extend(response.alarms)
+    return disarmed
+
+
+# -- defrag
+
+
+@click.command(
+    "defrag",
+    cls=CtlCommand,
+    arguments=" ",
+    params=[CLUSTER],
+    help="Give the free space of each endpoint's database back to the file system.",
+)
+def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    has_failed = False
+    for text in member_endpoints(settings):
+        connection = Connection(settings, [text])
+        start = monotonic()
+        try:
+            connection.write(
+                lambda stubs: stubs.maintenance.Defragment, rpc_pb2.DefragmentRequest()
+            )
+        except CommandFailed as failure:
+            has_failed = True
+            print(
+                f"Failed to defragment etcd member[{text}]. took {_since(start)}. ({failure})",
+                file=sys.stderr,
+            )
+        else:
+            print(f"Finished defragmenting etcd member[{text}]. took {_since(start)}", flush=True)
+    if has_failed:
+        click.get_current_context().exit(EXIT_FAILED)
+
+
+def _since(start: float) -> str:
+    return format_duration(monotonic() - start)
+
+
+# -- downgrade
+
+
+downgrade = CtlGroup("downgrade", help="Prepare a cluster for the previous release.")
+
+
+def _downgrade(settings: CtlSettings, action: str, version: str) -> None:
+    connection = Connection(settings)
+    request = rpc_pb2.DowngradeRequest(action=action.upper(), version=version)
+    response = connection.write(lambda stubs: stubs.maintenance.Downgrade, request)
+    text = f"Downgrade {action} success, cluster version {response.version}"
+    connection.output.show([text], response)
+
+
+def _target(arguments: Sequence[str]) -> str:
+    if not arguments:
+        bad_arguments("TARGET_VERSION not provided")
+    if len(arguments) > 1:
+        bad_arguments("too many arguments")
+    if not arguments[0]:
+        bad_arguments("target version not provided")
+    return arguments[0]
+
+
+@downgrade.command("validate", arguments="<version>", help="Check that a downgrade is possible.")
+def validate_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _downgrade(settings, "validate", _target(arguments))
+
+
+@downgrade.command("enable", arguments="<version>", help="Begin a downgrade.")
+def enable_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _downgrade(settings, "enable", _target(arguments))
+
+
+@downgrade.command("cancel", arguments=" ", help="End a downgrade that was begun.")
+def cancel_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    _downgrade(settings, "cancel", "")
