@@ -1,9 +1,9 @@
-"""A thin synchronous client of the etcd v3 gRPC API, ours or a real etcd's.
+"""A thin synchronous client of the etcd v3 gRPC API, for Keydeck or etcd.
 
-What it adds to generated stubs: several endpoints with failover, TLS, an auth token that is renewed
-when a member forgot it, and one rule about retries: **a read may be tried on every endpoint, a
+It adds to the generated stubs: several endpoints with failover, TLS, an auth token that is renewed
+when it is rejected, and one rule about retries: **a read may be tried on every endpoint, a
 write is sent at most once**. If it is unknown whether a write was executed, the error says so
-(`CallFailed.is_outcome_unknown`) instead of being repeated.
+(`CallFailed.is_outcome_unknown`) and the write is not repeated.
 
 `Replay` reads the history of a range up to a revision; `ResumableWatch` continues after broken
 streams. The client caches nothing and keeps no leases alive. It is thread-safe: share one `Client`

@@ -1,5 +1,5 @@
-"""Reads snapshot files of Keydeck and etcd, for programs that use the client. Not imported by the
-package itself: it needs no network, and a client that opens no file should not load it."""
+"""Reads snapshot files of Keydeck and etcd. The package doesn't import this module, so that clients
+which open no files don't load it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class BackupError(Exception):
 
 
 def backup_status(path: str) -> BackupStatus:
-    """Verify the digest, then read every page. Raises BackupError, and OSError of the disk."""
+    """Verify a snapshot's digest and pages; return its status. Raises BackupError or OSError."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         file.verify_digest()
         return image_status(file.image)
@@ -48,8 +48,8 @@ class BackupRecord:
 
 
 def backup_records(path: str) -> Iterator[list[BackupRecord]]:
-    """Every record in the order of revisions, page by page; the digest is verified first.
-    Raises BackupError, and OSError of the disk."""
+    """Verify the digest, then yield all records in revision order, one page at a time. Raises
+    BackupError or OSError."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         file.verify_digest()
         for pairs in _key_bucket(file.image).items():

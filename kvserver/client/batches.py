@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from kvserver.client.txn import Delete, Get, Put, Txn, unchanged
 
 OPS_MAX = 128
-"""Operations in each part of a transaction: the default of --max-txn-ops (spec/kv.md T2)."""
+"""The limit on operations in each part of a transaction: --max-txn-ops' default (spec/kv.md T2)."""
 BYTES_MAX = 1_000_000
-"""Keys and values of a batch: well below the default of --max-request-bytes (spec/kv.md L1)."""
+"""The size limit of a batch: well below the default of --max-request-bytes (spec/kv.md L1)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,8 @@ def batched(changes: Iterable[Change], ops_max: int = 0) -> Iterator[list[Change
 
 
 def txn_of(batch: Sequence[Change]) -> Txn:
-    """The guarded transaction of a batch. After a conflict it reads the current revisions."""
+    """Return a transaction that writes a batch if its keys are unchanged, and otherwise reads their
+    current revisions."""
     return Txn(
         tuple(unchanged(change.key, change.base) for change in batch),
         tuple(change.operation for change in batch),

@@ -26,7 +26,7 @@ from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 
 MethodSelector = Callable[[Stubs], Any]
-"""Names a method: `lambda stubs: stubs.kv.Range`."""
+"""A function that selects a gRPC method: `lambda stubs: stubs.kv.Range`."""
 
 Metadata = tuple[tuple[str, str], ...]
 
@@ -34,17 +34,18 @@ monotonic = SystemClock().monotonic
 
 SIGN_IN_SECONDS_MAX = 3.0
 HEDGE_SECONDS = 0.5
-"""Longer than nearly every response takes, and so short that people don't notice the delay."""
+"""The delay before a read is also sent to the next endpoint. Nearly all responses are faster, and
+users don't notice it."""
 LEADER_CHANGE_RETRY_SECONDS = 0.1
 FAILED_ENDPOINT_SECONDS = 5.0
-"""An endpoint that failed comes after the others for so long."""
+"""How long a failed endpoint is tried last."""
 FAILED_PROBE_SECONDS = 1.0
-"""If all endpoints have failed, the maximum time to check whether one is back."""
+"""The timeout for probing an endpoint that has recently failed, if there are several."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointResult:
-    """The result of one member in a call to many: a response or an error, and the duration."""
+    """One member's result in `fan_out`: a response or an error, and the duration."""
 
     endpoint: Endpoint
     response: Any | None
@@ -53,7 +54,7 @@ class EndpointResult:
 
 
 class Client:
-    """Shared by threads. Has one channel per endpoint, which is opened at first use."""
+    """A thread-safe client of one cluster, with one lazily opened channel per endpoint."""
 
     def __init__(self, config: ClientConfig) -> None:
         self.config = config
@@ -76,10 +77,10 @@ class Client:
             return self._stubs[endpoint]
 
     def read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
-        """Ask endpoint after endpoint, the last good one first, until one answers.
+        """Send a read to the endpoints in turn, the last working one first, until one responds.
 
-        Only for calls that change nothing. Raises the last `CallFailed` when none answered or
-        the answer is a refusal that every member would give.
+        Only for calls that change nothing. Raises the last `CallFailed` if none responds, or at
+        once for an error that every member would return.
         """
         return self._with_token(partial(self._read, select_method, request, seconds))
 
@@ -126,7 +127,7 @@ class Client:
         return call(self.metadata())
 
     def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
-        """Send once, to the first endpoint that answers. Never repeated after sending."""
+        """Send a write to the first reachable endpoint. It is never repeated after sending."""
         for endpoint in self.reachable_endpoints():
             return self.write_to(endpoint, select_method, request, seconds)
         raise self.unavailable(is_write=True)
@@ -134,7 +135,7 @@ class Client:
     def write_to(
         self, endpoint: Endpoint, select_method: MethodSelector, request: Any, seconds: float
     ) -> Any:
-        """Send once, to this member."""
+        """Send a write to one endpoint, at most once."""
         method = select_method(self.stubs(endpoint))
 
         def call(metadata: Metadata) -> Any:
@@ -153,7 +154,8 @@ class Client:
         return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False, is_write=is_write)
 
     def write_once(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
-        """One request on a stream that answers each of its requests once, such as a keepalive."""
+        """Send one request on a streaming method, such as LeaseKeepAlive, and return its
+        response."""
 
         def select_unary(stubs: Stubs) -> Any:
             method = select_method(stubs)
@@ -179,10 +181,9 @@ class Client:
         seconds: float,
         others_seconds: float | None = None,
     ) -> list[EndpointResult]:
-        """One call to every endpoint at once, each with its own deadline; answers in order.
+        """Call all endpoints concurrently, each with its own deadline; return the results in order.
 
-        A member that does not answer costs the others nothing. With `others_seconds` the rest is
-        cancelled so long after the first answer.
+        With `others_seconds`, calls still running that long after the first result are cancelled.
         """
         try:
             metadata = self.metadata()
@@ -208,18 +209,18 @@ class Client:
         seconds: float | None,
         metadata: Metadata = (),
     ) -> Any:
-        """A call that answers in a stream, to one request or to an iterator of them; iterating it
-        raises what gRPC raises (watch_stream.py and download.py convert it)."""
+        """Start a streaming call with one request or an iterator of requests. Iterating over it
+        raises gRPC's errors; watch_stream.py and download.py convert them."""
         method = select_method(self.stubs(endpoint))
         return method(requests, timeout=seconds, metadata=(*self.metadata(), *metadata))
 
     def forget_token(self) -> None:
-        """Log in again before the next call, because a member that was restarted doesn't know
+        """Discard the token, so that the next call logs in again. A restarted member doesn't know
         earlier simple tokens."""
         self._token = None
 
     def reachable_endpoints(self) -> Iterator[Endpoint]:
-        """Endpoints that answer at all, the last good one first."""
+        """Yield the endpoints that respond to a probe, the last working one first."""
         for endpoint, probe in self._hedged_read(self._probe, probes_idle=False):
             if probe_succeeded(probe):
                 self._mark_healthy(endpoint)
@@ -228,12 +229,12 @@ class Client:
                 self._mark_failed(endpoint)
 
     def is_reachable(self, endpoint: Endpoint) -> bool:
-        """Whether this member answers at all."""
+        """Whether the endpoint responds to a probe."""
         return probe_succeeded(self._probe(endpoint))
 
     def _hedged_read(self, start_call: StartCall, *, probes_idle: bool = True) -> HedgedRead:
-        """The last good endpoint first, recently failed ones last. If all have failed, all are
-        asked without waiting."""
+        """Create a hedged read that tries the last working endpoint first and recently failed ones
+        last. If all have failed, all are tried at once."""
         endpoints = self._ordered_endpoints()
         return HedgedRead(
             endpoints,
@@ -259,8 +260,7 @@ class Client:
         self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
 
     def _probe(self, endpoint: Endpoint) -> Any:
-        """Asks whether the member is there, with a Status request, which is cheap and changes
-        nothing.
+        """Start a reachability check: a Status request, which is cheap and changes nothing.
 
         (gRPC's own ready future polls from a thread, which raises an error if the channel is closed
         meanwhile.)
@@ -284,8 +284,8 @@ class Client:
         )
 
     def metadata(self, *, signs_in: bool = True) -> Metadata:
-        """The metadata of every call: the token. With `signs_in` a missing one is requested, which
-        needs a quorum."""
+        """Return the metadata for a call, which contains the token. With `signs_in`, a missing
+        token is requested, which needs a quorum."""
         if self.config.token:
             return (("token", self.config.token),)
         if not self.config.user:
@@ -296,8 +296,8 @@ class Client:
         return (("token", token),) if token else ()
 
     def _authenticate(self) -> str | None:
-        """A token from any member; all members accept it. Raises `CallFailed`; the call that needs
-        the token hasn't been sent."""
+        """Get a token from any member; all members accept it. Raises `CallFailed`, in which case
+        the call that needs the token hasn't been sent."""
         request = rpc_pb2.AuthenticateRequest(
             name=self.config.user or "", password=self.config.password or ""
         )

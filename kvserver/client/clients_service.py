@@ -15,8 +15,7 @@ MOST_INFORMATIVE = (
     Code.NOT_FOUND,
     Code.UNIMPLEMENTED,
 )
-"""If several members return different errors, the first of these codes is reported: it says
-most."""
+"""The error codes in order of preference, for when several members return different errors."""
 
 
 def list_clients(
@@ -32,9 +31,8 @@ def list_clients(
 
 
 def busy_keys(client: Client, seconds: int, timeout: float) -> list[clients_pb2.BusyKey]:
-    """The keys and ranges that the clients of all endpoints ask for most from now on, for so many
-    seconds; those with most requests first. `timeout`: for the call itself, in addition. Raises
-    `CallFailed`."""
+    """Count requests on all endpoints for `seconds` and return the busiest keys and ranges first.
+    `timeout` is the additional time allowed for the call. Raises `CallFailed`."""
     request = clients_pb2.BusyKeysRequest(seconds=seconds)
     responses = _call_all(client, lambda stubs: stubs.clients.BusyKeys, request, seconds + timeout)
     total: dict[tuple[bytes, bytes], clients_pb2.BusyKey] = {}
@@ -52,7 +50,7 @@ def traffic_bytes(client: clients_pb2.ConnectedClient) -> int:
 
 
 def disconnect(client: Client, seconds: float, address: str) -> None:
-    """Raises `CallFailed`: NOT_FOUND if no client is connected from there."""
+    """Disconnect the client at `address`. Raises `CallFailed`, with NOT_FOUND if there is none."""
     request = clients_pb2.DisconnectRequest(address=address)
     _call_all(client, lambda stubs: stubs.clients.Disconnect, request, seconds)
 
@@ -60,7 +58,7 @@ def disconnect(client: Client, seconds: float, address: str) -> None:
 def cancel_watch(
     client: Client, seconds: float, address: str, stream_id: int, watch_id: int
 ) -> None:
-    """Raises `CallFailed`: NOT_FOUND if there is no such watch."""
+    """Cancel a client's watch. Raises `CallFailed`, with NOT_FOUND if there is no such watch."""
     request = clients_pb2.CancelWatchRequest(
         address=address, stream_id=stream_id, watch_id=watch_id
     )
@@ -70,7 +68,7 @@ def cancel_watch(
 def _call_all(
     client: Client, select_method: MethodSelector, request: Any, seconds: float
 ) -> list[Any]:
-    """The answers of the members that have one."""
+    """Call all endpoints and return the successful responses."""
     results = client.fan_out(client.config.endpoints, select_method, request, seconds)
     found = [result.response for result in results if result.response is not None]
     if found:

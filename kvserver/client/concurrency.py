@@ -1,7 +1,7 @@
-"""Locks and elections as etcd's own client has them, so that both can compete for the same one.
+"""Locks and elections that are compatible with those of etcd's client.
 
-Everybody who wants the lock `name` creates the key `name/<lease>`. The oldest key has the lock; the
-others wait until all older keys are deleted (spec/concurrency.md).
+Every client that wants the lock `name` creates the key `name/<lease>`. The oldest key holds the
+lock; the others wait until all older keys are deleted (spec/concurrency.md).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ CALL_SECONDS = 10.0
 
 
 class SessionExpired(Exception):
-    """The lease has ended, and with it the claim."""
+    """The session's lease has expired, so its claim is lost."""
 
 
 class Session:
@@ -37,7 +37,7 @@ class Session:
         threading.Thread(target=self._renew, daemon=True).start()
 
     def close(self) -> None:
-        """Stop renewing; the lease ends by itself."""
+        """Stop renewing the lease and let it expire."""
         self.ended.set()
 
     def _renew(self) -> None:
@@ -94,14 +94,14 @@ class Claim:
                 break
             changes = watch_events(client, found.kvs[0].key, found.header.revision + 1)
             next(event for event in changes if event.type == kv_pb2.Event.DELETE)
-        own = rpc_pb2.RangeRequest(key=self.key)
-        response: rpc_pb2.RangeResponse = client.read(lambda s: s.kv.Range, own, CALL_SECONDS)
+        request = rpc_pb2.RangeRequest(key=self.key)
+        response: rpc_pb2.RangeResponse = client.read(lambda s: s.kv.Range, request, CALL_SECONDS)
         if not response.kvs:
             raise SessionExpired
         return response
 
     def withdraw(self) -> None:
-        """Give the lock back, or leave the queue."""
+        """Release the lock, or leave the queue."""
         request = rpc_pb2.DeleteRangeRequest(key=self.key)
         self._session.client.write(lambda stubs: stubs.kv.DeleteRange, request, CALL_SECONDS)
 
@@ -109,7 +109,7 @@ class Claim:
 def watch_events(
     client: Client, key: bytes, revision: int, range_end: bytes = b""
 ) -> Iterator[kv_pb2.Event]:
-    """Events of a key or a range from a revision on."""
+    """Yield the events of a key or a range, starting at `revision`."""
     request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end)
     watch = ResumableWatch(client, request, start=revision)
     try:
@@ -122,7 +122,7 @@ def watch_events(
 
 
 def observe_leader(client: Client, name: bytes) -> Iterator[rpc_pb2.RangeResponse]:
-    """The leader of an election, again whenever it or its value changes."""
+    """Yield the leader of an election, and again whenever the leader or its value changes."""
     prefix = name + b"/"
     oldest = rpc_pb2.RangeRequest(
         key=prefix,

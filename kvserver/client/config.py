@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One client address of one member: `http://host:port`, `https://host:port`, or the path of a
-    Unix socket, which is the host then and has no port."""
+    """A client address of a member: `http://host:port`, `https://host:port` or a Unix socket. For a
+    socket, `host` is its path and there is no port."""
 
     host: str
     port: int
@@ -36,8 +36,9 @@ class Endpoint:
 
     @classmethod
     def of_flag(cls, text: str, *, prefers_tls: bool) -> Endpoint:
-        """Parse all that etcd's tools accept: also Unix sockets, a port without a host, and a path,
-        which is ignored. `prefers_tls` decides where the scheme doesn't. Raises ValueError."""
+        """Parse any endpoint that etcd's tools accept, including Unix sockets, a port without a
+        host, and a path (ignored). `prefers_tls` applies if the scheme doesn't decide. Raises
+        ValueError."""
         scheme, _, path = text.partition(":")
         if scheme in ("unix", "unixs"):
             return cls(path.removeprefix("//"), 0, prefers_tls or scheme == "unixs", is_socket=True)
@@ -63,7 +64,7 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """Everything a `Client` needs; PEM texts, not file names."""
+    """The settings of a `Client`. Certificates and keys are PEM data, not file names."""
 
     endpoints: tuple[Endpoint, ...]
     tls_ca: bytes | None = None
@@ -73,11 +74,11 @@ class ClientConfig:
     user: str | None = None
     password: str | None = None
     token: str | None = None
-    """Sent with every call instead of signing in, such as a JWT from elsewhere."""
+    """A token to send with every call instead of signing in, such as an externally issued JWT."""
     connect_seconds: float = 2.0
     """Maximum time for an endpoint to answer the first call."""
     receive_bytes_max: int = 32 * 1024 * 1024
-    """The largest answer accepted. A larger page of keys fails with RESOURCE_EXHAUSTED."""
+    """The size limit of a response. A larger page of keys fails with RESOURCE_EXHAUSTED."""
     send_bytes_max: int = 32 * 1024 * 1024
     keepalive_seconds: float = 30.0
     keepalive_timeout_seconds: float = 5.0

@@ -18,19 +18,20 @@ from kvserver.errors import NoLeader
 from kvserver.platform.clock import utc
 
 ELECTION_SECONDS_MAX = 3.0
-"""A shorter time without a leader is an election, not an outage."""
+"""How long a cluster may be without a leader before that counts as an outage."""
 APPLIED_LAG_MAX = 1_000
-"""Entries that a member has committed and not applied."""
+"""The limit on entries that a member has committed but not applied."""
 RAFT_LAG_MAX = 5_000
-"""Entries that another member has committed and this one hasn't."""
+"""The limit on entries that a member's commit index may be behind another member's."""
 QUOTA_SHARE_MAX = 0.8
 FREE_SHARE_MAX = 0.5
 FREE_BYTES_MIN = 100_000_000
-"""Less than this isn't worth a defragmentation."""
+"""The amount of free space in a database from which defragmentation is worthwhile."""
 SKEW_SECONDS_MAX = 2.0
-"""More than a second, because members report their time in whole seconds."""
+"""The tolerated clock skew; above one second because members report whole seconds."""
 CERTIFICATE_DAYS_MIN = 21
-"""Certificates that last 90 days are usually renewed 30 days before their end."""
+"""The remaining validity below which a certificate is reported. Certificates that last 90 days are
+usually renewed 30 days before they expire."""
 DAY_SECONDS = 86_400
 LATENCY_LIMITS = (
     ("fsync", 0.01, "Writing the log to disk", "Give it a faster, dedicated disk."),
@@ -69,7 +70,7 @@ class State(StrEnum):
     NOT_STARTED = "not started"
     DOWN = "down"
     UNREACHABLE = "unreachable"
-    """It runs, but can't be reached from here."""
+    """The member is running, but this client can't reach it."""
     REJECTED = "not authenticated"
     UNKNOWN = "not responding"
 
@@ -119,7 +120,7 @@ class MemberHealth:
 
     @property
     def is_running(self) -> bool:
-        """Whether there is evidence that it runs."""
+        """Whether there is evidence that the member is running."""
         return self.state not in (State.NOT_STARTED, State.DOWN, State.UNKNOWN)
 
     @property
@@ -132,9 +133,9 @@ class Health:
     """The result of `diagnose`."""
 
     findings: tuple[Finding, ...]
-    """The most serious first."""
+    """All findings, the most serious first."""
     quorum_finding: Finding
-    """Also one of `findings`."""
+    """The finding about the quorum, which is also in `findings`."""
     rows: tuple[MemberHealth, ...]
     alarms: tuple[Alarm, ...]
     leader: Member | None
@@ -167,7 +168,7 @@ class Health:
 
     @property
     def is_leaderless(self) -> bool:
-        """Whether members respond and none reports a leader, if only during an election."""
+        """Whether members respond but none reports a leader, which includes elections."""
         is_reported = any(_reports_no_leader(row.member) for row in self.rows)
         return is_reported and not (self.has_quorum or self.leader)
 
@@ -225,7 +226,7 @@ def _find_leader(members: Sequence[Member], statuses: Sequence[MemberStatus]) ->
 
 
 def _find_alarms(members: Sequence[Member], statuses: Sequence[MemberStatus]) -> tuple[Alarm, ...]:
-    """Alarms are replicated, so the members that have applied the most have the current ones."""
+    """Return the active alarms, from the members that have applied the most entries."""
     names = {member.id: member.label for member in members}
     newest = max((status.applied_index for status in statuses), default=0)
     found = {
@@ -262,7 +263,7 @@ def _member_health(
 
 
 def _silent_state(member: Member, observation: Observation, is_leader: bool) -> State:
-    """The state of a member without a status."""
+    """Determine the state of a member that has returned no status."""
     peers, has_quorum = observation.peers, observation.has_quorum
     if member.cause is Cause.NO_LEADER:
         return State.NO_LEADER

@@ -17,7 +17,7 @@ from kvserver.client.errors import CallFailed
 
 
 class Download:
-    """A server stream from one member. Iterate it from one thread, `cancel` it from any."""
+    """A server stream from one member. Iterate over it in one thread; `cancel` is thread-safe."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Download:
         self._call: Any = client.stream(endpoint, select_method, request, seconds)
 
     def __iter__(self) -> Iterator[Any]:
-        """The messages. Raises `CallFailed` when the stream breaks; `cancel` ends it quietly."""
+        """Yield the messages. Raises `CallFailed` if the stream breaks, but not after `cancel`."""
         try:
             yield from self._call
         except grpc.RpcError as error:

@@ -9,9 +9,10 @@ from kvserver.errors import Code
 TRANSIENT_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL}
 )
-"""A read may succeed when it is repeated; a write that was sent may have been applied."""
+"""The codes of temporary errors: a read may succeed on retry; a sent write may have been
+applied."""
 FAILOVER_CODES = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
-"""Whether an error is caused by one member, so that others may succeed."""
+"""The codes of errors caused by one member, so that another member may succeed."""
 LEADER_CHANGED = "etcdserver: leader changed"
 """The error of a read that was in progress when the leader changed. It succeeds when it is
 repeated."""
@@ -35,7 +36,7 @@ class CallFailed(Exception):
 
     @property
     def is_outcome_unknown(self) -> bool:
-        """True when a write may or may not have happened."""
+        """Whether this is a write that may or may not have been applied."""
         return (
             self.is_write
             and self.was_sent

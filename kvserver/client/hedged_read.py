@@ -24,7 +24,7 @@ from kvserver.client.errors import FAILOVER_CODES, code_of
 from kvserver.platform.clock import SystemClock
 
 StartCall = Callable[[Endpoint], Any]
-"""Starts a call at an endpoint and gives its `grpc.Future`."""
+"""A function that starts a call to an endpoint and returns its `grpc.Future`."""
 
 RETRY_SECONDS = 2.0
 NEVER = float("inf")
@@ -60,20 +60,20 @@ class HedgedRead:
         self._retries: list[tuple[float, Endpoint]] = []
         self._running: dict[Any, _Attempt] = {}
         self._probes: dict[Any, Any] = {}
-        """Checks in progress, and the call that each belongs to."""
+        """The running probes, and the call that each belongs to."""
         self._ended: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._next_at = monotonic()
 
     def __iter__(self) -> Iterator[tuple[Endpoint, Any]]:
-        """Yields calls in the order in which they end, each with its endpoint. If the check shows
-        that a member doesn't respond, the check is yielded instead of its call."""
+        """Yield (endpoint, call) in the order in which the calls finish. If a member doesn't
+        respond to its probe, the failed probe is yielded instead of the call."""
         try:
             while self._waiting or self._running or self._retries:
                 self._start_due_calls()
                 outcome = self._next_outcome()
                 if outcome is not None:
                     yield outcome
-                    self._next_at = monotonic()  # not good enough: the next one is asked at once
+                    self._next_at = monotonic()  # result unusable: try the next endpoint at once
         finally:
             for call in (*self._running, *self._probes):
                 call.cancel()
@@ -122,8 +122,7 @@ class HedgedRead:
         return self._running.pop(call).endpoint, ended
 
     def _seconds_to_next_event(self) -> float | None:
-        """Seconds until the next possible event. None: only the deadlines of the calls themselves
-        remain."""
+        """Return the seconds until the next call or probe is due, or None if none is scheduled."""
         due = [at for at, _ in self._retries]
         if self._waiting:
             due.append(self._next_at)

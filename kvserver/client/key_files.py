@@ -1,8 +1,8 @@
-"""Keys as files: NDJSON and YAML, one entry a key, read and written entry by entry.
+"""Reads and writes key exports in NDJSON or YAML, one entry per key, as a stream.
 
-Text stands as text; bytes that are not UTF-8 stand in base64, under `key_base64` and
-`value_base64`. A lease is noted by its id in hexadecimal: an id means something in its own cluster
-only, so an import attaches it only when asked. The console and `kvctl` use the same files.
+Bytes that are not UTF-8 are written in base64, as `key_base64` and `value_base64`. A lease is
+written as its hexadecimal ID. That is only valid in the original cluster, so an import attaches
+leases only on request. The console and `kvctl` use the same format.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import IO, Any, Protocol
 import yaml
 
 LINE_BYTES_MAX = 16 * 1024 * 1024
-"""Five times as long as the largest value that a server accepts by default, with every byte
-escaped."""
+"""The length limit of a line: enough for the largest value that a server accepts by default, even
+with every byte escaped."""
 
 INT64_MAX = 2**63 - 1
 FORMATS = ("ndjson", "yaml")
 FIELDS = {"key", "key_base64", "value", "value_base64", "lease"}
 INFORMATIONAL_FIELDS = {"create_revision", "mod_revision", "version"}
-"""For information only: imported keys get new revisions."""
+"""The fields that an import ignores, because imported keys get new revisions."""
 
 
 class KeyFileError(ValueError):
@@ -66,7 +66,8 @@ def encode_entry(key: KeyValue, kind: str) -> bytes:
 
 
 def encode_error(reason: str, kind: str) -> bytes:
-    """The last line of a file whose export failed, so that it isn't mistaken for a complete one."""
+    """Encode the last line of a failed export, so that the file isn't mistaken for a complete
+    one."""
     return _encode({"error": f"this export is not complete: {reason}"}, kind)
 
 
@@ -112,7 +113,7 @@ def _text(name: str, data: bytes) -> dict[str, str]:
 
 
 def read_entries(stream: IO[bytes], kind: str) -> Iterator[Entry]:
-    """Entry after entry, never more than one in memory. Raises BadFile."""
+    """Yield the entries of a file, keeping only one in memory. Raises KeyFileError."""
     fields = _ndjson(stream) if kind == "ndjson" else _yaml(stream)
     for line, found in fields:
         yield _entry(found, line)
@@ -132,7 +133,7 @@ def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
 
 
 def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
-    """A list of plain mappings, event by event: a document is never built as a whole."""
+    """Yield the mappings of a YAML list from parser events, without loading the whole document."""
     try:
         yield from _mappings(yaml.parse(stream, Loader=yaml.SafeLoader))
     except yaml.YAMLError as error:
@@ -190,7 +191,7 @@ def _entry(fields: Any, line: int) -> Entry:
 
 
 def _bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
-    given = [each for each in (name, f"{name}_base64") if each in fields]
+    given = [field for field in (name, f"{name}_base64") if field in fields]
     if len(given) != 1:
         raise KeyFileError(f"line {line}: an entry has either {name} or {name}_base64")
     text = fields[given[0]]

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from kvserver.proto import kv_pb2, rpc_pb2
 
 FROM_NUL = b"\x00"
-"""As a key: the first key there can be. As a range_end: no end (spec/kv.md §3)."""
+"""A zero byte: as a key, the smallest possible key; as a range_end, no end (spec/kv.md §3)."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyRange:
-    """`[start, end)` as the server understands it; end NUL is the end of the keyspace."""
+    """The key range `[start, end)`. An `end` of a zero byte means the end of the keyspace."""
 
     start: bytes
     end: bytes
@@ -28,12 +28,13 @@ class KeyRange:
 
     @property
     def is_prefix(self) -> bool:
-        """Whether it holds exactly the keys that begin with `start`."""
+        """Whether the range contains exactly the keys that begin with `start`."""
         return not self.is_everything and prefix_end(self.start) == self.end
 
     @property
     def range_end(self) -> bytes:
-        """The end in a request. It is empty for a single key, which servers watch faster."""
+        """The `range_end` for a request. It is empty for a single key, which servers watch
+        faster."""
         return b"" if self.end == after(self.start) and self.has_end else self.end
 
     def __contains__(self, key: bytes) -> bool:
@@ -41,7 +42,7 @@ class KeyRange:
 
 
 def prefix_range(prefix: bytes) -> KeyRange:
-    """All keys that begin with `prefix`; no prefix is the whole keyspace, from NUL."""
+    """Return the range of the keys with `prefix`; for an empty prefix, the whole keyspace."""
     if not prefix:
         return KeyRange(FROM_NUL, FROM_NUL)
     return KeyRange(prefix, prefix_end(prefix))
@@ -53,7 +54,7 @@ def one_key(key: bytes) -> KeyRange:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The least key beyond every key with this prefix; NUL when there is none (all 0xff)."""
+    """Return the smallest key after all keys with this prefix, or a zero byte if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else FROM_NUL
 

@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 EDITS_MAX = 500
 COMPARISONS_MAX = 5_000_000
-"""Beyond either limit, everything from the first to the last difference counts as one change."""
+"""The limits of the search. Beyond them, all from the first to the last difference is one
+change."""
 CONTEXT_LINES = 3
 
 
@@ -64,7 +65,7 @@ def hunks(old: Sequence[str], new: Sequence[str]) -> Iterator[Hunk]:
 
 
 def changes(old: Sequence[str], new: Sequence[str]) -> list[Edit]:
-    """In order. Adjacent changes are combined."""
+    """Return the edits that turn `old` into `new`, in order. Adjacent edits are combined."""
     head = 0
     while head < min(len(old), len(new)) and old[head] == new[head]:
         head += 1
@@ -105,8 +106,8 @@ def _changes(old: list[int], new: list[int]) -> list[Edit]:
 
 
 def _search(old: list[int], new: list[int]) -> list[dict[int, int]] | None:
-    """For 0, 1, 2... edits: how far into `old` they lead on each diagonal; the last leads to the
-    end. None beyond the limits."""
+    """Run Myers' search. For each number of edits, return the furthest position in `old` on each
+    diagonal; the last entry reaches the end. Returns None if a limit is exceeded."""
     reached: list[dict[int, int]] = []
     furthest = {1: 0}
     comparisons = 0

@@ -1,8 +1,7 @@
-"""Who holds which lock, and who waits: from the keys that the official clients write.
+"""Finds the holders and waiters of locks, from the keys that the official clients write.
 
-The recipes of etcd's clients, and the Lock and Election services, create the key `NAME/LEASE` with
-the lease in hexadecimal. The oldest of a name holds the lock or leads; the others wait in the order
-of their creation.
+etcd's clients and the Lock and Election services create the key `NAME/LEASE`, with the lease in
+hexadecimal. The oldest key of a name holds the lock or leads; the others wait in creation order.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from kvserver.client.key_ranges import prefix_range, read_pages
 from kvserver.proto import kv_pb2, rpc_pb2
 
 LEASES_MAX = 2000
-"""With more leases a prefix is needed: each is asked for its keys."""
+"""The most leases that are searched for locks, at one request each. More require a prefix."""
 CALLS_AT_ONCE = 16
 PAGE_KEYS = 500
 
@@ -29,14 +28,14 @@ class TooManyLeases(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """A client at a lock. `value` is what a candidate has proclaimed."""
+    """A client that holds or waits for a lock. `value` is what an election candidate proclaimed."""
 
     key: bytes
     lease: int
     created_revision: int
     value: bytes
     remaining_seconds: int
-    """Until its lease ends if it isn't renewed; negative if the lease is gone already."""
+    """The remaining TTL of its lease; negative if the lease has already expired."""
 
     @property
     def lease_hex(self) -> str:
@@ -82,7 +81,7 @@ def lock_name(key: bytes, lease: int) -> bytes:
 
 
 def _leased_keys(client: Client, seconds: float) -> Iterator[kv_pb2.KeyValue]:
-    """Keys of locks among those that are attached to a lease."""
+    """Find the keys of all locks by listing the keys attached to each lease."""
     listed = client.read(
         lambda stubs: stubs.lease.LeaseLeases, rpc_pb2.LeaseLeasesRequest(), seconds
     )

@@ -15,7 +15,7 @@ class MemberStatus:
     db_size_bytes: int
     db_in_use_bytes: int
     db_quota_bytes: int
-    """0 if the member is too old to report it, negative without a quota."""
+    """The quota; 0 if the member is too old to report it, negative if there is none."""
     leader_id: int
     raft_term: int
     raft_index: int
@@ -31,18 +31,19 @@ class MemberStatus:
 
 
 class Cause(Enum):
-    """Why there is no status of a member."""
+    """The reason why a member has returned no status."""
 
     NO_RESPONSE = auto()
-    """Refused, timed out or not resolved. A running member behind a tunnel fails in these ways
-    too, so this says nothing about the member."""
+    """The connection was refused, timed out or not resolved. This says nothing about the member: a
+    running one behind a tunnel fails in these ways too."""
     CREDENTIALS = auto()
     CERTIFICATE = auto()
     """The member rejected our certificate, or we rejected the member's."""
     NO_LEADER = auto()
     """Status needs a token, and the member reports no leader, so that it can't issue one."""
     NOT_READY = auto()
-    """It doesn't respond, and its supervisor, such as Kubernetes, also reports it as not ready."""
+    """The member doesn't respond, and its supervisor, such as Kubernetes, reports it as not
+    ready."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +63,7 @@ class Member:
     peer_urls: tuple[str, ...] = ()
     cause: Cause = Cause.NO_RESPONSE
     p99_seconds: Mapping[str, float] = field(default_factory=dict)
-    """By the keys of `metrics.LATENCIES`, if they were measured."""
+    """The 99th percentile of each latency in `metrics.LATENCIES` that was measured."""
     clock_offset_seconds: float | None = None
 
     @property
@@ -75,7 +76,7 @@ class Member:
 
     @property
     def is_started(self) -> bool:
-        """False for a member that was added and has not yet published its name."""
+        """Whether the member has started, that is, published its name."""
         return bool(self.name)
 
 
@@ -89,11 +90,11 @@ class Observation:
     unconfirmed_seconds: float = 0.0
     """For how long members have been responding without confirming such a read."""
     peers: Mapping[int, bool] = field(default_factory=dict)
-    """By ID, whether a responding member is connected to that member, according to its metrics.
+    """For each member ID, whether a responding member's metrics show a connection to that member.
     Empty if unknown."""
     list_failure: str | None = None
     """Why the member list couldn't be read. `members` is then an earlier list or the endpoints."""
     cluster_id: int = 0
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
-    """Unix times in seconds, by endpoint."""
+    """The expiry time of each endpoint's certificate, in Unix seconds."""
     wall_seconds: float = 0.0

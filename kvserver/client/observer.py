@@ -30,10 +30,10 @@ from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 
 UNRESPONSIVE_SECONDS = 0.3
-"""The wait for an endpoint whose last request timed out. A later response ends this state."""
+"""The wait for an endpoint whose last request timed out, until it responds again."""
 HEDGE_SECONDS = 0.1
 REQUIRE_LEADER = (("hasleader", "true"),)
-"""With this metadata a member without a leader fails the call at once."""
+"""Metadata that makes a member without a leader fail the call at once."""
 NO_TOKEN = UserEmpty.message
 TLS_REJECTION = re.compile(
     "CERTIFICATE_VERIFY_FAILED|Hostname Verification|TSI_DATA_CORRUPTED|_ALERT_|client certificate"
@@ -51,8 +51,8 @@ class Observer:
         members: Sequence[Member] = (),
         locate: Callable[[Member], list[Endpoint]] | None = None,
     ) -> None:
-        """`members` is used until the member list has been read. `locate` returns a member's
-        endpoints, if they aren't the advertised ones."""
+        """Create an observer. `members` is used until the member list has been read. `locate`
+        returns a member's endpoints, if they aren't the advertised ones."""
         self._client = client
         self._members = members or [
             Member(0, "", False, (str(endpoint),)) for endpoint in client.config.endpoints
@@ -64,7 +64,7 @@ class Observer:
         self._unconfirmed_since: float | None = None
 
     def observe(self, seconds: float) -> Observation:
-        """Ask all members. `seconds` is the timeout of each request."""
+        """Query all members and return an observation. `seconds` is the timeout of each request."""
         endpoints = self._endpoints()
         observation = self._observe(endpoints, seconds)
         if not set(self._endpoints()) <= set(endpoints):  # the member list has new ones
@@ -92,7 +92,7 @@ class Observer:
             results = self._sign_in(results, confirmer is not None, seconds)
         # The member that confirmed the read has the current list.
         list_failure = self._read_member_list([confirmer] if confirmer else responding, seconds)
-        members = tuple(self._with_status(one, results, leaderless) for one in self._members)
+        members = tuple(self._with_status(member, results, leaderless) for member in self._members)
         needs_peers = confirmer is None or not all(member.status for member in members)
         return Observation(
             members,
@@ -181,7 +181,8 @@ class Observer:
     def _sign_in(
         self, results: Sequence[EndpointResult], has_quorum: bool, seconds: float
     ) -> list[EndpointResult]:
-        """Repeat the requests with a new token, or give them the reason why there is none."""
+        """Sign in and repeat the Status requests. If that fails, put the error into their
+        results."""
         failure = CallFailed(Code.UNAVAILABLE, "signing in needs a quorum", "", was_sent=False)
         if has_quorum:
             try:
@@ -237,7 +238,7 @@ class Observer:
                 )
         if leaderless.intersection(endpoints):
             return replace(member, failure="no leader", cause=Cause.NO_LEADER)
-        failures = [one.failure for one in results if one.failure and one.endpoint in endpoints]
+        failures = [r.failure for r in results if r.failure and r.endpoint in endpoints]
         if failures:
             return replace(member, failure=failure_reason(failures[0]), cause=cause_of(failures[0]))
         return replace(member, failure="no usable client URL")

@@ -1,4 +1,4 @@
-"""History of a range, read to a known revision by replaying a watch. Bounded in time.
+"""Reads the history of a key range up to a known revision by replaying a watch, with a timeout.
 
 A watch doesn't tell when all past events have been sent: for an unchanged range it sends nothing.
 Each of these proves that a replay is complete:
@@ -7,11 +7,11 @@ Each of these proves that a replay is complete:
 - an answer to a progress request (spec/watch.md W11, W12);
 - on members that answer progress too early (etcd before 3.4.25 and 3.5.8) the same answer after
   two *sentinels*: watches of the newest revision, created one after the other on the same
-  stream. A member serves the watchers that lag in passes, each pass everything up to now or a
-  thousand revisions a watcher (V5); the second sentinel's event proves a whole pass.
+  stream. A member serves lagging watchers in passes, each of which sends all events or a thousand
+  revisions per watcher (V5). The second sentinel's event proves that a whole pass has run.
 
-Where the user may not watch the whole keyspace there is no sentinel, and three answers with
-silence between them have to do.
+If the user may not watch the whole keyspace, there is no sentinel. Three progress responses without
+events between them are then taken as sufficient.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ PROGRESS_RESPONSES_WITHOUT_SENTINEL = 3
 FULL_PASS_REVISIONS = 1000
 
 SERVER_DEADLINE = "context deadline exceeded"
-"""The text of a deadline error from the server; up to 3.4 its code is UNKNOWN."""
+"""The text of a deadline error from the server; up to etcd 3.4 its code is UNKNOWN."""
 
 
 class Replay:
-    """One replay. Iterate over `batches`; afterwards the attributes say what was covered.
+    """Reads past events of a range. Iterate over `batches`, then check the attributes.
 
     `compact_revision`: the cluster's compact revision if the replay encountered it, else 0.
     `stops_at_compaction` ends the replay there. `last_revision`: all events up to it were yielded.
@@ -69,7 +69,8 @@ class Replay:
         self._has_events = False
 
     def batches(self) -> Iterator[list[Any]]:
-        """Lists of `mvccpb.Event`, oldest first. Raises `CallFailed` if no member answers."""
+        """Yield lists of `mvccpb.Event`, oldest first. Raises `CallFailed` if no member
+        responds."""
         if self._until <= 1 or self.first_revision > self._until:
             # A new store is at revision 1 and nothing happened in it.
             self._complete()
@@ -100,7 +101,7 @@ class Replay:
                 watchers.created(response)
             elif response.compact_revision and response.watch_id == watchers.main_id:
                 if self._has_events:
-                    return  # the member compacted what was not read yet: a hole is no history
+                    return  # unread revisions were compacted: stop instead of leaving a gap
                 self.compact_revision = self.last_revision = response.compact_revision
                 self.first_revision = response.compact_revision + 1
                 if self._stops_at_compaction:
@@ -132,7 +133,7 @@ class Replay:
     def _take(self, response: rpc_pb2.WatchResponse) -> list[Any]:
         self._has_events = True
         newest = response.events[-1].kv.mod_revision
-        # Of a batch in pieces the newest revision may be in the next piece too.
+        # In a fragmented response, the newest revision may continue in the next fragment.
         self.last_revision = newest - 1 if response.fragment else newest
         if newest <= self._until:
             return list(response.events)
@@ -144,7 +145,7 @@ class Replay:
 
 
 class _Watchers:
-    """The main watcher and, one after the other, the sentinels on its stream."""
+    """Manages the main watcher of a replay and the sentinel watchers on the same stream."""
 
     def __init__(self, stream: WatchStream, until: int) -> None:
         self._stream = stream
@@ -156,7 +157,8 @@ class _Watchers:
         self._progress_responses_needed = 1
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        """Start the main watcher, again after a compaction, and a first sentinel after it."""
+        """Start the main watcher, or restart it after a compaction, followed by the first
+        sentinel."""
         if self.main_id:
             # etcd 3.7 answers no progress request on a stream that has a compacted watcher.
             self._stream.cancel(self.main_id)
@@ -167,7 +169,7 @@ class _Watchers:
             self._next_sentinel()
 
     def created(self, response: rpc_pb2.WatchResponse) -> None:
-        """Created responses come in the order of the requests (W4); a refusal names no id."""
+        """Handle a `created` response. They arrive in request order (W4); a rejection has no ID."""
         watch_id = self._pending_ids.pop(0)
         if not response.canceled:
             return

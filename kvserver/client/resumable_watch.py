@@ -25,8 +25,8 @@ PAUSE_SECONDS_MAX = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A member serves the watch; every event from `revision` on will come. Repeated with
-    `is_progress` when the member reports that it has sent all earlier events."""
+    """Reports that the watch is established and will deliver every event from `revision` on. Sent
+    again with `is_progress` when the member reports that it has sent all earlier events."""
 
     revision: int
     is_progress: bool = field(default=False, compare=False)
@@ -34,7 +34,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Resuming:
-    """The stream ended with an error. It is opened again from `revision` on."""
+    """Reports that the stream has failed and will be reopened at `revision`."""
 
     revision: int
     error: CallFailed
@@ -42,8 +42,7 @@ class Resuming:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Events of the revisions `first` to `last` were compacted before the member could send
-    them."""
+    """Reports that the revisions `first` to `last` were compacted before their events were sent."""
 
     first: int
     last: int
@@ -62,8 +61,8 @@ WatchUpdate = Progress | Resuming | Gap | Events
 
 
 class ResumableWatch:
-    """Iterate over it in one thread; `close` can be called from any. `next_revision` is the
-    revision at which it would continue."""
+    """A watch that reconnects after errors and continues at `next_revision`. Iterate over it in one
+    thread; `close` is thread-safe."""
 
     def __init__(self, client: Client, request: rpc_pb2.WatchCreateRequest, *, start: int) -> None:
         assert start > 0, "a resumable watch begins at a known revision"
@@ -73,8 +72,8 @@ class ResumableWatch:
         self._stream: WatchStream | None = None
         self.next_revision = start
         self._seen = self._delivered = 0
-        """Numbers of events of `next_revision`, if they come in parts: received on this stream, and
-        returned so far."""
+        """For a revision that arrives in fragments: how many of its events this stream has
+        received, and how many have been yielded."""
 
     @property
     def endpoint(self) -> Endpoint | None:
@@ -117,7 +116,7 @@ class ResumableWatch:
             pause = min(pause * 2, PAUSE_SECONDS_MAX)
 
     def _read_stream(self) -> Iterator[WatchUpdate]:
-        """One stream, to its end."""
+        """Open one watch stream and yield its updates until it ends."""
         endpoint = next(self._client.reachable_endpoints(), None)
         if endpoint is None:
             raise self._client.unavailable()
@@ -143,7 +142,7 @@ class ResumableWatch:
                     raise cancellation_error(response, endpoint)
                 elif response.events:
                     skip = yield from self._deliver(response, skip)
-                else:  # progress: nothing came up to this revision (W12)
+                else:  # progress: there are no events up to this revision (W12)
                     self.next_revision = max(self.next_revision, response.header.revision + 1)
                     yield Progress(self.next_revision, is_progress=True)
                 if self._closed.is_set():

@@ -18,7 +18,7 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.initial_reconnect_backoff_ms", 200),
     ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 2000),
-    # Endpoints are addresses of members; no proxy of the environment stands in between.
+    # Connect to members directly, ignoring HTTP proxies configured in the environment.
     ("grpc.enable_http_proxy", 0),
     # Two clients with different credentials for one address never share a connection.
     ("grpc.use_local_subchannel_pool", 1),
@@ -26,7 +26,7 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
 
 
 class Stubs:
-    """The services of one member."""
+    """The gRPC stubs of one member's services."""
 
     def __init__(self, endpoint: Endpoint, config: ClientConfig) -> None:
         self.endpoint = endpoint

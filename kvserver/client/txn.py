@@ -17,8 +17,9 @@ COMPARE_FIELDS = {"mod": "mod_revision", "create": "create_revision"}
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """`target(key) sign given`: holds for every key of `[key, end)` when there is an end
-    (spec/kv.md C4). A value is bytes, the other targets are numbers."""
+    """A comparison of a transaction: `target(key) sign given`. With an `end`, it must hold for
+    every key in `[key, end)` (spec/kv.md C4). `given` is bytes for a value and otherwise a
+    number."""
 
     key: bytes
     target: str
@@ -64,15 +65,15 @@ class Txn:
 
 
 def unchanged(key: bytes, mod_revision: int) -> Guard:
-    """The key is as it was at `mod_revision`; 0: it does not exist (spec/kv.md C3)."""
+    """Return a guard that the key still has `mod_revision`; 0 means absent (spec/kv.md C3)."""
     return Guard(key, "mod", "=", mod_revision)
 
 
 def txn_request(txn: Txn) -> rpc_pb2.TxnRequest:
     return rpc_pb2.TxnRequest(
         compare=[_compare(guard) for guard in txn.guards],
-        success=[_operation(one) for one in txn.then],
-        failure=[_operation(one) for one in txn.otherwise],
+        success=[_operation(operation) for operation in txn.then],
+        failure=[_operation(operation) for operation in txn.otherwise],
     )
 
 
@@ -87,16 +88,22 @@ def _compare(guard: Guard) -> rpc_pb2.Compare:
     return compare
 
 
-def _operation(one: Operation) -> rpc_pb2.RequestOp:
-    if isinstance(one, Put):
+def _operation(operation: Operation) -> rpc_pb2.RequestOp:
+    if isinstance(operation, Put):
         put = rpc_pb2.PutRequest(
-            key=one.key, value=one.value, lease=one.lease, ignore_lease=one.keeps_lease
+            key=operation.key,
+            value=operation.value,
+            lease=operation.lease,
+            ignore_lease=operation.keeps_lease,
         )
         return rpc_pb2.RequestOp(request_put=put)
-    if isinstance(one, Delete):
-        delete = rpc_pb2.DeleteRangeRequest(key=one.key, range_end=one.end)
+    if isinstance(operation, Delete):
+        delete = rpc_pb2.DeleteRangeRequest(key=operation.key, range_end=operation.end)
         return rpc_pb2.RequestOp(request_delete_range=delete)
     read = rpc_pb2.RangeRequest(
-        key=one.key, range_end=one.end, limit=one.limit, keys_only=one.keys_only
+        key=operation.key,
+        range_end=operation.end,
+        limit=operation.limit,
+        keys_only=operation.keys_only,
     )
     return rpc_pb2.RequestOp(request_range=read)

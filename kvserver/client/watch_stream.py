@@ -22,17 +22,18 @@ PROGRESS_SECONDS = 0.1
 (spec/watch.md W11), so the request is repeated."""
 
 IDLE_SECONDS = 3.0
-"""A stream without messages for this long is checked, because a stopped process or a network that
+"""How long a stream may be idle before its member is probed. A stopped process or a network that
 drops packets doesn't close the connection."""
 
 _NAMES = {code.name.title().replace("_", ""): code for code in Code}
-"""Codes as Go prints them: PermissionDenied."""
+"""The status codes by the names that Go prints, such as PermissionDenied."""
 
 COMPACTED = "required revision has been compacted"
 
 
 class WatchStream:
-    """A bidirectional Watch call. Raises `CallFailed` when it ends, `close` ends it quietly."""
+    """A bidirectional Watch call. Iteration raises `CallFailed` if it breaks, but not after
+    `close`."""
 
     def __init__(
         self,
@@ -43,7 +44,8 @@ class WatchStream:
         needs_leader: bool = False,
         probes_idle: bool = False,
     ) -> None:
-        """With `probes_idle`, an idle stream ends if its member doesn't respond to a probe."""
+        """Open the stream. With `probes_idle`, it fails if it is idle and a probe gets no
+        response."""
         self.endpoint = endpoint
         self._client = client
         self._probes_idle = probes_idle
@@ -90,7 +92,7 @@ class WatchStream:
                 raise CallFailed.from_rpc(error, str(self.endpoint), is_write=False) from None
 
     def _outgoing(self) -> Iterator[rpc_pb2.WatchRequest]:
-        """Runs in a thread of gRPC's, which ends with the call."""
+        """Yield the requests to send. Runs in a gRPC thread, which ends with the call."""
         while True:
             try:
                 request = self._requests.get(timeout=PROGRESS_SECONDS)
@@ -127,7 +129,7 @@ def is_progress(response: rpc_pb2.WatchResponse) -> bool:
 
 
 def cancellation_error(response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> CallFailed:
-    """A watch that was not created, or ended for another reason than compaction, as a failure.
+    """Convert a response that rejects or cancels a watch, except for a compaction, to an error.
 
     The reason is a text that may wrap a gRPC status (A1).
     """

@@ -18,7 +18,7 @@ from tests.support.servers import ServerProcess, kinds
 pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60.0
-"""Only an upper bound for a test that hangs."""
+"""A timeout that only a hanging test reaches."""
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ SECONDS_MAX = 60.0
         (" http://[::1]:2379 ", Endpoint("::1", 2379)),
     ],
 )
-def test_endpoints(text: str, expected: Endpoint) -> None:
+def test_endpoint_is_parsed_and_survives_a_round_trip(text: str, expected: Endpoint) -> None:
     assert Endpoint.parse(text) == expected
     assert Endpoint.parse(str(expected)) == expected
 
@@ -46,13 +46,13 @@ def test_invalid_endpoints_are_rejected(text: str) -> None:
 
 @pytest.fixture(scope="module", params=kinds())
 def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory):
-    with running_cluster(request.param, tmp_path_factory.mktemp("client")) as [one]:
-        yield one
+    with running_cluster(request.param, tmp_path_factory.mktemp("client")) as [member]:
+        yield member
 
 
 @pytest.fixture
 def dead() -> Iterator[Endpoint]:
-    """The port is reserved, but has no listener."""
+    """An endpoint whose port is reserved but has no listener."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         yield Endpoint("127.0.0.1", taken.getsockname()[1])
@@ -60,10 +60,10 @@ def dead() -> Iterator[Endpoint]:
 
 @pytest.fixture
 def client(server: ServerProcess, dead: Endpoint) -> Iterator[Client]:
-    """Knows a dead endpoint first and the live one second."""
-    one = Client(ClientConfig((dead, server.client_endpoint), connect_seconds=SECONDS_MAX))
-    yield one
-    one.close()
+    """A client whose first endpoint is dead and whose second one works."""
+    client = Client(ClientConfig((dead, server.client_endpoint), connect_seconds=SECONDS_MAX))
+    yield client
+    client.close()
 
 
 def put(key: bytes, **more: object) -> rpc_pb2.PutRequest:
@@ -122,22 +122,22 @@ def test_fan_out_returns_one_result_per_member(
 
 
 @pytest.fixture(scope="module", params=kinds())
-def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
-    directory: Path = tmp_path_factory.mktemp("guarded")
-    with running_cluster(request.param, directory) as [one]:
-        client = one.client()
+def auth_server(request, tmp_path_factory) -> Iterator[ServerProcess]:
+    directory: Path = tmp_path_factory.mktemp("auth_server")
+    with running_cluster(request.param, directory) as [member]:
+        client = member.client()
         client.write(lambda s: s.kv.Put, put(b"/pub/a"), SECONDS_MAX)
         enable_auth(client)
         client.close()
-        yield one
+        yield member
 
 
 def signed_in(server: ServerProcess, user: str, password: str = "pw") -> Client:
     return Client(ClientConfig((server.client_endpoint,), user=user, password=password))
 
 
-def test_user_can_read_what_the_roles_allow(guarded: ServerProcess) -> None:
-    client = signed_in(guarded, "rita")
+def test_user_can_read_what_the_roles_allow(auth_server: ServerProcess) -> None:
+    client = signed_in(auth_server, "rita")
     assert (
         client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"/pub/a"), SECONDS_MAX).count
         == 1
@@ -148,16 +148,16 @@ def test_user_can_read_what_the_roles_allow(guarded: ServerProcess) -> None:
     client.close()
 
 
-def test_wrong_password_raises_the_servers_error(guarded: ServerProcess) -> None:
-    client = signed_in(guarded, "rita", "wrong")
+def test_wrong_password_raises_the_servers_error(auth_server: ServerProcess) -> None:
+    client = signed_in(auth_server, "rita", "wrong")
     with pytest.raises(CallFailed, match="authentication failed"):
         client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"/pub/a"), SECONDS_MAX)
     client.close()
 
 
-def test_token_unknown_to_a_restarted_member_is_renewed(guarded: ServerProcess) -> None:
-    """spec/auth.md: simple tokens live in memory only, a restart forgets them."""
-    client = signed_in(guarded, "root")
+def test_token_unknown_to_a_restarted_member_is_renewed(auth_server: ServerProcess) -> None:
+    """Simple tokens exist only in memory, so a restart invalidates them (spec/auth.md)."""
+    client = signed_in(auth_server, "root")
     request = rpc_pb2.RangeRequest(key=b"/other")
     client.read(lambda s: s.kv.Range, request, SECONDS_MAX)
     client._token = "forgotten.1"
@@ -168,21 +168,21 @@ def test_token_unknown_to_a_restarted_member_is_renewed(guarded: ServerProcess) 
 
 
 @pytest.fixture(params=kinds())
-def signing(request, tmp_path: Path) -> Iterator[ServerProcess]:
-    """A member whose tokens are signed and hold the auth revision."""
+def jwt_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
+    """A member that issues JWTs, which contain the auth revision."""
     key = tmp_path / "token.key"
     key.write_text("a secret of some length, for tests")
     flags = [f"--auth-token=jwt,sign-method=HS256,priv-key={key},ttl=10m", "--bcrypt-cost=4"]
-    with running_cluster(request.param, tmp_path, flags=flags) as [one]:
-        client = one.client()
+    with running_cluster(request.param, tmp_path, flags=flags) as [member]:
+        client = member.client()
         enable_auth(client)
         client.close()
-        yield one
+        yield member
 
 
-def test_token_from_before_a_role_change_is_renewed(signing: ServerProcess) -> None:
-    """spec/auth.md §2: each change makes older signed tokens worthless."""
-    client, other = signed_in(signing, "root"), signed_in(signing, "root")
+def test_token_from_before_a_role_change_is_renewed(jwt_server: ServerProcess) -> None:
+    """Every change of users or roles invalidates older JWTs (spec/auth.md §2)."""
+    client, other = signed_in(jwt_server, "root"), signed_in(jwt_server, "root")
     read = rpc_pb2.RangeRequest(key=b"/other")
 
     def change(role: str) -> None:
@@ -199,8 +199,8 @@ def test_token_from_before_a_role_change_is_renewed(signing: ServerProcess) -> N
 
 @pytest.fixture(params=kinds())
 def open_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
-    with running_cluster(request.param, tmp_path) as [one]:
-        yield one
+    with running_cluster(request.param, tmp_path) as [member]:
+        yield member
 
 
 def test_credentials_are_ignored_while_authentication_is_disabled(

@@ -32,7 +32,7 @@ def problems(health: Health) -> list[str]:
 
 
 def is_destructive(health: Health) -> bool:
-    text = " ".join(f"{one.advice} {one.command}" for one in health.findings).lower()
+    text = " ".join(f"{finding.advice} {finding.command}" for finding in health.findings).lower()
     return any(word in text for word in ("force-new-cluster", "remove", "replace ", "restore"))
 
 
@@ -121,7 +121,7 @@ AVAILABILITY = {
 
 
 @pytest.mark.parametrize("case", AVAILABILITY)
-def test_observation_gives_its_findings_and_only_justified_advice(case: str) -> None:
+def test_diagnosis_gives_expected_findings_and_only_justified_advice(case: str) -> None:
     observation, expected, may_be_destructive = AVAILABILITY[case]
     health = diagnose(observation)
     assert (problems(health), is_destructive(health)) == (expected, may_be_destructive)
@@ -219,7 +219,7 @@ def test_tolerated_failures_count_only_voters(
         (-0.1, ["certificate-expired"], Severity.DANGER),
     ],
 )
-def test_certificate_is_a_problem_shortly_before_its_end(
+def test_certificate_is_reported_shortly_before_it_expires(
     days: float, expected: list[str], severity: Severity
 ) -> None:
     health = diagnose(confirmed(M1, certificate_ends={"https://m1:2379": days * DAY_SECONDS}))

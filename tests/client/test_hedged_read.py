@@ -1,4 +1,4 @@
-"""Reads that are sent to several members: who is asked when, and how silent members are handled."""
+"""Hedged reads: the order in which members are tried, and how unresponsive ones are handled."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ GET = rpc_pb2.RangeRequest(key=b"k")
 A, B, C = (Endpoint("h", port) for port in (1, 2, 3))
 FOREVER = 3600.0
 WAIT_SECONDS_MAX = 120.0
-"""Only an upper bound for a test that hangs."""
+"""A timeout that only a hanging test reaches."""
 
 
 class Failed(grpc.RpcError):
@@ -43,64 +43,64 @@ class Failed(grpc.RpcError):
 
 
 class Members:
-    """The reaction of each member: a response, an error, or nothing."""
+    """Fake members. Each returns a given response or error, or never responds."""
 
-    def __init__(self, **says: object) -> None:
-        self.says = says
-        self.asked: list[Endpoint] = []
+    def __init__(self, **outcomes: object) -> None:
+        self.outcomes = outcomes
+        self.called: list[Endpoint] = []
         self.calls: list[Future[object]] = []
 
     def begin(self, endpoint: Endpoint) -> Future[object]:
-        self.asked.append(endpoint)
+        self.called.append(endpoint)
         call: Future[object] = Future()
         self.calls.append(call)
-        said = self.says.get("abc"[endpoint.port - 1])
-        if isinstance(said, Exception):
-            call.set_exception(said)
-        elif said is not None:
-            call.set_result(said)
+        outcome = self.outcomes.get("abc"[endpoint.port - 1])
+        if isinstance(outcome, Exception):
+            call.set_exception(outcome)
+        elif outcome is not None:
+            call.set_result(outcome)
         return call
 
 
-def test_silent_member_is_hedged_and_cancelled() -> None:
+def test_hedged_read_tries_the_next_member_and_cancels_the_unanswered_call() -> None:
     members = Members(b="from b")
     for endpoint, call in HedgedRead([A, B, C], members.begin, hedge_seconds=0.0):
         assert (endpoint, call.result()) == (B, "from b")
         break
-    assert members.asked == [A, B]
+    assert members.called == [A, B]
     assert members.calls[0].cancelled()
 
 
 def test_next_member_is_asked_at_once_after_a_failure() -> None:
     members = Members(a=Failed(), b=Failed(), c="from c")
-    race = HedgedRead([A, B, C], members.begin, hedge_seconds=FOREVER)
-    assert [endpoint for endpoint, _ in race] == [A, B, C]
+    read = HedgedRead([A, B, C], members.begin, hedge_seconds=FOREVER)
+    assert [endpoint for endpoint, _ in read] == [A, B, C]
 
 
 def test_call_to_an_unreachable_member_is_cancelled() -> None:
-    members, looks = Members(), Members(a=Failed(), b=Failed())
-    race = HedgedRead([A, B], members.begin, hedge_seconds=0.0, probe=looks.begin)
-    outcomes = {endpoint: call.exception() for endpoint, call in race}
+    members, probes = Members(), Members(a=Failed(), b=Failed())
+    read = HedgedRead([A, B], members.begin, hedge_seconds=0.0, probe=probes.begin)
+    outcomes = {endpoint: call.exception() for endpoint, call in read}
     assert outcomes.keys() == {A, B}
     assert all(isinstance(failed, Failed) for failed in outcomes.values())
     assert all(call.cancelled() for call in members.calls)
 
 
-@pytest.mark.parametrize("look", ["status", Failed(grpc.StatusCode.PERMISSION_DENIED)])
-def test_slow_member_is_asked_a_second_time(look: object) -> None:
-    """A refusal is a sign of life too."""
-    members, looks = Members(), Members(a=look)
-    race = iter(
-        HedgedRead([A], members.begin, hedge_seconds=0.0, probe=looks.begin, retry_seconds=0.0)
+@pytest.mark.parametrize("probe_result", ["status", Failed(grpc.StatusCode.PERMISSION_DENIED)])
+def test_read_is_retried_on_a_slow_member_that_answers_the_probe(probe_result: object) -> None:
+    """An error response to the probe also shows that the member is running."""
+    members, probes = Members(), Members(a=probe_result)
+    read = iter(
+        HedgedRead([A], members.begin, hedge_seconds=0.0, probe=probes.begin, retry_seconds=0.0)
     )
     found: list[object] = []
-    thread = threading.Thread(target=lambda: found.append(next(race)[1].result()))
+    thread = threading.Thread(target=lambda: found.append(next(read)[1].result()))
     thread.start()
     wait_until(lambda: len(members.calls) == 2)
     members.calls[1].set_result("late")
     thread.join(WAIT_SECONDS_MAX)
     assert found == ["late"]
-    assert (members.asked, looks.asked) == ([A, A], [A])
+    assert (members.called, probes.called) == ([A, A], [A])
 
 
 def wait_until(condition) -> None:  # type: ignore[no-untyped-def]
@@ -109,16 +109,16 @@ def wait_until(condition) -> None:  # type: ignore[no-untyped-def]
         if condition():
             return
         turn.wait(0.01)
-    raise AssertionError("it never came to it")
+    raise AssertionError("timed out waiting for the condition")
 
 
-def within_bounds(call) -> object:  # type: ignore[no-untyped-def]
-    """The call's result. Its own deadline is ten minutes: what waits for that fails here."""
+def with_timeout(call) -> object:  # type: ignore[no-untyped-def]
+    """Return the result of `call`, failing if it takes longer than WAIT_SECONDS_MAX."""
     found: list[object] = []
     thread = threading.Thread(target=lambda: found.append(call()), daemon=True)
     thread.start()
     thread.join(WAIT_SECONDS_MAX)
-    assert found, "it waited for the member that stands still"
+    assert found, "the call waited for the frozen member"
     return found[0]
 
 
@@ -128,8 +128,8 @@ def three(request: pytest.FixtureRequest, tmp_path_factory) -> Iterator[list[Ser
         yield servers
 
 
-class Standing:
-    """A member that is stopped in the middle of everything: its connections stay open."""
+class Frozen:
+    """Freezes a member with SIGSTOP during a block. Its connections stay open."""
 
     def __init__(self, server: ServerProcess) -> None:
         assert server.process
@@ -147,19 +147,19 @@ class Standing:
 def test_stopped_member_does_not_delay_reads_or_writes(
     three: list[ServerProcess], number: int
 ) -> None:
-    """The leader is one of them."""
+    """Each member is frozen in one of the cases, including the leader."""
     endpoints = tuple(server.client_endpoint for server in three)
     client = Client(ClientConfig(endpoints[number:] + endpoints[:number]))
-    get_until_answered(client)  # connected to the one that stops
-    with Standing(three[number]):
-        within_bounds(lambda: get_until_answered(client))
-        within_bounds(lambda: put_until_taken(client))
-        within_bounds(lambda: get_until_answered(client))
+    get_with_retries(client)  # connected to the one that stops
+    with Frozen(three[number]):
+        with_timeout(lambda: get_with_retries(client))
+        with_timeout(lambda: put_with_retries(client))
+        with_timeout(lambda: get_with_retries(client))
     client.close()
 
 
-def get_until_answered(client: Client) -> object:
-    """A busy cluster may take longer for an election than it lets a read wait for one."""
+def get_with_retries(client: Client) -> object:
+    """Retry a read until it succeeds: on a busy machine, an election can outlast a read."""
     while True:
         try:
             return client.read(lambda s: s.kv.Range, GET, 600)
@@ -167,14 +167,14 @@ def get_until_answered(client: Client) -> object:
             assert error.code in FAILOVER_CODES, error
 
 
-def put_until_taken(client: Client) -> int:
-    """The revision. A put that met an election is sent again: it is always the same one."""
+def put_with_retries(client: Client) -> int:
+    """Retry a put until it succeeds, for example after an election, and return its revision."""
     while True:
         try:
             put = rpc_pb2.PutRequest(key=b"/standing", value=b"v")
             return int(client.write(lambda s: s.kv.Put, put, 600).header.revision)
         except CallFailed:
-            get_until_answered(client)
+            get_with_retries(client)
 
 
 @pytest.mark.processes
@@ -182,21 +182,19 @@ def test_watch_moves_away_from_a_stopped_member(three: list[ServerProcess], monk
     monkeypatch.setattr("kvserver.client.watch_stream.IDLE_SECONDS", 0.2)
     endpoints = tuple(server.client_endpoint for server in three)
     client = Client(ClientConfig(endpoints, keepalive_seconds=3600))
-    get_until_answered(client)  # there is a leader
-    revision = put_until_taken(client)
-    follow = ResumableWatch(
-        client, rpc_pb2.WatchCreateRequest(key=b"/standing"), start=revision + 1
-    )
-    items = iter(follow)
-    assert isinstance(within_bounds(lambda: next(items)), Progress)
-    [serving] = [server for server in three if server.client_endpoint == follow.endpoint]
-    with Standing(serving):
-        within_bounds(lambda: get_until_answered(client))  # there is one again
-        within_bounds(lambda: put_until_taken(client))
-        seen = [within_bounds(lambda: next(items))]
+    get_with_retries(client)  # there is a leader
+    revision = put_with_retries(client)
+    watch = ResumableWatch(client, rpc_pb2.WatchCreateRequest(key=b"/standing"), start=revision + 1)
+    items = iter(watch)
+    assert isinstance(with_timeout(lambda: next(items)), Progress)
+    [serving] = [server for server in three if server.client_endpoint == watch.endpoint]
+    with Frozen(serving):
+        with_timeout(lambda: get_with_retries(client))  # there is a leader again
+        with_timeout(lambda: put_with_retries(client))
+        seen = [with_timeout(lambda: next(items))]
         while not isinstance(seen[-1], Events):
-            seen.append(within_bounds(lambda: next(items)))
+            seen.append(with_timeout(lambda: next(items)))
     assert any(isinstance(item, Resuming) for item in seen)
     assert seen[-1].events[0].kv.mod_revision > revision
-    follow.close()
+    watch.close()
     client.close()

@@ -35,7 +35,9 @@ def test_hunks_of_unique_lines_equal_those_of_difflib(removed: set[int], added: 
 
 
 @pytest.mark.parametrize("limit", ["EDITS_MAX", "COMPARISONS_MAX"])
-def test_changes_beyond_a_limit_are_combined(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_diff_beyond_its_work_limit_combines_changes_into_one(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     old, new = list("=a=====b="), list("=A=====B=")
     assert changes(old, new) == [Edit(1, 2, 1, 2), Edit(7, 8, 7, 8)]
     monkeypatch.setattr(line_diff, limit, 3)

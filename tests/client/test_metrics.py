@@ -37,7 +37,7 @@ def test_p99_since_an_earlier_reading_counts_only_new_observations() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", kinds())
-def test_member_reports_the_fsync_of_a_put(kind: str, tmp_path: Path) -> None:
+def test_member_metrics_include_fsync_latency_after_a_put(kind: str, tmp_path: Path) -> None:
     with running_cluster(kind, tmp_path) as [server], closing(server.client()) as client:
         before = read_metrics(client.config, server.client_endpoint, 30, FSYNC)
         client.write(lambda stubs: stubs.kv.Put, rpc_pb2.PutRequest(key=b"k"), 30)

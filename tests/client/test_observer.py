@@ -19,7 +19,9 @@ SECONDS_MAX = 120.0
 FOREVER = 86_400.0
 
 
-def test_paused_member_is_awaited_once_and_seen_when_it_returns(tmp_path: Path) -> None:
+def test_observer_waits_only_once_for_a_paused_member_and_notices_its_return(
+    tmp_path: Path,
+) -> None:
     with running_cluster(ETCD, tmp_path) as [server], closing(server.client()) as client:
         observer = Observer(client)
         wait_until(lambda: observer.observe(SECONDS_MAX).has_quorum, SECONDS_MAX, "it responds")

@@ -1,4 +1,4 @@
-"""TLS: who the server is, who the client is, and a name that is not the host's."""
+"""The client's TLS: server verification, client certificates and a custom server name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.processes
 
 
 @dataclass(frozen=True)
-class Guarded:
+class TlsServer:
     server: ServerProcess
     authority: Authority
     client: Identity
@@ -35,7 +35,7 @@ class Guarded:
 
 
 @pytest.fixture(scope="module", params=kinds())
-def guarded(request, tmp_path_factory) -> Iterator[Guarded]:
+def tls_server(request, tmp_path_factory) -> Iterator[TlsServer]:
     directory: Path = tmp_path_factory.mktemp("tls")
     authority = Authority()
     client = authority.issue("ada")
@@ -54,7 +54,7 @@ def guarded(request, tmp_path_factory) -> Iterator[Guarded]:
         "--client-cert-auth=true",
     ]
     with running_cluster(request.param, directory, flags=flags, tls=tls) as [server]:
-        yield Guarded(server, authority, client)
+        yield TlsServer(server, authority, client)
 
 
 def ask(client: Client, seconds: float = 3.0) -> int:
@@ -65,8 +65,8 @@ def ask(client: Client, seconds: float = 3.0) -> int:
         client.close()
 
 
-def test_right_certificates_allow_a_connection(guarded: Guarded) -> None:
-    assert ask(guarded.connect(), 60.0) >= 1
+def test_right_certificates_allow_a_connection(tls_server: TlsServer) -> None:
+    assert ask(tls_server.connect(), 60.0) >= 1
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_right_certificates_allow_a_connection(guarded: Guarded) -> None:
     ],
     ids=["another name", "another authority", "no client certificate"],
 )
-def test_wrong_certificate_prevents_a_connection(guarded: Guarded, changes) -> None:
+def test_wrong_certificate_prevents_a_connection(tls_server: TlsServer, changes) -> None:
     with pytest.raises(CallFailed) as caught:
-        ask(guarded.connect(**changes))
+        ask(tls_server.connect(**changes))
     assert caught.value.code in {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED}

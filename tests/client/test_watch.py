@@ -1,4 +1,4 @@
-"""Replay and Follow against real servers: history to its end, streams that break."""
+"""`Replay` and `ResumableWatch` against real servers, including streams that break."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ pytestmark = pytest.mark.processes
 
 NUL = b"\x00"
 SECONDS_MAX = 120.0
-"""Only an upper bound for a test that hangs."""
+"""A timeout that only a hanging test reaches."""
 
 
 @pytest.fixture(params=kinds("3.4"))
 def server(request, tmp_path) -> Iterator[ServerProcess]:
-    with running_cluster(request.param, tmp_path) as [one]:
-        yield one
+    with running_cluster(request.param, tmp_path) as [member]:
+        yield member
 
 
 @pytest.fixture
 def client(server: ServerProcess) -> Iterator[Client]:
-    one = server.client()
-    yield one
-    one.close()
+    client = server.client()
+    yield client
+    client.close()
 
 
 def put(client: Client, key: bytes, value: bytes = b"v") -> int:
@@ -60,51 +60,52 @@ def compact(client: Client, revision: int) -> None:
 
 def replay(client: Client, key: bytes, end: bytes, until: int, **more) -> tuple[Replay, list[int]]:
     options = {"start": 1, "seconds": SECONDS_MAX} | more
-    one = Replay(client, key, end, until=until, **options)
-    return one, [event.kv.mod_revision for batch in one.batches() for event in batch]
+    result = Replay(client, key, end, until=until, **options)
+    return result, [event.kv.mod_revision for batch in result.batches() for event in batch]
 
 
 def test_replay_of_a_range_without_events_ends(client: Client) -> None:
-    """Nothing matches, and yet the replay ends, for certain and long before its time is up."""
+    """Although no event matches, the replay completes instead of waiting for its timeout."""
     for _ in range(3):
         newest = put(client, b"other")
-    one, revisions = replay(client, b"nothing", b"", newest)
+    result, revisions = replay(client, b"nothing", b"", newest)
     assert revisions == []
-    assert one.is_complete
-    assert one.last_revision == newest
+    assert result.is_complete
+    assert result.last_revision == newest
 
 
 def test_replay_contains_deletions_and_recreations(client: Client) -> None:
     wanted = [put(client, b"k"), delete(client, b"k"), put(client, b"k"), delete(client, b"k")]
     newest = put(client, b"other")
-    one, revisions = replay(client, b"k", b"", newest)
+    result, revisions = replay(client, b"k", b"", newest)
     assert revisions == wanted
-    assert one.is_complete
-    assert one.compact_revision == 0
+    assert result.is_complete
+    assert result.compact_revision == 0
 
 
 def test_replay_starts_after_the_compact_revision(client: Client) -> None:
     gone, kept = put(client, b"k"), [put(client, b"k"), put(client, b"k")]
     newest = put(client, b"other")
     compact(client, gone)
-    one, revisions = replay(client, b"k", b"", newest)
+    result, revisions = replay(client, b"k", b"", newest)
     assert revisions == kept
-    assert one.is_complete
-    assert (one.compact_revision, one.first_revision) == (gone, gone + 1)
-    assert one.is_complete
+    assert result.is_complete
+    assert (result.compact_revision, result.first_revision) == (gone, gone + 1)
+    assert result.is_complete
 
 
 def test_replay_after_compacting_everything_is_empty_and_complete(client: Client) -> None:
     newest = put(client, b"k")
     compact(client, newest)
-    one, revisions = replay(client, b"k", b"", newest)
+    result, revisions = replay(client, b"k", b"", newest)
     assert revisions == []
-    assert one.compact_revision == newest
-    assert one.is_complete
+    assert result.compact_revision == newest
+    assert result.is_complete
 
 
 def test_replay_reads_more_events_than_one_batch_of_the_server(client: Client) -> None:
-    """2500 revisions, the newest not the range's: spec/watch.md V5 batches of a thousand."""
+    """Members send 1000 revisions per batch (spec/watch.md V5). The range has 2500, and the newest
+    revision is outside it."""
     [endpoint] = client.config.endpoints
     send = client.stubs(endpoint).kv.Put.future
     wanted: list[int] = []
@@ -113,36 +114,36 @@ def test_replay_reads_more_events_than_one_batch_of_the_server(client: Client) -
         calls = [send(request, timeout=SECONDS_MAX) for request in puts]
         wanted += sorted(call.result().header.revision for call in calls)
     newest = put(client, b"other")
-    one, revisions = replay(client, b"k", b"l", newest)
+    result, revisions = replay(client, b"k", b"l", newest)
     assert revisions == wanted
-    assert one.is_complete
+    assert result.is_complete
 
 
 def test_replay_of_all_keys_ends_at_the_requested_revision(client: Client) -> None:
     revisions = [put(client, b"%d" % number) for number in range(6)]
-    one, seen = replay(client, NUL, NUL, revisions[3], start=revisions[1])
+    result, seen = replay(client, NUL, NUL, revisions[3], start=revisions[1])
     assert seen == revisions[1:4]
-    assert one.is_complete
+    assert result.is_complete
 
 
-def test_a_new_store_has_no_history(client: Client) -> None:
-    one, revisions = replay(client, NUL, NUL, 1)
+def test_replay_of_a_new_store_is_empty_and_complete(client: Client) -> None:
+    result, revisions = replay(client, NUL, NUL, 1)
     assert revisions == []
-    assert one.is_complete
+    assert result.is_complete
 
 
 def test_fragmented_events_are_joined(client: Client) -> None:
     wanted = [put(client, b"k%02d" % number, b"x" * 1_000_000) for number in range(40)]
     newest = put(client, b"other")
-    one, revisions = replay(client, b"k", b"l", newest)
+    result, revisions = replay(client, b"k", b"l", newest)
     assert revisions == wanted
-    assert one.is_complete
+    assert result.is_complete
 
 
 @pytest.mark.parametrize("kind", kinds())
 def test_user_with_limited_permissions_can_replay_their_ranges(kind: str, tmp_path) -> None:
-    with running_cluster(kind, tmp_path) as [one]:
-        root = one.client()
+    with running_cluster(kind, tmp_path) as [member]:
+        root = member.client()
         wanted = [put(root, b"/pub/a"), put(root, b"/pub/b")]
         newest = put(root, b"/other")
         enable_auth(root)
@@ -157,12 +158,12 @@ def test_user_with_limited_permissions_can_replay_their_ranges(kind: str, tmp_pa
         root.close()
 
 
-class Following:
+class WatchThread:
     """A `ResumableWatch` in its own thread, as in the console."""
 
     def __init__(self, client: Client, start: int, key: bytes = b"k", end: bytes = b"l") -> None:
         request = rpc_pb2.WatchCreateRequest(key=key, range_end=end)
-        self.follow = ResumableWatch(client, request, start=start)
+        self.watch = ResumableWatch(client, request, start=start)
         self.items: list[object] = []
         self.failure: CallFailed | None = None
         self._changed = threading.Condition()
@@ -171,7 +172,7 @@ class Following:
 
     def _run(self) -> None:
         try:
-            for item in self.follow:
+            for item in self.watch:
                 self._add(item)
         except CallFailed as error:
             self.failure = error
@@ -194,7 +195,7 @@ class Following:
         return any(isinstance(item, kind) for item in self.items)
 
     def stop(self) -> None:
-        self.follow.close()
+        self.watch.close()
         self._thread.join(SECONDS_MAX)
         assert not self._thread.is_alive()
 
@@ -202,15 +203,15 @@ class Following:
 def test_progress_response_advances_the_resume_revision(tmp_path) -> None:
     """A range without events has no gap after a compaction."""
     flags = ["--watch-progress-notify-interval=100ms"]
-    with running_cluster(KEYDECK, tmp_path, flags=flags) as [one]:
-        client = one.client()
+    with running_cluster(KEYDECK, tmp_path, flags=flags) as [member]:
+        client = member.client()
         first = put(client, b"k1")
-        following = Following(client, first)
-        following.until(lambda f: f.revisions == [first])
+        watcher = WatchThread(client, first)
+        watcher.until(lambda f: f.revisions == [first])
         last = put(client, b"elsewhere")
-        following.until(lambda f: f.items[-1] == Progress(last + 1))
-        assert following.follow.next_revision == last + 1
-        following.stop()
+        watcher.until(lambda f: f.items[-1] == Progress(last + 1))
+        assert watcher.watch.next_revision == last + 1
+        watcher.stop()
         client.close()
 
 
@@ -218,41 +219,41 @@ def test_broken_stream_is_resumed_without_missing_events(
     server: ServerProcess, client: Client
 ) -> None:
     wanted = [put(client, b"k1")]
-    following = Following(client, wanted[0])
-    following.until(lambda f: f.revisions == wanted)
+    watcher = WatchThread(client, wanted[0])
+    watcher.until(lambda f: f.revisions == wanted)
     for _ in range(2):
         server.kill()
-        following.until(lambda f: isinstance(f.items[-1], Resuming))
-        assert following.items[-1].revision == wanted[-1] + 1
+        watcher.until(lambda f: isinstance(f.items[-1], Resuming))
+        assert watcher.items[-1].revision == wanted[-1] + 1
         server.spawn()
         server.wait_ready()
         other = server.client()
         wanted += [put(other, b"k1"), put(other, b"k2")]
         other.close()
-        following.until(lambda f, wanted=tuple(wanted): f.revisions == list(wanted))
-    following.stop()
+        watcher.until(lambda f, wanted=tuple(wanted): f.revisions == list(wanted))
+    watcher.stop()
 
 
 def test_compaction_during_a_reconnect_is_reported_as_a_gap(client: Client) -> None:
     first, second, third = put(client, b"k"), put(client, b"k"), put(client, b"k")
     compact(client, second)
-    following = Following(client, first)
-    following.until(lambda f: f.revisions == [third])
-    assert Gap(first, second) in following.items
-    assert following.items.count(Progress(second + 1)) == 1
-    following.stop()
+    watcher = WatchThread(client, first)
+    watcher.until(lambda f: f.revisions == [third])
+    assert Gap(first, second) in watcher.items
+    assert watcher.items.count(Progress(second + 1)) == 1
+    watcher.stop()
 
 
 @pytest.mark.parametrize("kind", kinds())
 def test_permission_error_ends_the_watch(kind: str, tmp_path) -> None:
-    with running_cluster(kind, tmp_path) as [one]:
-        root = one.client()
+    with running_cluster(kind, tmp_path) as [member]:
+        root = member.client()
         newest = put(root, b"k")
         enable_auth(root)
         rita = Client(replace(root.config, user="rita", password="pw"))
-        following = Following(rita, newest)
-        following.until(lambda f: f.failure is not None)
-        assert following.failure.code is Code.PERMISSION_DENIED
-        assert not following.has(Resuming)
+        watcher = WatchThread(rita, newest)
+        watcher.until(lambda f: f.failure is not None)
+        assert watcher.failure.code is Code.PERMISSION_DENIED
+        assert not watcher.has(Resuming)
         rita.close()
         root.close()

@@ -25,7 +25,7 @@ from kvserver.tools.operator.reconciler import Settings
 
 STANDARD_ERROR = 2
 SECONDS_PER_DAY = 24 * 3600.0
-"""Of certificates."""
+"""The length of a day, for the validity of certificates."""
 
 
 @click.command(help="Runs clusters of Keydeck or etcd members on Kubernetes.")
@@ -103,13 +103,13 @@ def main(
 
 def settings() -> kopf.OperatorSettings:
     found = kopf.OperatorSettings()
-    found.posting.enabled = False  # the operator records events of its own
+    found.posting.enabled = False  # the operator records its events itself
     found.scanning.disabled = True  # it would need the right to read all CRDs and namespaces
     return found
 
 
 def registry_for(controller: Controller) -> kopf.OperatorRegistry:
-    """kopf's handlers. They only report which clusters have changed."""
+    """Register the kopf handlers, which only notify the controller of changed clusters."""
     registry = kopf.OperatorRegistry()
 
     @kopf.on.login(registry=registry)

@@ -1,7 +1,7 @@
-"""EtcdBackup and EtcdRestore (R11).
+"""Reconciles EtcdBackup and EtcdRestore objects (spec/operator.md R11).
 
-A backup is taken and verified by a pod of its own, because only a pod can mount the volume that it
-goes to. The operator reads the result.
+A separate pod takes and verifies each backup, because only a pod can mount the target volume. The
+operator reads the result.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from kvserver.tools.operator.spec import BackupSchedule, BackupTarget
 from kvserver.tools.operator.status import timestamp
 
 SCHEDULED = "keydeck.dev/scheduled"
-"""Label of backups that a schedule has created; the oldest of them are deleted."""
+"""The label of backups created by a schedule. The oldest of them are deleted."""
 RESULT = "/dev/termination-log"
 RUNNING, COMPLETED, FAILED = "Running", "Completed", "Failed"
 SCHEDULED_FILES = "-????????-????.db"
@@ -63,7 +63,8 @@ exit 1
 
 
 def backup_pod(backup: Mapping[str, Any], cluster: Mapping[str, Any], tools_image: str) -> Manifest:
-    """Saves a snapshot of a follower if one is healthy, and verifies its digest and every page."""
+    """Return the manifest of a pod that saves a snapshot, preferably from a healthy follower, and
+    verifies its digest and every page."""
     name, spec = backup["metadata"]["name"], cluster["spec"]
     cluster_name, namespace = cluster["metadata"]["name"], cluster["metadata"]["namespace"]
     has_tls = spec.get("tls", {}).get("mode", "Enabled") == "Enabled"
@@ -139,7 +140,11 @@ def pod_name(backup: str) -> str:
 
 
 def _followers_first(status: Mapping[str, Any]) -> list[str]:
-    members = [one for one in status.get("members", []) if one["healthy"] and not one["learner"]]
+    members = [
+        member
+        for member in status.get("members", [])
+        if member["healthy"] and not member["learner"]
+    ]
     members.sort(key=lambda member: member["name"] == status.get("leader"))
     return [str(member["name"]) for member in members]
 
@@ -191,15 +196,15 @@ class Backups:
             self._objects.delete(Pod, pod_name(name))
 
     def schedule(self, cluster: Mapping[str, Any], backup: BackupSchedule) -> None:
-        """Create the backup that is due, and delete the oldest ones. Its name contains the time it
-        was due, so it is created once."""
+        """Create the backup that is due, and delete the oldest ones. A backup's name contains its
+        due time, so it is created only once."""
         meta = cluster["metadata"]
         due = last_due(backup.schedule, self._clock.wall())
         name = f"{meta['name']}-{due:%Y%m%d-%H%M}"
         labels = {CLUSTER: meta["name"], SCHEDULED: "true"}
         found = self._objects.list(EtcdBackup, labels)
         created = datetime.fromisoformat(meta["creationTimestamp"])
-        if due >= created and name not in {one.metadata.name for one in found}:
+        if due >= created and name not in {existing.metadata.name for existing in found}:
             self._objects.create(
                 {
                     "apiVersion": f"{GROUP}/{VERSION}",
@@ -221,7 +226,10 @@ class Backups:
         cluster = self._objects.find(EtcdCluster, spec["name"])
         if phase == RUNNING:
             conditions = ((cluster or {}).get("status") or {}).get("conditions", [])
-            if any(one["type"] == "Available" and one["status"] == "True" for one in conditions):
+            if any(
+                condition["type"] == "Available" and condition["status"] == "True"
+                for condition in conditions
+            ):
                 self._set_restore(name, COMPLETED, f"EtcdCluster {spec['name']} is available")
             return
         if cluster is not None:
@@ -259,28 +267,30 @@ class Backups:
 
 
 def last_due(schedule: str, now: float) -> datetime:
-    """The last time that `schedule` named, up to `now`. Raises `CronSimError` if it isn't one."""
+    """Return the last time up to `now` that matches a cron schedule. Raises `CronSimError`."""
     return next(CronSim(schedule, utc(now + 1), reverse=True))
 
 
 def is_fresh(schedule: str, backups: Sequence[Any], now: float) -> bool:
-    """Whether the newest complete backup is younger than two periods."""
+    """Whether a backup was completed within the last two periods of the schedule."""
     times = CronSim(schedule, utc(now + 1), reverse=True)
     next(times)
     before_last = next(times)
     completed = [
         datetime.fromisoformat(status["completed"])
-        for one in backups
-        if (status := one.get("status") or {}).get("phase") == COMPLETED
+        for backup in backups
+        if (status := backup.get("status") or {}).get("phase") == COMPLETED
     ]
     return max(completed, default=utc(0)) >= before_last
 
 
 def expired(backups: Sequence[Any], keep: int) -> list[str]:
-    """The names of completed backups beyond the newest `keep`."""
-    complete = [one for one in backups if (one.get("status") or {}).get("phase") == COMPLETED]
-    complete.sort(key=lambda one: str(one.metadata.name), reverse=True)
-    return [str(one.metadata.name) for one in complete[keep:]]
+    """Return the names of the completed backups except the newest `keep`."""
+    complete = [
+        backup for backup in backups if (backup.get("status") or {}).get("phase") == COMPLETED
+    ]
+    complete.sort(key=lambda backup: str(backup.metadata.name), reverse=True)
+    return [str(backup.metadata.name) for backup in complete[keep:]]
 
 
 def _termination_message(pod: Any) -> str:

@@ -68,7 +68,7 @@ def issue(
 
 
 def renewal_due(certificate: bytes, now: float) -> bool:
-    """Whether two thirds of its lifetime are over."""
+    """Whether two thirds of the certificate's lifetime have passed."""
     found = x509.load_pem_x509_certificate(certificate)
     since, until = found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
     return now >= since + (until - since) * 2 / 3
@@ -86,7 +86,8 @@ def _builder(
     now: float,
     ttl: float,
 ) -> x509.CertificateBuilder:
-    """With the key identifiers of both, which Python 3.13 and others demand."""
+    """Start a certificate with the subject and authority key identifiers, which strict clients such
+    as Python 3.13 require."""
     own_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key)
     return (

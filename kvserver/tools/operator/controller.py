@@ -33,11 +33,11 @@ FAILURES = Counter(
 CLUSTERS = Gauge("keydeck_operator_clusters", "EtcdClusters that the operator looks after")
 
 Key = tuple[str, str]
-"""Namespace and name."""
+"""The namespace and name of an EtcdCluster."""
 
 
 class Controller:
-    """Starts and stops the threads."""
+    """Starts and stops the threads that reconcile clusters and backups."""
 
     def __init__(self, client: Client, settings: Settings, clock: Clock, log: Logger) -> None:
         self._client = client
@@ -50,7 +50,8 @@ class Controller:
         self._is_active = False
 
     def activate(self) -> None:
-        """From now on this operator works; before that, it only keeps a list of the clusters."""
+        """Start reconciling. Until this is called, the controller only keeps a list of the
+        clusters."""
         with self._lock:
             self._is_active = True
             loops = [*self._loops.values(), *self._namespaces.values()]
@@ -58,7 +59,7 @@ class Controller:
             loop.start()
 
     def changed(self, namespace: str, name: str) -> None:
-        """An EtcdCluster is there, or something that belongs to it has changed."""
+        """Handle a new EtcdCluster, or a change to it or to one of its objects."""
         with self._lock:
             loop = self._loops.get((namespace, name))
             if loop is None:
@@ -99,7 +100,7 @@ class Controller:
 
 
 class Loop:
-    """A thread that works when it is woken, and periodically."""
+    """A thread that calls `work` periodically and whenever it is woken."""
 
     def __init__(self, name: str, log: Logger) -> None:
         self._log = log
@@ -130,7 +131,7 @@ class Loop:
                 self._log.warn("trying again", loop=self._thread.name, error=str(error))
                 self.failed(str(error))
                 seconds = RETRY_SECONDS
-            except Exception as error:  # of one cluster; the others go on
+            except Exception as error:  # doesn't affect the other clusters
                 self._log.error("unexpected error", loop=self._thread.name, exc=error)
                 self.failed(repr(error))
                 seconds = RETRY_SECONDS
@@ -138,7 +139,8 @@ class Loop:
         self.close()
 
     def work(self) -> float:
-        """Returns the seconds until the next look, if nothing changes before."""
+        """Reconcile once; return the seconds until the next run, unless the thread is woken
+        earlier."""
         raise NotImplementedError
 
     def failed(self, error: str) -> None:
@@ -179,7 +181,7 @@ class ClusterLoop(Loop):
 
 
 class NamespaceLoop(Loop):
-    """Backups and restores."""
+    """The thread that reconciles the backups and restores of one namespace."""
 
     def __init__(
         self, client: Client, namespace: str, settings: Settings, clock: Clock, log: Logger

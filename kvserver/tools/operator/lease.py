@@ -1,4 +1,4 @@
-"""One of several operators is active at a time; a Lease says which (R14)."""
+"""Leader election among operator replicas with a Kubernetes Lease (spec/operator.md R14)."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ NAME = "keydeck-operator"
 
 
 class LeaderLease:
-    """Held by the active operator. One that can't renew it stops being active before another may
-    take it."""
+    """The Lease that the active operator holds. An operator that can't renew it stops before
+    another one may acquire it."""
 
     def __init__(
         self,
@@ -40,11 +40,11 @@ class LeaderLease:
         self._log = log
         self._is_held = False
         self._seen_version = ""
-        """The version of another operator's lease, and when it was first seen."""
+        """The last seen version of another operator's lease; `_seen_at` is when it appeared."""
         self._seen_at = 0.0
 
     def wait(self, stopped: threading.Event) -> bool:
-        """Return when this operator is the active one, or False when `stopped` is set."""
+        """Wait until this operator acquires the lease. Returns False if `stopped` is set first."""
         while not self._try_acquire():
             if stopped.wait(self._renew_seconds):
                 return False
@@ -61,7 +61,7 @@ class LeaderLease:
                 return
 
     def release(self) -> None:
-        """So that another operator needn't wait until it expires."""
+        """Release the lease, so that another operator doesn't have to wait for it to expire."""
         if not self._is_held:
             return
         patch = {"spec": {"holderIdentity": "", "leaseDurationSeconds": 1}}
@@ -73,8 +73,8 @@ class LeaderLease:
             self._log.warn("the lease isn't released", error=str(error))
 
     def _try_acquire(self) -> bool:
-        """Whether the lease is this operator's now. The API server refuses a change of a version
-        that another operator has changed meanwhile."""
+        """Try to acquire or renew the lease; return whether that succeeded. The API server rejects
+        the update if another operator has changed the lease meanwhile."""
         self._is_held = False
         try:
             found: Any = self._find()
@@ -92,8 +92,8 @@ class LeaderLease:
         return True
 
     def _is_expired(self, lease: Any) -> bool:
-        """Whether its holder hasn't renewed it for its whole duration. Measured from when this
-        operator saw it first, because the clocks of two machines differ."""
+        """Whether the lease hasn't been renewed for its whole duration. The time is measured from
+        when this operator first saw its version, because the clocks of machines differ."""
         now = self._clock.monotonic()
         version = lease.metadata.resourceVersion
         if version != self._seen_version:

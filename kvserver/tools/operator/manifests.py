@@ -18,15 +18,15 @@ CLUSTER = "keydeck.dev/cluster"
 JOINED = "keydeck.dev/joined"
 """Label of a volume whose member has been in the member list."""
 RETIRED = "keydeck.dev/retired"
-"""Label of a volume that a recovery has replaced."""
+"""Label of a volume that is no longer used after a recovery."""
 VOTER = "keydeck.dev/voter"
-"""Label of pods that clients are sent to."""
+"""Label of the pods that receive client traffic."""
 REVISION = "keydeck.dev/revision"
 """Annotation of a pod: the revision of its template."""
 FORCED = "keydeck.dev/force-new-cluster"
-"""Annotation of a pod that was started with that flag."""
+"""Annotation of a pod that was started with `--force-new-cluster`."""
 LAST_IMAGE = "keydeck.dev/last-image"
-"""Annotation of a volume: the image that has written it."""
+"""Annotation of a volume: the image that last wrote to it."""
 
 DATA = "/var/lib/etcd"
 CERTIFICATES = "/etc/etcd/tls"
@@ -38,10 +38,10 @@ PLACEHOLDER = "member"
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """How a member starts. Only a member without data looks at the first two."""
+    """The startup options of a member. The first two only matter to a member without data."""
 
     initial_cluster: Mapping[str, str]
-    """Peer URLs by name."""
+    """The peer URLs by member name."""
     is_new_cluster: bool = False
     forces_new_cluster: bool = False
     converts_to_etcd: bool = False
@@ -49,13 +49,13 @@ class Start:
 
 
 def revision(spec: ClusterSpec) -> str:
-    """A hash of everything that a member's pod is made of, except its name."""
+    """Return a hash of the pod template: everything that defines a member's pod except its name."""
     template = pod(spec, PLACEHOLDER, Start({}), "")
     return hashlib.sha256(json.dumps(template, sort_keys=True).encode()).hexdigest()[:10]
 
 
 def volume(spec: ClusterSpec, name: str) -> Manifest:
-    """The place of a member: a claim, or an empty ConfigMap if the pod keeps the data itself."""
+    """Return a member's volume claim, or a placeholder ConfigMap if the data lives in the pod."""
     if not spec.is_durable:
         return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": _meta(spec, name)}
     claim: Manifest = {
@@ -114,7 +114,7 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
         "kind": "Pod",
         "metadata": metadata,
         "spec": {
-            "affinity": _apart(spec),
+            "affinity": _spread(spec),
             **passed,
             "hostname": name,
             "subdomain": spec.name,
@@ -159,7 +159,7 @@ def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> 
 
 
 def _restore(spec: ClusterSpec, name: str, start: Start) -> Manifest:
-    """Fills the first member's volume from a backup, unless it has data already."""
+    """Return the init container that restores a backup to the first member's empty volume."""
     assert spec.restore is not None
     flags = [
         f"--name={name}",
@@ -186,14 +186,14 @@ def _restore(spec: ClusterSpec, name: str, start: Start) -> Manifest:
 
 
 def backup_volume(place: BackupTarget) -> Manifest:
-    """Backups go through a temporary volume on their way to and from S3."""
+    """Return the volume for backup files. For S3, it is a temporary volume."""
     if place.claim:
         return {"name": "backups", "persistentVolumeClaim": {"claimName": place.claim}}
     return {"name": "backups", "emptyDir": {}}
 
 
 def backup_environment(place: BackupTarget) -> list[Manifest]:
-    """The variables that `s3.py` reads."""
+    """Return the environment variables that `s3.py` reads."""
     known = {f"S3_{name.upper()}": value for name, value in place.s3.items() if name != "secret"}
     variables: list[Manifest] = [{"name": "S3_BUCKET", "value": ""}] if not known else []
     variables += [{"name": name, "value": value} for name, value in known.items()]
@@ -247,7 +247,7 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
 
 
 def _client_environment(spec: ClusterSpec) -> list[Manifest]:
-    """So that `kubectl exec POD -- etcdctl get KEY` works without flags."""
+    """Return the environment that lets `kubectl exec POD -- etcdctl get KEY` work without flags."""
     variables = {"ETCDCTL_ENDPOINTS": f"{spec.scheme}://127.0.0.1:{CLIENT_PORT}"}
     if spec.has_tls:
         variables["ETCDCTL_CACERT"] = f"{CERTIFICATES}/ca.crt"
@@ -264,8 +264,8 @@ def _initial_cluster(start: Start) -> str:
     return ",".join(f"{name}={url}" for name, url in sorted(start.initial_cluster.items()))
 
 
-def _apart(spec: ClusterSpec) -> Manifest:
-    """Members go to different nodes and zones if there are enough (R9)."""
+def _spread(spec: ClusterSpec) -> Manifest:
+    """Return the scheduling rules that spread members over nodes and zones if possible (R9)."""
     selector = {"matchLabels": {CLUSTER: spec.name}}
     return {
         "podAntiAffinity": {
@@ -284,8 +284,8 @@ def _apart(spec: ClusterSpec) -> Manifest:
 
 
 def shared_objects(spec: ClusterSpec) -> list[Manifest]:
-    """What the members have in common: the names of the pods, the clients' address, and a budget
-    that keeps the quorum while nodes are drained (R1, R9)."""
+    """Return the objects that all members share: the Services for pod names and for clients, and a
+    disruption budget that keeps the quorum while nodes are drained (R1, R9)."""
     peers = {
         "clusterIP": "None",
         "publishNotReadyAddresses": True,
@@ -312,7 +312,8 @@ def certificate_name(member: str) -> str:
 
 
 def member_hosts(spec: ClusterSpec, member: str) -> list[str]:
-    """The names in a member's certificate; its own come first, because peers look them up."""
+    """Return the host names for a member's certificate. The member's names come first, because
+    peers resolve them."""
     hosts = [spec.host(member), spec.client_host]
     full = [f"{host}.cluster.local" for host in hosts]
     short = [f"{spec.name}-client", f"{spec.name}-client.{spec.namespace}"]
@@ -328,7 +329,7 @@ def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str
 def issued_certificate(
     spec: ClusterSpec, name: str, common_name: str, hosts: Iterable[str]
 ) -> Manifest:
-    """A request to cert-manager, which writes the Secret `name`."""
+    """Return a cert-manager Certificate, for which cert-manager writes the Secret `name`."""
     names = list(hosts)
     wanted = {
         "secretName": name,

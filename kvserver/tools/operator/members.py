@@ -1,4 +1,4 @@
-"""Calls to the members of a cluster: what they say about themselves, and changes of their list."""
+"""The operator's calls to a cluster: reading the members' status and changing the membership."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from kvserver.tools.operator.spec import ClusterSpec
 
 CALL_SECONDS = 5.0
 LONG_CALL_SECONDS = 600.0
-FREED_LOOK_SECONDS, FREED_LOOKS_MAX = 0.25, 40
+FREED_POLL_SECONDS, FREED_POLLS_MAX = 0.25, 40
 FREEABLE_SHARE = 0.8
-"""Of the quota: if less is in use, a defragmentation helps a full member (R12)."""
+"""The fraction of the quota below which defragmentation can fix a full member (R12)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Report:
 
     @property
     def version(self) -> str:
-        """The lowest version that runs, which decides on upgrades."""
+        """The lowest version among the running members, which determines the allowed upgrades."""
         versions = [status.version for status in self.statuses]
         return min(versions, key=lambda text: [int(part) for part in text.split(".")[:2]])
 
@@ -64,8 +64,8 @@ class Members:
         root_password: str,
         known: Sequence[Member],
     ) -> None:
-        """`endpoints`: by member name. `tls`: content of the clients' Secret. `known`
-        is used until the member list has been read."""
+        """Create a client for `endpoints` (by member name). `tls` is the content of the client
+        Secret. `known` is used until the member list has been read."""
         self._spec = spec
         self._endpoints = endpoints
         self._client = Client(
@@ -95,7 +95,7 @@ class Members:
         return [endpoint] if endpoint else []
 
     def report(self, observation: Observation, health: Health) -> Report | None:
-        """Complete an observation. Returns None unless it has the current member list."""
+        """Build a `Report` from an observation; None unless it has the current member list."""
         self._voters = [
             Endpoint.parse(member.reached_at)
             for member in observation.members
@@ -148,7 +148,7 @@ class Members:
         self._write(lambda stubs: stubs.cluster.MemberRemove, request)
 
     def move_leader(self, leader: str, target: int) -> None:
-        """`leader` is the name of the member that leads now; only it can do this."""
+        """Transfer the leadership to `target`. `leader` is the name of the current leader."""
         request = rpc_pb2.MoveLeaderRequest(targetID=target)
         self._client.write_to(
             self._endpoints[leader],
@@ -167,7 +167,7 @@ class Members:
                 raise
 
     def enable_auth(self) -> None:
-        """With user root, who has the password of the Secret and role root."""
+        """Create the user root with the Secret's password and role root; enable authentication."""
         user = rpc_pb2.AuthUserAddRequest(name="root", password=self._root_password)
         grant = rpc_pb2.AuthUserGrantRoleRequest(user="root", role="root")
         calls: list[tuple[Any, Any]] = [
@@ -176,15 +176,15 @@ class Members:
             (lambda stubs: stubs.auth.UserGrantRole, grant),
             (lambda stubs: stubs.auth.AuthEnable, rpc_pb2.AuthEnableRequest()),
         ]
-        for pick, request in calls:
+        for select_method, request in calls:
             try:
-                self._write(pick, request)
+                self._write(select_method, request)
             except CallFailed as error:
                 if "already exists" not in error.message:
                     raise
 
     def free_space(self, leader: str, quota_bytes: int) -> None:
-        """Compact, defragment one member after the other, the leader last, disarm the alarm."""
+        """Compact, defragment the members one at a time (the leader last), and disarm the alarm."""
         request = rpc_pb2.RangeRequest(key=b"\0", limit=1, count_only=True)
         latest = self._read(lambda stubs: stubs.kv.Range, request)
         compact = rpc_pb2.CompactionRequest(revision=latest.header.revision, physical=True)
@@ -212,29 +212,31 @@ class Members:
                 self._write(lambda stubs: stubs.maintenance.Alarm, disarm)
 
     def _wait_until_freed(self, quota_bytes: int) -> None:
-        """A compaction frees pages with its next writes to the disk, not when it answers."""
-        for _ in range(FREED_LOOKS_MAX):
-            used = [one.status.db_in_use_bytes for one in self.observe().members if one.status]
+        """Wait until a compaction has freed enough pages, which happens after its response."""
+        for _ in range(FREED_POLLS_MAX):
+            used = [
+                member.status.db_in_use_bytes for member in self.observe().members if member.status
+            ]
             if used and max(used) < FREEABLE_SHARE * quota_bytes:
                 return
-            threading.Event().wait(FREED_LOOK_SECONDS)
+            threading.Event().wait(FREED_POLL_SECONDS)
 
-    def _read(self, pick: Any, request: Any) -> Any:
-        """The answer of one voting member; learners refuse nearly everything."""
+    def _read(self, select_method: Any, request: Any) -> Any:
+        """Send a read request to a voting member; learners reject most requests."""
         failure = CallFailed(Code.UNAVAILABLE, "no voting member answers", "", was_sent=False)
         for endpoint in self._voters:
-            (answer,) = self._client.fan_out([endpoint], pick, request, CALL_SECONDS)
-            if answer.failure is None:
-                return answer.response
-            failure = answer.failure
+            (result,) = self._client.fan_out([endpoint], select_method, request, CALL_SECONDS)
+            if result.failure is None:
+                return result.response
+            failure = result.failure
         raise failure
 
-    def _write(self, pick: Any, request: Any, seconds: float = CALL_SECONDS) -> None:
-        self._client.write_to(self._voters[0], pick, request, seconds)
+    def _write(self, select_method: Any, request: Any, seconds: float = CALL_SECONDS) -> None:
+        self._client.write_to(self._voters[0], select_method, request, seconds)
 
 
 def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection[str]) -> Health:
-    """Diagnose with the evidence of Kubernetes: `ready` has the names of the ready pods."""
+    """Diagnose the cluster, using pod readiness as evidence. `ready` names the ready pods."""
     members = tuple(
         replace(member, cause=Cause.NOT_READY)
         if member.cause is Cause.NO_RESPONSE
@@ -247,5 +249,5 @@ def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection
 
 
 def name_of(spec: ClusterSpec, member: Member) -> str:
-    """The name of its pod. A member that hasn't started has no name in the member list."""
+    """Return a member's pod name, from its peer URL: a member has no name until it has started."""
     return spec.member_of(member.peer_urls[0] if member.peer_urls else "")

@@ -1,6 +1,6 @@
 """A cluster's objects in Kubernetes, read and changed through the API server.
 
-Every method raises lightkube's `ApiError` for an answer that isn't expected here.
+Every method raises lightkube's `ApiError` for an unexpected response.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Objects:
         return {str(pod.metadata.name): pod for pod in found if pod.metadata}
 
     def volumes(self, spec: ClusterSpec) -> dict[str, Any]:
-        """Claims, or ConfigMaps in their place, by member name."""
+        """Return the volume claims, or their placeholder ConfigMaps, by member name."""
         kind: Any = PersistentVolumeClaim if spec.is_durable else ConfigMap
         found = self._client.list(kind, namespace=self._namespace, labels={CLUSTER: spec.name})
         return {str(volume.metadata.name): volume for volume in found if volume.metadata}
@@ -82,7 +82,7 @@ class Objects:
         return list(self._client.list(kind, namespace=self._namespace, labels=dict(labels or {})))
 
     def is_node_gone(self, name: str) -> bool:
-        """False also if the operator may not look at nodes."""
+        """Whether the node has been deleted; False if the operator may not read nodes."""
         try:
             self._client.get(Node, name)
         except ApiError as error:
@@ -92,7 +92,7 @@ class Objects:
     # Changing
 
     def create(self, manifest: Manifest) -> None:
-        """Nothing happens if there is one of this name already."""
+        """Create an object unless one with the same name exists."""
         try:
             resource: Any = from_dict(manifest)
             self._client.create(resource)
@@ -105,7 +105,7 @@ class Objects:
         self._client.apply(resource, force=True)
 
     def delete(self, kind: Any, name: str) -> None:
-        """Nothing happens if there is none."""
+        """Delete an object if it exists."""
         try:
             self._client.delete(kind, name, namespace=self._namespace)
         except ApiError as error:
@@ -120,7 +120,7 @@ class Objects:
         self._client.set(kind, name, namespace=self._namespace, labels=dict(labels))
 
     def note_image(self, spec: ClusterSpec, name: str) -> None:
-        """Record at the volume which image writes it from now on."""
+        """Annotate a member's volume with the image that writes to it from now on."""
         kind = PersistentVolumeClaim if spec.is_durable else ConfigMap
         annotations = {LAST_IMAGE: spec.image}
         self._client.set(kind, name, namespace=self._namespace, annotations=annotations)
@@ -143,7 +143,7 @@ class Objects:
         )
 
     def record_event(self, about: Mapping[str, Any], reason: str, message: str, kind: str) -> None:
-        """An event that `kubectl describe` shows. `kind` is Normal or Warning."""
+        """Record an event for `kubectl describe`. `kind` is Normal or Warning."""
         meta = about["metadata"]
         now = utc(self._clock.wall()).strftime("%Y-%m-%dT%H:%M:%SZ")
         event = {
@@ -175,8 +175,8 @@ def instances(
     volumes: Mapping[str, Any],
     stranded: Collection[str] = (),
 ) -> tuple[Instance, ...]:
-    """What Kubernetes knows about each member. `stranded`: those whose volume is on a node that
-    is gone."""
+    """Combine pods and volumes into one `Instance` per member. `stranded` names the members whose
+    volume is on a deleted node."""
     found = []
     for name in sorted({*pods, *volumes}):
         pod, volume = pods.get(name), volumes.get(name)
@@ -208,31 +208,35 @@ def _pod_state(pod: Pod) -> PodState:
     conditions = (status.conditions if status is not None else None) or []
     return PodState(
         revision=annotations.get(REVISION, ""),
-        is_ready=any(one.type == "Ready" and one.status == "True" for one in conditions),
+        is_ready=any(
+            condition.type == "Ready" and condition.status == "True" for condition in conditions
+        ),
         is_terminating=meta.deletionTimestamp is not None,
         forces_new_cluster=FORCED in annotations,
     )
 
 
 def is_ready(pod: Pod) -> bool:
-    """Whether it passes its readiness probe and isn't terminating."""
+    """Whether the pod passes its readiness probe and isn't terminating."""
     state = _pod_state(pod)
     return state.is_ready and not state.is_terminating
 
 
 def is_unschedulable(pod: Pod) -> bool:
-    """Whether no node can run it, for example because its volume is on one that is gone."""
+    """Whether no node can run the pod, for example because its volume is on a deleted node."""
     conditions = (pod.status.conditions if pod.status is not None else None) or []
-    return any(one.type == "PodScheduled" and one.status == "False" for one in conditions)
+    return any(
+        condition.type == "PodScheduled" and condition.status == "False" for condition in conditions
+    )
 
 
 def address_of(pod: Pod) -> str:
-    """Its IP; empty while it has none or is ending."""
+    """Return the pod's IP address, or "" if it has none or is terminating."""
     if pod.metadata is None or pod.metadata.deletionTimestamp is not None or pod.status is None:
         return ""
     return pod.status.podIP or ""
 
 
 def is_voter(pod: Pod) -> bool:
-    """Whether clients are sent to it."""
+    """Whether the pod has the voter label and thus receives client traffic."""
     return VOTER in ((pod.metadata.labels if pod.metadata else None) or {})

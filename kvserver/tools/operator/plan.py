@@ -30,11 +30,11 @@ from kvserver.tools.operator.steps import (
 )
 
 START_SECONDS_MAX = 600.0
-"""A new member may have to wait for its image or its volume before it answers."""
+"""How long a new member may take to respond; it may have to wait for its image or volume."""
 
 
 def plan(state: ClusterState) -> Step:
-    """The next step; a plain `Step` if the cluster is as it should be."""
+    """Return the next step, or a plain `Step` if the cluster matches its spec."""
     if state.is_paused:
         return Wait("Paused: the operator changes nothing until spec.paused is false")
     if state.replicas == 0:
@@ -49,11 +49,11 @@ def plan(state: ClusterState) -> Step:
 
 
 def _form(state: ClusterState) -> Step:
-    """R3: one member founds the cluster; the others join it later."""
-    places = [instance for instance in state.instances if instance.has_data]
-    if not places:
+    """Bootstrap a new cluster with one member; the others join later (R3)."""
+    candidates = [instance for instance in state.instances if instance.has_data]
+    if not candidates:
         return CreateVolume(state.new_name)
-    first = min(places, key=lambda instance: (instance.created, instance.name))
+    first = min(candidates, key=lambda instance: (instance.created, instance.name))
     if first.pod is None:
         return StartPod(first.name, founds_cluster=True)
     if any(member.name == first.name and member.is_healthy for member in state.members or ()):
@@ -64,7 +64,7 @@ def _form(state: ClusterState) -> Step:
 
 
 def _stop(state: ClusterState) -> Step:
-    """No replicas: the pods end, the volumes stay."""
+    """Scale to zero: stop the pods and keep the volumes."""
     running = [instance for instance in state.instances if instance.pod and not instance.is_retired]
     if running and not state.is_durable:
         return Wait("Not stopped: the members keep their data in memory and would lose it", True)
@@ -75,7 +75,7 @@ def _stop(state: ClusterState) -> Step:
 
 
 def _recover(state: ClusterState) -> Step | None:
-    """R7: continue with one member's data, because the user says so."""
+    """Recover from a lost quorum with the data of the member that the user has chosen (R7)."""
     name = state.recover_from
     if not name or name == state.recovered_from:
         return None
@@ -84,7 +84,7 @@ def _recover(state: ClusterState) -> Step | None:
     if not (state.is_quorum_lost or has_begun):
         return None
     if chosen is None or not chosen.has_data or chosen.is_retired:
-        left = ", ".join(place.name for place in state.instances if place.has_data)
+        left = ", ".join(other.name for other in state.instances if other.has_data)
         text = (
             f"spec.recovery.fromMember: {name} has no volume. Members with data: {left or 'none'}"
         )
@@ -106,7 +106,7 @@ def _recover(state: ClusterState) -> Step | None:
 
 
 def _start_pods(state: ClusterState) -> Step | None:
-    """R4: a pod that ended comes back with its name and volume, and is the same member."""
+    """Restart missing pods with the same name and volume, and thus as the same members (R4)."""
     for instance in state.instances:
         pod = instance.pod
         if pod is not None and pod.forces_new_cluster:
@@ -121,7 +121,7 @@ def _start_pods(state: ClusterState) -> Step | None:
 
 
 def _need_quorum(state: ClusterState) -> Step | None:
-    """R7: without a quorum nothing is changed but pods that can't work as they are."""
+    """Without a quorum, wait; only replace pods that are stuck with outdated settings (R7)."""
     if state.members is not None:
         return None
     for instance in state.instances:
@@ -136,8 +136,8 @@ def _secure(state: ClusterState) -> Step | None:
     return EnableAuth() if state.wants_auth else None
 
 
-def _tidy(state: ClusterState) -> Step | None:
-    """A member that has left the member list loses its pod, then its volume (R5)."""
+def _clean_up(state: ClusterState) -> Step | None:
+    """Delete the pod and then the volume of an instance that has left the member list (R5)."""
     members = {member.name for member in state.members or ()}
     for instance in state.instances:
         if instance.is_retired:
@@ -155,7 +155,7 @@ def _tidy(state: ClusterState) -> Step | None:
 
 
 def _join(state: ClusterState) -> Step | None:
-    """R3, R5: a new member is a learner until it has caught up. One joins at a time."""
+    """Add new members one at a time, as learners, and promote them once caught up (R3, R5)."""
     for learner in state.learners:
         instance = state.instance(learner.name)
         if instance is None or not instance.has_data:
@@ -166,7 +166,7 @@ def _join(state: ClusterState) -> Step | None:
             return Promote(learner.name, learner.id)
         if _is_stuck(state, instance):
             return StopPod(learner.name, "its settings have changed")
-        if _away_seconds(state, learner) > max(state.replace_after_seconds, START_SECONDS_MAX):
+        if _unhealthy_seconds(state, learner) > max(state.replace_after_seconds, START_SECONDS_MAX):
             return RemoveMember(learner.name, learner.id, "it has never answered")
         return Wait(f"Waiting for {learner.name} to catch up")
     for instance in state.instances:
@@ -176,14 +176,14 @@ def _join(state: ClusterState) -> Step | None:
 
 
 def _replace_lost(state: ClusterState) -> Step | None:
-    """R6: a member whose data is lost is removed after a while; `_scale` adds another."""
+    """Remove a member whose data is lost, after a delay; `_scale` then adds a new one (R6)."""
     for member in state.voters:
         instance = state.instance(member.name)
         is_lost = instance is None or not instance.has_data
         if not (member.is_corrupt or (is_lost and not member.is_healthy)):
             continue
         why = "its data is corrupt" if member.is_corrupt else "its volume is gone"
-        left = state.replace_after_seconds - _away_seconds(state, member)
+        left = state.replace_after_seconds - _unhealthy_seconds(state, member)
         if left > 0:
             return Wait(f"{member.name}: {why}. It will be replaced in {left:.0f} s", True)
         return _remove(state, member, why)
@@ -191,7 +191,8 @@ def _replace_lost(state: ClusterState) -> Step | None:
 
 
 def _scale(state: ClusterState) -> Step | None:
-    """R5: the least healthy member goes first, then the youngest, the leader last."""
+    """Add or remove a member. Unhealthy ones are removed first, then the youngest, and the leader
+    last (R5)."""
     count = len(state.members or ())
     if count < state.replicas:
         return CreateVolume(state.new_name)
@@ -206,7 +207,7 @@ def _scale(state: ClusterState) -> Step | None:
 
 
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
-    """Never removes a member if the remaining ones wouldn't have a quorum."""
+    """Remove a member, unless the remaining ones wouldn't have a quorum."""
     others = [other for other in state.voters if other is not member and other.is_healthy]
     if len(others) < quorum(len(state.voters) - 1) or not others:
         text = f"{member.name} stays ({reason}): without it there would be no quorum"
@@ -217,11 +218,11 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
 
 
 def _replace_pods(state: ClusterState) -> Step | None:
-    """R8: new settings reach one member after the other, the leader last."""
-    places = [(member, state.instance(member.name)) for member in state.voters]
+    """Roll out new settings to one member at a time, the leader last (R8)."""
+    voters = [(member, state.instance(member.name)) for member in state.voters]
     outdated = [
         (member, instance)
-        for member, instance in places
+        for member, instance in voters
         if instance is not None and instance.pod and instance.pod.revision != state.revision
     ]
     if not outdated:
@@ -233,17 +234,19 @@ def _replace_pods(state: ClusterState) -> Step | None:
     for member, instance in outdated:
         if not member.is_healthy and _is_stuck(state, instance) and state.is_durable:
             return StopPod(instance.name, "its settings have changed")
-    for member, seat in places:
-        if not (member.is_healthy and member.has_caught_up and _is_running(seat)):
-            is_late = _away_seconds(state, member) > state.replace_after_seconds
+    for member, voter_instance in voters:
+        if not (member.is_healthy and member.has_caught_up and _is_running(voter_instance)):
+            is_late = _unhealthy_seconds(state, member) > state.replace_after_seconds
             return Wait(f"Waiting for {member.name} before the next pod is replaced", is_late)
-    member, place = min(outdated, key=lambda pair: (pair[0].id == state.leader, pair[0].name))
+    member, next_instance = min(
+        outdated, key=lambda pair: (pair[0].id == state.leader, pair[0].name)
+    )
     others = [other for other in state.voters if other is not member]
     if not state.is_durable:
         return _remove(state, member, "its data is in memory, so a new member replaces it")
     if member.id == state.leader and others:
         return MoveLeader(others[0].id, others[0].name)
-    return StopPod(place.name, "its settings have changed")
+    return StopPod(next_instance.name, "its settings have changed")
 
 
 def _free_space(state: ClusterState) -> Step | None:
@@ -264,7 +267,7 @@ RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
     _start_pods,
     _need_quorum,
     _secure,
-    _tidy,
+    _clean_up,
     _join,
     _replace_lost,
     _free_space,
@@ -275,14 +278,14 @@ RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
 
 
 def _may_start(state: ClusterState, instance: Instance) -> bool:
-    """A member's first start needs the member list."""
+    """Whether an instance's pod may start. The first start requires the member list."""
     if state.members is None:
         return instance.has_run
     return any(member.name == instance.name for member in state.members)
 
 
 def _is_stuck(state: ClusterState, instance: Instance | None) -> bool:
-    """Whether its pod isn't ready and has an older template: the change may repair it."""
+    """Whether an instance's pod is not ready and outdated, so that replacing it may fix it."""
     pod = instance.pod if instance else None
     return (
         pod is not None
@@ -297,5 +300,5 @@ def _is_running(instance: Instance | None) -> bool:
     return pod is not None and pod.is_ready and not pod.is_terminating
 
 
-def _away_seconds(state: ClusterState, member: Member) -> float:
+def _unhealthy_seconds(state: ClusterState, member: Member) -> float:
     return state.now - (state.now if member.unhealthy_since is None else member.unhealthy_since)

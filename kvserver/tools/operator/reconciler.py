@@ -44,10 +44,10 @@ from kvserver.tools.operator.status import (
 from kvserver.tools.operator.steps import Step, Wait
 
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
-"""Kubernetes' annotation of volumes that belong to a node."""
+"""The annotation in which Kubernetes records the node that a volume belongs to."""
 BUSY_SECONDS, IDLE_SECONDS = 1.0, 15.0
 NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
-"""Without vowels, so that names don't contain words."""
+"""The characters of random name suffixes; without vowels, so that they can't form words."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class Snapshot:
 
 
 class Reconciler:
-    """Looks after one EtcdCluster. Used by one thread."""
+    """Reconciles one EtcdCluster. Used by one thread."""
 
     def __init__(
         self, client: Client, namespace: str, settings: Settings, clock: Clock, log: Logger
@@ -85,32 +85,32 @@ class Reconciler:
         self._last_step = ""
         self._applied: list[manifests.Manifest] = []
         self._apply_again = 0.0
-        """Monotonic time. Until then the objects in `_applied` are left alone."""
+        """The monotonic time at which the objects in `_applied` are applied again."""
 
     def close(self) -> None:
         if self._members is not None:
             self._members.close()
 
     def reconcile(self, cluster: Mapping[str, Any]) -> float:
-        """Take one step. Returns the seconds after which to look again.
+        """Take one step and return the seconds until the next reconciliation.
 
-        Raises lightkube's `ApiError` and `CallFailed`; then try again.
+        Raises lightkube's `ApiError` or `CallFailed`; the caller should then retry.
         """
         spec = ClusterSpec.parse(cluster, self._settings.tools_image)
         last = cluster.get("status") or {}
         if not spec.is_paused:
             self._prepare(spec)
-        seen = self._observe(spec, last)
-        step = plan(seen.state)
+        snapshot = self._observe(spec, last)
+        step = plan(snapshot.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
         if not isinstance(step, Wait) and type(step) is not Step:
-            self._do(spec, seen, step)
+            self._execute(spec, snapshot, step)
         if not spec.is_paused:
-            self._follow_changes(spec, seen)
-        self._report(spec, cluster, last, seen, step)
+            self._follow_changes(spec, snapshot)
+        self._report(spec, cluster, last, snapshot, step)
         return IDLE_SECONDS if type(step) is Step else BUSY_SECONDS
 
-    # Before the members
+    # Shared objects
 
     def _prepare(self, spec: ClusterSpec) -> None:
         wanted = list(manifests.shared_objects(spec))
@@ -147,7 +147,7 @@ class Reconciler:
             pair = new_authority(spec.name, now)
             content = {"tls.crt": pair.certificate, "tls.key": pair.key}
             self._objects.create(manifests.secret(spec, name, content, "kubernetes.io/tls"))
-            found = self._objects.secret(name)  # another operator's may have been first
+            found = self._objects.secret(name)  # another operator may have created it first
         return KeyPair(found["tls.crt"], found["tls.key"])
 
     # Observing
@@ -223,7 +223,7 @@ class Reconciler:
         return self._objects.secret(spec.root_secret).get("password", b"").decode()
 
     def _is_stranded(self, pod: Pod, volume: Any) -> bool:
-        """Whether its volume is on a node that is gone, so that it can run nowhere (R6)."""
+        """Whether a pod can't run anywhere because its volume is on a deleted node (R6)."""
         if volume is None or not is_unschedulable(pod):
             return False
         node = (volume.metadata.annotations or {}).get(SELECTED_NODE, "")
@@ -231,13 +231,13 @@ class Reconciler:
 
     # Acting
 
-    def _do(self, spec: ClusterSpec, seen: Snapshot, step: Step) -> None:
+    def _execute(self, spec: ClusterSpec, snapshot: Snapshot, step: Step) -> None:
         objects = self._objects
         match step:
             case steps.CreateVolume(name):
                 objects.create(manifests.volume(spec, name))
             case steps.StartPod(name):
-                self._start_pod(spec, seen, step)
+                self._start_pod(spec, snapshot, step)
             case steps.StopPod(name):
                 objects.delete(Pod, name)
             case steps.DeleteVolume(name):
@@ -245,16 +245,16 @@ class Reconciler:
             case steps.NoteFormed(name) | steps.NoteJoined(name):
                 objects.label_volume(spec, name, {JOINED: "true"})
             case steps.NoteRecovered(name):
-                for other in seen.volumes:
+                for other in snapshot.volumes:
                     if other != name:
                         objects.label_volume(spec, other, {RETIRED: "true"})
             case _:
-                self._change_members(spec, seen, step)
+                self._change_members(spec, snapshot, step)
 
-    def _change_members(self, spec: ClusterSpec, seen: Snapshot, step: Step) -> None:
+    def _change_members(self, spec: ClusterSpec, snapshot: Snapshot, step: Step) -> None:
         members = self._members
-        assert members is not None and seen.health.leader is not None
-        leader = name_of(spec, seen.health.leader)
+        assert members is not None and snapshot.health.leader is not None
+        leader = name_of(spec, snapshot.health.leader)
         match step:
             case steps.AddLearner(name):
                 members.add_learner(spec.peer_url(name))
@@ -274,53 +274,52 @@ class Reconciler:
             case _:
                 raise AssertionError(step)
 
-    def _start_pod(self, spec: ClusterSpec, seen: Snapshot, step: steps.StartPod) -> None:
+    def _start_pod(self, spec: ClusterSpec, snapshot: Snapshot, step: steps.StartPod) -> None:
         name = step.name
         if spec.has_tls:
             hosts = manifests.member_hosts(spec, name)
             self._certify(spec, manifests.certificate_name(name), name, hosts)
-        known = [member.name for member in seen.state.members or ()]
+        known = [member.name for member in snapshot.state.members or ()]
         if step.founds_cluster or step.forces_new_cluster:
             known = []
         cluster = {other: spec.peer_url(other) for other in {name, *known}}
-        last_image = (seen.volumes[name].metadata.annotations or {}).get(LAST_IMAGE, "")
+        last_image = (snapshot.volumes[name].metadata.annotations or {}).get(LAST_IMAGE, "")
         start = Start(
             cluster,
             is_new_cluster=step.founds_cluster,
             forces_new_cluster=step.forces_new_cluster,
             converts_to_etcd="keydeck" in last_image and "keydeck" not in spec.image,
         )
-        self._objects.create(manifests.pod(spec, name, start, seen.state.revision))
+        self._objects.create(manifests.pod(spec, name, start, snapshot.state.revision))
         if last_image != spec.image:
             self._objects.note_image(spec, name)
 
-    def _follow_changes(self, spec: ClusterSpec, seen: Snapshot) -> None:
-        """Applies changes that need no restart: the pods that get clients, certificates, larger
-        volumes."""
-        voters = {member.name for member in seen.state.voters if member.is_healthy}
-        if seen.report is None:
-            # Clients may work although the operator's requests fail, so restarted voters get them.
-            voters = {name for name, pod in seen.pods.items() if is_voter(pod)}
-            members = (row.member for row in seen.health.rows)
+    def _follow_changes(self, spec: ClusterSpec, snapshot: Snapshot) -> None:
+        """Apply the changes that need no restart: voter labels, certificates and volume sizes."""
+        voters = {member.name for member in snapshot.state.voters if member.is_healthy}
+        if snapshot.report is None:
+            # Clients may work although the operator's requests fail, so label restarted voters.
+            voters = {name for name, pod in snapshot.pods.items() if is_voter(pod)}
+            members = (row.member for row in snapshot.health.rows)
             voters |= {member.name for member in members if member.id and not member.is_learner}
-        for name, pod in seen.pods.items():
+        for name, pod in snapshot.pods.items():
             if is_voter(pod) != (name in voters):
                 self._label_voter(name, name in voters)
             if spec.has_tls:
                 hosts = manifests.member_hosts(spec, name)
                 self._certify(spec, manifests.certificate_name(name), name, hosts)
-        for name, volume in seen.volumes.items():
+        for name, volume in snapshot.volumes.items():
             if spec.is_durable and _is_smaller(volume, spec.storage_size):
                 try:
                     self._objects.resize_volume(name, spec.storage_size)
-                except ApiError as error:  # not every storage class can
+                except ApiError as error:  # not every storage class supports it
                     self._log.warn("the volume isn't enlarged", volume=name, error=str(error))
 
     def _label_voter(self, name: str, is_voting: bool) -> None:
         try:
             self._objects.label_pod(name, {VOTER: "true" if is_voting else None})
         except ApiError as error:
-            if error.status.code != 404:  # it has just ended
+            if error.status.code != 404:  # the pod has just been deleted
                 raise
 
     # Reporting
@@ -330,21 +329,22 @@ class Reconciler:
         spec: ClusterSpec,
         cluster: Mapping[str, Any],
         last: Mapping[str, Any],
-        seen: Snapshot,
+        snapshot: Snapshot,
         step: Step,
     ) -> None:
-        state = seen.state
+        state = snapshot.state
         if isinstance(step, steps.NoteRecovered):
             state = replace(state, recovered_from=step.name)
         if isinstance(step, steps.NoteFormed):
             state = replace(state, is_formed=True)
         nodes = {
-            name: (pod.spec.nodeName if pod.spec else None) or "" for name, pod in seen.pods.items()
+            name: (pod.spec.nodeName if pod.spec else None) or ""
+            for name, pod in snapshot.pods.items()
         }
         generation = cluster["metadata"].get("generation", 0)
         fresh = self._has_fresh_backup(spec)
         status = new_status(
-            spec, generation, last, state, seen.health, seen.report, nodes, step, fresh
+            spec, generation, last, state, snapshot.health, snapshot.report, nodes, step, fresh
         )
         if status != last:
             self._objects.set_status(EtcdCluster, spec.name, status)
@@ -368,7 +368,7 @@ def _member(
 ) -> Member:
     name, status = name_of(spec, row.member), row.member.status
     is_corrupt = any(
-        (one.kind, one.member_id) == ("CORRUPT", row.member.id) for one in health.alarms
+        (alarm.kind, alarm.member_id) == ("CORRUPT", row.member.id) for alarm in health.alarms
     )
     is_healthy = bool(status and status.leader_id) and not is_corrupt
     return Member(

@@ -20,7 +20,7 @@ SCHEDULED = re.compile(r"-\d{8}-\d{4}\.db$")
 
 
 def store_from_environment(environment: Mapping[str, str]) -> S3Store:
-    """S3_ENDPOINT (empty for Amazon's own), S3_BUCKET, S3_PREFIX, S3_REGION."""
+    """Configure a store from S3_ENDPOINT (empty for AWS), S3_BUCKET, S3_PREFIX and S3_REGION."""
     endpoint = environment.get("S3_ENDPOINT", "")
     other: Any = {"endpoint": endpoint} if endpoint else {}
     return S3Store(
@@ -34,13 +34,13 @@ def store_from_environment(environment: Mapping[str, str]) -> S3Store:
 
 @click.group(help=__doc__)
 def main() -> None:
-    """The commands below."""
+    """Copy backups to and from S3."""
 
 
 @main.command(help="Store FILE under its name, then delete the oldest of a schedule.")
 @click.argument("file", type=click.Path(exists=True, path_type=Path))
 def put(file: Path) -> None:
-    """KEEP is the number of scheduled backups of CLUSTER that stay; empty for all."""
+    """Upload a backup. If KEEP is set, only that many scheduled backups of CLUSTER are kept."""
     store = store_from_environment(os.environ)
     obstore.put(store, file.name, file)
     keep, cluster = os.environ.get("KEEP", ""), os.environ.get("CLUSTER", "")
@@ -52,13 +52,13 @@ def put(file: Path) -> None:
 
 
 def expired(names: list[str], cluster: str, keep: int) -> list[str]:
-    """Scheduled backups of this cluster but the newest ones."""
-    own = [
+    """Return the names of the cluster's scheduled backups except the newest `keep`."""
+    scheduled = [
         name
         for name in names
         if (found := SCHEDULED.search(name)) and name[: found.start()] == cluster
     ]
-    return sorted(own, reverse=True)[keep:]
+    return sorted(scheduled, reverse=True)[keep:]
 
 
 @main.command(help="Write the backup NAME to FILE.")

@@ -10,17 +10,17 @@ from typing import Any
 from kvserver.kubernetes.quantity import to_integer
 
 QUOTA_BYTES_DEFAULT = 2 * 1024**3
-"""The default of both etcd and Keydeck."""
+"""The default backend quota of both etcd and Keydeck."""
 _RELEASE = re.compile(r":v?(3\.\d+)\.\d+[^/]*$")
 
 
 @dataclass(frozen=True, slots=True)
 class BackupTarget:
-    """Where backups are: a volume or an S3 bucket."""
+    """The location of backups: a volume or an S3 bucket."""
 
     claim: str
     s3: Mapping[str, str]
-    """Empty for a volume."""
+    """The S3 settings; empty for a volume."""
 
     @classmethod
     def parse(cls, target: Mapping[str, Any]) -> BackupTarget:
@@ -29,7 +29,7 @@ class BackupTarget:
 
 @dataclass(frozen=True, slots=True)
 class RestoreSource:
-    """The backup that a cluster begins with."""
+    """The backup from which a new cluster is restored."""
 
     place: BackupTarget
     file: str
@@ -41,7 +41,7 @@ class BackupSchedule:
     schedule: str
     keep: int
     target: Mapping[str, Any]
-    """As an EtcdBackup has it."""
+    """The location of the backups, in the format of an EtcdBackup's `spec.target`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,12 +58,12 @@ class ClusterSpec:
     deletes_volumes: bool
     """Whether the volumes are deleted with the EtcdCluster."""
     options: Mapping[str, str]
-    """Sizes such as 4Gi are numbers here, as the servers want them."""
+    """The servers' options. Sizes such as 4Gi are already converted to plain numbers."""
     has_tls: bool
     issuer: Mapping[str, str] | None
     """The issuer of cert-manager; None if the operator issues the certificates."""
     root_secret: str
-    """Empty if authentication isn't wanted."""
+    """The name of the Secret with root's password; empty if authentication is disabled."""
     pod_template: Mapping[str, Any]
     replace_after_seconds: float
     recover_from: str
@@ -71,7 +71,7 @@ class ClusterSpec:
     backup: BackupSchedule | None
     is_paused: bool
     tools_image: str
-    """Keydeck's image of the operator itself, for restores, conversions and backups."""
+    """The operator's own image, which is also used for restores, conversions and backups."""
     owner: Mapping[str, Any] = field(repr=False)
     """A reference to the EtcdCluster, for the objects that are deleted with it."""
 
@@ -125,7 +125,7 @@ class ClusterSpec:
 
     @property
     def client_host(self) -> str:
-        """The Service for clients; it is a name in every member's certificate."""
+        """The host name of the client Service. Every member's certificate includes it."""
         return f"{self.name}-client.{self.namespace}.svc"
 
     def host(self, member: str) -> str:
@@ -136,7 +136,7 @@ class ClusterSpec:
         return f"{self.scheme}://{self.host(member)}:2380"
 
     def member_of(self, peer_url: str) -> str:
-        """The reverse of `peer_url`."""
+        """Return the name of the member with this peer URL."""
         return peer_url.partition("://")[2].partition(".")[0].partition(":")[0]
 
     @property
@@ -146,8 +146,8 @@ class ClusterSpec:
 
     @property
     def release(self) -> tuple[int, int] | None:
-        """The etcd release that the image names, such as (3, 6). Keydeck's images have versions of
-        their own and run with every release."""
+        """The etcd release of the image, such as (3, 6). None for Keydeck's images, which have
+        separate versions and are compatible with every release."""
         found = _RELEASE.search(self.image)
         if found is None or "keydeck" in self.image:
             return None
@@ -156,7 +156,7 @@ class ClusterSpec:
 
 
 def refused_release(current: str, target: tuple[int, int] | None) -> str:
-    """Why members of version `current` can't become `target`; empty if they can (R8)."""
+    """Return why members can't go from version `current` to `target`, or "" if they can (R8)."""
     major, minor = (int(part) for part in current.split(".")[:2])
     if target is None or abs(target[1] - minor) <= 1:
         return ""
@@ -168,7 +168,7 @@ def refused_release(current: str, target: tuple[int, int] | None) -> str:
 
 
 def downgrade_target(current: str, target: tuple[int, int] | None) -> str:
-    """The version that the cluster has to be prepared for, or an empty text."""
+    """Return the downgrade version to announce before changing to `target`, or "" if none."""
     minor = int(current.split(".")[1])
     is_older = target is not None and target[1] < minor
     return f"{target[0]}.{target[1]}.0" if is_older and target is not None else ""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """A pod that exists; a member's process runs in it, or will."""
+    """The state of a member's pod."""
 
     revision: str
     """The revision of the template that the pod was created from."""
@@ -23,63 +23,64 @@ class Pod:
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """A member's place in Kubernetes: a volume and at most one pod, both of the same name."""
+    """A member's Kubernetes resources: a volume and at most one pod, both with the same name."""
 
     name: str
     created: float
-    """Unix time, in seconds."""
+    """The creation time, in Unix seconds."""
     has_data: bool = True
-    """False if the volume is gone or about to go, or if its data ended with the pod."""
+    """Whether its data exists: the volume isn't being deleted, and no data was lost with the
+    pod."""
     has_volume: bool = True
-    """Whether there is a volume that is not about to go."""
+    """Whether it has a volume that is not being deleted."""
     has_run: bool = True
     """Whether a pod has ever used the volume."""
     has_joined: bool = True
-    """Whether it has ever been in the member list. What leaves the list afterwards is deleted."""
+    """Whether it has ever been in the member list. If it then leaves the list, it is deleted."""
     is_retired: bool = False
-    """Replaced by a recovery. Its data is kept for the user; the operator doesn't touch it."""
+    """Whether a recovery has replaced it. The operator leaves its data untouched for the user."""
     pod: Pod | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """An entry of the cluster's member list, and what the member says about itself."""
+    """An entry of the cluster's member list, and the status that the member reports."""
 
     id: int
     name: str
     is_learner: bool = False
     is_healthy: bool = True
-    """It has answered, knows the leader and has no CORRUPT alarm."""
+    """Whether the member responds, knows the leader and has no CORRUPT alarm."""
     has_caught_up: bool = True
     is_corrupt: bool = False
     unhealthy_since: float | None = None
-    """Unix time, in seconds."""
+    """When the member became unhealthy, in Unix seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """One observation. `members` is None unless a quorum has confirmed the member list."""
+    """One observation of a cluster. `members` is None unless a quorum has confirmed the list."""
 
     now: float
     replicas: int
     revision: str
     """The revision of the current pod template."""
     new_name: str
-    """For the next instance. Names are never used again (R1)."""
+    """The name for the next new instance. Names are never reused (R1)."""
     is_formed: bool = False
-    """Whether there has ever been a cluster; then none is founded again (R3)."""
+    """Whether the cluster has ever been bootstrapped. That happens only once (R3)."""
     instances: tuple[Instance, ...] = ()
     members: tuple[Member, ...] | None = None
     leader: int = 0
     problem: str = ""
     """Why `members` is None, and what the user can do."""
     is_quorum_lost: bool = False
-    """Whether there has been evidence of that for some time; a failure to connect is none."""
+    """Whether evidence of a lost quorum has persisted. A failure to connect is not evidence."""
     is_paused: bool = False
     is_durable: bool = True
-    """False if a pod takes its data along when it ends."""
+    """Whether a member's data survives the deletion of its pod."""
     replace_after_seconds: float = 300.0
-    """How long a lost member may be away before it is replaced (R6)."""
+    """How long a member with lost data stays unhealthy before it is replaced (R6)."""
     recover_from: str = ""
     """The member whose data the user wants to continue with after the quorum was lost (R7)."""
     recovered_from: str = ""
@@ -91,7 +92,7 @@ class ClusterState:
     """Whether there is a NOSPACE alarm."""
     can_free_space: bool = False
     missing: str = ""
-    """What the user has to create before the cluster can be as wanted."""
+    """A message about an object that the user must create first, such as a Secret."""
     wants_auth: bool = False
     """Whether authentication has to be enabled."""
     _by_name: dict[str, Instance] = field(default_factory=dict, compare=False, repr=False)

@@ -16,7 +16,7 @@ from kvserver.tools.operator.state import ClusterState
 from kvserver.tools.operator.steps import Step, Wait
 
 QUORUM_LOST_SECONDS = 30.0
-"""The quorum counts as lost when the evidence has lasted this long, because pods restart."""
+"""How long the evidence must last before the quorum counts as lost, to allow for pod restarts."""
 STOPPED = "Stopped"
 RECOVERY_ADVICE = "To continue with a member's data, set spec.recovery.fromMember to its name."
 
@@ -30,7 +30,7 @@ def seconds(text: str) -> float:
 
 
 def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
-    """Unix times by member name, as the last status has them."""
+    """Return when each unhealthy member became so, in Unix seconds, from the previous status."""
     return {
         member["name"]: seconds(member["unhealthySince"])
         for member in status.get("members", [])
@@ -41,7 +41,7 @@ def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
 def known_members(
     spec: ClusterSpec, status: Mapping[str, Any], pod_names: Iterable[str]
 ) -> tuple[Member, ...]:
-    """The members in the last status; the pods if it has none."""
+    """Return the members listed in the previous status or, if there are none, one per pod."""
     entries = status.get("members") or [{"name": name} for name in sorted(pod_names)]
     return tuple(
         Member(
@@ -56,7 +56,7 @@ def known_members(
 
 
 def problem_text(health: Health) -> str:
-    """Why the operator can't read the member list."""
+    """Explain why the operator can't read the member list."""
     if health.is_quorum_lost:  # the advice follows in the condition QuorumLost, if this lasts
         return f"{health.quorum_finding.title}. {health.quorum_finding.summary}"
     texts = [f"{finding.summary} {finding.advice}".strip() for finding in health.problems]
@@ -83,8 +83,8 @@ def new_status(
     step: Step,
     has_fresh_backup: bool | None,
 ) -> Manifest:
-    """`last` is the status so far; what can't be seen now stays. `nodes`: node names by member.
-    `has_fresh_backup` is None without a schedule."""
+    """Build the new status. Values that can't be observed now are kept from `last`, the previous
+    one. `nodes` maps members to node names; `has_fresh_backup` is None without a schedule."""
     members = last.get("members", [])
     if report is not None:
         members = [_member(row, state, nodes) for row in health.rows]
@@ -132,7 +132,7 @@ def new_status(
 
 def _member(row: MemberHealth, state: ClusterState, nodes: Mapping[str, str]) -> Manifest:
     member = row.member
-    found = next(one for one in state.members or () if one.id == member.id)
+    found = next(other for other in state.members or () if other.id == member.id)
     shown: Manifest = {
         "name": found.name,
         "id": f"{member.id:x}",
@@ -162,10 +162,11 @@ def _size(size_bytes: int) -> str:
 
 
 class _Conditions:
-    """Kubernetes' conditions; the time of the last transition stays while the status does."""
+    """Builds Kubernetes conditions. A condition keeps its transition time until its status
+    changes."""
 
     def __init__(self, last: Mapping[str, Any], now: float) -> None:
-        self._before = {one["type"]: one for one in last.get("conditions", [])}
+        self._before = {condition["type"]: condition for condition in last.get("conditions", [])}
         self._now = now
         self.all: list[Manifest] = []
 
@@ -173,7 +174,7 @@ class _Conditions:
         value = "Unknown" if is_true is None else str(is_true)
         before = self._before.get(kind, {})
         changed = timestamp(self._now)
-        is_starting = before.get("reason") == STOPPED != reason  # the time until then was no outage
+        is_starting = before.get("reason") == STOPPED != reason  # being stopped is not an outage
         if before.get("status") == value and not is_starting:
             changed = before["lastTransitionTime"]
         self.all.append(

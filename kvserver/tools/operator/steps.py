@@ -1,5 +1,5 @@
-"""The steps that the operator can take. Each can be repeated: an operator that ends in the middle
-of one takes it again (spec/operator.md R2).
+"""The steps that the operator can take. Each is idempotent: an operator that is interrupted during
+a step repeats it (spec/operator.md R2).
 
 `str(step)` is the text of the event that users read.
 """
@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Nothing to do."""
+    """The base class of steps. A plain `Step` means that there is nothing to do."""
 
     EVENT = "The cluster is as it should be"
 
@@ -21,7 +21,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Wait(Step):
-    """Something outside has to happen first."""
+    """Wait for something that the operator doesn't control."""
 
     reason: str
     is_problem: bool = False
@@ -32,7 +32,7 @@ class Wait(Step):
 
 @dataclass(frozen=True, slots=True)
 class CreateVolume(Step):
-    """A place for one more member, which hasn't joined yet."""
+    """Create the volume for a new member, which joins later."""
 
     name: str
 
@@ -41,7 +41,7 @@ class CreateVolume(Step):
 
 @dataclass(frozen=True, slots=True)
 class StartPod(Step):
-    """A pod on a volume that exists."""
+    """Start a pod on an existing volume."""
 
     name: str
     founds_cluster: bool = False
@@ -72,7 +72,7 @@ class DeleteVolume(Step):
 
 @dataclass(frozen=True, slots=True)
 class NoteFormed(Step):
-    """Record at the volume and in the status that this cluster exists."""
+    """Record on the volume and in the status that the cluster has been bootstrapped."""
 
     name: str
 
@@ -81,7 +81,7 @@ class NoteFormed(Step):
 
 @dataclass(frozen=True, slots=True)
 class NoteJoined(Step):
-    """Record at the volume that its member is in the member list."""
+    """Label a volume to record that its member has joined the cluster."""
 
     name: str
 
@@ -90,7 +90,7 @@ class NoteJoined(Step):
 
 @dataclass(frozen=True, slots=True)
 class NoteRecovered(Step):
-    """Record that the cluster goes on with this member's data, and retire all other volumes."""
+    """Record that the cluster was recovered from this member's data; retire all other volumes."""
 
     name: str
 
@@ -143,6 +143,6 @@ class AnnounceDowngrade(Step):
 
 @dataclass(frozen=True, slots=True)
 class FreeSpace(Step):
-    """Compact, defragment one member after the other, disarm the alarm (R12)."""
+    """Compact, defragment the members one at a time, and disarm the alarm (R12)."""
 
     EVENT = "Freed the space of deleted keys and disarmed the NOSPACE alarm"

@@ -32,7 +32,7 @@ class Registration:
         self._log = log
 
     async def run(self) -> None:
-        """Keep the proxy registered until cancelled, with a new lease after each failure."""
+        """Register the proxy periodically, each time with a new lease, until cancelled."""
         while True:
             try:
                 await self._register()

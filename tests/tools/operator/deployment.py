@@ -41,8 +41,7 @@ KINDS: dict[str, Any] = {
 
 @dataclass
 class Kubernetes:
-    """The API server, its node, and operators on demand, with the rights that the chart gives
-    them."""
+    """A test API server with a node. It starts operators with the permissions of the Helm chart."""
 
     plane: ControlPlane
     node: node.Node
@@ -50,7 +49,7 @@ class Kubernetes:
 
     @contextmanager
     def operator(self, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
-        """The operator as a process, which ends with the block unless it was killed before."""
+        """Run the operator as a process until the block ends."""
         command = [
             *(sys.executable, "-m", "kvserver.tools.operator"),
             f"--kubeconfig={self.plane.service_account('keydeck-operator')}",
@@ -75,11 +74,11 @@ class Kubernetes:
         return log.count(f'"cluster":"{cluster}"')
 
     def get(self, kind: str, name: str) -> Any:
-        """Without kubectl, which takes as much processor time as 50 requests."""
+        """Read an object directly; kubectl would take as much CPU time as 50 requests."""
         return self.plane.client.get(KINDS[kind], name, namespace="default").to_dict()
 
     def names(self, kind: str, cluster: str) -> list[str]:
-        """Objects that belong to a cluster."""
+        """Return the names of a cluster's objects of one kind."""
         label = f"keydeck.dev/cluster={cluster}"
         return self.plane.kubectl("get", kind, "-l", label, "-o", "name").split()
 
@@ -95,12 +94,14 @@ class Kubernetes:
             raise AssertionError(f"{what}\n{log[-5000:]}") from None
 
     def wait_settled(self, cluster: str, replicas: int) -> Any:
-        """Until the status says that all members are there and nothing is to do; the status."""
+        """Wait until the cluster has all replicas and no step is pending; return its status."""
 
         def is_settled() -> bool:
             found = self.get("etcdcluster", cluster)
             status = found.get("status", {})
-            conditions = {one["type"]: one["status"] for one in status.get("conditions", [])}
+            conditions = {
+                condition["type"]: condition["status"] for condition in status.get("conditions", [])
+            }
             return (
                 status.get("observedGeneration") == found["metadata"]["generation"]
                 and status.get("ready") == f"{replicas}/{replicas}"
@@ -112,7 +113,7 @@ class Kubernetes:
         return self.get("etcdcluster", cluster)["status"]
 
     def wait_phase(self, kind: str, name: str, phase: str) -> None:
-        """Of a backup or restore."""
+        """Wait until a backup or restore reaches `phase`."""
         self.wait(
             f"{kind} {name}: {phase}",
             lambda: self.get(kind, name).get("status", {}).get("phase") == phase,
@@ -122,13 +123,13 @@ class Kubernetes:
         return address_of(self.plane.client.get(Pod, pod, namespace="default"))
 
     def serial(self, cluster: str) -> int:
-        """Of the certificate that a member presents to new connections."""
+        """Return the serial number of the certificate that a member presents to new connections."""
         (pod,) = self.names("pod", cluster)
         pem = ssl.get_server_certificate((self.address(pod.partition("/")[2]), 2379))
         return x509.load_pem_x509_certificate(pem.encode()).serial_number
 
     def etcd_client(self, cluster: str, user: str = "", password: str = "") -> Client:
-        """A client of the members that the Service sends clients to. ValueError if there are
+        """Return a client of the members behind the client Service. Raises ValueError if there are
         none."""
         labels = {CLUSTER: cluster, VOTER: "true"}
         pods = self.plane.client.list(Pod, namespace="default", labels=labels)
@@ -162,7 +163,7 @@ def cluster(name: str, **spec: Any) -> dict[str, Any]:
 
 
 class Writer:
-    """A client that writes new keys until it is stopped, through any member that takes clients."""
+    """A client that writes new keys through any serving member until it is stopped."""
 
     def __init__(self, kubernetes: Kubernetes, cluster: str) -> None:
         self._kubernetes = kubernetes
@@ -180,7 +181,7 @@ class Writer:
         self._thread.join()
 
     def check(self) -> None:
-        """Every acknowledged write is there."""
+        """Assert that every acknowledged write is stored."""
         assert self.acknowledged
         request = rpc_pb2.RangeRequest(key=b"w/", range_end=b"w0", keys_only=True)
         with closing(self._kubernetes.etcd_client(self._cluster)) as client:
@@ -191,7 +192,7 @@ class Writer:
         number = 0
         while not self._stopped.is_set():
             with (
-                suppress(CallFailed, ValueError),  # ValueError: no member takes clients now
+                suppress(CallFailed, ValueError),  # ValueError: no member is serving
                 closing(self._kubernetes.etcd_client(self._cluster)) as client,
             ):
                 while not self._stopped.wait(0.02):

@@ -11,8 +11,8 @@ from kvserver.tools.operator.certificates import issue, new_authority
 from tests.tls.handshakes import shake
 
 
-def test_strict_client_accepts_a_member(tmp_path: Path) -> None:
-    """As Python's own is from 3.13 on."""
+def test_member_certificate_passes_strict_verification(tmp_path: Path) -> None:
+    """Python verifies certificates strictly from version 3.13 on."""
     now = time.time()
     authority = new_authority("config", now)
     member = issue(authority, "config-0", ["127.0.0.1"], now, 3600.0)

@@ -27,7 +27,7 @@ def edit(kubernetes: Kubernetes, name: str, **spec: Any) -> None:
 
 @pytest.fixture
 def three(kubernetes: Kubernetes) -> Any:
-    """The status of a cluster of three members that hold a key. It stays for the next test."""
+    """The status of a three-member cluster that has one key. Several tests share the cluster."""
     edit(kubernetes, "three")
     with kubernetes.operator():
         status = kubernetes.wait_settled("three", 3)
@@ -73,7 +73,7 @@ def test_member_without_its_volume_is_replaced(kubernetes: Kubernetes, three: An
 
 @pytest.mark.usefixtures("three")
 def test_no_write_is_lost_while_the_size_changes(kubernetes: Kubernetes) -> None:
-    """The operator is killed again and again meanwhile."""
+    """The operator is killed repeatedly while it scales the cluster."""
     chance = random.Random(5)
     replicas = 3
 
@@ -100,7 +100,7 @@ def test_no_write_is_lost_while_the_size_changes(kubernetes: Kubernetes) -> None
 
 
 @pytest.mark.usefixtures("three")
-def test_no_replicas_keep_the_data(kubernetes: Kubernetes) -> None:
+def test_scaling_to_zero_replicas_keeps_the_data(kubernetes: Kubernetes) -> None:
     with kubernetes.operator():
         edit(kubernetes, "three", replicas=0)
         kubernetes.wait("the pods have ended", lambda: not kubernetes.names("pod", "three"))
@@ -110,8 +110,8 @@ def test_no_replicas_keep_the_data(kubernetes: Kubernetes) -> None:
     assert kubernetes.run_in(member["name"], "kvctl", "get", "a").split() == ["a", "1"]
 
 
-def test_etcd_becomes_keydeck_and_back_under_load(kubernetes: Kubernetes) -> None:
-    """The second change is edited while it is under way; the last edit counts."""
+def test_image_changes_from_etcd_to_keydeck_and_back_under_load(kubernetes: Kubernetes) -> None:
+    """The spec is edited again during the second rollout; the last edit wins."""
     edit(kubernetes, "moving", image=ETCD37)
     with kubernetes.operator():
         before = kubernetes.wait_settled("moving", 3)
@@ -130,7 +130,7 @@ def test_etcd_becomes_keydeck_and_back_under_load(kubernetes: Kubernetes) -> Non
     kubernetes.plane.kubectl("delete", "ec", "moving")
 
 
-def test_lost_quorum_waits_for_instructions(kubernetes: Kubernetes) -> None:
+def test_operator_waits_for_a_recovery_request_after_quorum_loss(kubernetes: Kubernetes) -> None:
     edit(kubernetes, "broken")
     with kubernetes.operator():
         status = kubernetes.wait_settled("broken", 3)
@@ -141,7 +141,7 @@ def test_lost_quorum_waits_for_instructions(kubernetes: Kubernetes) -> None:
 
         def is_reported() -> bool:
             conditions = kubernetes.get("etcdcluster", "broken")["status"]["conditions"]
-            (found,) = [one for one in conditions if one["type"] == "QuorumLost"]
+            (found,) = [condition for condition in conditions if condition["type"] == "QuorumLost"]
             return found["status"] == "True" and "spec.recovery.fromMember" in found["message"]
 
         kubernetes.wait("QuorumLost", is_reported)

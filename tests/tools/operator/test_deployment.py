@@ -16,11 +16,11 @@ from tests.tools.operator.deployment import KEYDECK, Kubernetes, cluster
 pytestmark = pytest.mark.processes
 
 MONITORING = ("PodMonitor", "ServiceMonitor", "PrometheusRule")
-"""Kinds of the Prometheus operator, which isn't there."""
+"""The kinds of the Prometheus operator, which is not installed."""
 
 
-def test_manifests_are_those_of_the_chart(kubernetes: Kubernetes) -> None:
-    """`make manifests` writes them."""
+def test_committed_manifests_match_the_helm_chart(kubernetes: Kubernetes) -> None:
+    """If this fails, run `make manifests`."""
     place = REPOSITORY / "deploy/manifests"
     before = {file.name: file.read_text() for file in place.iterdir()}
     helm = f"HELM={kubernetes.plane.binaries / 'helm'}"
@@ -31,7 +31,7 @@ def test_manifests_are_those_of_the_chart(kubernetes: Kubernetes) -> None:
     assert after == before
 
 
-def test_every_object_is_accepted(kubernetes: Kubernetes) -> None:
+def test_api_server_accepts_every_object_of_the_chart(kubernetes: Kubernetes) -> None:
     text = kubernetes.plane.render_chart(
         "cluster.enabled=true",
         "console.enabled=true",
@@ -44,7 +44,7 @@ def test_every_object_is_accepted(kubernetes: Kubernetes) -> None:
     kubernetes.plane.kubectl("apply", "--dry-run=server", "-f", "-", text=yaml.safe_dump_all(known))
 
 
-def test_cluster_without_the_operator(kubernetes: Kubernetes) -> None:
+def test_cluster_deployed_without_the_operator_becomes_ready(kubernetes: Kubernetes) -> None:
     text = kubernetes.plane.render_chart(
         "operator.enabled=false", "cluster.enabled=true", f"image={KEYDECK}"
     )
@@ -82,7 +82,7 @@ def test_deleted_cluster_keeps_its_volumes(kubernetes: Kubernetes) -> None:
 
 
 def used_metrics() -> set[str]:
-    """By alert rules and the dashboard."""
+    """Return the names of the metrics that the alert rules and the dashboard use."""
     files = REPOSITORY / "deploy/chart/files"
     text = "".join(file.read_text() for file in files.iterdir())
     return set(re.findall(r"\b(?:etcd|grpc)_(?:[a-z]+_)+[a-z]+\b(?=[\[{ )])", text))

@@ -74,7 +74,7 @@ def read(kubernetes: Kubernetes, name: str, pick: Any, request: Any) -> Any:
 
 
 def hash_kv(kubernetes: Kubernetes, name: str) -> tuple[int, int]:
-    """Of all revisions, and the revision."""
+    """Return the HashKV over all revisions, and the current revision."""
     found = read(
         kubernetes, name, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=0)
     )
@@ -127,7 +127,7 @@ def test_backup_is_verified_and_restored(kubernetes: Kubernetes) -> None:
 
 
 def test_scheduled_backups_go_to_s3(kubernetes: Kubernetes) -> None:
-    """And come back from there. The schedule keeps one."""
+    """A backup is also restored from S3. The schedule keeps only one backup."""
     kubernetes.plane.apply(S3_SECRET, S3_SERVER)
     kubernetes.wait("S3 answers", lambda: create_bucket(kubernetes))
     target = {"s3": {"endpoint": S3_URL, "bucket": "backups", "secret": "s3", "prefix": "etcd"}}
@@ -139,7 +139,9 @@ def test_scheduled_backups_go_to_s3(kubernetes: Kubernetes) -> None:
 
         def fresh() -> str:
             conditions = kubernetes.get("etcdcluster", "minutely")["status"]["conditions"]
-            return str({one["type"]: one["status"] for one in conditions}["BackupFresh"])
+            return str(
+                {condition["type"]: condition["status"] for condition in conditions}["BackupFresh"]
+            )
 
         kubernetes.wait("a backup is taken", lambda: fresh() == "True")
         (name,) = kubernetes.names("etcdbackup", "minutely")
@@ -154,7 +156,7 @@ def test_scheduled_backups_go_to_s3(kubernetes: Kubernetes) -> None:
 
 
 def create_bucket(kubernetes: Kubernetes) -> bool:
-    """Whether the server has made it: a directory of its file system."""
+    """Try to create the S3 bucket, a directory of the server; return whether that succeeded."""
     url = f"http://{kubernetes.address('s3')}:8888/buckets/backups/"
     try:
         with urllib.request.urlopen(urllib.request.Request(url, method="POST"), timeout=5) as done:
@@ -163,7 +165,7 @@ def create_bucket(kubernetes: Kubernetes) -> bool:
         return False
 
 
-def test_full_database_is_freed_and_passwords_are_required(kubernetes: Kubernetes) -> None:
+def test_operator_frees_a_full_database_and_enables_authentication(kubernetes: Kubernetes) -> None:
     secret = {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -197,7 +199,7 @@ def test_full_database_is_freed_and_passwords_are_required(kubernetes: Kubernete
 
 
 def test_certificates_are_renewed_in_time(kubernetes: Kubernetes) -> None:
-    """Every new connection succeeds, from before the renewal until after the first end."""
+    """New connections succeed from before the renewal until after the first certificate expires."""
     kubernetes.plane.apply(cluster("brief", replicas=1))
     with kubernetes.operator(f"--certificate-days={CERTIFICATE_SECONDS / 24 / 3600}"):
         kubernetes.wait_settled("brief", 1)
@@ -223,7 +225,7 @@ INVALID = {
 }
 
 
-def test_invalid_objects_are_rejected(kubernetes: Kubernetes) -> None:
+def test_api_server_rejects_invalid_custom_resources(kubernetes: Kubernetes) -> None:
     for message, spec in INVALID.items():
         assert message in kubernetes.plane.apply(cluster("invalid", **spec), fails=True)
     kubernetes.plane.apply(cluster("valid", paused=True, storage={"storageClassName": "a"}))

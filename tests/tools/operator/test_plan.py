@@ -14,7 +14,7 @@ SETTLED_TICKS = 5
 
 
 def run(world: World, ticks: int = 400) -> None:
-    """Until the cluster is, and stays, as it should be."""
+    """Run the operator's steps until the cluster matches its spec and stays so."""
     settled = 0
     for _ in range(ticks):
         step = plan(world.observe())
@@ -71,7 +71,7 @@ def test_lost_member_is_replaced_after_the_deadline() -> None:
     assert lost not in world.volumes
 
 
-def test_no_replicas_keep_the_data() -> None:
+def test_scaling_to_zero_replicas_keeps_the_data() -> None:
     world = World(3)
     run(world)
     writes, volumes = world.acknowledged, set(world.volumes)
@@ -84,7 +84,7 @@ def test_no_replicas_keep_the_data() -> None:
     assert world.acknowledged >= writes
 
 
-def test_leader_is_replaced_last() -> None:
+def test_rolling_update_replaces_the_leader_last() -> None:
     world = World(3)
     run(world)
     first_leader = world.leader
@@ -120,7 +120,7 @@ def test_rolling_change_stops_at_the_first_member_that_does_not_return() -> None
     check_settled(world)
 
 
-def test_only_member_with_bad_settings_is_repaired_by_the_next_edit() -> None:
+def test_single_member_with_bad_settings_is_repaired_by_the_next_edit() -> None:
     world = World(1)
     run(world)
     world.revision = BAD_REVISION
@@ -135,7 +135,7 @@ def test_only_member_with_bad_settings_is_repaired_by_the_next_edit() -> None:
     check_settled(world)
 
 
-def test_lost_quorum_changes_nothing_without_instructions() -> None:
+def test_lost_quorum_changes_nothing_until_recovery_is_requested() -> None:
     world = World(3)
     run(world)
     kept, *others = [entry.name for entry in world.members]
@@ -157,11 +157,11 @@ def test_recovery_of_an_unreachable_cluster_does_not_start() -> None:
     world = World(3)
     run(world)
     world.recover_from = world.members[0].name
-    world.is_blind = True
+    world.is_unreachable = True
     assert isinstance(plan(world.observe()), Wait)
 
 
-def test_unknown_member_to_recover_from_is_refused() -> None:
+def test_recovery_from_an_unknown_member_is_rejected() -> None:
     world = World(3)
     run(world)
     kept, *others = [entry.name for entry in world.members]
@@ -175,37 +175,38 @@ def test_unknown_member_to_recover_from_is_refused() -> None:
 
 
 def history(seed: int) -> None:
-    """Faults and edits at random, then peace."""
+    """Apply random faults and spec edits, then check that the cluster converges."""
     world = World(3, seed=seed)
-    chance = world.random
-    for _ in range(chance.randint(20, 150)):
+    rng = world.random
+    for _ in range(rng.randint(20, 150)):
         step = plan(world.observe())
         if type(step) is not Step and not isinstance(step, Wait):
             world.do(step)
         world.tick()
-        world.is_blind = chance.random() < 0.1
-        fault = chance.random()
+        world.is_unreachable = rng.random() < 0.1
+        fault = rng.random()
         names = [entry.name for entry in world.members]
         if fault < 0.05 and world.pods:
-            world.end_pod(chance.choice(sorted(world.pods)))
+            world.end_pod(rng.choice(sorted(world.pods)))
         elif fault < 0.08 and names:
-            name = chance.choice(names)
+            name = rng.choice(names)
             if name in world.volumes and world.is_formed and world.may_lose(name):
                 world.lose_volume(name)
         elif fault < 0.12:
-            world.replicas = chance.choice([0, 1, 2, 3, 3, 4, 5])
+            world.replicas = rng.choice([0, 1, 2, 3, 3, 4, 5])
         elif fault < 0.16:
-            world.revision = chance.choice(["r1", "r2", "r3", BAD_REVISION])
-    world.is_blind = False
+            world.revision = rng.choice(["r1", "r2", "r3", BAD_REVISION])
+    world.is_unreachable = False
     world.revision = "last"
-    world.replicas = chance.choice([1, 3, 5])
+    world.replicas = rng.choice([1, 3, 5])
     run(world, 1500)
     check_settled(world)
 
 
 @pytest.mark.parametrize("first", range(0, HISTORIES, CHUNK))
-def test_every_history_converges(first: int) -> None:
-    """It never founds a second cluster, never gives up a quorum, and loses no write."""
+def test_cluster_converges_after_random_faults_and_edits(first: int) -> None:
+    """The operator never bootstraps a second cluster, never breaks the quorum and loses no
+    write."""
     for seed in range(first, first + CHUNK):
         try:
             history(seed)

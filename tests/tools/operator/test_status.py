@@ -25,7 +25,8 @@ SILENT = Observation(known_members(SPEC, {}, PODS))
 
 
 def conditions(*passes: tuple[float, Observation, tuple[str, ...], int]) -> dict[str, Any]:
-    """The conditions by type after passes of (time, observation, ready pods, replicas)."""
+    """Return the conditions by type after reconciling each (time, observation, ready pods,
+    replicas)."""
     status: dict[str, Any] = {}
     for now, observation, ready, replicas in passes:
         health = diagnose_pods(SPEC, observation, ready)
@@ -36,7 +37,7 @@ def conditions(*passes: tuple[float, Observation, tuple[str, ...], int]) -> dict
     return {condition["type"]: condition for condition in status["conditions"]}
 
 
-def test_rejected_password_is_degraded_but_available() -> None:
+def test_cluster_that_rejects_the_operators_password_is_degraded_but_available() -> None:
     members = tuple(replace(member, cause=Cause.CREDENTIALS) for member in SILENT.members)
     rejected = Observation(members, has_quorum=True)
     found = conditions((0, rejected, PODS, 3), (600, rejected, PODS, 3))
@@ -49,7 +50,7 @@ def test_ready_pods_that_do_not_respond_leave_the_availability_unknown() -> None
     assert (found["Available"]["status"], found["QuorumLost"]["status"]) == ("Unknown", "False")
 
 
-def test_quorum_is_lost_when_the_evidence_has_lasted() -> None:
+def test_quorum_lost_condition_is_set_only_after_the_evidence_persists() -> None:
     passes = [(0, SILENT, PODS, 3), (600, SILENT, (), 3), (620, SILENT, (), 3)]
     assert conditions(*passes)["QuorumLost"]["status"] == "False"
     lost = conditions(*passes, (630, SILENT, (), 3))["QuorumLost"]

@@ -1,7 +1,7 @@
 """A model of a Kubernetes namespace with one etcd cluster in it, for `plan`.
 
-What counts is modelled: which volumes have which data, who is in the member list, whether a quorum
-runs, and how much of the acknowledged writes each volume has. Time passes in ticks of a second.
+It models the volumes and their data, the member list, whether a quorum is running, and how many of
+the acknowledged writes each volume has. Time passes in ticks of one second.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class World:
         self.leader = 0
         self.unhealthy_since: dict[str, float] = {}
         self.names = 0
-        self.is_blind = False
+        self.is_unreachable = False
         """Whether the operator can't reach the members now."""
 
     # The cluster
@@ -94,7 +94,8 @@ class World:
         return voters > 0 and len(self.running_voters()) >= quorum(voters)
 
     def write(self) -> None:
-        """A client's write; acknowledged if there is a quorum, which must have all earlier ones."""
+        """Simulate a write. With a quorum it is acknowledged, and no earlier write may be
+        missing."""
         if not self.has_quorum():
             return
         self.check_writes()
@@ -113,7 +114,7 @@ class World:
         return volume.data.writes if volume is not None and volume.data is not None else 0
 
     def _boot(self, name: str, pod: RunningPod) -> None:
-        """What a member's process does when it starts."""
+        """Simulate the start of a member's process."""
         volume = self.volumes[name]
         if pod.forces and volume.data is not None:
             self.cluster += 1
@@ -179,7 +180,7 @@ class World:
                 instance = replace(instance, has_joined=joined, is_retired=retired, has_run=has_run)
             instances.append(instance)
         members = None
-        if self.has_quorum() and not self.is_blind:
+        if self.has_quorum() and not self.is_unreachable:
             members = tuple(
                 Member(
                     entry.id,
@@ -272,7 +273,7 @@ class World:
             del self.volumes[name]
 
     def may_lose(self, name: str) -> bool:
-        """Whether a quorum would still have all data."""
+        """Whether a quorum would still have all data without this member's volume."""
         voters = [entry.name for entry in self.members if not entry.is_learner]
         have = [
             voter
