@@ -1,4 +1,4 @@
-"""Writes the audit log. Every write has a row, and its outcome is never a guess.
+"""The audit log. Every write to a cluster has a row with its outcome.
 
 The row is stored before the write is sent, with the outcome `sent`, which the response replaces. If
 the console ends in between, the row says correctly that the outcome is unknown.
@@ -42,7 +42,8 @@ def recorded(
     command: str = "",
     revision_before: int | None = None,
 ) -> Iterator[AuditRow]:
-    """A write to `request.cluster`. It is done unless the body raises or sets an outcome."""
+    """Record a write to `request.cluster`. The outcome is `done` unless the body of the `with`
+    statement raises an exception or sets another outcome."""
     row = start_row(request, action, target, command=command, revision_before=revision_before)
     try:
         yield row
@@ -68,7 +69,8 @@ def start_row(
     command: str = "",
     revision_before: int | None = None,
 ) -> AuditRow:
-    """The row of something that ends later than this function: the caller says how, and saves."""
+    """Save and return a row with the outcome `sent`. The caller later sets the real outcome and
+    saves the row again."""
     row = _row(request, action, target, getattr(request, "cluster", None))
     # Values aren't stored, because readers of the audit may not have access to the cluster, and a
     # deleted value should be gone. The value is in the key's history, at `revision_after`.
@@ -88,7 +90,7 @@ def note(
     cluster: Cluster | None = None,
     account_name: str | None = None,
 ) -> None:
-    """Something that happened in the console itself: a sign-in, a changed connection."""
+    """Record an action in the console itself, such as a sign-in or a changed connection."""
     row = _row(request, action, target, cluster)
     row.outcome, row.detail = outcome, detail
     if account_name is not None:
@@ -97,7 +99,7 @@ def note(
 
 
 def etcdctl_for(cluster: Cluster) -> Etcdctl:
-    """Writes the equivalent commands for this connection."""
+    """Return the builder of etcdctl commands for this connection."""
     return Etcdctl(tuple(cluster.endpoint_list), cluster.user_name)
 
 

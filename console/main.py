@@ -8,8 +8,7 @@ import sys
 
 def main() -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "console.settings")
-    # Settings are read before a command sees its options, and where the data lives decides
-    # what they say: `serve --data-dir X` has to be heard here.
+    # The settings depend on the data directory and are read before the command parses its options.
     for position, word in enumerate(sys.argv):
         if word == "--data-dir" and position + 1 < len(sys.argv):
             os.environ["KEYDECK_DATA_DIR"] = sys.argv[position + 1]

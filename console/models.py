@@ -22,7 +22,8 @@ class AccountManager(BaseUserManager["Account"]):
 
 
 class Account(AbstractBaseUser):
-    """Someone who may sign in. `is_admin` is admin on every cluster and of the console itself."""
+    """A user of the console. `is_admin` gives the role admin on every cluster and on the
+    console."""
 
     username = models.CharField(max_length=150, unique=True)
     is_admin = models.BooleanField(default=False)
@@ -47,7 +48,7 @@ class Account(AbstractBaseUser):
         return password
 
     def role_on(self, cluster: Cluster) -> Role | None:
-        """The role this account holds on the cluster now, or None for none at all."""
+        """The account's current role on the cluster, or None if it has none."""
         if not self.is_active:
             return None
         if self.is_admin:
@@ -57,7 +58,7 @@ class Account(AbstractBaseUser):
 
 
 LOCAL = "local"
-"""The slug of the connection that `serve` is about."""
+"""The slug of the connection that `serve` creates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +70,7 @@ class PersonalCredentials:
 
 
 class Cluster(models.Model):
-    """A connection to a cluster, ours or a real etcd. Secrets are stored encrypted."""
+    """A connection to a Keydeck or etcd cluster. Secrets are stored encrypted."""
 
     class Environment(models.TextChoices):
         DEVELOPMENT = "development", "Development"
@@ -92,8 +93,8 @@ class Cluster(models.Model):
     etcd_password_encrypted = models.TextField(blank=True, default="")
     asks_sign_in = models.BooleanField(default=False)
     snapshot_directory = models.CharField(max_length=80, editable=False)
-    """Below the snapshot directory. Never given twice: a new connection may have the slug, and even
-    the id, of one that was removed, and must not find its backups."""
+    """The connection's subdirectory of the snapshot directory. It is never reused: a new connection
+    may have the slug and the ID of a removed one, but must not see its backups."""
     changed_at = models.DateTimeField(auto_now=True)
     reported_problem = models.CharField(max_length=200, blank=True, default="", editable=False)
     """The title of the problem that notifications were last sent about; empty for none."""
@@ -162,8 +163,8 @@ class VisitedKey(models.Model):
 
 
 class LoginFailure(models.Model):
-    """A sign-in that was refused or is being checked: what throttling counts
-    (web/sign_in_attempts.py). `address` is a network address, or a known browser or account."""
+    """A failed or pending sign-in attempt, counted for throttling (web/sign_in_attempts.py).
+    `address` is a network address, or identifies a known browser or account."""
 
     username = models.CharField(max_length=150, db_index=True)
     address = models.CharField(max_length=64, db_index=True)
@@ -171,9 +172,11 @@ class LoginFailure(models.Model):
 
 
 class Job(models.Model):
-    """Maintenance work that continues when the page is closed (jobs/worker.py). At most one
-    job per lane of a cluster runs at a time; jobs that only read have a lane of their own. `steps`
-    is a list, one a member or a stage: ids as hexadecimal text, never JSON numbers."""
+    """A long operation that continues when its page is closed (jobs/worker.py).
+
+    A cluster runs at most one job per lane at a time. `steps` has one entry per member or stage;
+    IDs in it are hexadecimal text, never JSON numbers.
+    """
 
     class State(models.TextChoices):
         RUNNING = "running", "running"
@@ -266,14 +269,14 @@ class PrefixSize(models.Model):
 
 
 class SnapshotSchedule(models.Model):
-    """When snapshots of a cluster are saved by themselves, and which of them are kept."""
+    """The interval and the retention policy of a cluster's automatic snapshots."""
 
     cluster = models.OneToOneField(Cluster, on_delete=models.CASCADE, related_name="schedule")
     is_on = models.BooleanField(default=False)
     every_minutes = models.PositiveIntegerField(default=24 * 60)
     keep_count = models.PositiveIntegerField(default=7)
     keep_days = models.PositiveIntegerField(default=0)
-    """0: age alone removes nothing."""
+    """The age in days at which snapshots are deleted; 0 for no limit."""
     next_at = models.DateTimeField(null=True, db_index=True)
     account = models.ForeignKey(Account, null=True, on_delete=models.SET_NULL)
     account_name = models.CharField(max_length=150)
@@ -315,7 +318,7 @@ class Sample(models.Model):
     second = models.BigIntegerField()
     grain_seconds = models.PositiveIntegerField()
     member = models.CharField(max_length=16)
-    """Hexadecimal: a 64-bit id is never a number in a database row that JSON may see."""
+    """The member's ID in hexadecimal, because JSON may round 64-bit numbers."""
     name = models.CharField(max_length=200)
     is_up = models.BooleanField()
     is_leader = models.BooleanField(default=False)
@@ -326,13 +329,13 @@ class Sample(models.Model):
     applied_lag = models.BigIntegerField(default=0)
     round_trip_ms = models.FloatField(default=0)
     fsync_ms = models.FloatField(null=True)
-    """This one and the next two: the 99th percentile since the sample before."""
+    """The 99th percentile since the previous sample, as are the next two fields."""
     commit_ms = models.FloatField(null=True)
     apply_ms = models.FloatField(null=True)
 
     class Meta:
         constraints: ClassVar = [
-            # Of several consoles on one database one writes the sample.
+            # If several consoles share a database, only one of them stores the sample.
             models.UniqueConstraint(
                 fields=["cluster", "grain_seconds", "second", "member"],
                 name="one_sample_a_moment",
@@ -341,7 +344,8 @@ class Sample(models.Model):
 
 
 class LeaderChange(models.Model):
-    """Seen between two samples. The first leader that was seen has an empty `before`."""
+    """A change of leader between two samples. `before` is empty for the first leader that was
+    seen."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="leader_changes")
     second = models.BigIntegerField()
@@ -357,7 +361,7 @@ class LeaderChange(models.Model):
 
 
 class NotificationTarget(models.Model):
-    """Where problems of clusters are reported to (monitoring/notifier.py)."""
+    """A destination for notifications about problems of clusters (monitoring/notifier.py)."""
 
     class LevelMin(models.IntegerChoices):
         WARNINGS = 1, "Warnings and critical problems"
@@ -377,7 +381,8 @@ class NotificationTarget(models.Model):
 
 
 class AuditRow(models.Model):
-    """One write, from the moment it was sent. Names are copies: rows outlive what they name."""
+    """One action in the audit log, stored before its request is sent. Names are copied, so that the
+    row outlives its account and cluster."""
 
     class Outcome(models.TextChoices):
         SENT = "sent", "sent, outcome unknown"

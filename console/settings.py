@@ -1,6 +1,6 @@
 """Django settings of the console: safe defaults, changed by KEYDECK_* variables only.
 
-Importing this module writes nothing and starts nothing. Secrets live in files beside the
+Importing this module writes nothing and starts nothing. Secrets are in files next to the
 database, never in it; `manage.py serve` creates them, and without them a process gets a
 random secret that ends with it.
 
@@ -8,9 +8,9 @@ random secret that ends with it.
     KEYDECK_DATABASE_URL      sqlite:///path or postgresql://... (SQLite in the data dir)
     KEYDECK_HTTPS             1 behind TLS: secure cookies, HSTS, redirect
     KEYDECK_BEHIND_PROXY      1 when X-Forwarded-Proto comes from a proxy that sets it itself
-    KEYDECK_TRUSTED_PROXIES   addresses or networks whose X-Forwarded-For is believed, with commas
+    KEYDECK_TRUSTED_PROXIES   addresses or networks whose X-Forwarded-For is trusted, with commas
     KEYDECK_ALLOWED_HOSTS     host names, with commas (localhost,127.0.0.1,[::1])
-    KEYDECK_TRUSTED_ORIGINS   https://... origins of forms and sockets beside the host itself
+    KEYDECK_TRUSTED_ORIGINS   https://... origins of forms and sockets, in addition to the host
     KEYDECK_OIDC_ISSUER       the provider of a single sign-on (OpenID Connect); its address for the
                               console to come back to ends in /login/sso/end
     KEYDECK_OIDC_CLIENT_ID, KEYDECK_OIDC_CLIENT_SECRET
@@ -160,7 +160,7 @@ if flag("KEYDECK_BEHIND_PROXY"):
 # A value of a key may be 1.5 MiB by default; a conflict page carries it more than once.
 DATA_UPLOAD_MAX_MEMORY_SIZE = 16 * 1024 * 1024
 
-# Of a backup that is opened in the console; etcd advises against databases of more than 8 GiB.
+# The limit for an uploaded backup; etcd advises against databases of more than 8 GiB.
 UPLOAD_BYTES_MAX = int(os.environ.get("KEYDECK_UPLOAD_MIB", "2048")) * 1024 * 1024
 
 STATIC_URL = "/static/"

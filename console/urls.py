@@ -1,4 +1,4 @@
-"""Every page of the console. A URL for everything, no trailing slashes."""
+"""The console's URLs. None has a trailing slash."""
 
 from django.urls import include, path
 

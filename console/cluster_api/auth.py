@@ -31,7 +31,7 @@ def is_enabled(reader: Reader) -> bool:
     try:
         return bool(reader._read(lambda s: s.auth.AuthStatus, rpc_pb2.AuthStatusRequest()).enabled)
     except Denied:
-        return True  # only a cluster that asks who one is can refuse
+        return True  # only a cluster with authentication denies access
     except ClusterError as error:
         if error.code != "UNIMPLEMENTED":
             raise
@@ -45,8 +45,8 @@ def is_enabled(reader: Reader) -> bool:
 
 
 def revision(reader: Reader) -> tuple[int | None, int]:
-    """Changes whenever users or roles change: the cluster's auth revision (None if it reports none,
-    before 3.5), and the number of changes through this console."""
+    """Return a value that changes whenever users or roles change: the cluster's auth revision (None
+    before 3.5), and the number of changes made through this console."""
     try:
         answer = reader._read(lambda s: s.auth.AuthStatus, rpc_pb2.AuthStatusRequest())
     except ClusterError as error:
@@ -57,7 +57,7 @@ def revision(reader: Reader) -> tuple[int | None, int]:
 
 
 _changes: Counter[int] = Counter()
-"""By connection."""
+"""The number of changes to users and roles, by connection ID."""
 
 
 def is_absent(error: ClusterError) -> bool:
@@ -89,12 +89,13 @@ def role(reader: Reader, name: str) -> EtcdRole:
 
 
 def users(reader: Reader, names: list[str]) -> list[EtcdUser]:
-    """Each of them that is still there."""
+    """Read the named users, skipping those that no longer exist."""
     return [entry for entry in (get_or_none(user, reader, name) for name in names) if entry]
 
 
 def roles(reader: Reader, names: list[str] | tuple[str, ...]) -> list[EtcdRole]:
-    """Each of them that is still there. Role root may be held without ever having been added."""
+    """Read the named roles, skipping those that no longer exist. The role root is always included,
+    because a user can have it although it was never added."""
     entries = [get_or_none(role, reader, name) for name in names]
     return [
         entry or EtcdRole(name)
@@ -104,8 +105,11 @@ def roles(reader: Reader, names: list[str] | tuple[str, ...]) -> list[EtcdRole]:
 
 
 def try_empty_password(writer: Writer, name: str) -> str:
-    """open: users can log in with this name and an empty password. none: the user has no password
-    and can only use a certificate (spec/auth.md §1). Otherwise closed."""
+    """Try to log in as a user with an empty password.
+
+    Returns "open" if that succeeds, "none" if the user has no password and can only use a
+    certificate (spec/auth.md §1), and "closed" otherwise.
+    """
     try:
         writer._read(lambda s: s.auth.Authenticate, rpc_pb2.AuthenticateRequest(name=name))
     except Unreachable:
@@ -126,7 +130,7 @@ def get_or_none(get: Any, reader: Reader, name: str) -> Any:
 
 
 def add_user(writer: Writer, name: str, password: str | None) -> None:
-    """A user without a password can only use a certificate."""
+    """Add a user. Without a password, the user can only log in with a certificate."""
     options = auth_pb2.UserAddOptions(no_password=password is None)
     request = rpc_pb2.AuthUserAddRequest(name=name, password=password or "", options=options)
     _change(writer, lambda s: s.auth.UserAdd, request)
@@ -187,8 +191,8 @@ def _change(writer: Writer, method: Any, request: Any) -> None:
         writer._write(method, request)
     finally:
         _changes[writer.cluster.pk] += 1
-        # Each change makes older signed tokens worthless (spec/auth.md §2), and a changed
-        # password or a switched-off authentication the simple ones.
+        # Every change invalidates older signed tokens (spec/auth.md §2). Changing a password or
+        # disabling authentication also invalidates simple tokens.
         writer._client.forget_token()
 
 

@@ -1,4 +1,4 @@
-"""Who wrote a revision, as members of Keydeck record it. etcd doesn't know."""
+"""Reads the authors of revisions. Keydeck's members record them; etcd's don't."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from kvserver.proto import changes_pb2
 
 CALL_SECONDS = 1.0
 OTHERS_SECONDS = 0.1
-"""A page doesn't wait longer for a member that hangs."""
+"""How long to wait for the other members after the first response."""
 REVISIONS_MAX = 1000
 RETRY_SECONDS = 300.0
-"""After all members have said that they don't know this, or may not say it."""
+"""The delay before the next request after all members have refused one."""
 REFUSALS = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedAuthor:
-    """`address` is that of the client, without its port. It and `user` may be empty."""
+    """The time and author of a revision. `address` is the client's, without its port. `address` and
+    `user` may be empty."""
 
     at: datetime
     user: str
@@ -32,12 +33,13 @@ class RecordedAuthor:
 
 
 _refused_until: dict[tuple[int, datetime], float] = {}
-"""By connection, as it was configured then."""
+"""The time of the next request, by the connection's ID and the time of its last change."""
 _lock = threading.Lock()
 
 
 def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:
-    """Empty if the members don't know or don't answer quickly: it is an addition to a page."""
+    """Return the author of each revision. The result is empty if the members don't record authors
+    or don't respond quickly, because pages work without it."""
     connection = cluster.pk, cluster.changed_at
     with _lock:
         if _refused_until.get(connection, 0.0) > time.monotonic():

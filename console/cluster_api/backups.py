@@ -14,7 +14,7 @@ __all__ = ["BackupEntry", "BackupError", "key_at", "read"]
 
 @dataclass(frozen=True, slots=True)
 class BackupEntry:
-    """One record of a file: a version of a key, or its deletion (`kv` is None)."""
+    """One record of a snapshot file: a version of a key, or its deletion (`kv` is None)."""
 
     revision_key: bytes
     key: bytes
@@ -23,13 +23,14 @@ class BackupEntry:
 
 
 def read(path: str) -> Iterator[list[BackupEntry]]:
-    """Every record, oldest first, page by page. Raises BackupError and OSError."""
+    """Yield the records of a snapshot file in pages, oldest first. Raises BackupError and
+    OSError."""
     for page in backup_records(path):
         yield [_entry_of(record) for record in page]
 
 
 def key_at(path: str, revision_key: bytes) -> Key | None:
-    """One version with its value."""
+    """Read one version of a key, with its value, from a snapshot file."""
     record = backup_record(path, revision_key)
     return conversion.key(record.kv, has_value=True) if record else None
 

@@ -1,7 +1,7 @@
 """Finds out when the certificates of members expire.
 
 The handshake takes place in a background thread, at most once in REFRESH_SECONDS for each address.
-The certificate is not verified here: the page about a cluster says whether its members are reached.
+The certificate is not verified here; the health check reports members that can't be reached.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ REFRESH_SECONDS = 600.0
 CONNECT_SECONDS_MAX = 3.0
 
 Expiry = tuple[str, datetime, int]
-"""Address, end of the certificate, days left."""
+"""A member's address, the expiry time of its certificate, and the number of days left."""
 
 
 class Certificates:
-    """Thread-safe."""
+    """A thread-safe cache of the expiry times of members' certificates."""
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(4, thread_name_prefix="certificates")
@@ -34,7 +34,8 @@ class Certificates:
         self._checked_at: dict[str, float] = {}
 
     def ends(self, members: Iterable[Member]) -> dict[str, float]:
-        """Unix times by address, as far as they are known yet."""
+        """Return the known expiry times as Unix times by address, and refresh old ones in the
+        background."""
         urls = {
             url
             for member in members
@@ -61,7 +62,8 @@ class Certificates:
         return address, end, (end - datetime.now(UTC)).days
 
     def _refresh(self, address: str) -> None:
-        """If an address doesn't answer, the previous result stays."""
+        """Read the expiry time again. If the address doesn't respond, the previous result is
+        kept."""
         with suppress(ValueError):
             if end := certificate_end(Endpoint.parse(address), CONNECT_SECONDS_MAX):
                 with self._lock:

@@ -57,7 +57,7 @@ class ClientPool:
             self._clients.pop((cluster.pk, cluster.credentials), None)
 
     def _drop_unused(self, now: float) -> None:
-        """Clients of sessions that ended without a sign-out."""
+        """Drop the clients of sessions that expired without a sign-out."""
         for key, entry in list(self._clients.items()):
             if key[1] is not None and now - entry.used_at > settings.SESSION_COOKIE_AGE:
                 del self._clients[key]

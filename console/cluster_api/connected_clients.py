@@ -1,4 +1,4 @@
-"""The clients of a cluster, as Keydeck's members know them."""
+"""Lists and disconnects the clients of a Keydeck cluster."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ CALL_SECONDS = 5.0
 
 
 def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClient] | None:
-    """Those with most traffic first; with `address` only that one, with its watches. None if the
-    members are not Keydeck's. Raises `ClusterError`."""
+    """List the clients, those with the most traffic first. With `address`, return only that client
+    and its watches. Returns None if the members are not Keydeck's; raises `ClusterError`."""
     try:
         return clients_service.list_clients(clients.of(cluster), CALL_SECONDS, address)
     except CallFailed as error:
@@ -33,8 +33,8 @@ def connected_clients(cluster: Cluster, address: str = "") -> list[ConnectedClie
 
 
 def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
-    """Requests by key from now on, for so many seconds; the busiest keys first. None if the members
-    are not Keydeck's. Raises `ClusterError`."""
+    """Count requests per key for `seconds`, and return the busiest keys first. Returns None if the
+    members are not Keydeck's; raises `ClusterError`."""
     try:
         return clients_service.busy_keys(clients.of(cluster), seconds, CALL_SECONDS)
     except CallFailed as error:
@@ -44,13 +44,13 @@ def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
 
 
 def disconnect(cluster: Cluster, address: str) -> None:
-    """Raises `ClusterError`."""
+    """Close a client's connection. Raises `ClusterError`."""
     with cluster_errors():
         clients_service.disconnect(clients.of(cluster), CALL_SECONDS, address)
 
 
 def cancel_watch(cluster: Cluster, address: str, stream_id: int, watch_id: int) -> None:
-    """Raises `ClusterError`."""
+    """Cancel one watch of a client. Raises `ClusterError`."""
     with cluster_errors():
         client = clients.of(cluster)
         clients_service.cancel_watch(client, CALL_SECONDS, address, stream_id, watch_id)

@@ -1,4 +1,4 @@
-"""All users and roles of a cluster, although etcd returns only one per call.
+"""A cache of a cluster's users and roles, which etcd returns one per call.
 
 Results are cached until the auth revision of AuthStatus changes (spec/auth.md §2), so a page needs
 few calls. Those of a large cluster are read in parts: each page makes up to CALLS_MAX calls and
@@ -21,7 +21,7 @@ from console.domain.users.directory import Directory, EtcdRole, EtcdUser
 Kind = TypeVar("Kind")
 
 CALLS_MAX = 200
-"""Users and roles read for one page."""
+"""The maximum number of users and roles that one page reads."""
 
 KEPT_SECONDS = 60.0
 """How long results are cached if the cluster has no auth revision (before 3.5)."""
@@ -43,15 +43,17 @@ class _CachedDirectory:
 
 
 class DirectoryCache:
-    """Thread-safe. A name that was listed and is gone when asked for is known as None."""
+    """A thread-safe cache of users and roles. One that was deleted after it was listed is cached as
+    None."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._known: dict[tuple[object, ...], _CachedDirectory] = {}
 
     def read(self, reader: Reader, *, calls_max: int | None = None) -> Directory:
-        """All users and roles that are known after at most `calls_max` more calls (CALLS_MAX where
-        nothing is said), roles first: what a user may do hangs on them."""
+        """Return the cached users and roles, after reading missing ones with at most `calls_max`
+        calls (default CALLS_MAX). Roles are read first, because users' permissions depend on
+        them."""
         calls_max = CALLS_MAX if calls_max is None else calls_max
         revision = auth.revision(reader)
         user_names, role_names = auth.user_names(reader), auth.role_names(reader)
@@ -84,14 +86,15 @@ class DirectoryCache:
             known = self._known.pop(cache_key, None)
             if known is None or known.revision != revision or _is_stale(known, now):
                 known = _CachedDirectory(revision, now)
-            self._known[cache_key] = known  # the one used last stands last
+            self._known[cache_key] = known  # the most recently used entry is last
             while len(self._known) > DIRECTORIES_MAX:
                 del self._known[next(iter(self._known))]
             return known
 
 
 def _is_stale(known: _CachedDirectory, now: float) -> bool:
-    """Without an auth revision, only an incomplete result is continued."""
+    """Whether an entry is too old. Without an auth revision, only a recent, incomplete entry is
+    reused."""
     has_revision = known.revision[0] is not None
     return not has_revision and (known.is_complete or now - known.began_at > KEPT_SECONDS)
 

@@ -25,7 +25,7 @@ class Unreachable(ClusterError):
 
 
 class NoLeader(Unreachable):
-    """Members answer, but none knows a leader: requests that need a quorum would wait."""
+    """Members respond, but none has a leader, so requests that need a quorum would block."""
 
 
 class Compacted(ClusterError):
@@ -37,7 +37,7 @@ class Denied(ClusterError):
 
 
 class TooLarge(ClusterError):
-    """The answer is larger than the console takes in one message."""
+    """The response exceeds the console's maximum message size."""
 
 
 class OutcomeUnknown(ClusterError):
@@ -71,6 +71,6 @@ def domain_error(error: CallFailed) -> ClusterError:
 
 
 def _is_sign_in(error: CallFailed) -> bool:
-    """etcd responds with INVALID_ARGUMENT if a user is required and the request has none or a wrong
-    one."""
+    """Whether the error is a failed login. etcd reports a missing or wrong user as
+    INVALID_ARGUMENT."""
     return error.message.endswith(("user name is empty", "invalid user ID or password"))

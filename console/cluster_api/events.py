@@ -60,8 +60,7 @@ class Scan:
         )
 
     def newest(self) -> History:
-        """The newest events that fit the limits. Older ones are left out and counted, because
-        people mostly ask for what happened last."""
+        """Return the newest events that fit the limits. Older ones are only counted."""
         kept: deque[Event] = deque()
         kept_bytes = left_out = 0
         for event in self:
@@ -82,7 +81,7 @@ def compact_revision(client: Client, keys: KeyRange, newest: int) -> int:
     replay = Replay(
         client,
         keys.start,
-        # One key is enough, and where nothing was compacted nothing else need be read.
+        # Watching one key is enough, and avoids reading the whole range if nothing was compacted.
         b"",
         start=1,
         until=newest,

@@ -27,7 +27,8 @@ EVENT_BYTES = 500
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """`state`: connecting, live, resuming or stopped. `revision`: where it goes on from."""
+    """The state of a watch: connecting, live, resuming or stopped. `revision` is where it
+    continues."""
 
     state: str
     revision: int
@@ -36,7 +37,7 @@ class Connection:
 
 @dataclass(slots=True)
 class EventCounts:
-    """Events counted by what they did. `first` and `last`: the revisions they span."""
+    """The numbers of events by type. `first` and `last` are their lowest and highest revision."""
 
     creates: int = 0
     puts: int = 0
@@ -64,7 +65,7 @@ class EventCounts:
 
 @dataclass(frozen=True, slots=True)
 class CompactedGap:
-    """Events of these revisions were compacted before they could be shown."""
+    """A range of revisions that was compacted before its events could be shown."""
 
     keys: KeyRange
     first: int
@@ -88,7 +89,7 @@ class EventBatch:
 
 
 class Feed:
-    """`start` begins it, `close` ends it; both return at once."""
+    """A watch of several ranges that buffers its events. `start` and `close` don't block."""
 
     def __init__(
         self,
@@ -97,7 +98,8 @@ class Feed:
         is_new: Callable[[bytes, int], bool] = lambda key, revision: True,
         kept_max: int,
     ) -> None:
-        """`wants` says which keys count, `is_new` whether their event of a revision does."""
+        """Create a feed that keeps an event if `wants(key)` and `is_new(key, revision)` are
+        true."""
         self.wants, self.is_new = wants, is_new
         self._lock = threading.Lock()
         self._kept: deque[Any] = deque()
@@ -107,7 +109,7 @@ class Feed:
         self._gaps: deque[CompactedGap] = deque(maxlen=GAPS_MAX)
         self.kept_max = kept_max
         self.arrived = self.filtered_out = 0
-        """Total numbers of events that were wanted, and of those that were not."""
+        """The total numbers of accepted events, and of those that `wants` rejected."""
         self.parts: list[Part] = []
 
     def start(self) -> None:
@@ -155,8 +157,8 @@ class Feed:
             part.compacted, part.next_revision = gap.last, gap.last + 1
 
     def _keep(self, event: Any) -> None:
-        """Hot path: up to ten thousand events per second are kept as messages until they are
-        shown."""
+        """Buffer an event. It is only converted when it is shown, because up to ten thousand arrive
+        per second."""
         self.arrived += 1
         self._total.add(event)
         self._kept.append(event)
@@ -208,7 +210,7 @@ def feed_of(
     deletes: bool,
     **wanted: Any,
 ) -> Feed:
-    """A feed of ranges that share no key, each from its own revision on."""
+    """Create a feed of disjoint ranges, each with a start revision."""
     feed = Feed(**wanted)
     for keys, start in starts:
         request = rpc_pb2.WatchCreateRequest(key=keys.start, range_end=keys.range_end, prev_kv=True)

@@ -16,7 +16,8 @@ def connection_user(cluster: Cluster) -> str:
 
 
 def certificate_name(cluster: Cluster) -> str:
-    """The common name a server with --client-cert-auth takes for the user (spec/auth.md §6)."""
+    """The common name in the connection's client certificate. A server with --client-cert-auth uses
+    it as the user name (spec/auth.md §6)."""
     if not cluster.tls_certificate:
         return ""
     try:

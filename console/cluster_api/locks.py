@@ -13,6 +13,6 @@ CALL_SECONDS = 5.0
 
 
 def locks_of(cluster: Cluster, prefix: bytes) -> list[Lock]:
-    """Raises `ClusterError` and `TooManyLeases`."""
+    """List the locks and elections under a prefix. Raises `ClusterError` and `TooManyLeases`."""
     with cluster_errors():
         return find_locks(clients.of(cluster), prefix, CALL_SECONDS)

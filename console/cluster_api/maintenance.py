@@ -1,8 +1,7 @@
 """Maintenance calls: defragment, compact, disarm, compare hashes.
 
-Functions that change something take a `Writer`, which a GET request doesn't have. Calls about one
-member are only sent to that member, and it is checked that the right one
-answers.
+Functions that change something take a `Writer`, which a GET request doesn't have. A call about one
+member is only sent to that member, after its ID has been checked.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ from kvserver.client.observer import status_of
 from kvserver.proto import rpc_pb2
 
 DEFRAGMENT_SECONDS_MAX = 3600.0
-"""A member rewrites its whole database before it answers."""
+"""The timeout of a defragmentation, which rewrites the member's whole database."""
 
 COMPACT_SECONDS_MAX = 300.0
-"""A physical compaction answers when the last record is gone."""
+"""The timeout of a physical compaction, which returns after the last record is deleted."""
 
 HASH_SECONDS_MAX = 60.0
 
 
 def defragment(writer: Writer, member: Member) -> Sizes:
-    """Rewrite one member's database; its sizes afterwards."""
+    """Defragment one member's database and return its new sizes."""
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
     request, seconds = rpc_pb2.DefragmentRequest(), DEFRAGMENT_SECONDS_MAX
@@ -39,8 +38,8 @@ def defragment(writer: Writer, member: Member) -> Sizes:
 
 
 def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberStatus:
-    """The Status of the intended member. Raises an error if another one answers, because an address
-    may have a new owner."""
+    """Check that `endpoint` still belongs to `member`, and return its status. Raises `ClusterError`
+    if another member responds."""
     [answer] = reader._client.fan_out(
         [endpoint],
         lambda stubs: stubs.maintenance.Status,
@@ -63,7 +62,7 @@ def compact(writer: Writer, revision: int, *, is_physical: bool) -> None:
 
 
 def disarm(writer: Writer, kind: str, member_id: int) -> bool:
-    """Take back one alarm; False when it was not raised (spec/maintenance.md A4)."""
+    """Disarm one alarm. Returns False if it was not active (spec/maintenance.md A4)."""
     request = rpc_pb2.AlarmRequest(
         action=rpc_pb2.AlarmRequest.DEACTIVATE,
         memberID=member_id,
@@ -73,7 +72,7 @@ def disarm(writer: Writer, kind: str, member_id: int) -> bool:
 
 
 def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[MemberHash]:
-    """HashKV of every member at one revision, asked at once."""
+    """Request HashKV at one revision from all members in parallel."""
     reached = [member for member in members if member.reached_at]
     answers = reader._client.fan_out(
         [Endpoint.parse(member.reached_at) for member in reached],
@@ -100,7 +99,8 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
 
 
 def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
-    """HashKV of every member at the newest revision all of them have, and that revision."""
+    """Return every member's HashKV at the newest revision that all of them have, and that
+    revision."""
     members = [row.member for row in health.rows]
     revision = min((m.status.revision for m in members if m.status), default=0)
     return hashes(reader, members, revision), revision

@@ -1,4 +1,4 @@
-"""One key read from every member separately with serializable reads."""
+"""Reads one key from each member separately."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from kvserver.client.observation import Member
 from kvserver.proto import rpc_pb2
 
 COMPARISON_SECONDS_MAX = 2.0
-"""A read without a quorum would wait for seven seconds (spec/kv.md E1)."""
+"""The timeout of a read. Without a quorum, a read would take seven seconds (spec/kv.md E1)."""
 
 
 def read_on_members(
     reader: Reader, members: Sequence[Member], key: bytes
 ) -> tuple[list[Reading], int]:
-    """A row for every member, in their order, and the revision all were compared at."""
+    """Read a key from each member. Returns the readings in the order of `members`, and the revision
+    at which they are compared."""
     endpoints = [Endpoint.parse(member.reached_at) for member in members if member.reached_at]
     linearizable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key))
     serializable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True))

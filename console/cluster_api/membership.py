@@ -21,7 +21,7 @@ MOVE_SECONDS = 15.0
 
 
 def add(writer: Writer, peer_urls: Sequence[str], *, is_learner: bool) -> Member:
-    """The new member, which has an id and no name before it has started."""
+    """Add a member and return it. It has an ID, but no name until it has started."""
     request = rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=is_learner)
     added = writer._write(lambda stubs: stubs.cluster.MemberAdd, request).member
     return Member(
@@ -35,8 +35,8 @@ def add(writer: Writer, peer_urls: Sequence[str], *, is_learner: bool) -> Member
 
 
 def remove(writer: Writer, member: Member, via: Member | None) -> None:
-    """`via` is the member that is asked. A member that removes itself may stop before it
-    answers."""
+    """Remove a member by a request to the member `via`, or to any if that is None. A member that
+    removes itself may stop before it responds."""
     request = rpc_pb2.MemberRemoveRequest(ID=member.id)
     if via is None:
         writer._write(lambda stubs: stubs.cluster.MemberRemove, request)
@@ -55,7 +55,7 @@ def promote(writer: Writer, member: Member) -> None:
 
 
 def move_leader(writer: Writer, leader: Member, target: Member) -> None:
-    """Only the leader can transfer the leadership (spec/maintenance.md L1)."""
+    """Transfer the leadership. The request must be sent to the leader (spec/maintenance.md L1)."""
     request = rpc_pb2.MoveLeaderRequest(targetID=target.id)
     _write_to(writer, leader, lambda stubs: stubs.maintenance.MoveLeader, request, MOVE_SECONDS)
 

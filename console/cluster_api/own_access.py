@@ -17,8 +17,8 @@ from kvserver.client.key_ranges import KeyRange
 
 @dataclass(frozen=True, slots=True)
 class OwnAccess:
-    """`user` is None without a name, or if the cluster doesn't know it. `refusal`: why the
-    permissions are unknown."""
+    """The connection's etcd user and its roles. `user` is None if the connection has none or the
+    cluster doesn't know it. `refusal` is the error that prevented reading them."""
 
     name: str
     is_enabled: bool
@@ -32,7 +32,8 @@ class OwnAccess:
 
 
 def own_access(reader: Reader) -> OwnAccess:
-    """Every user may read their own user and roles (spec/auth.md §3, UserGet, RoleGet)."""
+    """Read the connection's etcd user and its roles, which every user may do (spec/auth.md §3,
+    UserGet, RoleGet)."""
     name = connection_user(reader.cluster)
     is_enabled = auth.is_enabled(reader)
     if not name:
@@ -54,8 +55,8 @@ _remembered: dict[tuple[int, str, object], tuple[float, OwnAccess]] = {}
 
 
 def recent_access(reader: Reader) -> OwnAccess:
-    """The same, a few seconds old at most: for what pages about keys hint at. Whether something
-    may be done is the server's to say, when it is done."""
+    """Return `own_access`, cached for a few seconds. Use it only for hints on pages; the server
+    checks every request."""
     cluster = reader.cluster
     cache_key, now = (cluster.pk, connection_user(cluster), cluster.changed_at), time.monotonic()
     taken_at, access = _remembered.get(cache_key, (float("-inf"), None))
@@ -68,8 +69,8 @@ def recent_access(reader: Reader) -> OwnAccess:
 
 
 def write_limits(reader: Reader, span: Span, *, whole: bool = True) -> dict[str, Any]:
-    """The message that replaces the buttons of a page about `span` if the connection's user may not
-    write all of it, or with `whole` False any of it."""
+    """Return the template context that disables editing if the connection's user may not write all
+    of `span`. With `whole=False`, permission for a part of it is enough."""
     if not connection_user(reader.cluster):
         return {}
     try:

@@ -1,7 +1,7 @@
-"""A person's own etcd credentials, where a connection asks for them.
+"""Stores a person's etcd credentials for connections that require a personal sign-in.
 
-They are kept for the session only: encrypted in it, so that the database never holds them in
-clear, and gone with it. `Cluster.credentials` carries them from the session to the client.
+They are kept encrypted in the session and end with it. `Cluster.credentials` passes them from the
+session to the client.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def remember(session: Any, cluster: Cluster, credentials: PersonalCredentials) -
 
 
 def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
-    """The name with which this session signed in to the cluster, if it did."""
+    """Return the credentials with which this session signed in to the cluster, or None."""
     try:
         stored = decrypt(session.get(f"{PREFIX}{cluster.pk}", ""))
     except SecretLost:
@@ -30,7 +30,7 @@ def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
     if not stored:
         return None
     user, password, changed_at = json.loads(stored)
-    # A password that was given to one address is not handed to another.
+    # The connection may have other endpoints after a change; they must not get this password.
     return (
         PersonalCredentials(user, password)
         if changed_at == cluster.changed_at.isoformat()

@@ -40,7 +40,7 @@ HINTS = (
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """One endpoint."""
+    """The result of probing one endpoint."""
 
     endpoint: str
     is_good: bool
@@ -54,7 +54,8 @@ class ProbeResult:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """`reading` is the error of a read of one key as the connection's user; empty if it worked."""
+    """The result of a connection test. `reading` is the error from reading one key as the
+    connection's user, or empty if the read worked."""
 
     endpoints: tuple[ProbeResult, ...]
     reading: str
@@ -108,7 +109,7 @@ def _result(answer: EndpointResult) -> ProbeResult:
         )
     assert answer.failure is not None
     if cause_of(answer.failure) is Cause.CREDENTIALS:
-        # It speaks etcd and does not want this user: the connection itself is good.
+        # The endpoint works; only the credentials were rejected.
         return ProbeResult(endpoint, True, f"answers, and refuses: {answer.failure.message}")
     description = failure_reason(answer.failure)
     full_text = f"{answer.failure.message} {description}"
@@ -117,13 +118,14 @@ def _result(answer: EndpointResult) -> ProbeResult:
 
 
 def _read(client: Client, answers: Sequence[EndpointResult]) -> tuple[str, int]:
-    """A read and the member list, as the connection's user; why not, and how many members."""
+    """Read a key and the member list as the connection's user. Returns the error text (empty on
+    success) and the number of members."""
     if not any(a.failure is None or cause_of(a.failure) is Cause.CREDENTIALS for a in answers):
         return "No endpoint answers.", 0
     try:
         client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"\0"), PROBE_SECONDS)
     except CallFailed as error:
-        if error.code is not Code.PERMISSION_DENIED:  # signed in, without a right to this key
+        if error.code is not Code.PERMISSION_DENIED:  # otherwise the login itself has worked
             return f"{error.code.name}: {error.message}", 0
     try:
         request = rpc_pb2.MemberListRequest(linearizable=False)

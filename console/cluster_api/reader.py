@@ -1,4 +1,4 @@
-"""All requests of the console that change nothing."""
+"""Read-only access to a cluster."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ STATUS_SECONDS = 2.0
 
 
 class Reader:
-    """All requests of the console that change nothing."""
+    """Sends requests that don't change the cluster."""
 
     def __init__(self, cluster: Cluster, *, is_serializable: bool = False) -> None:
         self.cluster = cluster
         self.is_serializable = is_serializable
-        """Ranges are answered from one member's own state: no quorum, perhaps behind
+        """Whether reads are serializable: they need no quorum, but may be stale
         (spec/kv.md R12)."""
 
     def reading(self, *, is_serializable: bool) -> Reader:
-        """A reader of the same cluster with this choice for its ranges."""
+        """Return a reader of the same cluster with the given consistency."""
         return Reader(self.cluster, is_serializable=is_serializable)
 
     @property
@@ -45,7 +45,7 @@ class Reader:
         return clients.of(self.cluster)
 
     def keys(self, page: Page) -> Listing:
-        """A page of a range with values; without them when they would not fit one message."""
+        """Read a page of keys. Values are left out if they don't fit in one message."""
         try:
             return self._keys(page, has_values=True)
         except TooLarge:
@@ -66,7 +66,8 @@ class Reader:
     def part(
         self, keys: KeyRange, limit: int, revision: int = 0, *, has_values: bool = False
     ) -> Part:
-        """The first keys of a range: at most `limit`, fewer where those do not fit one message."""
+        """Read the first keys of a range: at most `limit`, or fewer if they don't fit in one
+        message."""
         while True:
             try:
                 return self._part(keys, limit, revision, has_values=has_values)
@@ -119,8 +120,8 @@ class Reader:
         return found, answer.header.revision
 
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]:
-        """Several keys as of one revision, in one read-only txn (spec/kv.md T6); in more where
-        they would not fit one message."""
+        """Read several keys at one revision in a read-only transaction (spec/kv.md T6). It is split
+        if the response is too large."""
         reads = [
             rpc_pb2.RequestOp(
                 request_range=rpc_pb2.RangeRequest(
@@ -140,18 +141,20 @@ class Reader:
         return [conversion.key(kvs[0], has_value=True) if kvs else None for kvs in found]
 
     def newest_revision(self, keys: KeyRange) -> int:
-        """The store's newest revision, asked over a range the connection may read. The header of
-        MemberList would say 0."""
+        """Return the store's newest revision. It reads from `keys`, which the connection must be
+        allowed to read; the header of MemberList has no revision."""
         request = rpc_pb2.RangeRequest(key=keys.start, count_only=True)
         return int(self._range(request).header.revision)
 
     def history(self, keys: KeyRange, *, start: int, until: int, known_last: int = 0) -> History:
-        """The newest events from `start` to `until`. `known_last`: no later one exists."""
+        """Return the newest events from revision `start` to `until`. `known_last`, if given, is the
+        revision of the range's last event."""
         scan = Scan(self._client, keys, start=start, until=until, known_last=known_last)
         return scan.newest()
 
     def scan(self, keys: KeyRange, *, start: int, until: int, seconds: float | None = None) -> Scan:
-        """Like `history`, but event by event, for callers that don't keep all of them."""
+        """Return an iterator over the events of a range, for callers that don't keep all of
+        them."""
         return Scan(self._client, keys, start=start, until=until, seconds=seconds)
 
     def retained(self, keys: KeyRange) -> tuple[int, int]:
@@ -165,8 +168,8 @@ class Reader:
     def feed(
         self, starts: Iterable[tuple[KeyRange, int]], *, puts: bool, deletes: bool, **wanted: Any
     ) -> Feed:
-        """A live watch of ranges, each from its revision on; `wanted` as `Feed` takes it. The
-        caller starts and closes it."""
+        """Create a live watch of ranges, each with a start revision. `wanted` is passed to `Feed`.
+        The caller starts and closes it."""
         return feed_of(self._client, starts, puts=puts, deletes=deletes, **wanted)
 
     def lease_time(self, lease: int, *, has_keys: bool = False) -> LeaseTime:
@@ -177,8 +180,8 @@ class Reader:
         return LeaseTime(lease, answer.TTL, answer.grantedTTL, tuple(sorted(answer.keys)))
 
     def leases(self, skip: int, limit: int) -> LeaseList:
-        """A page of leases in the order of their ids, each with its keys. One that ended between
-        the list and the question is left out. Where keys may not be read, only the list is."""
+        """Read a page of leases with their keys, sorted by ID. Leases that have just expired are
+        left out; those whose keys may not be read are only counted."""
         answer = self._read(lambda stubs: stubs.lease.LeaseLeases, rpc_pb2.LeaseLeasesRequest())
         ids = sorted(lease.ID for lease in answer.leases)
         found: list[LeaseTime] = []
@@ -194,7 +197,8 @@ class Reader:
         return LeaseList(tuple(found), len(ids), unseen, why)
 
     def health(self) -> Health:
-        """Ask all members. An unresponsive one delays only the first call."""
+        """Poll all members and diagnose the cluster. An unresponsive member delays only the first
+        call."""
         observation = clients.observer_of(self.cluster).observe(STATUS_SECONDS)
         ends = certificates.ends(observation.members)
         return diagnose(replace(observation, certificate_ends=ends))

@@ -1,7 +1,7 @@
-"""The newest changes of a range, found quickly however much else is written.
+"""Finds the newest changes of a range quickly, even in a busy cluster.
 
-The store is read backwards in windows that grow until the page is full. Where that would take too
-long, the keys of the range say when each of them changed last.
+The history is read backwards in growing windows until the page is full. If that takes too long, the
+page is filled with the keys that have the highest mod_revision.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ CHANGES_WANTED = 100
 FIRST_WINDOW_REVISIONS = 100
 WINDOW_GROWTH = 4
 SEARCH_SECONDS = 0.7
-"""No further part of the history is read after this time."""
+"""The time limit for starting to read another window of the history."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecentChanges:
-    """`events`: all changes from revision `start` on, newest first. `older`: keys that changed last
-    before that, newest first; empty if the events fill the page."""
+    """The recent changes of a range. `events`: all changes from revision `start` on, newest first.
+    `older`: keys that changed last before that, newest first; empty if the events fill the page."""
 
     events: tuple[Event, ...]
     start: int
@@ -55,7 +55,8 @@ def recent_changes(reader: Reader, keys: KeyRange, *, compacted: int, until: int
 
 @dataclass(slots=True)
 class KeyChanges:
-    """The changes of one key on the page, newest first. `last` stands for a key of `older`."""
+    """The changes of one key, newest first. `last` is the current key if none of its events were
+    read."""
 
     key: bytes
     events: list[Event] = field(default_factory=list)
@@ -74,7 +75,7 @@ class KeyChanges:
 
 
 def grouped(found: RecentChanges) -> list[KeyChanges]:
-    """By key, the key that changed last first."""
+    """Group the changes by key, the most recently changed key first."""
     groups: dict[bytes, KeyChanges] = {}
     for event in found.events:
         groups.setdefault(event.key, KeyChanges(event.key)).events.append(event)

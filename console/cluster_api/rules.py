@@ -17,7 +17,7 @@ from kvserver.rules.checker import CheckAborted, RuleChecker
 from kvserver.rules.rule import Rule, check_rule, parse_rule
 
 CHECK_SECONDS_MAX = 5.0
-"""After this time a page leaves out the remaining rules."""
+"""The time limit for checking rules; the remaining ones are left out."""
 
 _checker = RuleChecker()
 atexit.register(_checker.stop)
@@ -25,7 +25,7 @@ atexit.register(_checker.stop)
 
 @dataclass(frozen=True, slots=True)
 class PrefixRule:
-    """`limits`: what it demands, in words."""
+    """A prefix rule as pages show it. `limits` describes its requirements."""
 
     key: bytes
     limits: str

@@ -1,4 +1,4 @@
-"""A member's snapshot as a stream, verified on the way (spec/maintenance.md §6), and such files."""
+"""Downloads and verifies snapshots (spec/maintenance.md §6)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ class SnapshotStream(SnapshotDownload):
     def __init__(self, reader: Reader, member: Member) -> None:
         endpoint = Endpoint.parse(member.reached_at)
         self.revision = verify_member(reader, endpoint, member).revision
-        """The member's revision just before; the snapshot has this one or a later one."""
+        """The member's revision just before the download; the snapshot has at least this
+        revision."""
         with cluster_errors():
             super().__init__(reader._client, endpoint, SNAPSHOT_SECONDS_MAX)
 

@@ -1,4 +1,4 @@
-"""Transactions on the wire."""
+"""Converts transaction responses to records."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from kvserver.proto import rpc_pb2
 
 PAGE_KEYS_MAX = 1_000
 PAGE_BYTES_TARGET = 4 * 1024 * 1024
-"""Aimed size of a page: less than the maximum of a gRPC message, and little work for a member."""
+"""The target size of a page: below the gRPC message limit, and little work for a member."""
 
 
 class Walk:

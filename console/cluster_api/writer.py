@@ -1,4 +1,4 @@
-"""A reader that may also write."""
+"""Write access to a cluster."""
 
 from __future__ import annotations
 
@@ -40,13 +40,14 @@ class Writer(Reader):
         return txn_result(txn, answer)
 
     def grant_lease(self, seconds: int, lease: int = 0) -> LeaseTime:
-        """A new lease; the cluster may grant more than was asked for (spec/lease.md G4)."""
+        """Grant a lease. Its TTL may be longer than requested (spec/lease.md G4)."""
         request = rpc_pb2.LeaseGrantRequest(TTL=seconds, ID=lease)
         answer = self._write(lambda stubs: stubs.lease.LeaseGrant, request)
         return LeaseTime(answer.ID, answer.TTL, answer.TTL)
 
     def keep_lease_alive(self, lease: int) -> LeaseTime:
-        """Once. A lease that has ended answers with 0 seconds (K3), here -1 as everywhere."""
+        """Renew a lease once. If it has expired, the server returns 0 seconds (spec/lease.md K3),
+        which is converted to -1."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
         with cluster_errors():
             answer = self._client.write_once(
@@ -55,7 +56,7 @@ class Writer(Reader):
         return LeaseTime(lease, answer.TTL or -1, answer.TTL)
 
     def revoke_lease(self, lease: int) -> int:
-        """End it now, and every key attached to it. The revision afterwards."""
+        """Revoke a lease, which deletes its keys, and return the new revision."""
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         return int(self._write(lambda stubs: stubs.lease.LeaseRevoke, request).header.revision)
 

@@ -51,7 +51,7 @@ class Command(str):
         return command
 
     def under(self, comment: str) -> Command:
-        """The same with a line of comment before it."""
+        """Return this command with a comment line above it."""
         texts = (f"# {comment}\n{text}" for text in (self, self.without_values))
         text, without_values = texts
         return Command(text, self.calls, self.endpoint, self.user, without_values)

@@ -77,7 +77,7 @@ class Unquoted(str):
 
 @dataclass(frozen=True, slots=True)
 class Etcdctl:
-    """The beginning of all command lines: the endpoints and the user."""
+    """Builds etcdctl commands for the given endpoints and user."""
 
     endpoints: tuple[str, ...]
     user: str = ""
@@ -85,8 +85,8 @@ class Etcdctl:
     def line(
         self, name: str, *operands: str | bytes | int, body: Body | None = None, **flags: Flag
     ) -> Command:
-        """The subcommand `name` in all forms. A number is the ID of a lease or a member. `body`
-        has the fields of the gateway's request that ROUTES and FLAG_FIELDS don't give."""
+        """Build the subcommand `name` and its JSON gateway call. An integer operand is a lease or
+        member ID. `body` has the request fields that ROUTES and FLAG_FIELDS don't provide."""
         texts = [f"{operand:x}" if isinstance(operand, int) else operand for operand in operands]
         data = [text.encode() if isinstance(text, str) else text for text in texts]
         if any(b"\0" in word for word in data):
@@ -119,11 +119,11 @@ class Etcdctl:
         return self._command(" ".join([self._start(), *words]), calls)
 
     def at(self, endpoint: str) -> Etcdctl:
-        """The same, asking one member only."""
+        """Return a builder for commands to this endpoint only."""
         return Etcdctl((endpoint,), self.user)
 
     def get(self, key: bytes, revision: int = 0, *, consistency: str = "") -> Command:
-        """`consistency` is l, s, or empty for etcdctl's default."""
+        """Build a get command. `consistency` is "l", "s", or empty for etcdctl's default."""
         call = range_call(key, revision=revision, is_serializable=consistency == "s")
         return self._get(key, _read_flags(revision, consistency), call)
 
@@ -144,11 +144,11 @@ class Etcdctl:
         return self._words([f"txn <<'END'\n\n{line}\n\n\nEND"], call)
 
     def watch(self, keys: KeyRange, revision: int = 0) -> Command:
-        """A watch that goes on until it is interrupted. A range with NUL bytes, which no shell
-        word carries, is typed into `etcdctl watch -i`."""
+        """Build a watch command. A range with NUL bytes can't be a shell argument, so it is passed
+        to `etcdctl watch -i` on standard input."""
         call = watch_call(keys, revision)
         rev = [f"--rev={revision}"] if revision else []
-        if keys.is_everything:  # etcdctl takes "" for the first key there can be
+        if keys.is_everything:  # etcdctl treats "" as the lowest key
             return self._words(["watch", *rev, "--prev-kv", "--prefix", "''"], call)
         flags = [*rev, "--prev-kv"]
         if not keys.has_end:
@@ -253,7 +253,7 @@ def _word(text: str | bytes) -> str:
 
 
 def shell_word(data: bytes) -> str:
-    """One word of a bash command that is exactly these bytes, none of them NUL."""
+    """Quote bytes as one bash argument. They must not contain NUL."""
     if BARE.match(data):
         return data.decode()
     if is_plain(data) or data in (b"", b" "):
@@ -262,10 +262,10 @@ def shell_word(data: bytes) -> str:
 
 
 def go_string(data: bytes) -> str:
-    """A Go string literal: byte text's escapes are Go's too, line ends read better as such."""
+    """Quote bytes as a Go string literal."""
     return '"' + GO_ESCAPES.sub(lambda found: GO_NAMES[found[0]], show(data)) + '"'
 
 
 def _dashes(*operands: bytes) -> tuple[str, ...]:
-    """Separates flags from operands that begin with a dash."""
+    """Return the separator `--` if an operand begins with a dash."""
     return ("--",) if any(data.startswith(b"-") for data in operands) else ()

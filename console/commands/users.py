@@ -14,7 +14,7 @@ PASSWORD: Body = {"password": "..."}
 def add_user(ctl: Etcdctl, name: str, *, has_password: bool) -> Command:
     if not has_password:
         return ctl.line("user add", name, body={"options": {"no_password": True}}, no_password=True)
-    # etcdctl takes a name with a colon for name:password, unless this flag is given.
+    # Without this flag, etcdctl parses a name with a colon as name:password.
     variable = ":" in name and Unquoted('"$PASSWORD"')
     return ctl.line("user add", name, body=PASSWORD, new_user_password=variable)
 
@@ -40,6 +40,6 @@ def _range(permission: Permission) -> tuple[list[bytes], dict[str, Flag], Body]:
     fields: Body = {"key": key} | ({"range_end": end} if end else {})
     shape = shape_of(key, end)
     if key == FROM_NUL and shape == "all":
-        return [b""], {"prefix": True}, fields  # etcdctl takes "" for the lowest key
+        return [b""], {"prefix": True}, fields  # etcdctl treats "" as the lowest key
     keys = [key, end] if end and shape not in ("prefix", "from") else [key]
     return keys, {"prefix": shape == "prefix", "from_key": shape == "from"}, fields

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def bytesize(size: int | None) -> str:
-    """1536 → 1.5 KiB. A no-break space, so that number and unit stay together."""
+    """Format a size with a no-break space before the unit: 1536 → 1.5 KiB."""
     if size is None:
         return "–"
     if size < 1024:

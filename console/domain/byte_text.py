@@ -10,8 +10,8 @@ import unicodedata
 
 from kvserver.client.key_ranges import KeyRange, prefix_end
 
-# Letters and digits of every script, marks, punctuation, symbols: things with a shape of their
-# own. Controls, bidirectional overrides, zero-width, private and unassigned ones have none.
+# The Unicode categories of visible characters: letters, marks, numbers, punctuation and symbols.
+# Control, bidirectional, zero-width, private and unassigned characters are escaped.
 VISIBLE = frozenset("LMNPS")
 ESCAPE = re.compile(r"\\(?:x([0-9a-fA-F]{2})|(\\))|(\\)")
 
@@ -32,10 +32,10 @@ def describe_range(keys: KeyRange) -> str:
 
 
 def show(data: bytes) -> str:
-    """The one writing of these bytes."""
+    """Convert bytes to text, escaping everything that is not visible UTF-8."""
     # Invalid UTF-8 becomes surrogates, which are not visible and so are escaped.
     text = "".join(map(_shown, data.decode(errors="surrogateescape")))
-    # Blanks at an end would be lost on screen and in a search box.
+    # Leading and trailing spaces would be lost on screen and in a search field.
     if text.startswith(" "):
         text = r"\x20" + text[1:]
     if text.endswith(" "):
@@ -44,7 +44,7 @@ def show(data: bytes) -> str:
 
 
 def parse(text: str) -> bytes:
-    """The bytes a writing means. ValueError on a backslash that starts no escape."""
+    """Convert the output of `show` back to bytes. Raises ValueError for an invalid escape."""
     parts: list[bytes] = []
     end = 0
     for found in ESCAPE.finditer(text):
@@ -58,7 +58,7 @@ def parse(text: str) -> bytes:
 
 
 def is_plain(data: bytes) -> bool:
-    """True when the bytes are UTF-8 text and shown as they are."""
+    """Whether the bytes are UTF-8 text that needs no escapes."""
     try:
         return show(data) == data.decode()
     except UnicodeDecodeError:

@@ -9,6 +9,6 @@ FORM = re.compile(r"(\d{1,10})\s*([smhd]?)", re.ASCII)
 
 
 def parse_seconds(text: str) -> int:
-    """0 for a text that is no duration."""
+    """Convert a duration to seconds. Returns 0 if the text is invalid."""
     found = FORM.fullmatch(text.strip().lower())
     return int(found[1]) * UNITS[found[2]] if found else 0

@@ -32,5 +32,5 @@ class Page:
         return self.range.start if self.last_key is None else after(self.last_key)
 
     def following(self, last_key: bytes, shown: int, revision: int) -> Page:
-        """The page behind one that showed `shown` keys up to `last_key` at `revision`."""
+        """Return the next page, given that this one showed `shown` keys up to `last_key`."""
         return Page(self.range, last_key, self.revision or revision, self.seen + shown)

@@ -14,7 +14,7 @@ INT64_MAX = 2**63 - 1
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """One key at one revision. `value` is None where only keys were asked for."""
+    """One key at one revision. `value` is None if only keys were requested."""
 
     key: bytes
     value: bytes | None
@@ -67,13 +67,13 @@ ReadPart = Callable[[KeyRange, int, int], Part]
 
 @dataclass(frozen=True, slots=True)
 class LeaseTime:
-    """`remaining_seconds` below 0: the lease is gone."""
+    """The TTL of a lease. `remaining_seconds` is negative if the lease no longer exists."""
 
     id: int
     remaining_seconds: int
     granted_seconds: int
     keys: tuple[bytes, ...] = ()
-    """Attached keys in order, where they were asked for."""
+    """The attached keys in order, if they were requested."""
 
     @property
     def id_hex(self) -> str:
@@ -86,7 +86,8 @@ class LeaseTime:
 
 @dataclass(frozen=True, slots=True)
 class LeaseList:
-    """A page of leases. `total` counts all; `unseen` of this page could not be asked for."""
+    """A page of leases. `total` counts all leases, `unseen` those of this page that may not be
+    read."""
 
     leases: tuple[LeaseTime, ...]
     total: int

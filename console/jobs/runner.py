@@ -40,9 +40,9 @@ def launch(job: Job) -> threading.Thread:
 
 
 def launch_and_wait(job: Job) -> None:
-    """The same, and wait briefly, so that the next page shows the result of a quick job."""
+    """Start the job and wait briefly, so that the next page shows the result of a quick job."""
     thread = launch(job)
-    if thread is not None:  # a launch of its own kind, in tests
+    if thread is not None:  # tests replace `launch`
         thread.join(WAIT_SECONDS)
 
 

@@ -69,7 +69,7 @@ def start_due_snapshots(at: datetime | None = None) -> list[Job]:
 def start_snapshot(
     cluster: Cluster, account: Account | None, *, address: str = "", is_scheduled: bool = False
 ) -> Job:
-    """Raises Busy while another one is being saved."""
+    """Start a job that saves a snapshot. Raises Busy if one is already being saved."""
     job = create_for(cluster, account, Job.Kind.SNAPSHOT, snapshot_job.stages(), address=address)
     if is_scheduled:
         job.account_name = snapshot_job.SCHEDULE

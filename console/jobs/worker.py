@@ -26,7 +26,7 @@ from console.models import Account, Cluster, Job
 
 HEARTBEAT_SECONDS = 3.0
 SILENT_SECONDS_MAX = 30.0
-"""A running job without a heartbeat for this long has lost its console process."""
+"""The time without a heartbeat after which a running job counts as interrupted."""
 
 PROGRESS_SECONDS = 0.5
 """Interval in which a counting step stores its progress."""
@@ -40,7 +40,7 @@ LANES = {
     Job.Kind.IMPORT: Job.Lane.KEYS,
     Job.Kind.REWIND: Job.Lane.KEYS,
 }
-"""Every other kind changes members."""
+"""The lane of each kind of job. Other kinds use the lane `MEMBERS`."""
 
 READS_ONLY = frozenset({Job.Kind.SIZES, Job.Kind.SNAPSHOT, Job.Kind.OPEN, Job.Kind.COMPARE})
 """Kinds that change nothing on the cluster: a read-only connection allows them."""
@@ -77,7 +77,7 @@ class Busy(Exception):
 
 
 def create(request: Any, kind: str, steps: list[Step], **fields: Any) -> Job:
-    """`create_for` the cluster, the account and the address of a request."""
+    """Create a job for the cluster, account and address of a request. Raises `Busy`."""
     address = client_address(request)
     return create_for(request.cluster, request.user, kind, steps, address=address, **fields)
 
@@ -85,7 +85,7 @@ def create(request: Any, kind: str, steps: list[Step], **fields: Any) -> Job:
 def create_for(
     cluster: Cluster, account: Account | None, kind: str, steps: list[Step], **fields: Any
 ) -> Job:
-    """The row of a job that is about to run, with more `fields` of `Job`. Raises `Busy`."""
+    """Create the row of a new job. `fields` are passed to `Job`. Raises `Busy`."""
     mark_interrupted(older_than_seconds=SILENT_SECONDS_MAX)
     try:
         with transaction.atomic():
@@ -104,7 +104,7 @@ def create_for(
 
 
 def stage(name: str, identity: str) -> Step:
-    """A step that counts."""
+    """Create a waiting step with a progress counter."""
     return {
         "id": identity,
         "member": name,
@@ -119,8 +119,8 @@ def stage(name: str, identity: str) -> Step:
 
 
 def mark_interrupted(older_than_seconds: float = 0) -> int:
-    """Marks jobs that can't be running any more. When the console starts, these are all running
-    jobs."""
+    """Mark running jobs with a heartbeat older than `older_than_seconds` as interrupted, and return
+    their number."""
     limit = now() - timedelta(seconds=older_than_seconds)
     jobs = list(Job.objects.filter(state=Job.State.RUNNING, heartbeat_at__lte=limit))
     for job in jobs:
@@ -153,7 +153,7 @@ def close(job: Job, state: str, detail: str) -> None:
 
 
 class Worker:
-    """The common part of all kinds of jobs. Owned by its thread."""
+    """The base class of all jobs. An instance is only used by the job's thread."""
 
     needs: ClassVar[Role] = Role.OPERATOR
     aborted_text: ClassVar[str] = "Stopped as asked."
@@ -206,7 +206,7 @@ class Worker:
         self.save()
 
     def with_heartbeat(self, call: Callable[..., Any], *args: Any) -> Any:
-        """The call's result, with heartbeats while it takes its time."""
+        """Run `call` in another thread and return its result, saving heartbeats meanwhile."""
         with ThreadPoolExecutor(1) as pool:
             future = pool.submit(call, *args)
             while True:

@@ -1,8 +1,8 @@
-"""When a revision was written, and by whom.
+"""Determines when a revision was written, and by whom.
 
-A change by this console has its time and its account in the audit log. Keydeck's members record
-time, user and address of all others. For etcd's, the samples around a change tell the time to about
-ten seconds, and the author is a client.
+The audit log has the time and account of changes made through this console. Keydeck's members
+record the time, user and address of all others. For etcd, the samples give the time to about ten
+seconds, and the author is unknown.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ REFRESH_SECONDS = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """`author` is an account of the console, or the user or address of another client; empty if
-    nothing is known of it."""
+    """The time and author of a revision. `author` is a console account, or the user or address of
+    another client; it is empty if unknown."""
 
     at: datetime
     author: str = ""
     is_older: bool = False
-    """The change is older than `at`, the console's first sample."""
+    """Whether the change happened before `at`, the time of the console's first sample."""
 
     @property
     def is_today(self) -> bool:
@@ -68,7 +68,7 @@ class Timeline:
             self._read_at = time.monotonic()
 
     def _add(self, end: int, revision: int) -> None:
-        # A restored cluster has lower revisions: what was seen above them is no longer part of it.
+        # A restored cluster has a lower revision; forget the higher ones.
         while self._revisions and self._revisions[-1] > revision:
             self._revisions.pop()
             self._ends.pop()
@@ -77,7 +77,7 @@ class Timeline:
             self._ends.append(end)
 
     def change(self, revision: int) -> Change:
-        """At the end of the sample that saw the revision first."""
+        """Estimate a revision's time as the end of the first sample that contains it."""
         with self._lock:
             index = bisect_left(self._revisions, revision)
             if index == len(self._revisions):
@@ -90,7 +90,7 @@ _timelines: dict[int, Timeline] = {}
 
 
 def changes_of(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Change]:
-    """What is known of each revision."""
+    """Return the time and, if known, the author of each revision."""
     wanted = set(revisions)
     timeline = _timelines.setdefault(cluster.pk, Timeline())
     timeline.read(cluster)

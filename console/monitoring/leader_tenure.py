@@ -13,8 +13,11 @@ HOUR, DAY = 3600, 24 * 3600
 
 
 def leader_tenure(cluster: Cluster, health: Health, now: float | None = None) -> str:
-    """Such as "for 6 d", "for at least 3 h" where the console came later than the leader, in the
-    first hour "since 13:20 UTC"; "" when it is not known. None changes more than once an hour."""
+    """Describe how long the leader has been leading, or return "" if that is unknown.
+
+    Examples: "since 13:20 UTC" in the first hour, then "for 6 d", or "for at least 3 h" if the
+    console didn't observe the election. The text changes at most once an hour.
+    """
     if health.leader is None:
         return ""
     change = LeaderChange.objects.filter(cluster=cluster).first()

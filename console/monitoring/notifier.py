@@ -1,4 +1,4 @@
-"""Reports a cluster's problem once it has lasted, and its end.
+"""Sends a notification when a cluster's problem persists, and another when it ends.
 
 The clusters are checked as often as they are sampled. Which problem was reported last is in the
 database, so that a restart or a second console on it reports nothing twice.
@@ -28,12 +28,12 @@ CHECKS_MIN = 3
 log = logging.getLogger(__name__)
 
 Send = Callable[[str, str, str], bool]
-"""(address, title, text) → whether the message was accepted."""
+"""Sends (address, title, text) and returns whether the message was accepted."""
 
 
 def send(address: str, title: str, text: str) -> bool:
     """Send a message. `address` is a URL of the library apprise: https://appriseit.com/services/"""
-    from apprise import Apprise  # half a second, which only those pay who use it
+    from apprise import Apprise  # takes half a second, so only imported when needed
 
     service = Apprise()
     return bool(service.add(address) and service.notify(title=title, body=text))
@@ -44,7 +44,8 @@ class Notifier:
         self._send = send
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="notify")
         self._seen: dict[int, tuple[str, int]] = {}
-        """The newest problem of each cluster, and the number of looks that found it."""
+        """The newest problem of each cluster, and the number of consecutive checks that found
+        it."""
 
     def __call__(self) -> None:
         targets = list(NotificationTarget.objects.all())
@@ -56,7 +57,8 @@ class Notifier:
                 self._pool.submit(self._notify, cluster, verdict, targets)
 
     def _should_report(self, cluster: Cluster, verdict: Verdict) -> bool:
-        """Whether this process is the one that reports a lasting change."""
+        """Whether a lasting change must be reported. With several consoles, it is true for only
+        one."""
         problem = verdict.title if verdict.severity is not Severity.OK else ""
         before, count = self._seen.get(cluster.pk, ("", 0))
         count = count + 1 if problem == before else 1
@@ -71,7 +73,8 @@ class Notifier:
     ) -> None:
         try:
             for target in targets:
-                # An end is reported to everybody: it may be that of a graver problem.
+                # Recovery is reported to all targets, because the problem may have had any
+                # severity.
                 if verdict.severity is Severity.OK or verdict.severity >= target.level_min:
                     self._deliver(target, *message(cluster, verdict, target.base_url))
         finally:
@@ -93,7 +96,7 @@ def notifications() -> Ticker:
 
 
 def message(cluster: Cluster, verdict: Verdict, base_url: str) -> tuple[str, str]:
-    """Title and text, with a link to the page that helps."""
+    """Return the title and text of a notification, with a link to the relevant page."""
     path = reverse(verdict.page or "overview", args=[cluster.slug])
     query = f"?member={verdict.member}" if verdict.member else ""
     return f"{cluster.name}: {verdict.title}", f"{verdict.text}\n{base_url}{path}{query}"

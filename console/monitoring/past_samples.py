@@ -1,4 +1,4 @@
-"""Revisions and sizes of the past, from the console's samples (console/pages/charts)."""
+"""Reads past revisions and database sizes from the console's samples."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ FORECAST_DAYS = 7
 
 
 def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
-    """Words and the revision to compact at so that the last hours stay. Where nothing was sampled
-    just then, the sample before it: more stays than asked for, never less."""
+    """Return (label, revision) pairs for compactions that keep at least the last KEPT_HOURS hours
+    of history."""
     found = []
     for hours in KEPT_HOURS:
         before = int((now() - timedelta(hours=hours)).timestamp())
@@ -27,7 +27,8 @@ def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
 
 
 def sizes_in_use(cluster: Cluster) -> list[tuple[datetime, int]]:
-    """The largest member's bytes in use, at the first and the last sample of some days."""
+    """Return the largest size in use at the first and the last sample of the past FORECAST_DAYS
+    days."""
     since = int((now() - timedelta(days=FORECAST_DAYS)).timestamp())
     samples = Sample.objects.filter(cluster=cluster, is_up=True, second__gte=since)
     seconds = samples.order_by("second").values_list("second", flat=True)

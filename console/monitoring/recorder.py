@@ -41,8 +41,8 @@ class SamplingTask:
 
 
 def recorder() -> Ticker:
-    """Samples at multiples of the interval, so that the samples after a restart fit those before
-    it."""
+    """Return the ticker that samples all clusters. It runs at multiples of the interval, so that
+    samples stay aligned after a restart."""
     return Ticker("recorder", lambda: SAMPLE_SECONDS - time() % SAMPLE_SECONDS, SamplingTask())
 
 
@@ -63,17 +63,17 @@ def _read_health(cluster: Cluster) -> Health | None:
         disk_times.update(cluster, health)
         return health
     except Exception:
-        # A connection that cannot even be tried, for a secret that was lost: said on its pages.
+        # For example, a secret can't be decrypted. The connection's pages report that.
         return None
     finally:
         connections.close_all()
 
 
 def record(cluster: Cluster, health: Health, second: int) -> None:
-    """Rows of one sample, and the change of leader that it shows."""
+    """Store a sample of each member, and the leader change if there is one."""
     Sample.objects.bulk_create(_rows(cluster, health, second), ignore_conflicts=True)
     if health.leader is None:
-        return  # nobody leads or nobody says: the change is told when somebody does
+        return  # a change is recorded once a leader is known
     leader = health.leader.label
     last = LeaderChange.objects.filter(cluster=cluster).first()
     if last is None or last.after != leader:
@@ -86,7 +86,7 @@ def record(cluster: Cluster, health: Health, second: int) -> None:
 
 
 class DiskTimes:
-    """The latest histograms of each member; what they have grown by is the newest sample."""
+    """Computes the members' disk latencies from the difference between consecutive histograms."""
 
     def __init__(self) -> None:
         self._before: dict[tuple[int, str], Metrics] = {}

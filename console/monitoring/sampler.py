@@ -15,10 +15,10 @@ from kvserver.client.diagnosis import Health
 from kvserver.client.observation import Member
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
-"""Polls that a page waits for with a limit."""
+"""Threads for polls, so that a page can wait for them with a timeout."""
 
 SHARED_SECONDS = 1.0
-"""An answer this young serves the next who asks: fifty open tabs cost what one does."""
+"""How long a result is reused, so that many open pages cause only one poll."""
 
 
 LEADER_SECONDS = 0.8
@@ -26,8 +26,8 @@ LEADER_SECONDS = 0.8
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Health and, for each member by id, how long ago it last answered this console (None: not
-    since the console started). `taken_at` is a moment of the clock on the wall."""
+    """The result of polling a cluster. `seen_seconds` is the time since each member last responded,
+    by ID; None if it hasn't since the console started."""
 
     health: Health
     seen_seconds: dict[int, float | None]
@@ -46,8 +46,8 @@ class _Slot:
 
 
 class Sampler:
-    """Thread-safe. Remembers, per member, the last status it gave: a dead member's row shows
-    how long ago, and what it said then."""
+    """Polls clusters and caches the results; thread-safe. It keeps each member's last status, which
+    pages show while the member is down."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -77,8 +77,8 @@ class Sampler:
             return None
 
     def all_within(self, clusters: Sequence[Cluster], seconds: float) -> list[Snapshot | None]:
-        """The same for several clusters at once. Instead of one that takes longer, the state that
-        was seen last; None also for a connection that can't be tried."""
+        """Poll several clusters in parallel. For one that fails or takes longer than `seconds`,
+        return its last known state, or None."""
         polls = [_pool.submit(self.snapshot, cluster) for cluster in clusters]
         wait(polls, seconds)
         return [
@@ -87,13 +87,13 @@ class Sampler:
         ]
 
     def latest(self, cluster: Cluster) -> Snapshot | None:
-        """The state seen last, without asking the members."""
+        """The last known state, without polling the members."""
         slot = self._slots.get((cluster.pk, cluster.user_name))
         return slot.snapshot if slot and slot.stamp == cluster.changed_at else None
 
     def check_leader(self, cluster: Cluster) -> None:
-        """Raises NoLeader if members answer but know none, before a call would wait for a quorum.
-        If no member answers quickly, the call itself reports the error."""
+        """Raise NoLeader if the members respond but have no leader, so that a call doesn't block.
+        If no member responds quickly, the call itself reports the error."""
         snapshot = self.within(cluster, LEADER_SECONDS)
         health = snapshot.health if snapshot else None
         if health and health.is_leaderless:
@@ -109,7 +109,7 @@ class Sampler:
                 raise NoLeader("UNAVAILABLE", "etcdserver: no leader", "")
 
     def forget(self, cluster: Cluster) -> None:
-        """The next poll reads the member list again, because it was just changed."""
+        """Discard the cached result, for example after a membership change."""
         with self._lock:
             slot = self._slots.get((cluster.pk, cluster.user_name))
         if slot:

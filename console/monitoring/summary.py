@@ -99,7 +99,7 @@ def verdict_of(snapshot: Snapshot | None) -> Verdict:
 
 
 def _writes(clusters: Sequence[Cluster]) -> dict[int, Writes]:
-    """From the samples of the last hour."""
+    """Compute each cluster's write rate from the samples of the last hour."""
     until = int(time()) // SLOT_SECONDS
     first = until - HOUR_SECONDS // SLOT_SECONDS
     rows = (

@@ -16,7 +16,7 @@ COARSE_SECONDS = 300
 FINE_KEPT_SECONDS = 24 * 3600
 COARSE_KEPT_SECONDS = 90 * 24 * 3600
 SLOTS_PER_TRANSACTION = 200
-"""Five-minute slots thinned in one transaction: the database is not held for long."""
+"""The number of five-minute slots per transaction, which keeps database locks short."""
 MAXIMA = (
     *("name", "db_size_bytes", "db_in_use_bytes", "db_quota_bytes", "revision", "applied_lag"),
     *("round_trip_ms", "fsync_ms", "commit_ms", "apply_ms"),
@@ -47,7 +47,7 @@ def _thin_span(first: int, until: int) -> int:
             second=group["slot"] * COARSE_SECONDS,
             grain_seconds=COARSE_SECONDS,
             member=group["member"],
-            # Down for most of it is down; led for most of it is the leader.
+            # A member counts as down, or as the leader, if it was so in most samples.
             is_up=2 * group["up"] >= group["count"],
             is_leader=2 * group["led"] > group["count"],
             **{name: group[name] for name in MAXIMA},
@@ -60,8 +60,8 @@ def _thin_span(first: int, until: int) -> int:
 
 
 def by_slot(samples: QuerySet[Sample], slot_seconds: int) -> Iterable[Mapping[str, Any]]:
-    """The `MAXIMA` of each member in each slot, oldest first. Of its `count` samples, it was `up`
-    in some and `led` in some."""
+    """Aggregate samples by member and slot, oldest first. Each row has the `MAXIMA`, the `count` of
+    samples, and in how many the member was `up` and `led` the cluster."""
     return (
         samples.annotate(slot=F("second") / slot_seconds)
         .values("cluster", "slot", "member")

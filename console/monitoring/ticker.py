@@ -14,8 +14,8 @@ log = logging.getLogger(__name__)
 
 
 class Ticker:
-    """`seconds` says how long to wait for the next turn. What a turn raises is logged, and the
-    next one tries again: a database that is locked or away for a moment ends nothing."""
+    """Runs a task periodically in a thread. `seconds` returns the delay before the next run.
+    Exceptions are logged and don't stop the ticker."""
 
     def __init__(self, name: str, seconds: Callable[[], float], task: Callable[[], None]) -> None:
         self._name = name

@@ -25,8 +25,8 @@ class NoRevisionAtTime(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RevisionAtTime:
-    """At `requested` the store was at `revision` or later, but not beyond `latest`. `seen_at`: when
-    the console had last seen it by then."""
+    """The range of revisions, from `revision` to `latest`, that the store may have had at the time
+    `requested`. `seen_at` is the end of the last sample before that time."""
 
     requested: datetime
     revision: int
@@ -53,7 +53,8 @@ class RevisionAtTime:
 def revision_at_time(
     cluster: Cluster, requested: datetime, now: datetime, *, newest: int, compacted: int
 ) -> RevisionAtTime:
-    """`newest` and `compacted`: the window the store keeps now. Raises NoRevisionAtTime."""
+    """Find the revision that the store had at a given time. `newest` and `compacted` are its
+    current and its compact revision. Raises NoRevisionAtTime."""
     if requested > now:
         raise NoRevisionAtTime(f"{utc_text(requested)} has not come yet: it is {utc_text(now)}.")
     samples = _samples(cluster)
@@ -80,7 +81,7 @@ def revision_at_time(
 
 
 def _ended_by(cluster: Cluster, second: int) -> Sample | None:
-    """The newest sample that was complete by then. A thinned sample has the highest revision of its
+    """The newest sample that ended by `second`. A thinned sample has the highest revision of its
     interval, which may have been reached at the very end."""
     found = None
     for grain in set(_samples(cluster).values_list("grain_seconds", flat=True).distinct()):
@@ -97,8 +98,8 @@ def _kept_since(cluster: Cluster, compacted: int) -> str:
 
 
 def when(cluster: Cluster, revision: int) -> tuple[datetime | None, datetime] | None:
-    """The two samples between which the store reached a revision; None if there are none. The first
-    is None if the console had no earlier sample."""
+    """The times between which the store reached a revision; None if no sample contains it. The
+    first time is None if there is no earlier sample."""
     samples = _samples(cluster)
     reached = samples.filter(revision__gte=revision).order_by("second").first()
     if reached is None:

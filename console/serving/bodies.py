@@ -23,17 +23,17 @@ from console.web.live import account_of, admit
 
 MIB = 2**20
 ANONYMOUS_BYTES_MAX = 64 * 1024
-"""The sign-in form and the choice of a theme."""
+"""The maximum body size without a session; enough for the sign-in and theme forms."""
 
 BODY_BYTES_MAX = 80 * MIB
-"""Of every form: an imported file may have 64 MiB."""
+"""The maximum body size with a session; enough for an import file of 64 MiB."""
 
 UPLOADS = "/maintenance/snapshots/upload"
 FORM_BYTES = 64 * 1024
 """Size of a form in addition to the uploaded file."""
 
 UPLOADS_AT_ONCE = 2
-"""All bodies together are bounded by what this many uploads of the largest size need."""
+"""The limit for all request bodies together, as a number of uploads of the maximum size."""
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ def bytes_max(path: str, session_key: str | None) -> int:
 
 
 class Discarded(io.RawIOBase):
-    """Takes everything and keeps nothing."""
+    """A file object that discards everything written to it."""
 
     def write(self, data: Any) -> int:
         return len(data)
@@ -78,7 +78,7 @@ class BodyRequest(WebRequest):
 
     held_bytes = 0
     bytes_max: int | None = None
-    """None while the session is looked up. Reading is paused then."""
+    """The maximum size of this body. None while the session is looked up and reading is paused."""
 
     refusal: Refusal | None = None
     content: Any
@@ -108,7 +108,7 @@ class BodyRequest(WebRequest):
             found = await find(path, session_key)
         except Exception:
             log.exception("the session of a large request could not be looked up")
-        if self.kept_body is None:  # a short one may have arrived whole before reading paused
+        if self.kept_body is None:  # a short body may be complete before reading pauses
             self.bytes_max = found
             self._check()
         reading.resumeProducing()

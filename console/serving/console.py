@@ -23,8 +23,8 @@ def serve(
     first_password: Callable[[str], None],
     ready: Callable[[], None],
 ) -> None:
-    """Runs until SIGINT or SIGTERM. The first cluster has this name and these endpoints.
-    `first_password` is told the password of a new database's admin."""
+    """Run the console until SIGINT or SIGTERM. `name` and `endpoints` describe the first cluster.
+    `first_password` is called with the admin's password if the database is new."""
     migrate()
     mark_interrupted()
     discard_unfinished()
@@ -56,7 +56,7 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
         application=application,
         endpoints=build_endpoint_description_strings(host=host, port=port),
         server_name="keydeck",
-        # Daphne would say so before the reactor handles signals.
+        # daphne would call `ready` before the reactor handles signals.
         ready_callable=lambda: reactor.callWhenRunning(ready),
         websocket_handshake_timeout=10,
         websocket_max_message_size=MESSAGE_BYTES_MAX,

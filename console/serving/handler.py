@@ -22,7 +22,7 @@ class _Received:
 
 
 class Handler(ASGIHandler):
-    """Django's, but for where the body comes from."""
+    """Django's ASGI handler, changed to read the request body from an existing file."""
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         file = scope.pop(SCOPE_KEY, None)
@@ -31,7 +31,7 @@ class Handler(ASGIHandler):
     async def read_body(self, receive: Any) -> Any:
         if not isinstance(receive, _Received):
             return await super().read_body(receive)
-        message = await receive()  # daphne's own, of an empty body
+        message = await receive()  # daphne's message, with an empty body
         if message["type"] == "http.disconnect":
             receive.file.close()
             raise RequestAborted

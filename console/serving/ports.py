@@ -1,4 +1,4 @@
-"""Is a port free? Asked before anything starts, so that the answer is one clear line."""
+"""Checks ports before anything starts, so that a conflict gets a clear error message."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ class ConsoleServer(Server):
 
     @http_factory.setter
     def http_factory(self, factory: HTTPFactory) -> None:
-        """daphne makes one while it starts; ours takes its place."""
+        """Use a `BodyFactory` instead of the factory that daphne creates at its start."""
         self._http_factory = BodyFactory(self)
 
     def create_application(self, protocol: Any, scope: Any) -> Any:

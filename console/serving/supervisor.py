@@ -31,7 +31,7 @@ PORTS_APART = 10
 
 
 class ChildFailed(Exception):
-    """A process that didn't start, or the last member has ended; the text says how."""
+    """A child process failed to start, or the last member has exited."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +55,8 @@ class LocalMember:
 def local_members(
     data_dir: Path, count: int, client_port: int, peer_port: int
 ) -> list[LocalMember]:
-    """One member alone keeps what `data_dir`/member holds; several are another cluster, whose
-    ports lie ten apart."""
+    """Return the members to start. A single member uses `data_dir`/member. Several members form a
+    separate cluster, with ports ten apart."""
     if count == 1:
         return [LocalMember(NAME, data_dir / "member", client_port, peer_port)]
     return [
@@ -71,7 +71,8 @@ def local_members(
 
 
 def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[str]:
-    """KEYDECK_MEMBER_COMMAND may name another etcd-compatible program with etcd's flags."""
+    """The command that starts a member. KEYDECK_MEMBER_COMMAND can name another program that
+    accepts etcd's flags."""
     program = os.environ.get("KEYDECK_MEMBER_COMMAND")
     initial = ",".join(f"{other.name}={other.peer_url}" for other in cluster)
     return [
@@ -105,7 +106,8 @@ class Child:
         )
 
     def wait_ready(self, seconds_max: float) -> None:
-        """Return when it accepts clients. Raises ChildFailed when it ends before that."""
+        """Wait until the process accepts clients. Raises ChildFailed if it exits or times out
+        first."""
         deadline = time.monotonic() + seconds_max
         while not accepts(*self._address):
             code = self.status()
@@ -122,12 +124,12 @@ class Child:
         return self._process.poll()
 
     def terminate(self) -> None:
-        """SIGTERM."""
+        """Send SIGTERM without waiting."""
         if self._process is not None and self._process.poll() is None:
             self._process.terminate()
 
     def stop(self) -> None:
-        """SIGTERM, wait; SIGKILL for one that does not listen."""
+        """Send SIGTERM and wait. Kill the process if it doesn't exit in time."""
         process = self._process
         self.terminate()
         if process is None or process.poll() is not None:
@@ -140,8 +142,8 @@ class Child:
 
 
 def start_compiler() -> subprocess.Popen[bytes] | None:
-    """Compile the server's busiest modules in the background. Members use them from the next start
-    on, and run the sources until then. Not if somebody has decided which of them to run."""
+    """Compile the server's busiest modules in the background; members use them from their next
+    start. Does nothing if KEYDECK_COMPILED or KEYDECK_MEMBER_COMMAND is set."""
     if os.environ.get("KEYDECK_COMPILED") or os.environ.get("KEYDECK_MEMBER_COMMAND"):
         return None
 
@@ -160,7 +162,7 @@ def start_compiler() -> subprocess.Popen[bytes] | None:
 
 
 class Supervisor:
-    """The members of one cluster and the console over them."""
+    """Starts, monitors and stops the members of one cluster and their console."""
 
     def __init__(
         self, cluster: Sequence[LocalMember], console: Child, report: Callable[[str], None]
@@ -222,6 +224,6 @@ def _name(member: LocalMember, cluster: Sequence[LocalMember]) -> str:
 
 
 def _die_with_parent() -> None:
-    """In the child, before exec: SIGTERM when the thread that started it is gone. Linux only."""
+    """Have Linux send SIGTERM to this process when its parent thread exits. Called before exec."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

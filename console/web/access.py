@@ -105,13 +105,14 @@ def _with_head(method: str) -> tuple[str, ...]:
 
 
 def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpResponse | None:
-    """None if the request may continue; its attributes are set then. Otherwise the response."""
+    """Check a request against a rule. Returns None and sets the request's attributes if it may
+    continue; otherwise returns a redirect or raises an error."""
     if rule.who is Who.ANYONE:
         return None
     account = request.user
     if not account.is_authenticated:
         if request.headers.get("HX-Request"):
-            # A fragment swapped for a login page would be a page within a page.
+            # htmx would insert the login page into the current page.
             return HttpResponse(status=401, headers={"HX-Refresh": "true"})
         return redirect_to_login(request.get_full_path())
     if account.must_change_password and not rule.before_password_change:
@@ -153,7 +154,7 @@ def enter_cluster(
 
 
 def to_etcd_sign_in(request: HttpRequest, slug: str) -> HttpResponse:
-    """The connection asks people for their own etcd credentials, and these are not known yet."""
+    """Redirect to the page on which a person enters their etcd credentials."""
     after = request.get_full_path() if request.method in {"GET", "HEAD"} else ""
     address = reverse("etcd_sign_in", args=[slug])
     if request.headers.get("HX-Request"):

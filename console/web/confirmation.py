@@ -8,6 +8,7 @@ WRONG_NAME = "This is not the cluster's name: nothing was done."
 
 
 def is_confirmed(request: ConsoleRequest) -> bool:
-    """On a production connection, the user has to type its name."""
+    """Whether a destructive action is confirmed. On a production cluster, the user must have typed
+    its name."""
     cluster = request.cluster
     return not cluster.is_production or request.POST.get("confirm", "").strip() == cluster.name

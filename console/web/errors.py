@@ -80,8 +80,8 @@ def attempt(tried: str, **context: Any) -> Iterator[None]:
 def cluster_error(
     request: HttpRequest, error: ClusterError, tried: str, **context: Any
 ) -> HttpResponse:
-    """Data for the error message of a page whose data could not be read. `tried` is the beginning
-    of a sentence."""
+    """Render the error page for a failed call to a cluster. `tried` is the beginning of a sentence
+    that names the action."""
     headline, status, explanation = STATES[type(error)]
     return render(
         request,
@@ -92,7 +92,7 @@ def cluster_error(
             "explanation": explanation,
             "error": error,
             "tried": tried,
-            # A write is not offered again by the same click: only a GET is retried.
+            # Only a GET gets a retry link, so that no write is repeated.
             "retry": request.get_full_path() if request.method in {"GET", "HEAD"} else None,
             "is_compacted": isinstance(error, Compacted),
             "is_denied": isinstance(error, Denied),
@@ -105,7 +105,7 @@ def cluster_error(
 
 
 def _stale_url(request: HttpRequest) -> str:
-    """The same page of keys, read from one member's own data; empty for other pages."""
+    """The URL of this key page with serializable reads; empty for other pages."""
     match = request.resolver_match
     if request.method != "GET" or match is None or match.url_name not in {"keys", "key"}:
         return ""
@@ -144,7 +144,7 @@ class ErrorPagesMiddleware(MiddlewareMixin):
 
 
 def _tried(request: HttpRequest) -> str:
-    """For views that leave their errors to the middleware."""
+    """Describe the request, for errors of views that don't use `attempt`."""
     doing = "Opening" if request.method in {"GET", "HEAD"} else "Sending a form to"
     return f"{doing} {request.path}"
 

@@ -1,7 +1,7 @@
-"""Files of any size to a browser, in bounded memory: one block is read when the last one is gone.
+"""Streams files of any size to a browser in bounded memory.
 
-What ends early is broken off, not ended: with `Content-Length` announced and the rest missing a
-browser calls the download failed. `serving/server.py` makes a slow reader slow this down.
+A failed download closes the connection before `Content-Length` is reached, so the browser reports
+the failure. `serving/server.py` provides flow control for slow readers.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ DISCONNECTED = "the browser went away"
 
 
 class FileDownload(StreamingHttpResponse):
-    """`at_end` is called once, with "" or with why the file did not arrive whole."""
+    """A response that streams a file. `at_end` is called once, with "" on success or the reason for
+    the failure."""
 
     def __init__(
         self, chunks: Iterator[bytes], size_bytes: int, name: str, at_end: Callable[[str], None]
@@ -33,13 +34,13 @@ class FileDownload(StreamingHttpResponse):
         as_download(self, name)
 
     def close(self) -> None:
-        """Django's, at the end of the response however it came."""
+        """Report an unfinished download. Django calls this at the end of every response."""
         self._ending(DISCONNECTED)
         super().close()
 
 
 class _Once:
-    """The first end is the end. Thread-safe."""
+    """A thread-safe wrapper that calls a function only the first time it is called."""
 
     def __init__(self, call: Callable[[str], None]) -> None:
         self._call = call

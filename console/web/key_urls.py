@@ -19,7 +19,7 @@ __all__ = ["BadAddress", "bytes_of", "key_of", "key_url", "number_of"]
 
 
 def key_of(request: HttpRequest) -> bytes:
-    """The key a page is about. There is no page about the empty key: it cannot exist."""
+    """Return the key in a request's URL. Raises BadAddress if it is missing or empty."""
     key = bytes_of(request.GET.get("key", ""))
     if not key:
         raise BadAddress("this address names no key")
@@ -27,8 +27,8 @@ def key_of(request: HttpRequest) -> bytes:
 
 
 def page_of(request: HttpRequest, view_options: ViewOptions) -> tuple[bytes, Page]:
-    """The prefix and the page of its listing that a URL names. `pin` is the revision of page one
-    of a listing of the newest keys; where the view options have a revision, that is the one."""
+    """Return the prefix and the page that a request's URL selects. The parameter `pin` is the
+    revision of the first page; a revision in `view_options` overrides it."""
     query = request.GET
     prefix = bytes_of(query.get("prefix", ""))
     last_key = bytes_of(query["after"]) if query.get("after") else None
@@ -68,7 +68,7 @@ def page_url(cluster: Cluster, route: str, /, **params: object) -> str:
 
 
 def query_url(path: str, **params: object) -> str:
-    # A slash may stand in a query as it is, and keys are full of them.
+    # Slashes are allowed in a query and common in keys, so they aren't escaped.
     query = urlencode(params, safe="/:", quote_via=quote)
     return f"{path}?{query}" if query else path
 
@@ -93,7 +93,7 @@ HEX_ID = re.compile(r"-?[0-9a-f]{1,16}", re.IGNORECASE | re.ASCII)
 
 
 def lease_id(text: str) -> int:
-    """An id as etcdctl writes it, hexadecimal; some have a sign."""
+    """Parse a lease ID in etcdctl's format: hexadecimal, possibly negative. Raises BadAddress."""
     if not HEX_ID.fullmatch(text) or not -INT64_MAX - 1 <= int(text, 16) <= INT64_MAX:
         raise BadAddress("a lease id is a hexadecimal number, as etcdctl lease list shows it")
     return int(text, 16)

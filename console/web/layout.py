@@ -68,7 +68,7 @@ NEEDS = {
     "roles": Role.OPERATOR,
     "permissions": Role.OPERATOR,
 }
-"""Entries that only some see; the others are for every viewer."""
+"""The minimum role for sidebar entries that viewers don't see."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ def visible_clusters(account: Account) -> list[Cluster]:
 
 
 def remembered(request: HttpRequest, clusters: list[Cluster]) -> Cluster | None:
-    """On pages without a cluster: the one viewed last."""
+    """The cluster that this session viewed last, or else the first one."""
     slug = request.session.get("cluster")
     return next((c for c in clusters if c.slug == slug), clusters[0] if clusters else None)
 

@@ -24,8 +24,8 @@ from console.cluster_api.personal_credentials import recall
 from console.domain.roles import Role
 from console.models import Account, Cluster
 
-# The WebSocket library sends no code between 1001 and 2999, so that even usual reasons have a
-# code of the console's own. After those from 4500 on the browser connects again.
+# The WebSocket library can't send codes from 1001 to 2999, so the console defines its own. The
+# browser reconnects after codes from 4500 on.
 CLOSE_SIGN_IN = 4401
 CLOSE_FORBIDDEN = 4403
 CLOSE_FAILED = 4500
@@ -55,7 +55,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
             task.cancel()
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
-        """Messages of the browser don't change what is sent."""
+        """Ignore messages from the browser."""
 
     async def run(self) -> None:
         raise NotImplementedError
@@ -72,7 +72,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
         return asyncio.create_task(self._guard(loop()))
 
     async def _guard(self, work: Any) -> None:
-        """A failure ends the socket, after which the browser connects again."""
+        """Await `work`, and close the socket if it fails. The browser then reconnects."""
         try:
             await work
         except asyncio.CancelledError:

@@ -13,7 +13,7 @@ from django.middleware.gzip import GZipMiddleware
 from django.utils.deprecation import MiddlewareMixin
 from whitenoise.middleware import WhiteNoiseMiddleware
 
-# Nothing is allowed that is not named. No inline script or style exists, so none is needed.
+# Everything that isn't listed is forbidden. Pages have no inline scripts or styles.
 CONTENT_SECURITY_POLICY = "; ".join(
     [
         "default-src 'none'",
@@ -51,7 +51,7 @@ class SecurityHeadersMiddleware:
         for name, value in HEADERS.items():
             response.headers.setdefault(name, value)
         if not request.path.startswith("/static/"):
-            # Pages hold a cluster's data: no cache keeps them, and Back asks again.
+            # Pages contain a cluster's data and must not be cached, not even for the Back button.
             response.headers.setdefault("Cache-Control", "no-store")
         return response
 
@@ -69,8 +69,8 @@ class CompressionMiddleware(GZipMiddleware):
 
 
 class StaticFilesMiddleware(WhiteNoiseMiddleware):
-    """WhiteNoise, answering with whole small files: under ASGI a file iterator would be read
-    in one piece by Django anyway, with a warning."""
+    """Serves static files with WhiteNoise, reading each file at once. Under ASGI, Django would do
+    the same with a file iterator, but log a warning."""
 
     @staticmethod
     def serve(static_file: Any, request: HttpRequest) -> HttpResponse:

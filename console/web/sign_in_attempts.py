@@ -13,7 +13,7 @@ from console.models import LoginFailure
 
 
 class TooManyAttempts(Exception):
-    """The next attempt is allowed in `seconds`."""
+    """Sign-in is throttled; the next attempt is allowed in `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__(f"Too many tries. Wait {seconds:.0f} s.")
@@ -46,7 +46,7 @@ def begin(username: str, source: str, *, is_known: bool = False) -> Attempt:
     LoginFailure.objects.filter(at__lt=now - timedelta(seconds=throttle.WINDOW_SECONDS)).delete()
     row = LoginFailure.objects.create(username=username, address=source, at=now)
     try:
-        # Again, with those that began at the same time.
+        # Check again, including attempts that began at the same time.
         _check(LoginFailure.objects.filter(pk__lt=row.pk), username, source, is_known)
     except TooManyAttempts:
         row.delete()

@@ -1,4 +1,4 @@
-"""Static URLs that change with the file, so that an upgrade is never seen half."""
+"""Static URLs that change with the file, so that browsers don't use old files after an upgrade."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.contrib.staticfiles.storage import StaticFilesStorage
 
 
 class FingerprintedStorage(StaticFilesStorage):
-    """`url(name)` ends in a short hash of the file's content."""
+    """Static file storage whose URLs end with a short hash of the file's content."""
 
     def url(self, name: str | None) -> str:
         address = super().url(name)

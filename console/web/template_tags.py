@@ -38,7 +38,7 @@ register.simple_tag(describe_range, name="range_words")
 
 NAME_END_CHARACTERS = 8
 GROUPS_OPEN = 5
-"""Keys whose changes are unfolded when a history is opened."""
+"""The number of keys whose changes are expanded when a history page opens."""
 
 
 @register.filter
@@ -46,7 +46,7 @@ def highlight(found: Excerpt) -> SafeString:
     """The text around a match, with the match marked."""
 
     def part(data: bytes) -> str:
-        # Between two other characters a blank at an end is shown as a blank.
+        # The added characters keep `show` from escaping leading and trailing spaces.
         return show(b"|" + data + b"|")[1:-1]
 
     return format_html(
@@ -67,7 +67,7 @@ def tree_id(path: bytes) -> str:
 
 @register.filter
 def preview(value: bytes) -> str:
-    """What a value is, or its beginning, on one line."""
+    """A one-line description of a value, or its beginning."""
     return summary_of(value).text
 
 
@@ -114,8 +114,9 @@ def key_name(key: bytes, folder: bytes = b"") -> SafeString:
 
 @register.simple_tag
 def num(value: object) -> SafeString | str:
-    """A number in groups of three that are copied as one number: the gaps are CSS."""
-    if not isinstance(value, int):  # the template had none
+    """Format a number in groups of three digits. The gaps are CSS, so it is copied as one
+    number."""
+    if not isinstance(value, int):  # the template variable is missing
         return "–"
     digits = str(abs(value))
     head = len(digits) % 3 or 3
@@ -129,7 +130,7 @@ def num(value: object) -> SafeString | str:
 
 @register.filter
 def duration(seconds: float | None) -> str:
-    """42 → 42 s, 192 → 3:12, 7500 → 2 h 05 min, 200000 → 2 d 7 h."""
+    """Format a duration: 42 → 42 s, 192 → 3:12, 7500 → 2 h 05 min, 200000 → 2 d 7 h."""
     if seconds is None:
         return "–"
     left = int(seconds)
@@ -165,13 +166,13 @@ def age(seconds: float | None) -> str:
 
 @register.filter
 def per_second(rate: float) -> str:
-    """1284.2 → 1,284/s; at most one decimal, and none from 10 on."""
+    """Format a rate: 1284.2 → 1,284/s. Rates below 10 have one decimal."""
     return f"{rate:,.0f}/s" if rate >= 10 or rate == 0 else f"{rate:.1f}/s"
 
 
 @register.simple_tag
 def cluster_state(cluster: Cluster) -> Verdict:
-    """What the console saw last, without asking the members."""
+    """The last known verdict of a cluster, without polling its members."""
     return verdict_of(sampler.latest(cluster))
 
 
@@ -183,13 +184,13 @@ def leader_tenure_suffix(cluster: Cluster, health: Health) -> str:
 
 @register.filter
 def utc(second: int) -> str:
-    """A second of the epoch, as a moment."""
+    """Format a Unix time as a date and time in UTC."""
     return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
 @register.simple_tag
 def reached_when(cluster: Cluster, revision: int) -> str:
-    """The two samples between which the store reached a revision, if there are any."""
+    """Describe when the store reached a revision; empty if no sample contains it."""
     found = when(cluster, revision)
     if found is None:
         return ""
@@ -230,7 +231,7 @@ def prefix_url(context: Context, cluster: Cluster, prefix: bytes) -> str:
 
 @register.simple_tag(takes_context=True)
 def export_url(context: Context, kind: str) -> str:
-    """The listed range as a file."""
+    """The URL that exports the listed keys in the format `kind`."""
     path = reverse("export_keys", args=[context["cluster"].slug])
     view_options = {n: v for n, v in context["view_options"].params().items() if n != "sep"}
     return key_urls.query_url(path, prefix=show(context["prefix"]), format=kind, **view_options)
@@ -252,7 +253,7 @@ def op_name(operation: Operation) -> str:
 
 @register.filter
 def op_range(operation: Operation) -> str:
-    """The key, or the exact range."""
+    """Format the key or the range of an operation."""
     end = b"" if isinstance(operation, Put) else operation.end
     if not end:
         return show(operation.key)

@@ -16,7 +16,7 @@ FAVOURITES_MAX = 100
 
 
 def remember(account: Account, cluster: Cluster, key: bytes) -> None:
-    """Put a key on top of the recent ones, and forget the oldest."""
+    """Add a key to the account's recent keys, and drop the oldest beyond the limit."""
     visited, _ = VisitedKey.objects.update_or_create(
         defaults={"at": timezone.now()},
         account=account,
@@ -32,7 +32,7 @@ def remember(account: Account, cluster: Cluster, key: bytes) -> None:
 
 
 def visited_keys(account: Account, cluster: Cluster) -> list[VisitedKey]:
-    """Favourites by name, then recent keys, the last one first."""
+    """Return the favourites sorted by name, then the recent keys, newest first."""
     found = VisitedKey.objects.filter(account=account, cluster=cluster)
     return [
         *found.filter(is_favourite=True).order_by("key"),

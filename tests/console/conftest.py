@@ -1,4 +1,4 @@
-"""Fixtures of the console's tests: a real cluster, a connection to it, people with roles."""
+"""Fixtures of the console's tests: a real cluster, a connection to it, and accounts with roles."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TIMEOUTS = (
     "pages.overview.views.WAIT_SECONDS",
     "cluster_api.own_access.COUNT_SECONDS_MAX",
 )
-"""For how long at most a page asks before it says that it could not."""
+"""The console's timeouts, which `long_timeouts` increases."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -50,7 +50,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="session")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], ServerProcess]]:
-    """One member of each kind that is asked for, kept: modules take turns with them."""
+    """A function that returns a shared member of the given kind, started on first use."""
     with ExitStack() as stack:
 
         @cache
@@ -79,7 +79,7 @@ def store(server: ServerProcess) -> Iterator[Store]:
 
 
 class QuickArgon2(Argon2PasswordHasher):
-    """With the least work there is."""
+    """Argon2 with the lowest possible cost."""
 
     time_cost = 1
     memory_cost = 8
@@ -101,20 +101,20 @@ def encryption_key_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(autouse=True)
 def encryption_key(settings, encryption_key_file: Path) -> None:
-    """`manage.py serve` creates it where a console starts; tests need no data directory."""
+    """Use a temporary encryption key file, so that tests need no data directory."""
     settings.ENCRYPTION_KEY_FILE = encryption_key_file
 
 
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However slow the machine is: a page under test shows what its cluster says."""
+    """Increase the console's timeouts, so that pages don't time out on a slow machine."""
     for bound in TIMEOUTS:
         monkeypatch.setattr(f"console.{bound}", CALL_SECONDS_MAX)
 
 
 @pytest.fixture
 def prefix() -> bytes:
-    """A part of the keyspace that is this test's own."""
+    """A key prefix that no other test uses."""
     return f"/t/{uuid.uuid4().hex[:12]}/".encode()
 
 
@@ -142,8 +142,8 @@ def as_admin(cluster: Cluster) -> Browser:
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Chromium]:
-    """For a module at a time: while Playwright is there a loop runs in this thread, where tests
-    of asyncio could not have theirs."""
+    """A Chromium for one test module. Playwright runs an event loop in this thread, so it must end
+    before asyncio tests run."""
     with running_chromium() as browser:
         yield browser
 
@@ -169,7 +169,7 @@ def fill(served: ServeProcess) -> None:
 
 @pytest.fixture(scope="module")
 def served_store(served: ServeProcess) -> Iterator[Store]:
-    """The cluster of `served`, changed without the console."""
+    """Direct access to the cluster of `served`."""
     client = Client(ClientConfig((Endpoint.parse(served.client_url),)))
     yield Store(client)
     client.close()
@@ -183,7 +183,7 @@ def signed_in(chromium: Chromium, served: ServeProcess) -> dict[str, object]:
 
 @pytest.fixture
 def at(chromium: Chromium, served: ServeProcess, signed_in: dict[str, object]) -> Iterator[Visit]:
-    """A page that nothing may be complained of on."""
+    """A signed-in browser page. The test fails if the page reports an error."""
     with visit(chromium, served.base, storage_state=signed_in) as page_visit:
         yield page_visit
         page_visit.assert_no_errors()
@@ -191,7 +191,7 @@ def at(chromium: Chromium, served: ServeProcess, signed_in: dict[str, object]) -
 
 @pytest.fixture
 def calls(monkeypatch) -> list[object]:
-    """Every range the console asks for."""
+    """The Range requests that the console sends during the test."""
     seen: list[object] = []
     real = Reader._range
 

@@ -3,7 +3,7 @@
     KEYDECK_OIDC_ROLES="platform=admin, shop=editor@prod, *=viewer"
 
 gives members of `platform` the role admin on all clusters and of the console itself, members of
-`shop` the role editor on the cluster `prod`, and everybody else who signs in the role viewer.
+`shop` the role editor on the cluster `prod`, and all other users the role viewer.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ROLES = {role.label: role for role in Role}
 
 @dataclass(frozen=True, slots=True)
 class GroupRole:
-    """`cluster` is a slug, or empty for all clusters."""
+    """A rule that gives a role to a group. `cluster` is a slug, or empty for all clusters."""
 
     group: str
     role: Role
@@ -31,7 +31,7 @@ class GroupRole:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The result for one person. `is_admin`: of the console and every cluster."""
+    """The roles of one person. `is_admin` applies to the console and to every cluster."""
 
     is_admin: bool
     everywhere: Role | None
@@ -47,7 +47,7 @@ class Access:
 
 
 def parse_roles(text: str) -> list[GroupRole]:
-    """Raises ValueError with the reason."""
+    """Parse the value of KEYDECK_OIDC_ROLES. Raises ValueError if it is invalid."""
     found = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         group, separator, granted = part.rpartition("=")
@@ -60,7 +60,7 @@ def parse_roles(text: str) -> list[GroupRole]:
 
 
 def access_of(rules: Sequence[GroupRole], groups: Iterable[str]) -> Access:
-    """The highest role of each kind that the groups give."""
+    """Return the highest roles that the rules give to a member of these groups."""
     groups = set(groups)
     clusters: dict[str, Role] = {}
     everywhere: Role | None = None

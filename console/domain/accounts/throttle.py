@@ -1,4 +1,4 @@
-"""The delay before the next sign-in after failures. Without a clock: times in, seconds out.
+"""Computes the delay before the next sign-in attempt after failures.
 
 Failures are counted per account and source, so a client elsewhere doesn't lock
 the owner out. Higher limits for a source alone and for an account alone protect against guesses
@@ -20,7 +20,7 @@ WAIT_SECONDS_MAX = 300.0
 def wait_seconds(
     failures: Sequence[float], now: float, free_attempts: int = FREE_ATTEMPTS
 ) -> float:
-    """Seconds until the next try is let through; 0 for at once. `failures` in any order.
+    """Return the seconds until the next attempt is allowed. `failures` are times, in any order.
 
     The first `free_attempts` in the window cost nothing; each further one doubles the wait, counted
     from the latest failure.

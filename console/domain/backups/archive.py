@@ -38,7 +38,7 @@ class Archive:
         return found
 
     def free_bytes(self) -> int:
-        """On the disk the directory is on, or will be on."""
+        """The free space on the file system of the directory, which need not exist yet."""
         existing = self.directory
         while not existing.exists():
             existing = existing.parent
@@ -77,7 +77,7 @@ class Archive:
         return path
 
     def remove(self, file: str) -> bool:
-        """False when it was gone before."""
+        """Delete a snapshot file. Returns False if it didn't exist."""
         try:
             self.path(file).unlink()
         except FileNotFoundError:
@@ -87,7 +87,7 @@ class Archive:
         return True
 
     def discard(self, file: str) -> None:
-        """The temporary files of snapshots that were interrupted."""
+        """Delete the temporary file of an interrupted snapshot."""
         self.path(file + PART).unlink(missing_ok=True)
 
     def has(self, file: str) -> bool:
@@ -110,7 +110,7 @@ def read_file(path: Path) -> Iterator[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class SavedSnapshot:
-    """A verified snapshot as retention sees it."""
+    """A verified snapshot, as input to the retention policy."""
 
     id: int
     taken_at: datetime
@@ -119,8 +119,8 @@ class SavedSnapshot:
 def to_remove(
     snapshots: list[SavedSnapshot], keep_count: int, keep_days: int, now: datetime
 ) -> list[int]:
-    """Snapshots beyond the newest `keep_count`, or older than `keep_days` (0: any age). The newest
-    one is never deleted."""
+    """Return the IDs of snapshots beyond the newest `keep_count` or older than `keep_days` (0: any
+    age). The newest snapshot is always kept."""
     newest_first = sorted(
         snapshots, key=lambda snapshot: (snapshot.taken_at, snapshot.id), reverse=True
     )

@@ -48,7 +48,8 @@ class Facts:
 
 
 def index_path(snapshot: Path) -> Path:
-    """The index of exactly this file: another size or time is another file."""
+    """The path of a snapshot's index. It contains the file's size and modification time, so a
+    changed file gets a new index."""
     found = snapshot.stat()
     name = f"{snapshot.name}.{found.st_size}-{found.st_mtime_ns}.sqlite3"
     return snapshot.parent / DIRECTORY / name
@@ -59,8 +60,11 @@ def build(
     pages: Iterable[Iterable[tuple[int, Entry | None, bytes]]],
     on_progress: Callable[[int], None],
 ) -> None:
-    """`pages` of (revision, entry or None for a deletion, key), oldest first. `on_progress` is
-    called with the number of records so far and may raise an exception to cancel."""
+    """Write an index to `path`.
+
+    `pages` contain (revision, entry or None for a deletion, key), oldest first. `on_progress` is
+    called with the number of records so far and may raise an exception to cancel.
+    """
     path.parent.mkdir(mode=0o700, exist_ok=True)
     part = path.with_suffix(".part")
     part.unlink(missing_ok=True)
@@ -113,10 +117,10 @@ def facts(path: Path) -> Facts:
 
 
 def page_of(path: Path, keys: KeyRange, after: bytes | None, limit: int) -> tuple[list[Entry], int]:
-    """Keys of a range in order, and how many the range has."""
+    """Return a page of a range's keys in order, and the number of keys in the whole range."""
     end = " AND key < :end" if keys.has_end else ""
     values = {"start": keys.start, "end": keys.end, "after": after or b"", "limit": limit}
-    # The first key there can be is one NUL byte, so an empty `after` is before all of them.
+    # The lowest key is one NUL byte, so an empty `after` sorts before all keys.
     listed = (
         f"SELECT * FROM keys WHERE key >= :start{end} AND key > :after ORDER BY key LIMIT :limit"
     )

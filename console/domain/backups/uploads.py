@@ -26,14 +26,14 @@ def is_upload(name: str) -> bool:
 
 
 def ends_at(name: str) -> datetime:
-    """When it is deleted; computed from the upload time in its name."""
+    """The time at which an upload expires, computed from the upload time in its name."""
     found = NAME.fullmatch(name)
     assert found, "not asked of others"
     return datetime.strptime(found[1], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC) + KEPT
 
 
 def expired(directory: Path, now: datetime) -> Iterator[Path]:
-    """Uploads of all clusters whose time is over, and parts of some that never ended."""
+    """Yield the expired uploads of all clusters, including incomplete ones."""
     for path in sorted(directory.glob(f"*/{PREFIX}*")):
         name = path.name.removesuffix(".part")
         if is_upload(name) and ends_at(name) < now:

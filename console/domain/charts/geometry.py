@@ -1,6 +1,6 @@
-"""Charts as plain geometry: what the template draws as SVG.
+"""Computes the geometry of charts, which a template draws as SVG.
 
-Units of the drawing: WIDTH × HEIGHT, the plot without margins; the template adds those.
+The plot measures WIDTH × HEIGHT; the template adds the margins.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ LINES_MAX = 5
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Something that happened at a moment: an audit row, a change of leader."""
+    """An event on the time axis, such as an audit row or a leader change."""
 
     x: float
     text: str
@@ -38,7 +38,7 @@ class DrawnLine:
     path: str
     newest: str
     values: str
-    """All of them as text, with `|` in between."""
+    """The formatted values of the line, separated by `|`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class Chart:
     """Marks on the value axis."""
     thresholds: tuple[Threshold, ...]
     rows: tuple[tuple[int, tuple[str, ...]], ...]
-    """The same as a table: (second, a value a line), a few rows of it."""
+    """A sample of the data as table rows: (second, one value per line)."""
     is_empty: bool
 
 
@@ -71,8 +71,8 @@ def draw(
     *,
     is_binary: bool = False,
 ) -> Chart:
-    """`format_value` writes a value. A threshold is drawn when it is near enough to matter: never
-    so far above the values that they would lie flat on the floor."""
+    """Compute the chart of these lines. Thresholds far above the values are left out, because they
+    would flatten the lines."""
     shown = list(lines)[:LINES_MAX]
     largest = max((line.largest for line in shown), default=0.0)
     near = [(value, text) for value, text in thresholds if value <= 4 * largest]
@@ -127,7 +127,8 @@ def path_of(points: Sequence[Point], span: Span, y: Callable[[float], float]) ->
 
 
 def scale(top: float, *, is_binary: bool = False) -> tuple[float, float]:
-    """(step, top) with two to five steps of 1, 2 or 5 times a power of ten (of 1024 for bytes)."""
+    """Return the step and the maximum of a value axis with two to five steps. A step is 1, 2 or 5
+    times a power of ten; `is_binary` scales it by a power of 1024."""
     unit = 1.0
     if is_binary:
         while top / unit >= 1024:
@@ -139,7 +140,7 @@ def scale(top: float, *, is_binary: bool = False) -> tuple[float, float]:
 
 
 def time_ticks(span: Span, wanted: int = 7) -> list[int]:
-    """Round moments inside the span, at most `wanted` of them apart from the first."""
+    """Return about `wanted` round times within the span, for the time axis."""
     length = span.until - span.first
     for step in (600, 1800, 3600, 3 * 3600, 6 * 3600, 86400, 7 * 86400, 14 * 86400, 30 * 86400):
         if length / step <= wanted:

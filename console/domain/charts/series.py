@@ -14,25 +14,25 @@ from statistics import linear_regression
 Point = tuple[int, float | None]
 
 QUOTA_SHARE = 0.95
-"""etcdDatabaseQuotaLowSpace."""
+"""The share of the quota above which etcdDatabaseQuotaLowSpace fires."""
 FRAGMENTED_SHARE = 0.5
 FRAGMENTED_BYTES_MIN = 100 * 1024 * 1024
-"""etcdDatabaseHighFragmentationRatio: less than half in use, and worth a defragmentation."""
+"""The minimum size in use for etcdDatabaseHighFragmentationRatio to fire."""
 LEADER_CHANGES_MAX = 4
 LEADER_CHANGES_SECONDS = 15 * 60
-"""etcdHighNumberOfLeaderChanges: so many within so long."""
+"""The window in which etcdHighNumberOfLeaderChanges counts leader changes."""
 SLOW_MS = 150.0
-"""etcdMemberCommunicationSlow, applied to the way from here to a member."""
+"""The threshold of etcdMemberCommunicationSlow, applied to the console's round trip to a member."""
 SLOW_FSYNC_MS, SLOW_COMMIT_MS = 500.0, 250.0
-"""etcdHighFsyncDurations and etcdHighCommitDurations."""
+"""The thresholds of etcdHighFsyncDurations and etcdHighCommitDurations."""
 GROWTH_WINDOW_SECONDS = 4 * 3600
-"""etcdExcessiveDatabaseGrowth: the line of the last four hours, four hours on."""
+"""How far etcdExcessiveDatabaseGrowth looks back, and how far it extrapolates."""
 
 
 @dataclass(frozen=True, slots=True)
 class SlotSample:
-    """One member in one slot of a chart. `is_up`: it answered at least once; `was_down`: at least
-    once it did not."""
+    """The measurements of one member in one time slot. `is_up`: it responded at least once;
+    `was_down`: it failed to respond at least once."""
 
     second: int
     member: str
@@ -45,7 +45,7 @@ class SlotSample:
     applied_lag: int
     round_trip_ms: float
     fsync_ms: float | None = None
-    """The 99th percentile; None if nothing was written or the member doesn't say."""
+    """The 99th percentile; None if nothing was written or the member doesn't report it."""
     commit_ms: float | None = None
     apply_ms: float | None = None
     was_down: bool = False
@@ -84,7 +84,7 @@ class Line:
 def by_member(
     samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float | None]
 ) -> list[Line]:
-    """A line a member, in the order of their names."""
+    """Return one line per member, sorted by name."""
     found: dict[str, dict[int, float]] = defaultdict(dict)
     names: dict[str, str] = {}
     for sample in samples:
@@ -101,7 +101,7 @@ def by_member(
 def over_members(
     name: str, samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float]
 ) -> Line:
-    """The largest of all members, slot by slot."""
+    """Return a line with the maximum over all members in each slot."""
     worst: dict[int, float] = {}
     for sample in samples:
         if sample.is_up:
@@ -117,7 +117,7 @@ def free_percent(sample: SlotSample) -> float:
 
 
 def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
-    """The number of members that always answered, per slot."""
+    """Return a line with the number of members that responded to every poll of a slot."""
     found: dict[int, int] = defaultdict(int)
     for sample in samples:
         found[sample.second] += sample.is_up and not sample.was_down
@@ -125,8 +125,8 @@ def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
 
 
 def rate(line: Line, slot_seconds: int) -> Line:
-    """Growth a second from slot to slot; over a gap it is spread evenly. A fall, as after a restore
-    of an older snapshot, is a gap."""
+    """Return a line's growth per second. Growth over a gap is spread evenly; a decrease, as after a
+    restore, becomes a gap."""
     points: list[Point] = []
     before: tuple[int, float] | None = None
     for second, value in line.points:
@@ -141,8 +141,8 @@ def rate(line: Line, slot_seconds: int) -> Line:
 
 
 def predicted(line: Line, seconds_on: int) -> float | None:
-    """The least-squares line through the points of the last GROWTH_WINDOW_SECONDS, that much later.
-    None with too little to draw a line through."""
+    """Extrapolate a line `seconds_on` seconds beyond its last point, by linear regression over the
+    last GROWTH_WINDOW_SECONDS. Returns None if there is too little data."""
     known = [(second, value) for second, value in line.points if value is not None]
     if not known:
         return None
@@ -156,18 +156,18 @@ def predicted(line: Line, seconds_on: int) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of a rule. `rule` is its name in the official alerts."""
+    """An alert that fires. `rule` is its name in etcd's official alerts."""
 
     rule: str
     text: str
     page: str = ""
-    """The page that helps."""
+    """The URL name of the page where the problem can be fixed."""
 
 
 def findings(
     samples: Sequence[SlotSample], span: Span, leader_changes: Sequence[int]
 ) -> list[Finding]:
-    """The rules that hold at the end of the span."""
+    """Return the alerts that fire at the end of the span."""
     newest = _newest(samples)
     found = [*_down(samples), *_full(newest), *_fragmented(newest)]
     size = over_members("size", samples, span, lambda sample: sample.db_size_bytes)
@@ -185,7 +185,7 @@ def findings(
 
 
 def _down(samples: Sequence[SlotSample]) -> list[Finding]:
-    """etcdMembersDown, by the last sample."""
+    """Evaluate etcdMembersDown on the newest samples."""
     last = max((sample.second for sample in samples), default=0)
     names = [sample.name for sample in samples if sample.second == last and not sample.is_up]
     if not names:

@@ -1,7 +1,7 @@
 """Effects of a membership change on the quorum, and reasons against it.
 
-The server checks the request again (spec/cluster.md §3.6); this page
-explains it before, including the effect of the next failure.
+The server checks the request itself (spec/cluster.md §3.6). These checks explain the change in
+advance, including the effect of the next failure.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from kvserver.client.diagnosis import Health, MemberHealth, State, quorum
 from kvserver.client.observation import Member
 
 IN_SYNC_PERCENT = 90
-"""Of the leader's log, so much has to be on a learner before it may vote (spec/cluster.md §3.4)."""
+"""The share of the leader's log that a learner needs to be promoted (spec/cluster.md §3.4)."""
 VOTERS_USUAL_MAX = 7
-"""Beyond this every write waits for more members than failures are worth."""
+"""The largest recommended number of voters; more slow down writes for little benefit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """Voters, and how many of them are known to run."""
+    """The number of voters, and how many of them are known to be running."""
 
     voters: int
     up: int
@@ -61,7 +61,7 @@ class Check:
     text: str
     is_required: bool = True
     remedy: str = ""
-    """The name of a page that helps."""
+    """The URL name of the page where the problem can be fixed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +86,7 @@ def quorum_of(rows: Iterable[MemberHealth]) -> Quorum:
 def start_flags(
     name: str, peer_urls: Sequence[str], members: Sequence[Member], added: Member
 ) -> dict[str, str]:
-    """The flags that a new member starts with, those of the others taken from the member list. One
-    that has not started has no name; only one such can be, and it is the new one."""
+    """Return the flags with which a new member must be started, by name."""
     others = [
         f"{member.name or member.hex_id}={url}"
         for member in members
@@ -106,7 +105,7 @@ def start_flags(
 
 
 def bad_peer_urls(urls: Sequence[str]) -> str:
-    """Why these cannot be a member's peer URLs, or "" (spec/cluster.md §3.1)."""
+    """Return the reason why these peer URLs are invalid, or "" (spec/cluster.md §3.1)."""
     if not urls:
         return "One address per line, such as http://10.0.0.4:2380."
     for url in urls:
@@ -322,8 +321,8 @@ def plan_move(health: Health, row: MemberHealth) -> Plan:
 
 
 def _leadership(health: Health) -> list[Check]:
-    """A request to a leader that has just failed is lost, and the others name it until they have
-    elected another one. If only the console can't reach it, the other members may still do."""
+    """Check that there is a leader and that it responds. The second check is only advice, because
+    other members may reach a leader that the console can't."""
     leader = health.leader
     checks = [Check("has-leader", leader is not None, "There is a leader")]
     if leader is not None and leader.status is None:

@@ -28,7 +28,8 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Replacement:
-    """`old` is None once it is gone; `new` is None until it was added."""
+    """The progress of replacing a member. `old` is None after its removal; `new` is None until it
+    is added."""
 
     old: MemberHealth | None
     new: MemberHealth | None

@@ -21,8 +21,9 @@ LINKS = {
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`title` is the short form for menus. `page` is the URL name of the page that helps, `repair`
-    the text of the link to it, and `member` the hexadecimal ID of the member that it is about."""
+    """The most serious finding about a cluster. `title` is the short form for menus. `page` is the
+    URL name of the page that helps, `repair` the text of the link to it, and `member` the
+    hexadecimal ID of the member that it is about."""
 
     severity: Severity
     title: str
@@ -31,16 +32,17 @@ class Verdict:
     page: str = ""
     member: str = ""
     is_known: bool = True
-    """False until the members have been asked once."""
+    """False until the members have been polled once."""
 
     @property
     def dot(self) -> str:
-        """The class of the mark in menus."""
+        """The CSS class of the status dot in menus."""
         return self.severity.label if self.is_known else "muted"
 
 
 def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Verdict:
-    """`seen_seconds`: how long ago each member last responded, by ID."""
+    """Return the verdict for a cluster's health. `seen_seconds` is the time since each member last
+    responded, by ID."""
     finding = health.findings[0]
     texts = [finding.summary, finding.advice]
     if minutes := int((seen_seconds.get(finding.member_id) or 0) // 60):

@@ -7,7 +7,7 @@ from console.domain.values.diff import Diff, compare_bytes
 
 
 def describe(event: Event, bytes_max: int) -> Diff | None:
-    """Old → new of one event; None when the values are too long to be shown with others."""
+    """Return the diff of an event's old and new value, or None if they exceed `bytes_max`."""
     if event.size_bytes > bytes_max:
         return None
     before = event.prev.value if event.prev else None

@@ -22,7 +22,7 @@ class InvalidPosition(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """Every event of `keys` below `revision` has been seen."""
+    """The position of a watch in one range: all events of `keys` below `revision` were shown."""
 
     keys: KeyRange
     revision: int
@@ -48,7 +48,7 @@ class Position:
 
 
 def union(ranges: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
-    """The same keys as ranges that share none, in order: no event is shown twice."""
+    """Merge overlapping ranges and sort them, so that no event is shown twice."""
     merged: list[KeyRange] = []
     for keys in sorted(ranges, key=lambda item: item.start):
         last = merged[-1] if merged else None
@@ -68,8 +68,8 @@ def overlap(first: KeyRange, second: KeyRange) -> bool:
 def starts(
     ranges: Sequence[KeyRange], seen: Iterable[Cursor], fresh: Iterable[Cursor]
 ) -> list[Cursor]:
-    """The start of each range: the earliest cursor of any of its parts, or the page's own start if
-    no part was shown. `was_seen` says which events are repeated."""
+    """Return the revision at which each range is watched: the lowest of the overlapping cursors in
+    `seen`, or else in `fresh`. Use `was_seen` to drop repeated events."""
     seen, fresh = tuple(seen), tuple(fresh)
     found = []
     for keys in ranges:
@@ -86,7 +86,7 @@ def was_seen(key: bytes, revision: int, seen: Iterable[Cursor]) -> bool:
 
 
 def pack(position: Position) -> str:
-    """For an attribute of the page; a browser hands it back as it is."""
+    """Encode a position as JSON, which the browser sends back when it reconnects."""
     return json.dumps(
         {
             "at": [
@@ -100,7 +100,7 @@ def pack(position: Position) -> str:
 
 
 def unpack(text: object) -> Position:
-    """InvalidPosition when it is nothing that `pack` wrote."""
+    """Decode the output of `pack`. Raises InvalidPosition for anything else."""
     try:
         data = json.loads(text)  # type: ignore[arg-type]
         cursors = tuple(
@@ -114,7 +114,7 @@ def unpack(text: object) -> Position:
 
 
 def _number(text: object) -> int:
-    """64-bit numbers travel as strings."""
+    """Parse a 64-bit number, which is sent as a string."""
     if not (isinstance(text, str) and text.isascii() and text.isdecimal() and len(text) < 20):
         raise ValueError("no number")
     return min(int(text), INT64_MAX)

@@ -1,4 +1,4 @@
-"""The versions of one key and the window the store keeps, ready for a page."""
+"""The versions of a key and the retained range of revisions, prepared for display."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from console.domain.records import History, Key
 
 BAR_WIDTH = 1000
 COMPACTED_WIDTH = 120
-"""The part of the bar that stands for everything compacted: it has no scale."""
+"""The fixed width of the part of the bar that represents compacted revisions."""
 TICKS_MAX = 400
 
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One row. `kv` is the value from `revision` on, None if the key was deleted. `state` is
-    current, old or deleted; `kind` is create, put, delete, or kept: the value when the store was
-    compacted."""
+    """One version of a key. `kv` is None if the key was deleted. `state` is current, old or
+    deleted. `kind` is create, put, delete, or kept for the version at the compact revision."""
 
     revision: int
     kind: str
     state: str
     kv: Key | None
     older: int
-    """The revision of the version before, 0 when that is not known."""
+    """The revision of the previous version; 0 if it is unknown."""
 
 
 def versions(history: History, baseline: Key | None, *, is_newest_known: bool) -> list[Version]:
-    """Newest first. `baseline`: the key as of the compact revision, when it existed then."""
+    """List a key's versions, newest first. `baseline` is the key at the compact revision, if it
+    existed then."""
     rows: list[Version] = []
     older = 0
     if baseline is not None and not history.left_out:

@@ -15,17 +15,18 @@ from kvserver.client.txn import Put
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """`base` is the mod_revision at which the edit began, 0 for a new key."""
+    """The input of the form that edits a key. `base` is the mod_revision at which the edit began,
+    or 0 for a new key."""
 
     key_text: str = ""
     value_text: str = ""
     base: int = 0
     held_lease: int = 0
-    """The lease the key had when the edit began: kept unless `detaches`."""
+    """The key's lease when the edit began. It is kept unless another choice is made."""
     detaches: bool = False
     attaches: bool = False
     lease_text: str = ""
-    """The lease to attach, in hex as etcdctl writes it; of an edit only if it `attaches`."""
+    """The ID of the lease to attach, in hex. For an existing key it is only used if `attaches`."""
     duration_text: str = ""
     """The duration of a lease that is granted for a new key."""
 
@@ -56,12 +57,12 @@ class Draft:
 
     @property
     def keeps_lease(self) -> bool:
-        """An edit leaves the lease as it is unless something else is chosen."""
+        """Whether an existing key keeps its lease, which is the default."""
         return bool(self.base) and self.choice == "keep"
 
     @property
     def lease(self) -> int:
-        """The lease to attach: 0 for none, which is no choice where `keeps_lease`."""
+        """The ID of the lease to attach, or 0 for none."""
         wants = self.attaches if self.base else self.lease_text
         return int(self.lease_text, 16) if wants and self.lease_text else 0
 

@@ -14,16 +14,17 @@ from kvserver.client.key_ranges import KeyRange, after
 KEYS_PER_CALL, CALLS_PER_STEP = 1000, 20
 VALUES_PER_CALL, VALUE_CALLS_PER_STEP = 100, 40
 BYTES_PER_STEP = 64 * 1024 * 1024
-"""A step ends after it has read values of this size."""
+"""The total size of values after which a step ends."""
 
 MATCHES_PER_STEP = 200
 EXCERPT_BYTES = 48
-"""Shown on either side of a hit in a value."""
+"""The number of bytes shown on each side of a match in a value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Needle:
-    """The bytes looked for. Without case: ASCII letters of either case are the same."""
+    """The bytes to search for, and the search options. `ignores_case` only affects ASCII
+    letters."""
 
     data: bytes
     ignores_case: bool = False
@@ -53,7 +54,7 @@ class Needle:
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """Where the text was found: in the key or in the value."""
+    """A match in a key or value, with the bytes around it."""
 
     before: bytes
     hit: bytes
@@ -70,8 +71,8 @@ class Match:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """`scanned` keys were looked at, of `left` that were there from the step's start on;
-    `last_key` is where to go on, None at the end."""
+    """The result of one search step. It examined `scanned` of the `left` keys that remained at its
+    start. The next step starts after `last_key`, which is None at the end."""
 
     matches: tuple[Match, ...]
     scanned: int

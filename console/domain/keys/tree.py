@@ -15,13 +15,13 @@ from console.domain.records import Key, Part, ReadPart
 from kvserver.client.key_ranges import KeyRange, after, prefix_end, prefix_range
 
 NODES_MAX = 100
-"""Rows of a level that one page shows."""
+"""The maximum number of rows of one level on a page."""
 
 CALLS_MAX = 51
-"""Ranges that one page of a level reads: a folder takes at most one, keys share them."""
+"""The maximum number of Range calls for one page of a level. A folder needs at most one."""
 
 DEPTH_MAX = 12
-"""Folders above the one looked at that are shown with their counts."""
+"""The maximum number of parent folders that are shown with their key counts."""
 
 FEW_KEYS, MANY_KEYS = 4, 128
 """Number of keys per call: few while there are folders, many while there are keys."""
@@ -29,8 +29,8 @@ FEW_KEYS, MANY_KEYS = 4, 128
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A row: a key, a folder, or a folder whose very name is a key too. `count` counts the keys
-    in a folder; None where the page ended before it was known."""
+    """A row of the tree: a key, a folder, or both. `count` is the number of keys in a folder, or
+    None if it wasn't determined."""
 
     path: bytes
     name: bytes
@@ -80,7 +80,7 @@ def read_branch(
 
 
 class _Level:
-    """The rows found so far. Owned by one `read_branch`."""
+    """The rows that one call of `read_branch` has found so far."""
 
     def __init__(self, prefix: bytes, separator: bytes) -> None:
         self._prefix = prefix
@@ -89,21 +89,21 @@ class _Level:
         self.nodes: list[Node] = []
         self._nodes_max = NODES_MAX
         self._open_count: int | None = None
-        """Of the last row, when it is a folder whose end is not reached: the keys from its first
-        one to the end of the level."""
+        """The number of keys from the start of the last folder to the end of the level. None unless
+        the last row is a folder whose end hasn't been found."""
 
     @property
     def wants_more(self) -> bool:
-        # The last folder still gets its count, so that a row is whole.
+        # Continue until the last folder has its count.
         return len(self.nodes) < self._nodes_max or self._open_count is not None
 
     def add_no_more(self) -> None:
-        """The response of the last range is only needed for the number of keys in the last
-        folder."""
+        """Stop adding rows. The next response is only used to count the keys of the last folder."""
         self._nodes_max = len(self.nodes)
 
     def take(self, part: Part, position: bytes) -> tuple[bytes | None, bool]:
-        """Where to continue, None at the end, and whether that skips the rest of a folder."""
+        """Add the rows for a response. Returns the key at which to continue (None at the end), and
+        whether that skips the rest of a folder."""
         for number, key in enumerate(part.keys):
             left = part.count - number
             folder = folder_of(key.key, self._prefix, self._separator)
@@ -131,7 +131,7 @@ class _Level:
         return (after(part.keys[-1].key), False) if part.has_more else (None, False)
 
     def _close(self, left: int) -> None:
-        """The open folder ends where `left` keys of the level are still to come."""
+        """Set the key count of the last folder, given that `left` keys of the level follow it."""
         if self._open_count is None:
             return
         last = self.nodes[-1]
@@ -140,10 +140,11 @@ class _Level:
 
 
 def folder_of(key: bytes, prefix: bytes, separator: bytes) -> bytes | None:
-    """The folder right below `prefix` that holds the key; None when the key is itself the row."""
+    """The folder directly below `prefix` that contains the key; None if the key is in no
+    subfolder."""
     if not separator:
         return None
-    # A separator that begins the first name belongs to it: /app/, not / and app/ within.
+    # A leading separator is part of the first name: the folder is /app/, not /.
     skip = len(separator) if not prefix and key.startswith(separator) else 0
     at = key.find(separator, len(prefix) + skip)
     if at == -1:

@@ -14,7 +14,8 @@ SIGNS = ("=", "!=", ">", "<")
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Of one operation: the keys a get found, of `count`; the number a delete deleted."""
+    """The result of one operation. For a get, `keys` has the first of `count` matching keys; for a
+    delete, `count` is the number of deleted keys."""
 
     operation: Operation
     keys: tuple[Key, ...] = ()
@@ -29,7 +30,7 @@ class TxnResult:
 
 
 def none_newer(keys: KeyRange, revision: int) -> Guard:
-    """No key of the range was written after `revision`."""
+    """A compare that succeeds if no key of the range was written after `revision`."""
     return Guard(keys.start, "mod", "<", revision + 1, keys.end)
 
 
@@ -38,8 +39,7 @@ def is_range(operation: Delete | Get | Guard) -> bool:
 
 
 def danger(txn: Txn) -> int:
-    """The risk level of the transaction, which depends on the most
-    dangerous operation of both branches."""
+    """The danger level of a transaction: that of the most dangerous operation in either branch."""
     level = 0
     for operation in txn.operations:
         if isinstance(operation, Delete):

@@ -15,7 +15,7 @@ from kvserver.client.txn import Delete, Get, Guard, Operation, Put, Txn
 
 ROWS_MAX = 128
 GET_LIMIT = 100
-"""Keys that a get over a range shows."""
+"""The maximum number of keys that a get of a range returns."""
 
 COMPARE_FIELDS = ("target", "key", "sign", "given")
 OPERATION_FIELDS = ("op", "key", "span", "value", "lease")
@@ -43,7 +43,8 @@ class TxnForm:
 
     @classmethod
     def from_lists(cls, values: Callable[[str], list[str]]) -> TxnForm:
-        """`values(name)`: every value of a field, in the order of the rows."""
+        """Read a submitted form. `values(name)` returns a field's values in the order of the
+        rows."""
 
         def rows(prefix: str, names: tuple[str, ...]) -> list[Row]:
             columns = [values(f"{prefix}_{name}")[:ROWS_MAX] for name in names]
@@ -64,7 +65,7 @@ class TxnForm:
         return any(row.error for row in self.rows)
 
     def with_blanks(self) -> TxnForm:
-        """The input, plus an empty row in each part."""
+        """Return this form with one empty row at the end of each section."""
         compare = {"target": "mod", "key": "", "sign": "=", "given": ""}
         operation = {"op": "put", "key": "", "span": "key", "value": "", "lease": ""}
         return TxnForm(

@@ -23,7 +23,8 @@ class BadAddress(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class ViewOptions:
-    """`separator` empty: no folders. `revision` 0: the newest."""
+    """The display options of key pages. An empty `separator` means no folders; `revision` 0 means
+    the newest."""
 
     separator: bytes = SEPARATOR
     revision: int = 0
@@ -31,7 +32,7 @@ class ViewOptions:
 
     @classmethod
     def from_query(cls, query: Mapping[str, str]) -> ViewOptions:
-        """Raises BadAddress."""
+        """Read the options from URL parameters. Raises BadAddress."""
         text = query.get("sep", "")
         separator = b"" if text == FLAT else bytes_of(text) or SEPARATOR
         return cls(separator, number_of(query.get("rev", "")), query.get("read") == "serializable")
@@ -65,7 +66,7 @@ class ViewOptions:
 
 
 PLAIN = ViewOptions()
-"""The newest keys in folders by slash, read linearizably."""
+"""The default options: the newest revision, folders separated by "/", linearizable reads."""
 
 
 def bytes_of(text: str) -> bytes:
@@ -76,7 +77,7 @@ def bytes_of(text: str) -> bytes:
 
 
 def number_of(text: str) -> int:
-    """A revision, count or id from a URL: nothing is 0."""
+    """Parse a revision, count or ID from a URL. An empty text is 0. Raises BadAddress."""
     if not text:
         return 0
     if not (text.isascii() and text.isdecimal()) or int(text) > INT64_MAX:

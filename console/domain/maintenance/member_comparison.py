@@ -37,7 +37,8 @@ class MemberAnswer:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """One member: both reads, and the serializable one at the revision all were compared at."""
+    """One member's responses for a key. `pinned` is a serializable read at the revision at which
+    all members are compared."""
 
     label: str
     linearizable: MemberAnswer
@@ -47,13 +48,14 @@ class Reading:
 
 @dataclass(frozen=True, slots=True)
 class ComparedReading:
-    """A value and its deviation from the others."""
+    """A member's reading, and how it differs from the others."""
 
     reading: Reading
     differs: bool
     is_old: bool
     behind: int
-    """Revisions its serializable answer is older than the newest answer."""
+    """The number of revisions by which its serializable response lags behind the newest
+    response."""
 
 
 def compare_readings(readings: Sequence[Reading]) -> list[ComparedReading]:
@@ -81,7 +83,7 @@ def _mark(
 
 
 def summarize(rows: Sequence[ComparedReading], pinned_at: int) -> tuple[str, str]:
-    """The result as a level and a sentence."""
+    """Summarize the comparison as a level (ok, warn or danger) and a message."""
     answered = [row for row in rows if row.reading.pinned.is_answer]
     unreachable = [row.reading.label for row in rows if not row.reading.serializable.is_answer]
     unconfirmed = [

@@ -14,7 +14,7 @@ from kvserver.client.diagnosis import Health, MemberHealth, State
 from kvserver.client.observation import Member, MemberStatus
 
 FRAGMENTED_PERCENT = 20
-"""Below this share of free pages a rolling defragmentation passes a member over by default."""
+"""The default share of free pages below which a rolling defragmentation skips a member."""
 
 KEEP_REVISIONS = 10_000
 """Number of revisions that remain after a proposed compaction."""
@@ -22,7 +22,7 @@ KEEP_REVISIONS = 10_000
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """A database file, and how much of it holds data."""
+    """The size of a database file, and how much of it is in use."""
 
     size_bytes: int
     in_use_bytes: int
@@ -41,7 +41,7 @@ class Sizes:
 
 
 def in_order(rows: Sequence[MemberHealth]) -> list[MemberHealth]:
-    """Learners, followers, the leader."""
+    """Sort members in the order of defragmentation: learners, followers, then the leader."""
     return sorted(rows, key=lambda row: (row.is_leader, not row.member.is_learner))
 
 
@@ -55,7 +55,8 @@ def is_due(row: MemberHealth, threshold_percent: int) -> bool:
 
 
 def next_of(health: Health, waiting: Collection[int]) -> MemberHealth | None:
-    """The next member, by the current roles: the leadership may have moved."""
+    """The next member to defragment. The order uses the current roles, because the leader may
+    change."""
     return next((row for row in in_order(health.rows) if row.member.id in waiting), None)
 
 
@@ -115,8 +116,8 @@ class MemberHash:
 
 
 def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
-    """A level and a sentence. Hashes compare only at one compact revision (spec/maintenance.md
-    §5), so members elsewhere are undecided, not different."""
+    """Compare the members' hashes, and return a level and a message. Hashes with different compact
+    revisions can't be compared (spec/maintenance.md §5), which is only a warning."""
     answered = [result for result in hashes if result.hash is not None]
     if not answered:
         return "danger", "No member gave a hash."

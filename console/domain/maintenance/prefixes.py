@@ -1,9 +1,8 @@
-"""Keys in groups by their beginnings, as deep as is asked for.
+"""Groups keys by prefix, to a given depth.
 
-A folder is only a way to look at keys: the group of a key is its beginning up to and with the
-n-th slash that follows a segment, or what there is of it. `/registry/pods/default/a` is in the
-group `/registry/` at depth 1 and in `/registry/pods/` at depth 2; a key without a slash is in
-the group of the empty prefix.
+The group of a key at depth n is its first n segments that end with a slash, or as many as it has.
+`/registry/pods/default/a` is in `/registry/` at depth 1 and in `/registry/pods/` at depth 2. A key
+without a slash is in the group of the empty prefix.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Generic, TypeVar
 SEPARATOR = b"/"
 DEPTH_MAX = 4
 GROUPS_MAX = 2_000
-"""Groups held at once; one more and all of them become a level coarser."""
+"""The maximum number of groups. Beyond it, the depth is reduced by one."""
 
 Sum = TypeVar("Sum")
 
@@ -23,7 +22,7 @@ def group_of(key: bytes, depth: int) -> bytes:
     """The group of a key at this depth."""
     end = 0
     segments = 0
-    # A leading separator opens the first segment and closes none.
+    # A leading separator doesn't end a segment.
     at = key.find(SEPARATOR, 1)
     while at != -1 and segments < depth:
         end = at + 1
@@ -33,7 +32,8 @@ def group_of(key: bytes, depth: int) -> bytes:
 
 
 class Groups(Generic[Sum]):
-    """A sum for each group, coarser when there would be too many. `merge(into, other)` adds."""
+    """A sum for each group of keys. The depth is reduced if there are too many groups. `merge(into,
+    other)` adds one sum to another."""
 
     def __init__(
         self,
@@ -49,7 +49,8 @@ class Groups(Generic[Sum]):
         self.sums: dict[bytes, Sum] = {}
 
     def of(self, key: bytes) -> Sum:
-        """The sum the key belongs to. Ask each time: the groups may have become coarser."""
+        """Return the sum of the key's group. Don't keep the result, because groups may be merged
+        later."""
         group = group_of(key, self.depth)
         found = self.sums.get(group)
         if found is None:
@@ -64,7 +65,7 @@ class Groups(Generic[Sum]):
 def rolled_up(
     sums: dict[bytes, Sum], depth: int, new: Callable[[], Sum], merge: Callable[[Sum, Sum], None]
 ) -> dict[bytes, Sum]:
-    """The same sums for coarser groups."""
+    """Merge the sums into groups of a smaller depth."""
     coarse: dict[bytes, Sum] = {}
     for group, group_sum in sums.items():
         merge(coarse.setdefault(group_of(group, depth), new()), group_sum)

@@ -9,7 +9,7 @@ from console.domain.maintenance.plan import MemberHash, verdict
 from kvserver.client.diagnosis import Health, MemberHealth
 
 SPACE_SHARE_MAX = 0.95
-"""A database fuller than this share of its quota raises NOSPACE again at the next writes."""
+"""The share of the quota above which the next writes would raise NOSPACE again."""
 
 MEANINGS = {
     "NOSPACE": "A member's database reached its quota. Every member refuses puts, transactions "
@@ -17,7 +17,7 @@ MEANINGS = {
     "CORRUPT": "Members were found to hold different data. Every member refuses writes, "
     "compaction and leases; reads go on, and may tell different things.",
 }
-"""spec/kv.md L6 and L8: one alarm of a kind on any member is enough."""
+"""The explanation of each alarm. One alarm on any member affects all (spec/kv.md L6, L8)."""
 
 REMEDIES = {
     "NOSPACE": "Compact, defragment every member that is full, then disarm.",
@@ -27,7 +27,7 @@ REMEDIES = {
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """`level`: ok, warn (not known), danger (it fails)."""
+    """The result of a check. `level` is ok, warn (unknown) or danger (failed)."""
 
     name: str
     level: str
@@ -35,7 +35,7 @@ class Check:
 
 
 def space_checks(health: Health) -> list[Check]:
-    """Every member's database against its quota, as of now."""
+    """Check each member's database size against its quota."""
     return [_space(row) for row in health.rows]
 
 

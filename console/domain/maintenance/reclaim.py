@@ -19,17 +19,17 @@ RECORD_OVERHEAD_BYTES = 60
 (up to 25) and the header of a page element (16)."""
 
 LOST_KEYS_MAX = 50_000
-"""Deleted keys remembered; of more the oldest are only counted."""
+"""The maximum number of deleted keys that are listed; older ones are only counted."""
 
 
 def record_bytes(key: bytes, value_bytes: int | None) -> int:
-    """About what one record takes in the database file."""
+    """The approximate size of a record in the database file."""
     return RECORD_OVERHEAD_BYTES + len(key) + (value_bytes or 0)
 
 
 @dataclass(slots=True)
 class Freed:
-    """Of one group: superseded values, tombstones, and what both take."""
+    """The old versions and tombstones that a compaction frees, and their total size."""
 
     versions: int = 0
     tombstones: int = 0
@@ -47,7 +47,8 @@ class Freed:
 
 @dataclass(frozen=True, slots=True)
 class DeletedKey:
-    """A key that is deleted as of C. `size_bytes` of its last value, None where compacted."""
+    """A key that is deleted at the compact revision. `size_bytes` is the size of its last value, or
+    None if that was already compacted."""
 
     key: bytes
     deleted_at: int
@@ -56,13 +57,13 @@ class DeletedKey:
 
 @dataclass(slots=True)
 class Reclaim:
-    """Feed it the events of the window up to C, oldest first."""
+    """Adds up what a compaction frees, from the events up to its revision, oldest first."""
 
     depth: int = 2
     total: Freed = field(default_factory=Freed)
     events: int = 0
     unlisted: int = 0
-    """Deleted keys beyond LOST_KEYS_MAX: some of them may be back."""
+    """The number of deleted keys beyond LOST_KEYS_MAX. Some may have been created again."""
     _lost: dict[bytes, DeletedKey] = field(default_factory=dict)
     _groups: Groups[Freed] = field(init=False)
 
@@ -106,14 +107,14 @@ class Reclaim:
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """A revision to compact at, and in words what stays."""
+    """A suggested compact revision, with a label that says how much history remains."""
 
     text: str
     revision: int
 
 
 def suggestions(newest: int, compacted: int, before: Iterable[tuple[str, int]]) -> list[Suggestion]:
-    """`before`: words and the revision the store was at some time ago, where that is known."""
+    """Suggest revisions to compact at. `before` has additional candidates as (label, revision)."""
     candidates = [*before]
     candidates += [(f"keep {kept:,} revisions".replace(",", " "), newest - kept) for kept in KEEPS]
     return [Suggestion(text, at) for text, at in candidates if compacted < at <= newest]

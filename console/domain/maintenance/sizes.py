@@ -16,21 +16,21 @@ from console.domain.records import Event, Key
 from kvserver.client.diagnosis import QUOTA_SHARE_MAX
 
 FRAGMENTED_BYTES_MIN = 16 * 1024 * 1024
-"""Less free space than this is not worth a defragmentation."""
+"""The minimum free space for which a defragmentation is recommended."""
 HISTORY_SHARE = 0.3
-"""History beyond this share of all records is a finding."""
+"""The share of history in all records above which a compaction is recommended."""
 CHURN_MIN = 10
-"""Retained versions for each live key beyond which a prefix is written too often to be kept."""
+"""The number of old versions per live key from which a prefix is reported as rewritten often."""
 UNTOUCHED_SHARE = 0.3
 FORECAST_SPAN_MIN = timedelta(hours=1)
 RECORDS_MIN = 100
-"""Below this many records or keys a prefix explains nothing."""
+"""The minimum number of records or keys for a finding."""
 
 
 @dataclass(slots=True)
 class PrefixUsage:
-    """Of one prefix. `untouched_keys`: written once and without a lease, so nothing removes them
-    by itself. `writes`: changes in the retained window."""
+    """The keys and bytes under one prefix. `untouched_keys` were written once and have no lease, so
+    they never expire. `writes` counts the changes in the retained history."""
 
     live_keys: int = 0
     live_bytes: int = 0
@@ -66,7 +66,7 @@ class PrefixUsage:
         self.untouched_keys += key.version == 1 and not key.lease
 
     def change(self, event: Event) -> None:
-        """The replaced record is history now; so is a tombstone."""
+        """Count an event: the record that it replaced and, for a deletion, the tombstone."""
         self.writes += 1
         if event.prev is not None:
             self.old_versions += 1
@@ -89,7 +89,7 @@ LARGEST_PERCENT_MIN = 30
 
 @dataclass(frozen=True, slots=True)
 class FileSizes:
-    """One member's file, from its own Status."""
+    """The database sizes and the quota of one member."""
 
     label: str
     sizes: Sizes
@@ -120,7 +120,8 @@ class Finding:
 def findings(
     files: Sequence[FileSizes], groups: Sequence[tuple[bytes, PrefixUsage]], window_revisions: int
 ) -> list[Finding]:
-    """The most serious finding first. `groups`: prefix and weight, the largest first."""
+    """Return the reasons for the database's size, the most serious first. `groups` must be sorted
+    by size, the largest first."""
     found = [*_largest(groups), *_of_files(files), *_of_history(groups, window_revisions)]
     found += [finding for prefix, usage in groups for finding in _of_prefix(prefix, usage, groups)]
     order = {"danger": 0, "warn": 1, "info": 2}
@@ -209,13 +210,13 @@ def _of_prefix(
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """A straight line through the first and the last known size."""
+    """The growth of a database, extrapolated from its first and last known size."""
 
     bytes_a_day: int
     seconds: float
-    """Between the two."""
+    """The time between the two sizes."""
     days_left: int | None
-    """Until the quota is reached; None when it shrinks, or there is no quota to be reached."""
+    """The days until the quota is reached; None if the database doesn't grow or has no quota."""
 
 
 def forecast(points: Sequence[tuple[datetime, int]], quota_bytes: int) -> Forecast | None:
@@ -242,7 +243,7 @@ class Segment:
 
 
 def bar(parts: Sequence[tuple[str, int]], total_amount: int) -> list[Segment]:
-    """Widths in proportion; every part that isn't zero is visible."""
+    """Divide a bar into proportional segments. Every part that isn't zero gets a visible width."""
     segments, x = [], 0
     for kind, amount in parts:
         width = 1000 * amount // total_amount if total_amount > 0 else 0

@@ -14,8 +14,8 @@ from kvserver.client.batches import Change
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
-    """`state`: done, conflict (nothing of it was written), failed or unknown. `conflicts` are the
-    keys that had changed."""
+    """The result of writing one batch. `state` is done, conflict (nothing was written), failed or
+    unknown. `conflicts` are the keys that had changed."""
 
     number: int
     changes: int

@@ -12,13 +12,13 @@ from kvserver.client.batches import Change
 
 SAMPLE = 20
 VALUE_BYTES_MAX = 64 * 1024
-"""A sampled value that is larger is not kept with a job."""
+"""The maximum size of a sample value that is stored with a job."""
 
 
 @dataclass(frozen=True, slots=True)
 class SampledKey:
-    """One key of the sample. `change` as it would be written, where that is known: a rewind reads
-    values only when it writes them."""
+    """One key in the sample of a plan. `change` is None if it isn't known yet: a rewind only reads
+    values when it writes them."""
 
     key: bytes
     kind: str
@@ -27,13 +27,14 @@ class SampledKey:
 
 @dataclass(slots=True)
 class Plan:
-    """Compared at the revision `base`. `counts`: create, change, delete, same, skipped."""
+    """The changes that an import or a rewind would make, as of revision `base`. The keys of
+    `counts` are create, change, delete, same and skipped."""
 
     base: int
     counts: Counter[str] = field(default_factory=Counter)
     sample: list[SampledKey] = field(default_factory=list)
     with_lease: int = 0
-    """Entries of a file that note a lease."""
+    """The number of entries in the file that have a lease."""
 
     @property
     def changes(self) -> int:
@@ -46,7 +47,7 @@ class Plan:
 
     @property
     def first_batch(self) -> list[Change]:
-        """As many of the first changes as are known whole."""
+        """The changes of the sample, up to the first one that isn't known."""
         known: list[Change] = []
         for sampled in self.sample:
             if sampled.change is None:
@@ -56,7 +57,7 @@ class Plan:
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "base": str(self.base),  # no 64-bit number goes through JSON as one
+            "base": str(self.base),  # JSON may round 64-bit numbers
             "counts": dict(self.counts),
             "with_lease": self.with_lease,
             "sample": [_sampled_to_json(sampled) for sampled in self.sample],

@@ -18,12 +18,13 @@ from kvserver.client.key_ranges import KeyRange
 
 KEYS_PER_CALL = 1000
 VALUES_AT_ONCE = 32
-"""Values may be a megabyte each."""
+"""The number of values per read. It is small because each may be a megabyte."""
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """`old` and `now` are without values; None where the key does not exist."""
+    """A key that differs between two revisions. `old` and `now` have no values, and are None if the
+    key doesn't exist at that revision."""
 
     old: Key | None
     now: Key | None
@@ -47,7 +48,8 @@ def walk(read: ReadPart, keys: KeyRange, revision: int) -> Iterator[Key]:
 
 
 def differences(old: Iterator[Key], now: Iterator[Key]) -> Iterator[Difference | None]:
-    """Key by key in order; None for a key that is the same in both."""
+    """Compare two sorted streams of keys. Yields a Difference for each key, or None if it is
+    unchanged."""
     left, right = next(old, None), next(now, None)
     while left or right:
         if right is None or (left is not None and left.key < right.key):
@@ -72,7 +74,7 @@ class Values(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Rewind:
-    """A range and the revision it is to be brought back to."""
+    """A range of keys and the revision to which it is restored."""
 
     keys: KeyRange
     to: int
@@ -92,8 +94,8 @@ class Rewind:
         return differences(walk(read, self.keys, self.to), walk(read, self.keys, base))
 
     def changes(self, values: Values, base: int, *, takes_leases: bool) -> Iterator[Change]:
-        """The change that restores a key. It keeps its current lease unless the old one is selected
-        and still exists."""
+        """Yield the changes that restore the range. A key keeps its current lease, unless
+        `takes_leases` is set and its old lease still exists."""
         alive: dict[int, bool] = {}
 
         def lease_of(old: Key) -> int:
@@ -117,7 +119,7 @@ class Rewind:
                     yield Change(difference.key, now, None)
                     continue
                 lease = lease_of(old_kv)
-                # Whether a key has a lease that the listing doesn't contain: from 3.7 on, keys
-                # without values are returned without their lease (spec/kv.md R11).
+                # Always keep the lease of an existing key: the listing may not show it, because
+                # from 3.7 on keys without values are returned without their lease (spec/kv.md R11).
                 keeps = difference.now is not None and not lease
                 yield Change(difference.key, now, old_kv.value, lease, keeps_lease=keeps)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from console.domain.users.spans import SHAPES, Span, earlier, shape_of, span_of, union
 
 ROOT = "root"
-"""The user and the role of this name may do everything."""
+"""The name of the user and of the role that may do everything."""
 
 READ, WRITE = "read", "write"
 RIGHTS = (READ, WRITE)
@@ -23,7 +23,8 @@ KINDS = {"read": "read", "write": "write", "readwrite": "read and write"}
 
 @dataclass(frozen=True, slots=True)
 class Permission:
-    """`kind`: read, write or readwrite. `key` and `range_end` as on the wire."""
+    """A role's permission on a range. `kind` is read, write or readwrite; `key` and `range_end` are
+    as in etcd's API."""
 
     kind: str
     key: bytes
@@ -89,7 +90,8 @@ class Directory:
         return len(self.roles) + self.roles_left_out
 
     def roles_of(self, user: EtcdUser) -> tuple[EtcdRole, ...]:
-        """Role root may be held without ever having been added (spec/auth.md §3)."""
+        """The roles of a user. A user can have the role root although it was never added
+        (spec/auth.md §3)."""
         found = {role.name: role for role in self.roles}
         return tuple(found.get(name, EtcdRole(name)) for name in user.roles)
 
@@ -140,7 +142,7 @@ class Decision:
 
     @property
     def deciding(self) -> tuple[Grant, ...]:
-        """The grants that allow it, each once."""
+        """The distinct grants that allow a part of the span."""
         return tuple(dict.fromkeys(piece.grant for piece in self.pieces if piece.grant))
 
 
@@ -163,8 +165,8 @@ def _near(span: Span, others: Sequence[Grant]) -> tuple[Grant, ...]:
 
 
 def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
-    """`span`, divided into parts in order. Each part has the grant that reaches farthest from its
-    beginning."""
+    """Divide `span` into consecutive pieces. Each has the grant that extends farthest from its
+    start, or None."""
     at = span.start
     while not (rest := Span(at, span.end)).is_empty:
         best = _farthest(at, grants)
@@ -232,7 +234,7 @@ class RangeAccess:
 
     @property
     def deciding(self) -> tuple[Grant, ...]:
-        """The grants that allow it or a part of it, each once."""
+        """The distinct grants that allow reading or writing a part of the range."""
         return tuple(
             dict.fromkeys(grant for decision in self.decisions for grant in decision.deciding)
         )

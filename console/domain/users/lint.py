@@ -31,7 +31,8 @@ LEVELS = (DANGER, WARN, NOTE)
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`user`, `role`, `permission`: what it is about, as far as it is about one."""
+    """A possible problem with users or roles. `user`, `role` and `permission` identify its subject,
+    if it has one."""
 
     rule: str
     level: str
@@ -63,7 +64,8 @@ def _of_ranges(directory: Directory) -> Iterator[Finding]:
 
 
 def unusual_range(permission: Permission) -> tuple[str, str, str, str] | None:
-    """Rule, level, what it does and what to do, for bounds that are seldom meant."""
+    """Check a permission for bounds that are probably a mistake. Returns (rule, level, description,
+    remedy), or None."""
     key, end = permission.key, permission.range_end
     shape = shape_of(key, end)
     if permission.span.is_empty:
@@ -103,7 +105,7 @@ def _unusual_end(key: bytes, end: bytes) -> tuple[str, str, str, str] | None:
 
 
 def _redundant(role: EtcdRole) -> Iterator[Finding]:
-    """Permissions of one role that its others already give, whole or in part."""
+    """Report a role's permissions that its other permissions cover completely or partly."""
     for permission in role.permissions:
         span = permission.span
         others = tuple(other for other in role.permissions if other is not permission)
@@ -126,7 +128,7 @@ def _redundant(role: EtcdRole) -> Iterator[Finding]:
 
 
 def _crosses(first: Permission, second: Permission) -> bool:
-    """They share keys and a right, and neither is inside the other."""
+    """Whether two permissions overlap in keys and access type, and neither contains the other."""
     if not set(first.rights) & set(second.rights) or not first.span.overlaps(second.span):
         return False
     return not first.span.covers(second.span) and not second.span.covers(first.span)

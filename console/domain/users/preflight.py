@@ -1,7 +1,7 @@
 """Checks before authentication is enabled or disabled, and who would lose access.
 
 If authentication is enabled with credentials that don't work, the console
-is locked out; if it is disabled, everybody who reaches an endpoint has access (spec/auth.md §3).
+is locked out; if it is disabled, any client has access (spec/auth.md §3).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from console.domain.users.directory import Directory, EtcdUser
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One thing that has to be so. `remedy` names what helps when it is not."""
+    """A precondition. `remedy` identifies the action that fixes it if it isn't met."""
 
     is_met: bool
     text: str
@@ -23,7 +23,8 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """As whom a connection would come: `method` is password, certificate or nothing."""
+    """The user as which a connection authenticates. `method` is password, certificate or
+    nothing."""
 
     name: str
     method: str
@@ -31,8 +32,8 @@ class Identity:
 
 
 def before_enabling(root: EtcdUser | None, identity: Identity) -> list[Check]:
-    """The server's two conditions, then what keeps the console able to manage and to switch
-    off again."""
+    """Return the checks before authentication is enabled: the server's two conditions, and those
+    that keep the console from being locked out."""
     method = (
         "its client certificate" if identity.method == "certificate" else "the password it holds"
     )
@@ -68,7 +69,7 @@ def before_disabling(identity: Identity) -> list[Check]:
 
 @dataclass(frozen=True, slots=True)
 class Losses:
-    """The access of each client after anonymous requests are refused."""
+    """The user names by the access that remains with authentication: full, limited or none."""
 
     admins: tuple[str, ...]
     limited: tuple[str, ...]

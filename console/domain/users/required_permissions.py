@@ -18,7 +18,8 @@ LINES_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """One right on one span, and what in the request takes it."""
+    """A permission that a request needs on one span. `why` names the part of the request that needs
+    it."""
 
     right: str
     span: Span
@@ -43,12 +44,13 @@ VERBS = {
 
 
 WATCH_CHECKED_WHOLE = {(3, 5): 33, (3, 6): 14, (3, 7): 1}
-"""The first patch release of each line that checks all of a watch without an end."""
+"""The first patch release of each minor version that checks the whole range of an open-ended
+watch."""
 
 
 def checks_whole_watch(version: str) -> bool:
-    """False for releases that check the first key only of a watch without an end, a hole that
-    was closed late (spec/watch.md A2). A version that cannot be read counts as closed."""
+    """Whether this release checks permissions on the whole range of an open-ended watch. Older ones
+    check only its first key (spec/watch.md A2). True for an invalid version."""
     try:
         major, minor, patch = (int(part) for part in version.partition("-")[0].split("."))
     except ValueError:
@@ -64,9 +66,12 @@ def requirements_of(
     lease_keys: Iterable[bytes] = (),
     watches_whole: bool = True,
 ) -> list[Requirement]:
-    """`sees_previous`: the previous value is requested (prev_kv). `lease_keys`: the keys that are
-    already attached to the lease and protect it (spec/auth.md §3, KV.Put). `watches_whole`: see
-    `checks_whole_watch`."""
+    """Return the permissions that one operation requires.
+
+    `sees_previous`: the previous value is requested (prev_kv). `lease_keys`: the keys already
+    attached to the lease, which must be writable too (spec/auth.md §3, KV.Put). `watches_whole`:
+    see `checks_whole_watch`.
+    """
     if verb == "watch" and span.end is None and not watches_whole:
         why = "a watch without an end, of which this release checks the first key only"
         return [Requirement(READ, span_of(span.start, b""), why)]
@@ -92,8 +97,8 @@ TXN_VERBS = {
 
 
 def requirements_of_txn(text: str) -> list[Requirement]:
-    """One operation a line, `VERB [--prev-kv] KEY [RANGE_END]`, keys as byte text. Whether a
-    line stands in a branch or is a compare, it has to be allowed."""
+    """Return the permissions that a transaction requires. `text` has one compare or operation per
+    line: `VERB [--prev-kv] KEY [RANGE_END]`, with keys as byte text."""
     lines = [(number, line.split()) for number, line in enumerate(text.splitlines(), 1)]
     lines = [(number, words) for number, words in lines if words]
     if not lines:
@@ -128,7 +133,7 @@ def _line(number: int, words: list[str]) -> list[Requirement]:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A request judged: each demand with its decision."""
+    """The evaluation of a request: each required permission with its decision."""
 
     parts: tuple[tuple[Requirement, Decision], ...]
 
@@ -153,5 +158,5 @@ def evaluate(roles: Sequence[EtcdRole], requirements: Iterable[Requirement]) -> 
 def sufficient_roles(
     held: Sequence[EtcdRole], others: Iterable[EtcdRole], requirements: Sequence[Requirement]
 ) -> tuple[str, ...]:
-    """Roles that would each make the request allowed."""
+    """The names of the roles in `others` that would each allow the request if added to `held`."""
     return tuple(role.name for role in others if evaluate((*held, role), requirements).is_allowed)

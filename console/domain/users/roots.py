@@ -21,7 +21,8 @@ ROOTS_MAX = 100
 
 @dataclass(frozen=True, slots=True)
 class Root:
-    """`prefix`, when the root is one; `key`, when it is one key; neither: only a range."""
+    """A starting point of the key browser: a prefix, a single key, or just a range if both are
+    None."""
 
     span: Span
     prefix: bytes | None = None

@@ -45,7 +45,8 @@ def span_of(key: bytes, range_end: bytes) -> Span:
 
 
 def request_range(span: Span) -> tuple[bytes, bytes]:
-    """The `key` and `range_end` that mean this span; no server takes an empty key."""
+    """Convert a span to `key` and `range_end`. The key is never empty, because servers reject
+    that."""
     if span.is_one_key:
         return span.start, b""
     return span.start or FROM_NUL, FROM_NUL if span.end is None else span.end
@@ -58,8 +59,8 @@ def earlier(first: bytes | None, second: bytes | None) -> bytes | None:
 
 
 def union(spans: Iterable[Span]) -> tuple[Span, ...]:
-    """The same keys in as few spans as there can be, in order: neighbours become one, as the
-    server's own test of a range lets them (spec/auth.md §4)."""
+    """Merge overlapping and adjacent spans, as the server's permission check does
+    (spec/auth.md §4)."""
     merged: list[Span] = []
     for span in sorted((item for item in spans if not item.is_empty), key=lambda item: item.start):
         last = merged[-1] if merged else None

@@ -1,8 +1,7 @@
 """Decoders that make values readable, the most informative one first.
 
-A decoder never changes the value: its output is for reading only, and editing starts from the
-bytes themselves. Each says whether it fits; the first that does is shown, the others are a click
-away.
+Their output is only for display; editing starts from the original bytes. A page shows the first
+decoder that fits the value and links to the others.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ SECRET_VALUES = "secret"
 """The decoder that shows the values of a Secret: using it is noted in the audit log."""
 HIDDEN_VALUE = "••••••••"
 YAML_BYTES_MAX = 64 * 1024
-"""A longer text is not tried as YAML: the reader is slow, and every view of the key would wait."""
+"""The maximum size of a value that is tried as YAML, because the parser is slow."""
 
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 
@@ -43,8 +42,8 @@ YamlReader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 @dataclass(frozen=True, slots=True)
 class Decoded:
-    """A value made readable. `html` is escaped markup from the highlighter, or None; `text` is
-    plain. `shown` of `size` bytes are in it."""
+    """A decoded value. `text` is plain text; `html` is highlighted, escaped markup, or None. They
+    contain `shown` of the value's `size` bytes."""
 
     text: str
     shown: int
@@ -84,7 +83,7 @@ def submitted_bytes(text: str) -> bytes:
 
 
 def why_not_editable(value: bytes) -> str:
-    """For a value `editable_text` refuses: the reason, as a clause."""
+    """The reason why `editable_text` rejects a value, as part of a sentence."""
     try:
         value.decode()
     except UnicodeDecodeError as error:
@@ -103,7 +102,7 @@ def is_text(value: bytes) -> bool:
 
 
 def is_json(value: bytes) -> bool:
-    """An object or a list. A single number or word is shown as text."""
+    """Whether the value is a JSON object or array. A single number or word is shown as text."""
     if value.lstrip()[:1] not in (b"{", b"["):
         return False
     try:
@@ -114,8 +113,8 @@ def is_json(value: bytes) -> bool:
 
 
 def visible(text: str) -> str:
-    r"""Text whose controls and bidirectional overrides are written `\u202e` instead of obeyed:
-    what stands in a value decides nothing about how the page around it reads."""
+    r"""Escape control characters and bidirectional overrides (as `\u202e`), so that a value can't
+    change how the page is displayed."""
     return text.translate(_shown)
 
 
@@ -123,7 +122,7 @@ HIDDEN = frozenset({"Cc", "Cf", "Zl", "Zp"})
 
 
 class _Shown(dict[int, int | str]):
-    """For `str.translate`: each character is looked up in the Unicode database once."""
+    """A table for `str.translate` that escapes invisible characters and caches its lookups."""
 
     def __missing__(self, code: int) -> int | str:
         char = chr(code)
@@ -153,16 +152,16 @@ def decode_json(value: bytes) -> Decoded:
 
 
 class _Digits(str):
-    """A number as it was written."""
+    """A JSON number with its original digits."""
 
 
 class _Pairs(list[tuple[str, object]]):
-    """An object with its members as they were written, repeated names included."""
+    """A JSON object with its members in their original order, including duplicates."""
 
 
 def _first(pieces: Iterator[str]) -> str:
-    """The beginning of a long text. Indentation can make a deeply nested value a thousand times as
-    long."""
+    """Join pieces of text until SHOWN_BYTES_MAX is exceeded. Indentation can make a deeply nested
+    value a thousand times as long."""
     kept: list[str] = []
     size = 0
     for piece in pieces:
@@ -218,8 +217,7 @@ def _hex_line(at: int, row: bytes) -> str:
 
 
 def is_yaml(value: bytes) -> bool:
-    """A mapping or a list with several lines. For a single line plain text is as good, and JSON has
-    its own decoder."""
+    """Whether the value is a YAML mapping or list of several lines, and not JSON."""
     if len(value) > YAML_BYTES_MAX or b"\n" not in value.strip() or not is_text(value):
         return False
     if is_json(value):
@@ -234,12 +232,12 @@ def is_yaml(value: bytes) -> bool:
 
 
 def decode_yaml(value: bytes) -> Decoded:
-    """The text is highlighted but not reformatted, because that would lose comments and order."""
+    """Highlight YAML without reformatting it, which would lose comments and order."""
     return _highlighted_yaml(value.decode(), len(value))
 
 
 def _highlighted_yaml(text: str, size: int) -> Decoded:
-    """`size` is that of the value."""
+    """Highlight YAML text. `size` is the size of the original value."""
     text = visible(text)
     try:
         html = "".join(_yaml_html(text))
@@ -249,8 +247,8 @@ def _highlighted_yaml(text: str, size: int) -> Decoded:
 
 
 def _yaml_html(text: str) -> Iterator[str]:
-    """Keys and quoted text have the highlighter's classes. The tokens are those of the YAML reader:
-    the highlighter's regular expressions take a minute for some values."""
+    """Yield HTML in which keys and quoted strings are highlighted. It uses the YAML scanner,
+    because Pygments takes a minute for some values."""
     at = 0
     is_key = False
     for token in yaml.scan(text, Loader=YamlReader):
@@ -261,7 +259,7 @@ def _yaml_html(text: str) -> Iterator[str]:
                 yield escape(text[at:start])
                 yield f'<span class="{colour}">{escape(text[start:end])}</span>'
                 at = end
-        # An anchor or a tag may stand between the two.
+        # An anchor or a tag may come between the key token and the key.
         if not isinstance(token, yaml.AnchorToken | yaml.TagToken):
             is_key = isinstance(token, yaml.KeyToken)
     yield escape(text[at:])
@@ -281,7 +279,7 @@ def is_kubernetes(value: bytes) -> bool:
 
 
 def decode_kubernetes(value: bytes) -> Decoded:
-    """As `kubectl get -o yaml` shows the object, without the values of a Secret."""
+    """Show a Kubernetes object like `kubectl get -o yaml`, but hide the values of a Secret."""
     content = decode_object(value)
     if content.get("kind") == "Secret":
         content["data"] = dict.fromkeys(content.get("data") or {}, HIDDEN_VALUE)
@@ -293,7 +291,7 @@ def is_secret(value: bytes) -> bool:
 
 
 def decode_secret(value: bytes) -> Decoded:
-    """The values as text, under the name that Kubernetes has for them; binary ones in base64."""
+    """Show a Secret with its text values under `stringData`; binary values stay in base64."""
     content = decode_object(value)
     texts = {}
     for name, encoded in list((content.get("data") or {}).items()):

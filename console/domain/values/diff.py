@@ -15,7 +15,7 @@ from kvserver.client.line_diff import hunks
 
 KINDS = {" ": "same", "+": "add", "-": "del"}
 LINES_MAX = 5_000
-"""Beyond this many lines on a side the comparison would hold a page for seconds."""
+"""The maximum number of lines per side; longer texts would take seconds to compare."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +60,8 @@ def compare(before: str, after: str) -> Diff:
 
 
 def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
-    """Two values line by line: as text where both are text or Kubernetes objects, else as a hex
-    dump. None: no value. Those of a Secret stay hidden."""
+    """Compare two values line by line: as text if both are text or Kubernetes objects, otherwise as
+    hex dumps. None counts as empty. The values of a Secret stay hidden."""
     sides = [value or b"" for value in (before, after)]
     if all(is_text(value) or is_kubernetes(value) for value in sides):
         return compare(*map(_readable, sides))

@@ -29,7 +29,7 @@ def merge(base: str, theirs: str, yours: str) -> str | None:
 
 
 def _changes(lines: list[str], edited: str) -> list[tuple[int, int, str]]:
-    """(first line, line after the last one, the new lines)."""
+    """Return each edit as (first line, line after the last one, new text)."""
     new = edited.splitlines(keepends=True)
     return [
         (change.old_from, change.old_to, "".join(new[change.new_from : change.new_to]))

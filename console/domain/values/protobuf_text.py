@@ -1,7 +1,7 @@
 """Decodes protobuf without a schema.
 
-The wire says field numbers and shapes only, so the reading is a guess and says so: a length-
-delimited field is shown as a message where its bytes are one, else as text, else in hex.
+The encoding only contains field numbers and wire types, so the result is a guess. A
+length-delimited field is shown as a message if it parses as one, otherwise as text or in hex. See
 https://protobuf.dev/programming-guides/encoding/
 """
 
@@ -18,14 +18,14 @@ from kvserver.wire.fields import VARINT, WIDTHS, parse_fields, signed
 DEPTH_MAX = 12
 FIELDS_MAX = 20_000
 TEXT_BYTES_MAX = 2000
-"""A longer field is cut in the reading."""
+"""The length at which a field is truncated."""
 
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 def is_message(data: bytes) -> bool:
-    """A message of at least one field whose text, where it has some, is text. Short ASCII often
-    parses by chance, so plain text is no message."""
+    """Whether the bytes are a protobuf message with at least one field. Plain text doesn't count,
+    because short ASCII often parses by chance."""
     if not data or _is_text(data):
         return False
     try:
@@ -39,7 +39,8 @@ def message_text(data: bytes) -> str:
 
 
 def _lines(data: bytes, depth: int, left: list[int]) -> Iterator[str]:
-    """`left`: how many lines more, shared by all levels."""
+    """Yield the lines of a message. `left[0]` is the number of lines that all levels may still
+    add."""
     pad = "  " * depth
     for number, wire_type, value in parse_fields(data, FIELDS_MAX):
         if left[0] <= 0:
@@ -57,7 +58,7 @@ def _lines(data: bytes, depth: int, left: list[int]) -> Iterator[str]:
 
 
 def _number(wire_type: int, value: int) -> str:
-    """The number, and its other possible meanings."""
+    """Format a numeric field. A fixed-width one is also shown in hex and as a float."""
     if wire_type == VARINT:
         return str(signed(value))
     width = WIDTHS[wire_type]

@@ -15,7 +15,7 @@ from console.domain.values.decoders import YAML_BYTES_MAX, is_json
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """`line` and `column` begin with 1."""
+    """A syntax error in a value. `line` and `column` start at 1."""
 
     format: str
     message: str
@@ -24,13 +24,13 @@ class Problem:
 
 
 def problem_of(key: bytes, before: bytes | None, after: str) -> Problem | None:
-    """What is wrong with a new value. The format is that of the key's ending, or JSON if the value
-    was JSON before; other values are never wrong."""
+    """Return the syntax error in a new value, or None. The format follows from the key's extension,
+    or is JSON if the old value was JSON; other values aren't checked."""
     return check(format_of(key, before), after)
 
 
 def check(format: str, text: str) -> Problem | None:
-    """What is wrong with a text of this format."""
+    """Return the syntax error in a text of the given format, or None."""
     check = CHECKS.get(format.encode())
     return check(text) if check and text.strip() else None
 

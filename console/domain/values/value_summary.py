@@ -1,4 +1,4 @@
-"""What a value is, in a few words for a list."""
+"""Short descriptions of values for lists of keys."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SIGNATURES = (
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """`is_content`: the text is the beginning of the value, not a description."""
+    """A short description of a value, or its beginning if `is_content` is true."""
 
     text: str
     is_content: bool = False
@@ -52,7 +52,7 @@ def preview(value: bytes) -> str:
 
 
 def _object(content: dict[str, Any]) -> str:
-    """Such as `Pod · Running · node-07` and `Secret · 3 values`."""
+    """Describe a Kubernetes object, for example as `Pod · Running · node-07`."""
     spec, status = (content.get(part) or {} for part in ("spec", "status"))
     kind = content.get("kind", "")
     facts: list[str] = []

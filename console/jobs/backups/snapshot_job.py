@@ -1,4 +1,4 @@
-"""Saving a snapshot to the directory as a job: streamed, verified, named; then retention."""
+"""The job that downloads and verifies a snapshot, then deletes old ones."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class SnapshotJob(Worker):
             retry_sooner(self.job.cluster)
 
     def check_allowed(self) -> None:
-        """A schedule is the console's own: it does not end with the account that set it."""
+        """Raise `Stopped` if the job must end. Scheduled jobs don't depend on an account's role."""
         if not self.is_scheduled:
             super().check_allowed()
         elif Job.objects.filter(pk=self.job.pk, abort_asked=True).exists():
@@ -183,8 +183,8 @@ def _error_text(error: Exception) -> str:
 
 
 def discard_unfinished(cluster: Cluster | None = None) -> None:
-    """Rows and files of snapshots whose job ended with the console. The caller knows that none
-    is being written: it holds the lane, or the console is just starting."""
+    """Delete the files of interrupted snapshots and mark their rows as failed. No snapshot may be
+    in progress: the caller holds the lane, or the console is starting."""
     rows = Snapshot.objects.filter(state=Snapshot.State.WRITING)
     for row in rows.filter(cluster=cluster) if cluster else rows:
         archive().discard(row.file)
@@ -195,7 +195,7 @@ def discard_unfinished(cluster: Cluster | None = None) -> None:
 
 
 def apply_retention(cluster: Cluster, actor: Any) -> int:
-    """Remove what the cluster's schedule no longer keeps; how many that were."""
+    """Delete the snapshots that the cluster's schedule no longer keeps, and return their number."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     if schedule is None:
         return 0
@@ -224,7 +224,7 @@ def apply_retention(cluster: Cluster, actor: Any) -> int:
 
 
 def retry_sooner(cluster: Cluster) -> None:
-    """After a failed scheduled snapshot, don't wait for a whole interval."""
+    """Move the next scheduled snapshot forward after a failure."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
     if schedule and schedule.next_at:
         soon = now() + timedelta(minutes=min(schedule.every_minutes, RETRY_MINUTES))

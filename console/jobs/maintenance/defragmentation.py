@@ -33,7 +33,7 @@ class Dependencies:
     read_health: Callable[[], Health]
     defragment: Callable[[Member], Sizes]
     move: Callable[[Member, Member], None]
-    """From the leader to another member."""
+    """Transfers the leadership from the first member to the second."""
     pause: Callable[[float], None] = time.sleep
 
 
@@ -47,7 +47,7 @@ def dependencies_for(cluster: Cluster) -> Dependencies:
 
 
 def steps_of(members: list[Member]) -> list[Step]:
-    """One step per member; none has begun."""
+    """Create a waiting step for each member."""
     return [
         {
             "id": member.hex_id,
@@ -73,7 +73,7 @@ class Defragmentation(Worker):
 
     @property
     def members(self) -> list[Step]:
-        """The steps of members; a kind of job may have others as well."""
+        """The steps that defragment a member. Subclasses may have other steps too."""
         return self.job.steps
 
     @property

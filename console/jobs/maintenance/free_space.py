@@ -75,7 +75,8 @@ def space_steps(members: list[Member]) -> list[Step]:
 
 
 class FreeSpace(Defragmentation):
-    """`job.result["revision"]` is the revision to compact at, 0 for none."""
+    """The job that frees space in a full cluster. `job.result["revision"]` is the revision to
+    compact at, or 0 for none."""
 
     dependencies: FreeSpaceDependencies
 
@@ -170,7 +171,8 @@ def _still_full(health: Health) -> int:
 
 
 def days_left(health: Health, growth: Forecast | None) -> dict[str, Any]:
-    """Until the quota is reached at this growth: `bytes_a_day`, and `days` if it grows."""
+    """Estimate when the quota is reached. Returns `bytes_a_day`, and `days` if the database
+    grows."""
     known = [row.member.status for row in health.rows if row.member.status]
     free = [
         status.db_quota_bytes - status.db_in_use_bytes

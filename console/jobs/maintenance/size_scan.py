@@ -1,4 +1,5 @@
-"""The size scan as a job: files, live keys, history, leases; the sums are kept as rows."""
+"""The job that measures database files, live keys, history and leases, and stores sums by
+prefix."""
 
 from __future__ import annotations
 
@@ -21,8 +22,8 @@ KEYS_MAX = 5_000_000
 EVENTS_MAX = 5_000_000
 BLOCK_SECONDS = 5.0
 PAUSE_SHARE = 0.25
-"""After each page the scan rests for this share of the time the page took: it is in no hurry, and
-the members have others to serve."""
+"""The pause after each page, as a share of the time that the page took. It limits the load on the
+members."""
 SCANS_KEPT = 5
 
 
@@ -173,7 +174,7 @@ FIELDS = tuple(asdict(PrefixUsage()))
 
 
 def usage_by_prefix(job: Job, depth: int) -> dict[bytes, PrefixUsage]:
-    """The kept sums for groups of this depth."""
+    """Return the stored results of a size scan, grouped by prefixes of this depth."""
     fine: dict[bytes, PrefixUsage] = {}
     for row in PrefixSize.objects.filter(job=job):
         values: dict[str, Any] = {name: getattr(row, name) for name in FIELDS}

@@ -1,5 +1,5 @@
-"""Keys of another prefix, cluster, revision or backup, as a file that is compared and imported like
-an upload (import_file.py)."""
+"""Writes the keys of another prefix, cluster, revision or backup to a file, which is then imported
+like an upload (import_file.py)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def keys_in_backup(path: str, prefix: bytes) -> Iterator[Key]:
 
 
 def source_of(keys: Iterable[Key], prefix: bytes, target: bytes, name: str) -> Source:
-    """A file of the keys, which begin with `target` instead of `prefix`. Raises `KeyFileError`."""
+    """Write the keys to an import file, with `prefix` replaced by `target`. Raises
+    `KeyFileError`."""
 
     def lines() -> Iterator[bytes]:
         count = 0

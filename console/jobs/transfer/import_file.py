@@ -39,7 +39,7 @@ class Source:
     only_new: bool = False
     takes_leases: bool = False
     deletes_under: str | None = None
-    """As byte text."""
+    """The prefix under which keys that aren't in the file are deleted, as byte text."""
 
     @property
     def path(self) -> Path:
@@ -61,7 +61,7 @@ def keep(chunks: Iterable[bytes], kind: str, name: str) -> Source:
 
 
 def spool() -> Path:
-    """The directory of uploads; expired ones are deleted."""
+    """Return the directory of uploads, after deleting expired ones."""
     directory = _directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path in directory.iterdir():
@@ -75,7 +75,7 @@ def _directory() -> Path:
 
 
 def first_entry(source: Source) -> Entry:
-    """The file is readable by the console's account only."""
+    """Read the first entry of the file. Raises `KeyFileError` if there is none."""
     with source.path.open("rb") as file:
         for entry in read_entries(file, source.kind):
             return entry
@@ -93,7 +93,8 @@ def lines(source: Source) -> int:
 def compared(
     reader: Reader, source: Source, base: int
 ) -> Iterator[tuple[Entry, Key | None, Change | None]]:
-    """Every entry with the cluster's value at `base` and the resulting action. Raises BadFile."""
+    """Yield each entry with the key at revision `base` and the change to make, if any. Raises
+    `KeyFileError`."""
     alive: dict[int, bool] = {}
     seen: set[bytes] = set()
     with source.path.open("rb") as file:
@@ -117,7 +118,7 @@ def _change(entry: Entry, now: Key | None, lease: int, only_new: bool) -> Change
     is_same = now.value == entry.value and (not lease or lease == now.lease)
     if only_new or is_same:
         return None
-    # A key keeps the lease it has unless the file's is taken.
+    # A key keeps its lease unless the lease from the file is used.
     keeps = bool(now.lease) and not lease
     return Change(entry.key, now.mod_revision, entry.value, lease, keeps_lease=keeps)
 
@@ -127,8 +128,8 @@ def _key_digest(key: bytes) -> bytes:
 
 
 def _blocks(entries: Iterator[Entry], seen: set[bytes]) -> Iterator[list[Entry]]:
-    """Blocks small enough to be held: by count and by bytes. A key stands in a file once; `seen` is
-    filled with the marks of all keys."""
+    """Group entries into blocks of limited count and size, and add each key's digest to `seen`.
+    Raises `KeyFileError` for a duplicate key or too many entries."""
     block: list[Entry] = []
     size = 0
     for entry in entries:

@@ -18,7 +18,8 @@ COMMAND_OPS_MAX = 8
 def write_batch(
     actor: Any, writer: Writer, action: str, target: str, number: int, batch: list[Change]
 ) -> BatchResult:
-    """`actor`: the request, or what stands for it in a job."""
+    """Write one batch in a transaction and record it in the audit log. `actor` is the request, or
+    the `Actor` of a job."""
     text = f"{target} · batch {number}, {len(batch)} key{'s' if len(batch) > 1 else ''}"
     command = command_of(actor.cluster, batch, len(batch))
     try:
@@ -33,8 +34,8 @@ def write_batch(
 
 
 def command_of(cluster: Cluster, batch: list[Change], count: int) -> Command:
-    """A batch as a command, shortened if it is long. `count`: the total number if not all are
-    available."""
+    """Return the command that writes a batch, shortened if it is long. `count` is the total number
+    of changes, of which `batch` may be only the first."""
     tool = etcdctl_for(cluster)
     if len(batch) == count <= COMMAND_OPS_MAX:
         return tool.txn(txn_of(batch))

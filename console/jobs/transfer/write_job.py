@@ -70,11 +70,11 @@ class _KeysJob(Worker):
 
 
 class CompareJob(_KeysJob):
-    """Changes nothing: the plan of an import or of a rewind, kept with the job."""
+    """The job that computes and stores the plan of an import or a rewind. It changes no keys."""
 
     def process(self, step: Step) -> None:
         plan = self.job_plan(step)
-        # It holds values of the cluster.
+        # Encrypted, because the plan contains values of the cluster.
         self.job.result["plan"] = encrypt(json.dumps(plan.to_json()))
         self.finish(step)
 

@@ -1,5 +1,4 @@
-"""`manage.py serve`: a member, or a cluster of several, and its console, from nothing, in one
-command."""
+"""`manage.py serve`: starts one or more members and their console, without any setup."""
 
 from __future__ import annotations
 
@@ -60,7 +59,7 @@ class Command(BaseCommand):
             default="",
             help="with --no-member: client addresses of a cluster, with commas in between",
         )
-        # Given by the process that has started the members to the console, its child.
+        # Passed by the supervisor to the console's process.
         parser.add_argument("--supervised-as", default="", help=SUPPRESS)
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -78,7 +77,7 @@ class Command(BaseCommand):
         if cluster:
             self._supervise(options, cluster, endpoints)
             return
-        from console.serving.console import serve  # the supervisor needs nothing of it
+        from console.serving.console import serve  # not needed by the supervisor
 
         serve(
             options["console_host"],
@@ -92,10 +91,11 @@ class Command(BaseCommand):
     def _supervise(
         self, options: dict[str, Any], cluster: list[LocalMember], endpoints: list[str]
     ) -> None:
-        """Members and the console as processes of their own, until SIGINT or SIGTERM or until the
-        last member has ended: a console that is killed takes no member with it."""
-        # As Ctrl-C does. The console has nothing to end before its reactor has its own handler, and
-        # an exception in the wrong place, such as a finalizer, would be lost.
+        """Run the members and the console as child processes, until SIGINT or SIGTERM or until the
+        last member exits. The members keep running if the console is killed."""
+        # Handle SIGTERM like Ctrl-C, but only in the supervisor. The console needs no cleanup
+        # before its reactor installs a handler, and an exception raised in a finalizer would be
+        # lost.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         host, port = options["console_host"], options["console_port"]
         count = len(cluster)
@@ -156,7 +156,7 @@ class Command(BaseCommand):
                 )
 
     def _announce_password(self, password: str) -> None:
-        """Printed at once, because only its hash is stored."""
+        """Print the first admin's password at once, because only its hash is stored."""
         self.stdout.write("")
         self.stdout.write("  First start. Sign in as  admin")
         self.stdout.write(f"  with the password        {password}")

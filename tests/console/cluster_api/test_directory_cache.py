@@ -1,4 +1,4 @@
-"""Users and roles of a cluster of many: read in parts, kept while nothing of them changes."""
+"""Users and roles of a large cluster are read in parts, and cached until one of them changes."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ def test_change_of_a_user_invalidates_the_cache(fake: FakeAuth, revision) -> Non
     assert len(fake.requested) == 60
 
 
-def test_incomplete_results_are_continued_without_an_auth_revision(fake: FakeAuth) -> None:
-    """Before 3.5 there is no auth revision (spec/auth.md §3)."""
+def test_incomplete_user_list_is_continued_without_an_auth_revision(fake: FakeAuth) -> None:
+    # Before 3.5 there is no auth revision (spec/auth.md §3).
     fake.revision = (None, 0)
     directories = DirectoryCache()
     directories.read(READER, calls_max=20)
@@ -76,7 +76,7 @@ def test_incomplete_results_are_continued_without_an_auth_revision(fake: FakeAut
     assert len(fake.requested) == 60
 
 
-def test_old_incomplete_result_is_discarded(fake: FakeAuth, monkeypatch) -> None:
+def test_expired_incomplete_user_list_is_read_again(fake: FakeAuth, monkeypatch) -> None:
     fake.revision = (None, 0)
     directories = DirectoryCache()
     directories.read(READER, calls_max=20)
@@ -85,7 +85,7 @@ def test_old_incomplete_result_is_discarded(fake: FakeAuth, monkeypatch) -> None
     assert fake.requested[20:25] == fake.roles  # from the beginning
 
 
-def test_connections_have_separate_caches_with_a_limit(fake: FakeAuth, monkeypatch) -> None:
+def test_user_caches_are_per_connection_and_limited_in_number(fake: FakeAuth, monkeypatch) -> None:
     monkeypatch.setattr(directory, "DIRECTORIES_MAX", 2)
     directories = DirectoryCache()
     for number in (1, 2, 3, 1):

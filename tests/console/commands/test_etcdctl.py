@@ -1,4 +1,4 @@
-"""The equivalent command is equivalent: run by bash with the real etcdctl, it does the thing."""
+"""The displayed commands have the page's effect when bash runs them with the real etcdctl."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ def test_quoted_shell_word_is_parsed_to_the_same_bytes(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("data", HOSTILE)
-def test_put_and_delete_commands_are_guarded(tool, store, prefix: bytes, data: bytes) -> None:
+def test_put_and_delete_commands_compare_the_mod_revision(
+    tool, store, prefix: bytes, data: bytes
+) -> None:
     key = prefix + data
     assert "SUCCESS" in run(tool.put(key, data, base=0))
     found = store.get(key)
@@ -68,7 +70,7 @@ def test_put_command_keeps_the_lease_if_the_page_does(tool, store, prefix: bytes
     assert store.get(prefix).lease == lease
 
 
-def test_long_value_is_replaced_by_its_size() -> None:
+def test_long_value_in_a_command_is_replaced_by_its_size() -> None:
     command = Etcdctl(("http://h:1",)).put(b"k", b"x" * 10_000, base=3)
     assert "10000 bytes" in command
     assert len(command) < 300

@@ -1,5 +1,5 @@
-"""The equivalent commands of the access pages, run by bash with the real etcdctl: they do what
-the page does, for every shape of range and for names and keys of any bytes a shell can carry."""
+"""The commands of the user and role pages have the page's effect when bash runs them with the real
+etcdctl, for all shapes of ranges and for unusual names and keys."""
 
 from __future__ import annotations
 
@@ -54,7 +54,9 @@ def granted(admin: AuthAdmin, role: str) -> list[auth_pb2.Permission]:
         Permission("write", b"\xff", b"\x00"),
     ],
 )
-def test_permission_commands_are_correct(tool, admin, permission: Permission) -> None:
+def test_permission_commands_grant_and_revoke_the_exact_range(
+    tool, admin, permission: Permission
+) -> None:
     name = "it's a $role -x"
     admin("RoleAdd", name=name)
     run(commands.grant_permission(tool, name, permission))
@@ -65,13 +67,13 @@ def test_permission_commands_are_correct(tool, admin, permission: Permission) ->
     assert granted(admin, name) == []
 
 
-def test_bounds_that_a_shell_cannot_pass_are_reported(tool) -> None:
+def test_permission_command_with_a_nul_byte_is_replaced_by_a_comment(tool) -> None:
     for permission in (Permission("read", b"a\x00b", b""), Permission("read", b"a", b"b\x00")):
         assert commands.grant_permission(tool, "r", permission) == NO_SHELL_WORD
 
 
 @pytest.mark.parametrize("name", ["amy", "-dash", "it's $me", "größe"])
-def test_user_and_role_commands_are_correct(tool, admin, name: str) -> None:
+def test_user_and_role_commands_work_with_unusual_names(tool, admin, name: str) -> None:
     def users() -> list[str]:
         request = rpc_pb2.AuthUserListRequest()
         return list(admin.client.read(lambda s: s.auth.UserList, request, 5).users)
@@ -94,7 +96,7 @@ def test_user_and_role_commands_are_correct(tool, admin, name: str) -> None:
 
 
 def test_command_contains_no_password(tool, admin, monkeypatch) -> None:
-    """etcdctl takes a colon in the name for the beginning of a password."""
+    # etcdctl treats a colon in the name as the beginning of a password.
     monkeypatch.setenv("PASSWORD", "pw")
     command = commands.add_user(tool, "a:b", has_password=True)
     assert "$PASSWORD" in command

@@ -1,4 +1,4 @@
-"""The Python and the curl text are equivalent: run as they are shown, they do the thing."""
+"""The displayed Python and curl code has the page's effect when it is run."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ def test_equivalent_get_command_finds_the_key(tool, store: Store, prefix, execut
 
 
 @pytest.mark.parametrize("execute", [by_curl, by_python])
-def test_guarded_writes_write_and_refuse(tool, store: Store, prefix, execute) -> None:
+def test_guarded_write_code_succeeds_only_at_the_expected_revision(
+    tool, store: Store, prefix, execute
+) -> None:
     value = b"it's \xff\n"
     assert execute(tool.put(prefix, value, base=0))[0]["succeeded"]
     assert store.get(prefix).value == value
@@ -133,7 +135,7 @@ def test_operands_and_flags_are_quoted_for_the_shell() -> None:
 
 
 def test_lease_ids_are_decimal_in_json(tool, store: Store, prefix) -> None:
-    lease = store.grant_lease(3600, 0x7FFF_FFFF_FFFF_FF01)  # every digit
+    lease = store.grant_lease(3600, 0x7FFF_FFFF_FFFF_FF01)  # too large for a float
     [answer] = by_curl(tool.line("lease timetolive", lease, keys=True))
     assert answer["ID"] == str(lease)
     by_python(tool.line("lease revoke", lease))
@@ -151,14 +153,14 @@ def test_equivalent_command_contains_no_secret_or_long_value() -> None:
     assert '"password": "..."' in add.curl
 
 
-def test_commands_without_a_gateway_call_have_no_equivalent() -> None:
+def test_command_without_a_gateway_call_has_no_python_or_curl_code() -> None:
     assert Etcdctl(("http://h:1",)).line("snapshot save", "f").calls == ()
 
 
-def test_danger_level_is_that_of_the_worst_operation() -> None:
+def test_txn_has_the_danger_level_of_its_most_dangerous_operation() -> None:
     read, put, single, many = Get(b"a"), Put(b"a", b"v"), Delete(b"a"), Delete(b"a", b"b")
     assert danger(Txn((), (read,))) == 0
     assert danger(Txn((), (read, put))) == 1
-    assert danger(Txn((), (put,), (single,))) == 2  # whichever branch
+    assert danger(Txn((), (put,), (single,))) == 2  # in either branch
     assert danger(Txn((), (put,), (single, many))) == 3
     assert danger(Txn((), (Delete(b"a", b"a\0"),))) == 2

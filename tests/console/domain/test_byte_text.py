@@ -8,17 +8,17 @@ from console.domain.byte_text import is_plain, parse, show
 
 
 @given(st.binary(max_size=60))
-def test_bytes_survive_a_round_trip(data: bytes) -> None:
+def test_bytes_converted_to_text_and_back_are_unchanged(data: bytes) -> None:
     assert parse(show(data)) == data
 
 
 @given(st.text(max_size=40).map(str.encode))
-def test_text_survives_a_round_trip(data: bytes) -> None:
+def test_utf8_bytes_converted_to_text_and_back_are_unchanged(data: bytes) -> None:
     assert parse(show(data)) == data
 
 
 @given(st.binary(max_size=30), st.binary(max_size=30))
-def test_two_byte_strings_never_look_alike(first: bytes, second: bytes) -> None:
+def test_different_bytes_are_shown_as_different_text(first: bytes, second: bytes) -> None:
     assert (show(first) == show(second)) == (first == second)
 
 
@@ -37,7 +37,7 @@ def test_two_byte_strings_never_look_alike(first: bytes, second: bytes) -> None:
         (b"", ""),
     ],
 )
-def test_bytes_are_written_as_expected(data: bytes, text: str) -> None:
+def test_invisible_and_invalid_bytes_are_escaped(data: bytes, text: str) -> None:
     assert show(data) == text
     assert parse(text) == data
 
@@ -48,7 +48,7 @@ def test_invalid_escape_is_rejected(text: str) -> None:
         parse(text)
 
 
-def test_unescaped_text_is_plain() -> None:
+def test_bytes_are_plain_only_if_they_need_no_escapes() -> None:
     assert is_plain("ü".encode())
     assert not is_plain(b"\xff")
     assert not is_plain(b"a\\")

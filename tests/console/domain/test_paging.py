@@ -14,7 +14,7 @@ def test_prefix_range_contains_exactly_the_keys_with_the_prefix(prefix: bytes, k
 
 
 @given(st.binary(max_size=6), st.binary(max_size=8))
-def test_next_key_directly_follows_the_last_one(key: bytes, other: bytes) -> None:
+def test_next_page_starts_directly_after_the_last_key(key: bytes, other: bytes) -> None:
     assert other <= key or other >= after(key)
 
 
@@ -27,7 +27,7 @@ def test_next_key_directly_follows_the_last_one(key: bytes, other: bytes) -> Non
         (b"", KeyRange(FROM_NUL, FROM_NUL)),
     ],
 )
-def test_range_end(prefix: bytes, expected: KeyRange) -> None:
+def test_prefix_range_has_the_expected_end(prefix: bytes, expected: KeyRange) -> None:
     assert prefix_range(prefix) == expected
 
 

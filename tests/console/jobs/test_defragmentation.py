@@ -1,4 +1,4 @@
-"""Jobs when something fails, with a fake cluster."""
+"""Defragmentation jobs and their failures, with a fake cluster."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def status(leader: int, *, is_learner: bool = False, in_use: int = 2 * MIB) -> M
 
 @dataclass
 class FakeCluster:
-    """Leader 1, follower 2, learner 3; what happens at each member can be set."""
+    """A fake cluster with leader 1, follower 2 and learner 3. Tests can set each member's
+    behaviour."""
 
     leader: int = 1
     touched: list[int] = field(default_factory=list)
@@ -66,7 +67,7 @@ class FakeCluster:
         what = self.at.get(member.id)
         if isinstance(what, Exception):
             raise what
-        # Done at the next look, by the thread that owns the test's database.
+        # Run at the next health check, by the thread that owns the test's database.
         self.meanwhile = what
         return Sizes(3 * MIB, 2 * MIB)
 
@@ -134,21 +135,23 @@ def test_current_leader_is_defragmented_last(cluster, operator, fake) -> None:
     assert fake.touched == [3, 1, 2]
 
 
-def test_skipped_leader_keeps_the_leadership(cluster, operator, fake) -> None:
+def test_leader_that_needs_no_defragmentation_keeps_the_leadership(cluster, operator, fake) -> None:
     fake.in_use = {1: 9 * MIB}
     job = start(cluster, operator, fake)
     assert run(job, fake) == {"m1": "skipped", "m2": "done", "m3": "done"}
     assert fake.moves == []
 
 
-def test_leadership_that_returns_is_moved_only_once(cluster, operator, fake) -> None:
+def test_defragmentation_transfers_the_leadership_only_once(cluster, operator, fake) -> None:
     fake.move = lambda leader, target: fake.moves.append((leader.id, target.id))
     assert set(run(start(cluster, operator, fake), fake).values()) == {"done"}
     assert fake.moves == [(1, 2)]
     assert fake.touched == [3, 2, 1]
 
 
-def test_leader_that_cannot_transfer_is_skipped(cluster, operator, fake) -> None:
+def test_leader_is_not_defragmented_if_the_leadership_transfer_fails(
+    cluster, operator, fake
+) -> None:
     fake.at["move"] = ClusterError("FAILED_PRECONDITION", "bad leader transferee", "e")
     job = start(cluster, operator, fake)
     assert run(job, fake) == {"m1": "failed", "m2": "done", "m3": "done"}
@@ -165,7 +168,7 @@ def test_sole_member_needs_no_leadership_transfer(cluster, operator, fake) -> No
     assert plan.successor(fake.read_health(), sole_member) is None
 
 
-def test_abort_skips_the_remaining_members(cluster, operator, fake) -> None:
+def test_aborted_defragmentation_skips_the_remaining_members(cluster, operator, fake) -> None:
     job = start(cluster, operator, fake)
     browser = browser_of(operator)
     fake.at[3] = lambda: Job.objects.filter(pk=job.pk).update(abort_asked=True)
@@ -183,7 +186,7 @@ def test_job_is_aborted_from_its_page(cluster, operator, fake) -> None:
     assert AuditRow.objects.get().action == "abort job"
 
 
-def test_next_member_waits_until_all_members_answer(cluster, operator, fake) -> None:
+def test_defragmentation_continues_only_when_all_members_respond(cluster, operator, fake) -> None:
     fake.at[3] = lambda: fake.down.add(2)
     fake.at["pause"] = lambda: fake.down.clear() if fake.pauses == 5 else None
     assert set(run(start(cluster, operator, fake), fake).values()) == {"done"}
@@ -198,7 +201,7 @@ def test_unhealthy_cluster_ends_the_job(cluster, operator, fake) -> None:
     assert re.findall(r"m\d", job.detail) == ["m2"]
 
 
-def test_member_with_little_free_space_is_skipped(cluster, operator, fake) -> None:
+def test_member_with_few_free_pages_is_not_defragmented(cluster, operator, fake) -> None:
     fake.in_use = {2: 9 * MIB}
     job = start(cluster, operator, fake)
     assert run(job, fake) == {"m1": "done", "m2": "skipped", "m3": "done"}
@@ -225,7 +228,9 @@ def test_error_of_the_server_ends_the_job(cluster, operator, fake, error, state,
 
 
 @pytest.mark.parametrize("loses", ["role", "account", "write"])
-def test_permission_is_checked_before_every_member(cluster, operator, fake, loses) -> None:
+def test_permission_is_checked_before_each_member_is_defragmented(
+    cluster, operator, fake, loses
+) -> None:
     def lose() -> None:
         if loses == "role":
             ClusterGrant.objects.update(role=Role.EDITOR)
@@ -268,7 +273,7 @@ def test_job_without_a_heartbeat_is_shown_as_interrupted(cluster, operator, fake
     job.heartbeat_at = now() - timedelta(seconds=jobs.SILENT_SECONDS_MAX + 1)
     job.save()
     assert job_context(job)["state"] == "interrupted"
-    start(cluster, operator, fake)  # and stands in nobody's way
+    start(cluster, operator, fake)  # it doesn't block a new job
     job.refresh_from_db()
     assert job.state == "interrupted"
 

@@ -1,4 +1,4 @@
-"""Imports and rewinds as jobs: compared, written, stopped, interrupted, each batch with its end."""
+"""Imports and rewinds as jobs: comparing, writing, stopping and interruptions."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from tests.console.support.store import Store
 
 @pytest.fixture(autouse=True)
 def inline_jobs(settings, tmp_path, monkeypatch) -> None:
-    """Jobs are done at once, files lie in a directory of the test's own."""
+    """Run jobs synchronously, with their files in a temporary directory."""
     settings.CONSOLE_DIR = tmp_path
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
     monkeypatch.setattr(batches, "OPS_MAX", 2)
@@ -62,7 +62,9 @@ def is_complete(job_page: Page) -> bool:
     return set(states(job_page)) == {"done", "batch-done"}
 
 
-def test_large_file_is_compared_by_a_job(as_editor, store: Store, prefix, monkeypatch) -> None:
+def test_plan_of_a_large_import_is_computed_by_a_job(
+    as_editor, store: Store, prefix, monkeypatch
+) -> None:
     monkeypatch.setattr(views_import, "AT_ONCE_BYTES_MAX", 10)
     store.put(prefix + b"001", b"other")
     answer = upload(as_editor, lines(prefix, 5), existing="keep")
@@ -73,7 +75,7 @@ def test_large_file_is_compared_by_a_job(as_editor, store: Store, prefix, monkey
     assert AuditRow.objects.count() == 0  # nothing is written yet
     plan = as_editor.get(reverse("import_keys", args=["one"]), {"plan": job.pk})
     assert counts(plan) == {"created": 4, "changed": 0, "same": 0, "skipped": 1}
-    assert "v0" in plan.text  # the sample came along
+    assert "v0" in plan.text  # the plan includes the sample
     done = apply(as_editor, plan)
     assert is_complete(done)
     assert fact(done, "written") == "4"
@@ -82,7 +84,9 @@ def test_large_file_is_compared_by_a_job(as_editor, store: Store, prefix, monkey
     assert list(import_file.spool().iterdir()) == []
 
 
-def test_plan_is_visible_only_to_its_user(as_editor, as_admin, store, prefix, monkeypatch) -> None:
+def test_import_plan_is_visible_only_to_its_creator(
+    as_editor, as_admin, store, prefix, monkeypatch
+) -> None:
     monkeypatch.setattr(views_import, "AT_ONCE_BYTES_MAX", 10)
     upload(as_editor, lines(prefix, 3))
     upload(as_admin, lines(prefix, 1))
@@ -92,7 +96,9 @@ def test_plan_is_visible_only_to_its_user(as_editor, as_admin, store, prefix, mo
     assert as_admin.get(address, {"plan": "x"}).status_code == 404
 
 
-def test_large_range_is_compared_by_a_job(as_editor, store: Store, prefix, monkeypatch) -> None:
+def test_plan_of_a_large_rewind_is_computed_by_a_job(
+    as_editor, store: Store, prefix, monkeypatch
+) -> None:
     monkeypatch.setattr(views_rewind, "AT_ONCE_KEYS_MAX", 3)
     for number in range(5):
         store.put(prefix + b"%d" % number, b"old")
@@ -112,7 +118,7 @@ def test_large_range_is_compared_by_a_job(as_editor, store: Store, prefix, monke
     plan = as_editor.get(address, fields)
     assert (fact(plan, "created"), fact(plan, "changed")) == ("0", "5")
     other = {**fields, "prefix": show(prefix + b"1")}
-    assert as_editor.get(address, other).status_code == 404  # a plan is of its own range
+    assert as_editor.get(address, other).status_code == 404  # a plan belongs to one range
     done = as_editor.post(address, {**hidden(plan.text), "step": "start"}, follow=True)
     assert is_complete(done)
     assert [store.get(prefix + b"%d" % n).value for n in range(5)] == [b"old"] * 5
@@ -123,7 +129,9 @@ def imported(browser: Browser, data: bytes) -> Job:
     return Job.objects.get(kind="import")
 
 
-def test_job_stops_after_the_current_batch(as_editor, store: Store, prefix, monkeypatch) -> None:
+def test_aborted_import_stops_after_the_current_batch(
+    as_editor, store: Store, prefix, monkeypatch
+) -> None:
     real = write_job.write_batch
 
     def abort_meanwhile(*args):
@@ -180,7 +188,7 @@ def test_failed_write_ends_the_job_with_its_error(
     assert [row.outcome for row in AuditRow.objects.order_by("id")] == ["done", "failed"]
 
 
-def test_failed_read_is_repeated(as_editor, store: Store, prefix, monkeypatch) -> None:
+def test_import_job_retries_a_failed_read(as_editor, store: Store, prefix, monkeypatch) -> None:
     plan = upload(as_editor, lines(prefix, 3))
     real, requests = Reader._read, []
 
@@ -195,7 +203,7 @@ def test_failed_read_is_repeated(as_editor, store: Store, prefix, monkeypatch) -
     assert requests[0] == requests[1]
 
 
-def test_interrupted_job_shows_what_is_certain(as_editor, store: Store, prefix) -> None:
+def test_interrupted_import_is_reported_on_its_page(as_editor, store: Store, prefix) -> None:
     job = imported(as_editor, lines(prefix, 4))
     step = job.steps[0] | {"state": "running"}
     silent = now() - timedelta(hours=1)
@@ -219,10 +227,10 @@ def test_only_one_write_job_runs_at_a_time(
     assert answer.status_code == 409
     assert f"Rewind {running.pk}" in answer.text
     running.delete()
-    assert is_complete(apply(as_editor, plan))  # the file still waits
+    assert is_complete(apply(as_editor, plan))  # the file was kept
 
 
-def test_page_shows_failed_and_newest_batches(as_editor, store: Store, prefix) -> None:
+def test_import_job_page_shows_failed_and_newest_batches(as_editor, store: Store, prefix) -> None:
     plan = upload(as_editor, lines(prefix, 2 * DONE_SHOWN + 6))
     store.put(prefix + b"000", b"theirs")
     done = apply(as_editor, plan)
@@ -234,7 +242,7 @@ def test_page_shows_failed_and_newest_batches(as_editor, store: Store, prefix) -
     assert len(select(live, "tbody tr")) == DONE_SHOWN + 1
 
 
-def test_other_jobs_have_no_page_here(as_editor, cluster: Cluster) -> None:
+def test_import_job_page_is_not_found_for_other_kinds_of_jobs(as_editor, cluster: Cluster) -> None:
     job = jobs.create_for(cluster, None, Job.Kind.SIZES, [])
     assert as_editor.get(reverse("key_job", args=["one", job.pk])).status_code == 404
 
@@ -246,8 +254,8 @@ def test_job_list_links_to_the_job(as_admin, store, prefix) -> None:
     assert answer.headers["Location"] == reverse("key_job", args=["one", job.pk])
 
 
-def test_stored_plan_is_complete(prefix) -> None:
-    """64-bit numbers and bytes that are no text come back as they were; a large value does not."""
+def test_plan_stored_as_json_is_restored_except_for_large_values(prefix) -> None:
+    # 64-bit numbers and binary data are restored exactly; large values aren't stored.
     plan = Plan(2**62 + 1)
     plan.add(b"\xff", "change", Change(b"\xff", 2**62 + 3, b"\x00", 2**62 + 5, keeps_lease=True))
     plan.add(b"large", "create", Change(b"large", 0, bytes(100_000)))

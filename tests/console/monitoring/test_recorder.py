@@ -1,4 +1,4 @@
-"""The console's own samples: taken, thinned, drawn."""
+"""Recording, thinning and charting the console's samples."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def offline_cluster(db) -> Cluster:
 
 
 class InlineExecutor(ThreadPoolExecutor):
-    """The test's own thread and its transaction."""
+    """An executor that runs work in the test's thread, and so in its database transaction."""
 
     def map(self, work, *iterables):  # type: ignore[override]
         return map(work, *iterables)
 
 
-def test_every_member_has_a_sample_even_if_it_is_silent(offline_cluster: Cluster) -> None:
+def test_every_member_has_a_sample_even_if_it_does_not_respond(offline_cluster: Cluster) -> None:
     record(offline_cluster, health(member(1), member(2, up=False)), NOW)
     record(
         offline_cluster, health(member(1), member(2, up=False)), NOW
@@ -80,10 +80,10 @@ def test_old_samples_are_thinned_to_their_worst_values(offline_cluster: Cluster)
     assert thin(NOW) == 5
     (coarse,) = Sample.objects.filter(grain_seconds=COARSE_SECONDS)
     assert (coarse.second, coarse.db_size_bytes, coarse.applied_lag) == (old, 4, 9)
-    assert not coarse.is_up  # down for most of it
+    assert not coarse.is_up  # down in most samples
     assert Sample.objects.filter(grain_seconds=FINE_SECONDS).count() == 1
     assert thin(NOW) == 0
-    thin(NOW + COARSE_KEPT_SECONDS)  # and then even the thinned one is too old
+    thin(NOW + COARSE_KEPT_SECONDS)  # now the thinned sample expires too
     assert not Sample.objects.exists()
 
 
@@ -97,7 +97,7 @@ def test_unreachable_cluster_does_not_delay_other_samples(
     assert stored == {"one": True, "none": False}
 
 
-def test_charts_show_samples_and_changes(as_viewer, cluster: Cluster) -> None:
+def test_charts_show_samples_and_leader_changes(as_viewer, cluster: Cluster) -> None:
     second = int(time()) // 10 * 10
     for i in range(60):
         size = 100_000_000 + i * 1_000_000
@@ -119,7 +119,9 @@ def test_charts_show_samples_and_changes(as_viewer, cluster: Cluster) -> None:
     assert "<html" not in live.text and "Round trip" in live.text
 
 
-def test_invalid_spans_and_missing_samples_are_handled(as_viewer, cluster: Cluster) -> None:
+def test_chart_page_opens_with_an_invalid_time_span_and_no_samples(
+    as_viewer, cluster: Cluster
+) -> None:
     answer = as_viewer.get(reverse("over_time", args=["one"]), {"span": "<script>"})
     assert answer.status_code == 200 and "Nothing sampled yet" in answer.text
 
@@ -136,7 +138,7 @@ def test_chart_page_needs_a_fixed_number_of_queries(
     ("before", "age", "expected"),
     [
         ("m2", 6 * 86400 + 5, "for 6 d"),
-        ("", 6 * 86400 + 5, "for at least 6 d"),  # it led before this console looked
+        ("", 6 * 86400 + 5, "for at least 6 d"),  # elected before the first sample
         ("m2", 3 * 3600, "for 3 h"),
         ("m2", 600, "since 22:03 UTC"),
         ("", 600, ""),
@@ -151,5 +153,5 @@ def test_duration_of_the_leadership_is_computed(
         cluster=offline_cluster, second=now - age, before=before, after="m1", term=current.term
     )
     assert leader_tenure(offline_cluster, current, now) == expected
-    LeaderChange.objects.update(term=current.term - 1)  # nobody saw this term begin
+    LeaderChange.objects.update(term=current.term - 1)  # the election wasn't observed
     assert leader_tenure(offline_cluster, current, now) == ""

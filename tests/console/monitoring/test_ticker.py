@@ -7,7 +7,7 @@ from console.monitoring.ticker import Ticker
 SECONDS_MAX = 20
 
 
-def test_failed_task_runs_again(caplog) -> None:
+def test_periodic_task_runs_again_after_a_failure(caplog) -> None:
     turns, third = [], threading.Event()
 
     def turn() -> None:

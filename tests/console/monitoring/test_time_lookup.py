@@ -1,4 +1,4 @@
-"""A time of the clock as a revision, and back: as exact as the samples are, and no more."""
+"""Conversion between times and revisions, with the precision of the samples."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def moment(cluster: Cluster, second: float, *, newest: int = 900, compacted: int
     return revision_at_time(cluster, at(second), at(100_000), newest=newest, compacted=compacted)
 
 
-def test_between_two_samples_the_answer_is_an_interval(cluster: Cluster) -> None:
+def test_time_between_two_samples_maps_to_a_range_of_revisions(cluster: Cluster) -> None:
     for second, revision in ((0, 5), (10, 8), (20, 8), (30, 20)):
         sample(cluster, second, revision)
-        sample(cluster, second, revision - 1, member="b")  # a member that lags says less
+        sample(cluster, second, revision - 1, member="b")  # a lagging member
     found = moment(cluster, 20)
-    assert (found.revision, found.latest) == (8, 20)  # written when? after 12:00:10, at the latest
+    assert (found.revision, found.latest) == (8, 20)  # the next sample gives the upper bound
     assert not found.is_exact and 12 in numbers(found.description)
     exact = moment(cluster, 10.5)
     assert (exact.revision, exact.latest) == (5, 8)
@@ -49,12 +49,14 @@ def test_between_two_samples_the_answer_is_an_interval(cluster: Cluster) -> None
     assert moment(cluster, 45).is_exact
 
 
-def test_interval_after_the_last_sample_ends_at_the_newest_revision(cluster: Cluster) -> None:
+def test_time_after_the_last_sample_maps_to_a_range_up_to_the_newest_revision(
+    cluster: Cluster,
+) -> None:
     sample(cluster, 0, 5)
     assert moment(cluster, 5000).latest == 900
 
 
-def test_largest_revision_of_a_coarse_sample_may_be_from_its_end(cluster: Cluster) -> None:
+def test_revision_of_a_thinned_sample_applies_only_from_its_end(cluster: Cluster) -> None:
     sample(cluster, 0, 5, grain=300)
     sample(cluster, 300, 60, grain=300)
     assert moment(cluster, 400).revision == 5
@@ -64,7 +66,7 @@ def test_largest_revision_of_a_coarse_sample_may_be_from_its_end(cluster: Cluste
 def test_time_without_samples_is_rejected_with_a_reason(cluster: Cluster) -> None:
     with pytest.raises(NoRevisionAtTime):
         moment(cluster, 50)
-    sample(cluster, 0, 0)  # a member that was down says nothing
+    sample(cluster, 0, 0)  # the sample of a member that was down is ignored
     sample(cluster, 10, 5)
     sample(cluster, 100, 50)
     with pytest.raises(NoRevisionAtTime, match="2026-11-29 12:00:20"):
@@ -76,7 +78,7 @@ def test_time_without_samples_is_rejected_with_a_reason(cluster: Cluster) -> Non
     assert moment(cluster, 110, compacted=50).revision == 50  # the compact revision can be read
 
 
-def test_when_a_revision_was_reached(cluster: Cluster) -> None:
+def test_revision_maps_to_the_times_of_the_samples_around_it(cluster: Cluster) -> None:
     assert when(cluster, 5) is None
     sample(cluster, 0, 5)
     sample(cluster, 10, 9)

@@ -20,7 +20,7 @@ def write(directory: Path, content: str) -> None:
         (directory / name).write_text(f"{content} {name}")
 
 
-def test_renewed_files_reach_the_connection(tmp_path: Path, settings: Any) -> None:
+def test_renewed_certificate_files_update_the_connection(tmp_path: Path, settings: Any) -> None:
     settings.CLUSTER_CERTIFICATES = str(tmp_path)
     cluster = register_connection("local", ["https://127.0.0.1:2379"])
     for content in ("first", "second"):

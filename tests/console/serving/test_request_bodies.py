@@ -51,7 +51,7 @@ def request(served: ServeProcess, method: str, path: str, **more: Any) -> tuple[
 
 @pytest.fixture(scope="module")
 def session(served: ServeProcess) -> str:
-    """The cookie of the admin."""
+    """The session cookie of the admin."""
     _, page, headers = request(served, "GET", "/login")
     token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page)[0]
     form = urlencode(
@@ -70,7 +70,7 @@ def session(served: ServeProcess) -> str:
 def post(
     served: ServeProcess, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
 ) -> tuple[int, str]:
-    """`size` bytes that are no form, sent a mebibyte at a time."""
+    """POST `size` bytes that aren't a valid form, one mebibyte at a time."""
     headers = {"Content-Type": "application/octet-stream", "Cookie": cookie}
     if not is_chunked:
         headers["Content-Length"] = str(size)
@@ -82,7 +82,7 @@ def post(
 
 
 def held_file_bytes(served: ServeProcess) -> int:
-    """In deleted files that the console has open, as temporary files are."""
+    """The total size of the deleted (temporary) files that the console has open."""
     found = 0
     for link in Path(f"/proc/{served.console_pid()}/fd").iterdir():
         with suppress(FileNotFoundError):
@@ -102,11 +102,10 @@ def test_large_body_is_kept_in_a_file(served: ServeProcess, session: str) -> Non
 def test_too_large_body_is_rejected_and_not_kept(
     served: ServeProcess, session: str, is_chunked: bool
 ) -> None:
-    """With and without a Content-Length."""
     status, text = post(served, "/login", 82 * MIB, is_chunked=is_chunked, cookie=session)
     assert status == 413
     assert "80 MiB" in text
-    assert post(served, "/login", 1000, is_chunked=is_chunked)[0] == 403  # and it serves on
+    assert post(served, "/login", 1000, is_chunked=is_chunked)[0] == 403  # the console still works
 
 
 @pytest.mark.parametrize("is_chunked", [False, True])
@@ -122,7 +121,8 @@ def test_large_body_without_a_session_is_not_kept(
 def all_but_the_end(
     served: ServeProcess, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
 ) -> socket.socket:
-    """A connection whose request is not finished after `size` bytes; the console has read them."""
+    """Start a request, send `size` bytes without finishing it, and wait until the console has read
+    them."""
     client = socket.create_connection(("127.0.0.1", served.console_port), timeout=60)
     length = "Transfer-Encoding: chunked" if is_chunked else f"Content-Length: {size + 1}"
     head = f"POST {path} HTTP/1.1\r\nHost: elsewhere\r\nCookie: {cookie}\r\n{length}\r\n\r\n"
@@ -151,7 +151,9 @@ def unread_bytes(served: ServeProcess, client: socket.socket) -> int:
     raise AssertionError("the connection is closed")
 
 
-def test_all_bodies_together_are_bounded(served: ServeProcess, session: str) -> None:
+def test_total_size_of_concurrent_request_bodies_is_limited(
+    served: ServeProcess, session: str
+) -> None:
     with ExitStack() as open_connections:
         clients = [
             open_connections.enter_context(

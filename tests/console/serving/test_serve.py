@@ -1,4 +1,4 @@
-"""`manage.py serve` from nothing: files, password, ports, the end (and the start after it)."""
+"""`manage.py serve`: the first start, its files, password and ports, stopping and restarting."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def mode(path: Path) -> int:
 
 
 @pytest.mark.parametrize("served", kinds(), indirect=True)
-def test_first_and_second_start_work(served: ServeProcess) -> None:
+def test_serve_creates_its_files_at_the_first_start_and_reuses_them(served: ServeProcess) -> None:
     served.start()
     data = served.data_dir
     password = served.password
@@ -78,7 +78,7 @@ def test_first_and_second_start_work(served: ServeProcess) -> None:
 
 
 def ports_ten_apart(count: int) -> tuple[int, int]:
-    """A client and a peer port that are free, as are those ten and twenty higher."""
+    """Find a free client and peer port such that the ports 10 and 20 higher are free too."""
     span = 10 * (count - 1) + 2
     for _ in range(ATTEMPTS_MAX):
         ports = free_ports(span)
@@ -87,8 +87,8 @@ def ports_ten_apart(count: int) -> tuple[int, int]:
     raise AssertionError("one of them is always taken")
 
 
-def test_three_members_and_their_console(tmp_path: Path) -> None:
-    """`make cluster`: a failed member is reported, and the others continue."""
+def test_serve_with_three_members_continues_after_one_fails(tmp_path: Path) -> None:
+    # This is what `make cluster` runs.
     process = ServeProcess(tmp_path / "data", flags=["--members=3"])
     process.client_port, process.peer_port = ports_ten_apart(3)
     urls = [f"http://127.0.0.1:{process.client_port + 10 * number}" for number in range(3)]
@@ -114,7 +114,7 @@ def test_three_members_and_their_console(tmp_path: Path) -> None:
 
 
 def names_at(url: str) -> list[str]:
-    """The members that this one knows; none without a leader."""
+    """The member names that the member at `url` lists; empty without a leader."""
     with grpc.insecure_channel(url.removeprefix("http://")) as channel:
         request = rpc.MemberListRequest(linearizable=True)
         try:
@@ -125,7 +125,7 @@ def names_at(url: str) -> list[str]:
 
 
 def is_written(url: str) -> bool:
-    """False without a leader: the killed member may have been the leader."""
+    """Whether a put succeeds. It fails during the election if the killed member was the leader."""
     with grpc.insecure_channel(url.removeprefix("http://")) as channel:
         put = rpc.PutRequest(key=b"two", value=b"of three")
         try:
@@ -142,7 +142,7 @@ def has_ended(pid: int) -> bool:
         return True
 
 
-def test_killed_command_ends_the_member_and_the_console(served: ServeProcess) -> None:
+def test_killing_serve_ends_the_member_and_the_console(served: ServeProcess) -> None:
     served.start()
     pids = [served.member_pid(), served.console_pid()]
     served.kill()
@@ -162,7 +162,7 @@ def test_killed_console_is_restarted_and_the_member_continues(served: ServeProce
 
 
 def test_parallel_sign_ins_are_throttled_and_bounded_in_memory(tmp_path: Path) -> None:
-    """Sixty at once: none fails for a locked database, and few of them are hashed."""
+    # Of sixty parallel attempts, none fails because the database is locked, and few are hashed.
     flags = ["--no-member", "--endpoints=http://127.0.0.1:1"]
     process = ServeProcess(tmp_path / "data", flags=flags)
     process.start()
@@ -189,7 +189,7 @@ def test_parallel_sign_ins_are_throttled_and_bounded_in_memory(tmp_path: Path) -
         process.stop()
 
 
-def test_failed_member_ends_the_console(served: ServeProcess) -> None:
+def test_serve_exits_when_its_only_member_fails(served: ServeProcess) -> None:
     served.start()
     served.kill_member()
     assert served.wait() == 1

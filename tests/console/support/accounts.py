@@ -10,7 +10,7 @@ from console.models import Account, Cluster, ClusterGrant
 
 def make_account(name: str, cluster: Cluster | None = None, role: Role | None = None) -> Account:
     account = Account(username=name, is_admin=role is None and name == "root")
-    account.set_unusable_password()  # hashing is tested where people sign in
+    account.set_unusable_password()  # the sign-in tests cover hashing
     account.save()
     if cluster and role:
         ClusterGrant.objects.create(account=account, cluster=cluster, role=role)

@@ -1,4 +1,4 @@
-"""Driving a real browser: one Chromium, pages that fail the test on any complaint, axe-core."""
+"""Drives Chromium with Playwright. Browser errors fail the test; axe-core checks accessibility."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ ARGUMENTS = [
     "--disable-component-update",
     "--disable-sync",
     "--in-process-gpu",
-    "--renderer-process-limit=1",  # none is started in advance for a page that never comes
+    "--renderer-process-limit=1",  # don't start spare renderers
 ]
 AXE = (Path(axe_core_python.__file__).parent / "axe.min.js").read_text(encoding="utf-8")
 
 
 WAIT_MS = 60_000
-"""For what a page is expected to come to: an upper bound, also of a busy machine."""
+"""The timeout for an expected page state, long enough for a busy machine."""
 
 BLOCK_CLICKS_UNTIL_LOADED = """{
   // Until its scripts have run a page is the one without scripts, which tests of its own look at.
@@ -50,7 +50,8 @@ BLOCK_CLICKS_UNTIL_LOADED = """{
   if (document.readyState === "complete") lift();
   else addEventListener("load", lift);
 }"""
-"""Clicks wait until then, because without scripts a link to a dialog would open a page."""
+"""A script that blocks clicks until the page has loaded; before that, a link to a dialog would open
+a page."""
 
 FINISH_ANIMATIONS = """document.getAnimations()
   .filter(each => each.effect.getComputedTiming().endTime !== Infinity)
@@ -71,7 +72,7 @@ def running_chromium() -> Iterator[Browser]:
 
 @dataclass(slots=True)
 class Visit:
-    """One page and what the browser had to complain about on it."""
+    """A browser page and the errors that it has reported."""
 
     page: Page
     base: str
@@ -99,7 +100,7 @@ class Visit:
             try:
                 self.page.evaluate("new Promise(requestAnimationFrame)")
                 return
-            except Error as error:  # the page of before, which was on its way out
+            except Error as error:  # the previous page was being unloaded
                 if "context was destroyed" not in error.message:
                     raise
 
@@ -110,8 +111,7 @@ class Visit:
             self.page.keyboard.press(key)
 
     def chord(self, first: str, second: str, apart_seconds: float = 0.05) -> None:
-        """Two letters, one after the other as a hand presses them: how long the page was busy
-        between them is none of the hand's doing."""
+        """Press two letters with timestamps `apart_seconds` apart, however busy the page is."""
         self.settle()
         session = self.page.context.new_cdp_session(self.page)
         at = time.time()
@@ -119,7 +119,7 @@ class Visit:
             key = {"key": letter, "code": f"Key{letter.upper()}", "timestamp": at}
             key["windowsVirtualKeyCode"] = ord(letter.upper())
             session.send("Input.dispatchKeyEvent", {"type": "keyDown", "text": letter, **key})
-            if not number:  # the page of the second may be gone before it is let go
+            if not number:  # the second key may leave the page before its release
                 session.send("Input.dispatchKeyEvent", {"type": "keyUp", **key})
             at += apart_seconds
         session.detach()
@@ -136,17 +136,17 @@ class Visit:
         wait_until(is_shown, WAIT_MS / 1000, f"{selector} is {state}")
 
     def ignore_errors(self, expected: str) -> None:
-        """Answers that a test asks for, and which the browser itself reports as failed loads."""
+        """Ignore errors that contain `expected`, such as error responses that the test provokes."""
         is_expected = re.compile(expected).search
         self.errors = [text for text in self.errors if not is_expected(text)]
 
     def assert_no_errors(self) -> None:
-        """No console error, no uncaught exception, no violation of the policy."""
+        """Assert that there was no console error, uncaught exception or CSP violation."""
         assert self.errors == []
 
     def assert_accessible(self, only: str | None = None) -> None:
-        """Zero axe violations, of one rule or of all. Evaluated over the debugging protocol,
-        which no policy binds."""
+        """Assert that axe finds no violation of the rule `only`, or of any rule. It runs through
+        the debugging protocol, to which the CSP doesn't apply."""
         self.settle()
         self.page.evaluate(FINISH_ANIMATIONS)
         if not self.page.evaluate("!!window.axe"):
@@ -176,7 +176,7 @@ class Visit:
         self.page.emulate_media(color_scheme="light")
 
     def assert_fits(self) -> None:
-        """Nothing makes the page itself scroll sideways."""
+        """Assert that the page doesn't scroll horizontally."""
         wide = self.page.evaluate("document.documentElement.scrollWidth > innerWidth")
         assert not wide, f"{self.page.url} is wider than the window"
 
@@ -201,7 +201,7 @@ def expect_job(page: Page, state: str = "done") -> None:
 
 
 def sign_in(browser: Browser, base: str, password: str) -> Any:
-    """The first admin signs in as a person does; what the browser then holds, for later visits."""
+    """Sign in as the first admin, and return the browser's storage state for later visits."""
     with visit(browser, base) as page_visit:
         page_visit.open("/login")
         page_visit.page.get_by_label("Name").fill("admin")
@@ -213,7 +213,7 @@ def sign_in(browser: Browser, base: str, password: str) -> Any:
 
 @contextmanager
 def visit(browser: Browser, base: str, **options: Any) -> Iterator[Visit]:
-    """Motion is reduced unless a test wants it."""
+    """Open a page in a new browser context, with reduced motion by default."""
     context: BrowserContext = browser.new_context(**{"reduced_motion": "reduce", **options})
     context.set_default_timeout(WAIT_MS)
     if options.get("java_script_enabled", True):

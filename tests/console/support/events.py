@@ -13,7 +13,7 @@ def event(revision: int, key: bytes, value: bytes | None, prev: Key | None) -> E
 
 
 def history(changes: list[tuple[bytes, bytes | None]]) -> list[Event]:
-    """One revision a change, from 2 on; deletes of absent keys change nothing."""
+    """Build one event per change, from revision 2 on. Deletions of missing keys are skipped."""
     live: dict[bytes, Key] = {}
     events: list[Event] = []
     for key, value in changes:

@@ -9,19 +9,19 @@ from tests.support.servers import ServerProcess, wait_until
 
 
 def fill_and_free(store: Store) -> None:
-    """spec/maintenance.md case 14: a database with free pages."""
+    """Create free pages in the database (spec/maintenance.md case 14)."""
     for i in range(60):
         store.put(b"/fill/%d" % i, bytes(16_000))
     for i in range(60):
         revision = store.delete(b"/fill/%d" % i)
     request = rpc_pb2.CompactionRequest(revision=revision, physical=True)
     store.client.write(lambda s: s.kv.Compact, request, CALL_SECONDS_MAX)
-    for i in range(3):  # what was freed counts as free once later commits have passed
+    for i in range(3):  # pages count as free only after later commits
         store.put(b"/fill/after", b"%d" % i)
 
 
 def wait_until_free(client: Client, servers: list[ServerProcess]) -> None:
-    """Until every member has worked off the compaction itself: followers do so later."""
+    """Wait until every member reports the free pages. Followers compact later than the leader."""
 
     def is_free() -> bool:
         Store(client).put(b"/fill/after", b"again")  # pages count as free after a later commit

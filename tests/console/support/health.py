@@ -8,7 +8,7 @@ from tests.support.observations import health_of
 
 
 def clear_sampler_cache() -> None:
-    """The next poll asks again without using the cached result."""
+    """Clear the sampler's cache, so that the next page polls the members again."""
     from console.monitoring.sampler import sampler
 
     sampler._slots.clear()

@@ -1,7 +1,7 @@
-"""Driving a page by keys alone: what cannot be reached with Tab, or is reached unseen, fails.
+"""Operates a page with the keyboard only.
 
-Nothing here clicks, focuses or fills an element by script: every step is a key that a person
-presses. Wherever Tab arrives, the focus has to be visible.
+Nothing is clicked, focused or filled by script. A test fails if Tab can't reach an element, or if
+the element's focus isn't visible.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from tests.console.support.browser import Visit, visit
 
 TABS_MAX = 250
-"""Further than any page is long: who has not arrived by then never will."""
+"""The maximum number of Tab presses to reach an element; more than any page needs."""
 ARROWS_MAX = 40
 
 NO_MOUSE = "addEventListener('pointerdown', () => console.error('a mouse was used'), true)"
@@ -25,7 +25,7 @@ FOCUS_STYLE = """e => {
           s.backgroundColor].join('|');
 }"""
 HAS_FOCUS = "e => e === e.getRootNode().activeElement"
-"""The editor of values has a root of its own."""
+"""A script that checks the focus, also inside the shadow root of the value editor."""
 STEPS = """e => {
   e = e.getRootNode().host ?? e;
   const stops = [...document.querySelectorAll(
@@ -43,11 +43,11 @@ STEPS = """e => {
   return [before ? -between.length - 1 : between.length + 1,
           here === document.body && Boolean(e.closest('main'))];
 }"""
-"""About how many stops of Tab it is to the element, and whether the skip link shortens the way."""
+"""A script that estimates the Tab presses to an element, and whether the skip link saves some."""
 
 
 class Keyboard:
-    """A pair of hands on a keyboard. `at` is for looking only."""
+    """Operates a page with key presses. Use `at` only for assertions."""
 
     def __init__(self, at: Visit) -> None:
         self.at = at
@@ -69,7 +69,7 @@ class Keyboard:
     def to(
         self, role: Any, name: str, *, within: Locator | None = None, exact: bool = False
     ) -> None:
-        """Tab, or Shift and Tab, until the one element with this role and name has the focus."""
+        """Press Tab or Shift+Tab until the element with this role and name has the focus."""
         self.at.settle()
         target = (within or self.page).get_by_role(role, name=name, exact=exact)
         expect(target).to_have_count(1)
@@ -107,7 +107,7 @@ class Keyboard:
         self.enter("link", name, **how)
 
     def field(self, name: str, text: str, *, role: Any = "textbox", **how: Any) -> None:
-        """Replaces the content."""
+        """Replace the content of a text field."""
         self.to(role, name, **how)
         self.press("Control+A")
         if text:
@@ -116,12 +116,13 @@ class Keyboard:
             self.press("Delete")
 
     def choose(self, name: str, option: str, **how: Any) -> None:
-        """An option of a select, by its first letters."""
+        """Choose an option of a select by typing its first letters."""
         self.to("combobox", name, **how)
         self.type(option)
 
     def radio(self, name: str, first: str | None = None) -> None:
-        """One of a group: Tab comes to the one that is chosen, arrows choose another."""
+        """Choose a radio button: Tab reaches the selected one of its group, arrow keys choose
+        another."""
         if first is not None:
             self.to("radio", first)
         target = self.page.get_by_role("radio", name=name)
@@ -133,30 +134,31 @@ class Keyboard:
         raise AssertionError(f"no arrow comes to {name!r}")
 
     def tree(self, name: str) -> None:
-        """The row of the tree that Tab comes to, which has this name."""
+        """Tab to the tree, whose focusable row must have this name."""
         self._tab_to(self.page.locator('#tree [role=treeitem][tabindex="0"]'), "the tree")
         expect(self.page.locator("#tree :focus")).to_contain_text(name)
 
     def unfold(self, text: str) -> None:
-        """A `details`, by its summary."""
+        """Open the `details` element with this summary."""
         self._tab_to(self.page.locator("summary", has_text=text).first, text)
         self.press("Enter")
 
     def menu(self, label: str) -> None:
-        """A menu, by the label of its summary."""
+        """Open the menu with this label."""
         self._tab_to(self.page.locator(f"summary[aria-label^='{label}']"), label)
         self.press("Enter")
 
 
 @contextmanager
 def keyboard_visit(browser: Browser, base: str, state: Any = None) -> Iterator[Keyboard]:
-    """The dark theme: tests by mouse look at the light one."""
+    """Open a page for keyboard use. It has the dark theme, because mouse tests cover the light
+    one."""
     options = {"color_scheme": "dark"}
     if state is not None:
         options["storage_state"] = state
     with visit(browser, base, **options) as page_visit:
         page_visit.page.add_init_script(NO_MOUSE)
-        # Playwright takes dialogs for files over from the first listener on, and does not wait for
-        # that: one that begins with the key that opens the dialog may be too late.
+        # Playwright intercepts file dialogs only some time after the first listener is added, so
+        # add one early.
         page_visit.page.on("filechooser", lambda chooser: None)
         yield Keyboard(page_visit)

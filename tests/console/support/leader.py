@@ -31,7 +31,7 @@ def make_leader(servers: Sequence[ServerProcess], wanted: ServerProcess) -> None
 
 
 class LeaderProbe:
-    """One client of all of them."""
+    """Polls a cluster's members for their leader, with one client for all of them."""
 
     def __init__(self, servers: Sequence[ServerProcess]) -> None:
         self._servers = list(servers)
@@ -46,7 +46,7 @@ class LeaderProbe:
         self._client.close()
 
     def leader(self) -> ServerProcess | None:
-        """None while they do not agree, or one lags."""
+        """The leader, or None while the members disagree or one of them lags."""
         answers = self._client.fan_out(
             [server.client_endpoint for server in self._servers],
             lambda s: s.maintenance.Status,
@@ -71,7 +71,8 @@ class LeaderProbe:
         return self.leader_before
 
     def _are_named(self) -> bool:
-        """A member publishes its name and client URLs some time after its start."""
+        """Whether all members have published their name and client URLs, which happens after their
+        start."""
         try:
             listed = self._client.read(
                 lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS

@@ -78,7 +78,7 @@ def toast(page: Page, level: str = "success") -> str:
 
 
 def numbers(text: str) -> list[int]:
-    """The whole numbers that are words of the text."""
+    """The integers that appear as separate words in the text."""
     return [int(word) for word in re.findall(r"\b\d+\b", text)]
 
 
@@ -91,7 +91,7 @@ def compact(page: str) -> str:
 
 
 def revisions(text: str) -> list[int]:
-    """Of the listed changes, from their tooltips."""
+    """The revisions of the listed changes, read from their tooltips."""
     return [int(found) for found in re.findall(r'UTC, revision (\d+)"', text)]
 
 

@@ -1,4 +1,4 @@
-"""A `manage.py serve` under test: started on free ports, read, ended."""
+"""Runs `manage.py serve` on free ports for tests."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ START_ATTEMPTS_MAX = 3
 
 
 class ServeProcess:
-    """`member`: the program of the member; without it `flags` say what to do instead. `command`
-    runs in `directory` and is the console's."""
+    """A `manage.py serve` process. `member` is the command of its member; without it, `flags` must
+    select a cluster. `command` starts the console and runs in `directory`."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class ServeProcess:
 
     @contextmanager
     def database(self) -> Iterator[sqlite3.Connection]:
-        """The console's own."""
+        """Open the console's SQLite database."""
         connection = sqlite3.connect(self.data_dir / "console" / "console.sqlite3")
         try:
             with connection:
@@ -108,7 +108,8 @@ class ServeProcess:
         return self._log.read_text(errors="replace")
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Fail with the end of the output if the console ends or the time is over."""
+        """Wait for a condition. Fail with the end of the output if the console exits or time runs
+        out."""
 
         def is_met() -> bool:
             if condition():
@@ -143,11 +144,11 @@ class ServeProcess:
         return pid
 
     def member_pids(self) -> list[int]:
-        """In the order they were started."""
+        """The process IDs of the members, in the order of their start."""
         return [pid for pid in self._children() if not _is_console(pid)]
 
     def console_pid(self) -> int:
-        """The process that serves the pages: a child of the one that has started a member too."""
+        """The ID of the child process that serves the pages."""
         assert self._process is not None
         return next(filter(_is_console, self._children()), self._process.pid)
 
@@ -181,7 +182,7 @@ def _is_console(pid: int) -> bool:
 
 @contextmanager
 def console_for(servers: Sequence[ServerProcess], directory: Path) -> Iterator[ServeProcess]:
-    """A console that is connected to a cluster which runs already."""
+    """Start a console for a cluster that is already running."""
     endpoints = ",".join(server.client_url for server in servers)
     process = ServeProcess(directory / "console", flags=["--no-member", f"--endpoints={endpoints}"])
     process.start()

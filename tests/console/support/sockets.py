@@ -45,7 +45,8 @@ def socket(session: str | None, path: str = PATH, origin: str = "http://testserv
 
 
 async def closed_with(communicator: WebsocketCommunicator) -> int:
-    """Accepted first, then closed: a refusal before accepting would be retried for ever."""
+    """Return the close code of a socket. It must be accepted first, because a browser would retry a
+    refused handshake for ever."""
     accepted, _ = await communicator.connect(timeout=SECONDS_MAX)
     assert accepted
     message = await communicator.receive_output(timeout=SECONDS_MAX)

@@ -19,7 +19,7 @@ class Store:
         return self.client.write(lambda s: s.kv.Put, request, CALL_SECONDS_MAX).header.revision
 
     def put_all(self, pairs: dict[bytes, bytes]) -> int:
-        """In one txn."""
+        """Put all pairs in one transaction."""
         puts = [rpc_pb2.PutRequest(key=key, value=value) for key, value in pairs.items()]
         request = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_put=put) for put in puts])
         return self.client.write(lambda s: s.kv.Txn, request, CALL_SECONDS_MAX).header.revision

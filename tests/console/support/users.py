@@ -46,7 +46,7 @@ def last_row() -> AuditRow:
 
 
 def may(member: ServerProcess, name: str, password: str, pick, request) -> bool:
-    """The server's response to this user after a real login."""
+    """Whether the server allows this user's request after a real login."""
     client = as_user(member, name, password)
     try:
         client.write(pick, request, CALL_SECONDS_MAX)

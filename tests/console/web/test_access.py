@@ -1,7 +1,7 @@
-"""Role × route, generated from the URLconf.
+"""Access for every role to every route in the URLconf.
 
-A route without a rule fails, a route missing from RULES fails, and so does any answer that the
-rule does not say.
+A test fails for a route without a rule, a route missing from RULES, and a response that contradicts
+the rule.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
 
 @pytest.fixture(autouse=True)
 def no_job_threads(monkeypatch) -> None:
-    """Only the access to the action is checked, not its effect."""
+    """Create jobs without running them; these tests only check access."""
     monkeypatch.setattr(work, "launch", lambda job: None)
 
 
@@ -162,7 +162,7 @@ PEOPLE = ["anonymous", "no role", *(role.label for role in Role), "root"]
 
 
 @pytest.mark.parametrize("name", ROUTES)
-def test_every_route_declares_the_rule_it_should(name: str) -> None:
+def test_every_route_declares_the_expected_access_rule(name: str) -> None:
     assert hasattr(ROUTES[name].callback, "access_rule"), f"{name} has no access rule"
     rule = rule_of(name)
     assert (rule.who, rule.writes) == RULES[name]
@@ -170,12 +170,12 @@ def test_every_route_declares_the_rule_it_should(name: str) -> None:
 
 @pytest.mark.parametrize("name", ROUTES)
 def test_view_takes_a_write_request_only_if_its_rule_writes(name: str) -> None:
-    """mypy then rejects a write in any other view."""
+    # mypy then rejects a write in any other view.
     annotation = ROUTES[name].callback.__annotations__["request"]
     assert (annotation == "WriteRequest") == rule_of(name).writes
 
 
-def test_table_has_no_removed_routes() -> None:
+def test_access_rule_table_lists_no_removed_routes() -> None:
     assert RULES.keys() == ROUTES.keys()
 
 
@@ -220,7 +220,7 @@ def address(name: str, cluster: Cluster, account: Account) -> str:
 
 @contextmanager
 def rolled_back(browser: Browser) -> Iterator[None]:
-    """Afterwards the database and the browser are as before."""
+    """Restore the database and the browser's cookies afterwards."""
     cookies = {name: cookie.value for name, cookie in browser.cookies.items()}
     with transaction.atomic():
         yield
@@ -243,13 +243,13 @@ def problem(rule: Rule, who: str, status: int, location: str) -> str:
 def test_each_role_has_the_access_that_the_rule_defines(
     who: str, cluster: Cluster, accounts
 ) -> None:
-    """Without a role, not even the existence of a cluster is told."""
+    # An account without a role doesn't even learn that the cluster exists.
     browser = browser_of(accounts[who])
     problems = []
     for name in ROUTES:
         rule, url = rule_of(name), address(name, cluster, accounts["viewer"])
         with rolled_back(browser):
-            for method in rule.methods:  # what changes the session comes last
+            for method in rule.methods:  # methods that change the session come last
                 answer = browser.generic(method, url)
                 text = problem(rule, who, answer.status_code, answer.headers.get("Location", ""))
                 if text:
@@ -258,7 +258,7 @@ def test_each_role_has_the_access_that_the_rule_defines(
 
 
 @pytest.mark.parametrize("name", [name for name, (_, writes) in RULES.items() if writes])
-def test_read_only_covers_every_write(name: str, cluster: Cluster, accounts) -> None:
+def test_read_only_connection_rejects_every_write(name: str, cluster: Cluster, accounts) -> None:
     cluster.is_read_only = True
     cluster.save()
     url = address(name, cluster, accounts["viewer"])
@@ -267,7 +267,7 @@ def test_read_only_covers_every_write(name: str, cluster: Cluster, accounts) -> 
     assert "read-only" in answer.text
 
 
-def test_other_methods_are_refused(cluster: Cluster, accounts) -> None:
+def test_undeclared_http_methods_are_refused(cluster: Cluster, accounts) -> None:
     browser = browser_of(accounts["root"])
     for name in ROUTES:
         url = address(name, cluster, accounts["viewer"])
@@ -275,7 +275,7 @@ def test_other_methods_are_refused(cluster: Cluster, accounts) -> None:
             assert browser.generic(method, url).status_code == 405, (name, method)
 
 
-def test_view_without_a_rule_is_refused(rf) -> None:
+def test_view_without_an_access_rule_is_refused(rf) -> None:
     from django.core.exceptions import ImproperlyConfigured
 
     from console.web.middleware import AccessMiddleware

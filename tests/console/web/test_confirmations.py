@@ -35,7 +35,8 @@ from tests.support.servers import KEYDECK, ServerProcess
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """`query` of its page and `fields` beyond those the page fills in; both may name objects."""
+    """The danger level of a route, the `query` of its page, and additional form `fields`. Both may
+    refer to `objects`."""
 
     level: int
     query: str = ""
@@ -43,7 +44,7 @@ class Action:
 
 
 CONSOLE_ONLY = 0
-"""Settings, accounts and rows of the console; nothing on the cluster changes."""
+"""The level of actions that only change the console's own data, not the cluster."""
 
 PASSWORDS = {"password": "secret words", "again": "secret words"}
 
@@ -61,7 +62,7 @@ DANGER_LEVELS: dict[str, Action] = {
         ),
         Action(CONSOLE_ONLY),
     ),
-    # 1: what one step takes back
+    # 1: can be undone in one step
     "new_key": Action(1, fields={"key": "/guarded/new", "value": "v"}),
     "edit_key": Action(1, "?key=/guarded/key", {"value": "v2", "step": "put"}),
     "upload_value": Action(1, fields={"key": "/guarded/file"}),
@@ -110,7 +111,7 @@ TXN = {"then_op": "delete", "then_key": "/guarded/", "then_span": "prefix"}
 TXN |= {"then_value": "", "then_lease": ""}
 
 IN_BATCHES = {"rewind"}
-"""It writes many guarded transactions, each with its own audit row and command."""
+"""Routes that write many guarded transactions, each with an audit row and a command."""
 
 ON_THE_PAGE = [name for name, action in DANGER_LEVELS.items() if action.level >= 2]
 PLANS = [name for name, action in DANGER_LEVELS.items() if action.level >= 3]
@@ -199,7 +200,7 @@ def admin(production: Cluster) -> Browser:
 
 @pytest.fixture
 def enabled(production: Cluster, member: ServerProcess, objects) -> Iterator[None]:
-    """Authentication on, and the connection comes as root."""
+    """Enable authentication, with root as the connection's user."""
     production.etcd_user = "root"
     production.etcd_password_encrypted = secrets.encrypt("pw")
     production.save()
@@ -218,7 +219,7 @@ def address(name: str, objects: dict[str, str]) -> str:
 
 
 def shown(browser: Browser, name: str, objects: dict[str, str]) -> str:
-    """The page that asks, as it is before anything is confirmed."""
+    """Return the confirmation page of a route."""
     url = address(name, objects)
     if name == "import_keys":
         file = SimpleUploadedFile("keys.ndjson", b'{"key": "/guarded/new", "value": "v"}\n')
@@ -232,14 +233,14 @@ def shown(browser: Browser, name: str, objects: dict[str, str]) -> str:
 
 
 def confirming(text: str) -> str:
-    """The form of the page that acts."""
+    """Return the confirmation form of a page."""
     forms = re.findall(r'<form method="post"[^>]*>.*?</form>', text.partition("<main")[2], re.S)
     [form] = [candidate for candidate in forms if ">Cancel<" in candidate]
     return html.unescape(form)
 
 
 def fields_of(form: str, name: str, objects: dict[str, str]) -> dict[str, str]:
-    """As a browser would send them with the button that acts."""
+    """Return the fields that a browser would submit with the confirmation form."""
     step = {"step": "start"} if 'name="step" value="start"' in form else {}
     more = {k: v.format(**objects) for k, v in DANGER_LEVELS[name].fields.items()}
     return {**hidden(form), **step, **more}
@@ -270,7 +271,9 @@ def test_page_requires_the_confirmation_of_its_danger_level(
 
 @pytest.mark.parametrize("name", PLANS)
 @pytest.mark.usefixtures("required_auth_state")
-def test_production_cluster_requires_its_name(name: str, admin, objects) -> None:
+def test_dangerous_action_in_production_requires_the_cluster_name(
+    name: str, admin, objects
+) -> None:
     text = shown(admin, name, objects)
     assert 'class="command"' in text or name in IN_BATCHES, "the equivalent command"
     fields = fields_of(confirming(text), name, objects)
@@ -295,7 +298,7 @@ def test_highest_danger_level_requires_a_reason(name: str, admin, objects) -> No
 
 
 REFUSED_WORDS = re.compile(r"permission denied|database space exceeded|PERMISSION_DENIED")
-"""The alarm stands before the rights of puts (spec/kv.md L6)."""
+"""Errors of a refused write. For puts, the alarm is checked before permissions (spec/kv.md L6)."""
 
 NO_FORM = {
     # Routes that need no object, don't depend on the cluster's permissions, or need several
@@ -303,7 +306,7 @@ NO_FORM = {
     *("undo_put", "keep_alive", "snapshot_key", "restore_key", "grant_lease", "import_keys"),
     # Jobs: their steps are audited one by one (tests/console/jobs).
     *("defragment", "defragment_all", "rewind"),
-    # A check of the console stands before what the cluster would say (test_members.py).
+    # The console's own check rejects these before the cluster can (test_members.py).
     *("add_member", "promote_member", "move_leader", "remove_member"),
     *("enable_auth", "disable_auth"),
 }
@@ -314,7 +317,7 @@ REFUSABLE = [name for name, action in DANGER_LEVELS.items() if action.level and 
 def test_error_of_the_cluster_is_shown_and_audited(
     name: str, admin, enabled, objects, production: Cluster
 ) -> None:
-    """The page was opened by who may do it; then the connection lost the right, for real."""
+    # The connection loses its permission after the page was opened.
     step = {"build_txn": {**TXN, "step": "start"}, "try_passwords": {}}
     if name in step:
         fields = step[name]

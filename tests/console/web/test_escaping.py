@@ -1,5 +1,4 @@
-"""Keys, values and names are hostile input everywhere they are shown: every page
-of the data side, with each of them on it."""
+"""Hostile keys, values and names are escaped on every page that shows them."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from tests.console.support.store import Store
 MORE = {b"large": b"0123456789abcdef" * 65536, b"/" + b"long-segment-" * 300: b"long"}
 MARKUP = ("<script>alert", "<img src=x")
 INVISIBLE = ("\u202e", "\x00", "\ufffd")
-"""The mark that turns text round, NUL, and the sign of bytes that were replaced."""
+"""The right-to-left override, NUL, and the replacement character."""
 
 ABOUT_A_KEY = (
     *("key", "edit_key", "delete_key", "rename_key", "duplicate_key", "key_access", "watch"),
@@ -40,7 +39,7 @@ def assert_text(answer, where: str) -> None:
     assert answer.status_code < 500, where
     text = b"".join(answer.streaming_content).decode() if answer.streaming else answer.text
     if answer.headers.get("Content-Disposition", "").startswith("attachment"):
-        return  # whole and untouched, which other tests hold
+        return  # downloads are unchanged; other tests cover them
     for raw in MARKUP:
         assert raw not in text, (where, raw)
     # The edit field contains the unchanged value.
@@ -109,7 +108,7 @@ def test_responses_to_forms_are_escaped(
     conflict = {"value": "<script>alert(1)</script>", "base": base - 1, "step": "put"}
     send("edit_key", at, **conflict)
     send("edit_key", at, **conflict | {"base": base, "step": "review"})
-    send("new_key", key=show(name), value="\u202e")  # it is there already
+    send("new_key", key=show(name), value="\u202e")  # the key already exists
     send("rename_key", at, new=show(name), base=base)
     line = {"if_target": "mod", "if_key": show(name), "if_sign": "=", "if_given": str(base)}
     line |= {"then_op": "get", "then_key": show(name), "then_span": "key"}
@@ -129,7 +128,7 @@ def test_responses_to_forms_are_escaped(
 def test_cluster_names_with_invisible_characters_are_rejected(
     as_admin: Browser, cluster: Cluster
 ) -> None:
-    """Names that look like others are no names; markup in one is text on every page."""
+    # Such a name could imitate another one. Markup in a name is shown as text.
     fields = {"environment": "development", "colour": "teal", "endpoints": cluster.endpoints}
     for name in ("\u202eeno", "a\x07b", "\u200b"):
         answer = as_admin.post(reverse("new_cluster"), {"name": name, **fields})

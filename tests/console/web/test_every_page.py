@@ -27,10 +27,10 @@ pytestmark = pytest.mark.processes
 
 CALLS_MAX = 8
 TREE_CALLS_MAX = 64
-"""The key tree reads a listing, a level of folders, and the levels above."""
+"""The call limit of the key tree, which reads a listing, a level of folders, and the levels
+above."""
 DIRECTORY_CALLS_MAX = DIRECTORY_CALLS + 10
-"""etcd returns one user or role per call. The number per page is limited, and the next page
-continues."""
+"""The call limit of pages about users and roles, which etcd returns one per call."""
 MORE = {
     "keys": TREE_CALLS_MAX,
     "key": TREE_CALLS_MAX + 2,
@@ -45,13 +45,13 @@ MORE = {
     **dict.fromkeys(("permissions", "permissions_who", "grant_permission"), DIRECTORY_CALLS_MAX),
 }
 SKIPPED_PLACEHOLDERS = {"{job}", "{key_job}", "{file}", "{upload}"}
-"""Addresses of jobs and snapshot files: rows and files of the console, no calls."""
+"""Placeholders for jobs and snapshot files. Their pages make no calls to the cluster."""
 STREAMED = {"export_keys", "watch_export", "save_snapshot", "download_snapshot"}
-"""Downloads: as long as what they hold."""
+"""Downloads, whose number of calls depends on the amount of data."""
 
 KEYS_COUNT = 300
 DATA_PACKAGES = {"keys", "history", "watch", "leases"}
-"""Their pages say what would have done the same, with etcdctl, Python and curl."""
+"""The packages whose pages show equivalent etcdctl, Python and curl commands."""
 EMPTY_FORMS = {
     "/c/local/keys/search",
     "/c/local/keys/copy",
@@ -59,12 +59,12 @@ EMPTY_FORMS = {
     "/c/local/keys/txn",
     "/c/local/keys/rewind?prefix=/app/",
 }
-"""Forms about nothing yet: what follows them says it."""
+"""Empty forms, which show no command until they are submitted."""
 
 
 @pytest.fixture(params=kinds("3.4"))
 def store(request, tmp_path) -> Iterator[Store]:
-    """A cluster of this test's own: what it holds would be in the way of others."""
+    """A separate cluster, because this test's data would disturb other tests."""
     with running_cluster(request.param, tmp_path) as [server]:
         client = server.client()
         yield Store(client)
@@ -74,7 +74,7 @@ def store(request, tmp_path) -> Iterator[Store]:
 
 @pytest.fixture
 def objects(store: Store) -> dict[str, str]:
-    """Enough of everything that a page which asks once a thing would be seen."""
+    """Create enough objects of each kind to detect a page that makes one call per object."""
     for key, value in KEYS.items():
         store.put(key, value)
     for number in range(KEYS_COUNT):
@@ -136,7 +136,7 @@ def addresses() -> Iterator[tuple[str, str]]:
         try:
             yield name, reverse(name, args=["local"])
         except NoReverseMatch:
-            continue  # no page of a cluster
+            continue  # not a page of a cluster
 
 
 def test_every_page_opens_with_a_limited_number_of_calls(db, store, objects, calls) -> None:

@@ -1,4 +1,4 @@
-"""Large files to slow browsers: bounded memory, and no download that only looks whole."""
+"""Downloads use bounded memory with slow browsers, and a failed one never looks complete."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_next_block_is_read_after_the_previous_one_was_sent() -> None:
     assert reasons == [DISCONNECTED]
 
 
-async def test_complete_response_ends_once() -> None:
+async def test_complete_download_reports_its_end_once() -> None:
     reasons: list[str] = []
     response = FileDownload(chunks(5, []), 5 * 64 * 1024, "x.db", reasons.append)
     assert await read(response) == 5 * 64 * 1024
@@ -52,7 +52,7 @@ async def test_complete_response_ends_once() -> None:
     assert "sandbox" in response["Content-Security-Policy"]
 
 
-async def test_read_error_closes_the_connection() -> None:
+async def test_read_error_during_a_download_closes_the_connection() -> None:
     def broken() -> Iterator[bytes]:
         yield bytes(streaming.BLOCK_BYTES)
         raise RuntimeError("the data do not have the digest")
@@ -82,12 +82,12 @@ async def test_full_socket_pauses_the_response() -> None:
     transport.producer.resumeProducing()
     await asyncio.wait_for(waiting, 30)
     flow.pauseProducing()
-    flow.stopProducing()  # the connection is gone: nobody waits for ever
+    flow.stopProducing()  # a closed connection ends the wait
     await asyncio.wait_for(flow.wait(), SECONDS_MAX)
 
 
 class Reader:
-    """daphne's request object, of a browser that reads when it likes."""
+    """A fake of daphne's request object, for a browser that reads slowly."""
 
     def __init__(self) -> None:
         self.got: list[bytes] = []
@@ -120,7 +120,7 @@ def body(text: bytes, more: bool = True) -> dict:
     return {"type": "http.response.body", "body": text, "more_body": more}
 
 
-async def test_next_block_waits_for_a_slow_reader() -> None:
+async def test_next_download_block_waits_for_a_slow_browser() -> None:
     from console.serving.server import ConsoleServer
 
     reader = Reader()

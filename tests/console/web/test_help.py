@@ -1,4 +1,4 @@
-"""Every page says what it is."""
+"""Every page has a help text."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from console.web.help import AREAS, PAGES, help_of
 from tests.console.support.routes import ROUTES, rule_of
 
 WITHOUT_PAGE = {"home", "sso_start", "sso_end"}
-"""They answer GET with a redirect only."""
+"""Routes that respond to GET only with a redirect."""
 
 
 @pytest.mark.parametrize(
     "name", [n for n in ROUTES if "GET" in rule_of(n).methods and n not in WITHOUT_PAGE]
 )
-def test_every_route_has_a_text(name: str) -> None:
+def test_every_route_has_a_help_text(name: str) -> None:
     view = ROUTES[name].callback
     assert help_of(name, view.__module__), f"{name}: its area {view.__module__} has no text"
 

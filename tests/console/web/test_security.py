@@ -52,7 +52,7 @@ def test_pages_load_nothing_from_other_hosts(client: Browser, db) -> None:
     assert all(address.startswith("/") and not address.startswith("//") for address in addresses)
 
 
-def test_static_files_are_served_with_the_headers(client: Browser, db) -> None:
+def test_static_files_are_served_with_security_headers(client: Browser, db) -> None:
     text = client.get(reverse("login")).text
     for address in re.findall(r'(?:src|href)="(/static/[^"]*)"', text):
         answer = client.get(address)
@@ -116,7 +116,7 @@ def test_secrets_of_a_connection_are_encrypted_and_never_shown(
         ("", "required"),
     ],
 )
-def test_endpoints_are_checked(as_admin, endpoints: str, message: str) -> None:
+def test_connection_form_rejects_invalid_endpoints(as_admin, endpoints: str, message: str) -> None:
     fields = {"name": "x", "environment": "staging", "colour": "red", "endpoints": endpoints}
     answer = as_admin.post(reverse("new_cluster"), fields)
     assert answer.status_code == 422

@@ -42,7 +42,7 @@ def values(line: Line) -> list[float | None]:
     return [value for _, value in line.points]
 
 
-def test_silent_member_causes_a_gap_in_the_chart() -> None:
+def test_unresponsive_member_causes_a_gap_in_the_chart() -> None:
     rows = [sample(0), sample(60, is_up=False), sample(120, "b", revision=9)]
     a, b = by_member(rows, Span(0, 180, 60), lambda item: item.revision)
     assert (a.name, values(a)) == ("A", [1, None, None])
@@ -51,12 +51,12 @@ def test_silent_member_causes_a_gap_in_the_chart() -> None:
     assert values(worst) == [1, None, 9] and worst.newest == 9
 
 
-def test_growth_is_spread_over_a_gap_and_never_negative() -> None:
+def test_growth_rate_is_spread_over_a_gap_and_never_negative() -> None:
     line = Line("r", ((0, 10.0), (10, 20.0), (20, None), (30, 60.0), (40, 5.0), (50, 5.0)))
     assert values(rate(line, 10)) == [None, 1.0, None, 2.0, None, 0.0]
 
 
-def test_paths_are_broken_at_gaps_and_a_lone_point_is_seen() -> None:
+def test_chart_line_is_split_at_gaps_and_shows_single_points() -> None:
     span = Span(0, 60, 10)
     path = path_of([(0, 1.0), (10, 2.0), (20, None), (30, 3.0)], span, lambda v: v)
     assert path == f"M0 1L{WIDTH / 6:g} 2M{WIDTH / 2:g} 3L{WIDTH / 2 + 1:g} 3"
@@ -74,7 +74,7 @@ def test_paths_are_broken_at_gaps_and_a_lone_point_is_seen() -> None:
         (2048 * MIB, True, 512 * MIB, 2048 * MIB),
     ],
 )
-def test_axes_have_round_steps(top: float, is_binary: bool, step: float, end: float) -> None:
+def test_chart_axes_have_round_steps(top: float, is_binary: bool, step: float, end: float) -> None:
     found_step, found_end = scale(top, is_binary=is_binary)
     assert found_end >= top and round(found_end / found_step, 6) == int(found_end / found_step)
     assert 1 <= found_end / found_step <= 5
@@ -91,12 +91,12 @@ def test_threshold_far_above_the_values_is_not_drawn() -> None:
     assert len(near.rows) <= 12 and near.rows[0][0] == 540
 
 
-def test_chart_without_values_is_explained() -> None:
+def test_chart_without_values_is_marked_as_empty() -> None:
     assert draw("t", [Line("x", ((0, None),))], Span(0, 60, 60), str).is_empty
     assert draw("t", [], SPAN, str).is_empty
 
 
-def test_time_ticks_are_round_and_few() -> None:
+def test_time_axis_has_a_few_ticks_at_round_times() -> None:
     for length in (3600, 6 * 3600, 86400, 7 * 86400, 90 * 86400):
         span = Span(1_000_020, 1_000_020 + length, 60)
         ticks = time_ticks(span)
@@ -104,7 +104,7 @@ def test_time_ticks_are_round_and_few() -> None:
         assert all(span.first <= tick < span.until and tick % 600 == 0 for tick in ticks)
 
 
-def test_growth_is_extrapolated() -> None:
+def test_database_growth_is_extrapolated_linearly() -> None:
     points = tuple((second, 100.0 + second) for second in range(0, GROWTH_WINDOW_SECONDS, 600))
     newest = points[-1][0]
     assert predicted(Line("x", points), 1000) == pytest.approx(100 + newest + 1000)
@@ -138,7 +138,7 @@ def test_growth_towards_the_quota_is_reported() -> None:
     assert rules(steady, span=span) == []
 
 
-def test_member_that_was_down_once_is_counted_as_incomplete() -> None:
+def test_member_that_missed_a_poll_is_not_counted_as_responding() -> None:
     span = Span(0, 60, 30)
     rows = [
         sample(0, "a"),

@@ -68,7 +68,7 @@ def test_member_cannot_be_added_while_another_has_not_started() -> None:
     assert unmet(plan) == ["all-started", "urls-unused"]
 
 
-def test_second_learner_causes_only_a_recommendation() -> None:
+def test_adding_a_second_learner_is_allowed_with_a_warning() -> None:
     found = health(member(1), member(2, learner=True))
     plan = plan_add(found, [], ["http://h3:2380"], as_voter=False)
     assert plan.is_ready
@@ -83,14 +83,14 @@ def test_learner_can_be_promoted_after_it_has_caught_up(index: int, is_ready: bo
     assert plan.after == Quorum(3, 3)
 
 
-def test_silent_learner_and_voter_cannot_be_promoted() -> None:
+def test_voter_or_unresponsive_learner_cannot_be_promoted() -> None:
     found = health(member(1), member(2, learner=True, up=False))
     assert "is-up" in unmet(plan_promote(found, row(found, 2)))
     found = health(member(1), member(2))
     assert unmet(plan_promote(found, row(found, 2))) == ["is-learner"]
 
 
-def test_failed_members_are_removed_before_healthy_ones() -> None:
+def test_failed_members_must_be_removed_before_healthy_ones() -> None:
     found = health(member(1), member(2), member(3, up=False))
     dead = plan_remove(found, row(found, 3))
     assert dead.is_ready and dead.before.survives == 0 and dead.after == Quorum(2, 2)
@@ -98,8 +98,8 @@ def test_failed_members_are_removed_before_healthy_ones() -> None:
     assert unmet(alive) == ["keeps-quorum", "others-up"]
 
 
-def test_silent_leader_is_treated_as_failed() -> None:
-    """The others name it until they have elected another leader: requests to it are lost."""
+def test_unresponsive_leader_is_treated_as_failed() -> None:
+    # The other members report it as the leader until they have elected another one.
     found = health(member(1, up=False), member(2), member(3))
     for plan in (
         plan_remove(found, row(found, 1)),
@@ -126,7 +126,7 @@ def test_removing_the_leader_recommends_a_transfer_first() -> None:
     assert any(check.remedy == "move_leader" for check in plan.checks if not check.is_met)
 
 
-def test_without_a_leader_nothing_is_changed() -> None:
+def test_membership_changes_require_a_leader() -> None:
     found = health(member(1, leader=0), member(2, leader=0), member(3, leader=0))
     for plan in (
         plan_add(found, [], ["http://h4:2380"], as_voter=False),
@@ -158,7 +158,7 @@ def test_only_healthy_voters_can_become_leader() -> None:
         (["ftp://h:1"], "does not begin with"),
     ],
 )
-def test_peer_addresses(urls: list[str], why: str) -> None:
+def test_invalid_peer_urls_are_rejected_with_a_reason(urls: list[str], why: str) -> None:
     found = bad_peer_urls(urls)
     assert why in found if why else found == ""
 
@@ -170,7 +170,7 @@ def test_flags_of_a_new_member_contain_all_members() -> None:
     assert flags["initial-cluster-state"] == "existing"
 
 
-def test_assistant_derives_its_step_from_the_cluster() -> None:
+def test_next_step_of_a_member_replacement_follows_from_the_member_list() -> None:
     new_urls = ["http://h9:2380"]
 
     def steps(*members: Member) -> tuple[list[bool], str]:

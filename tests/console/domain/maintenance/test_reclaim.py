@@ -12,7 +12,7 @@ from tests.console.support.events import history
 
 
 def removed(events: list[Event], at: int) -> tuple[int, int]:
-    """Z3, read aloud: values and tombstones of `events` that a compaction at `at` removes."""
+    """Count the values and tombstones that a compaction at `at` removes (spec/kv.md Z3)."""
     newest = {event.key: event.revision for event in events if event.revision <= at}
     gone = [
         event
@@ -32,7 +32,7 @@ KEYS = st.sampled_from([b"/a/1", b"/a/2", b"/b/1", b"c"])
     st.integers(0, 42),
 )
 def test_estimate_equals_what_a_compaction_removes(changes, first, at) -> None:
-    """In two compactions as in one: the first leaves a baseline the second supersedes."""
+    # Also after an earlier compaction, which leaves one version of each key.
     events = history(changes)
     first = min(first, at)
     counted = Freed()
@@ -64,15 +64,15 @@ def test_deleted_keys_are_listed_newest_first() -> None:
 
 
 def test_size_of_a_compacted_version_is_unknown() -> None:
-    """The first event of a window may have no state before (spec/watch.md): a delete then frees
-    its tombstone only."""
+    # The first retained event may have no previous value (spec/watch.md). A deletion then frees
+    # only its tombstone.
     reclaim = Reclaim()
     reclaim.add(Event(9, b"/a", True, None, None))
     assert (reclaim.total.versions, reclaim.total.tombstones) == (0, 1)
     assert reclaim.lost(1)[0].size_bytes is None
 
 
-def test_groups_end_at_slashes() -> None:
+def test_keys_are_grouped_by_prefixes_that_end_with_a_slash() -> None:
     key = b"/registry/pods/default/a"
     assert [group_of(key, depth) for depth in range(5)] == [
         b"",
@@ -86,7 +86,7 @@ def test_groups_end_at_slashes() -> None:
     assert group_of(b"/", 2) == b""
 
 
-def test_too_many_groups_become_coarser_and_lose_nothing() -> None:
+def test_too_many_prefix_groups_are_merged_with_the_same_total() -> None:
     groups: Groups[Freed] = Groups(Freed, Freed.add, depth=2, groups_max=10)
     for i in range(100):
         groups.of(b"/%d/%d/x" % (i % 5, i)).versions += 1
@@ -99,15 +99,15 @@ def test_too_many_groups_become_coarser_and_lose_nothing() -> None:
     assert {k: v.versions for k, v in groups.sums.items()} == {b"": 120}
 
 
-def test_rolled_up_sums_are_the_same_sums() -> None:
+def test_merging_prefix_groups_adds_their_sums() -> None:
     fine = {b"/a/b/": Freed(1), b"/a/c/": Freed(2), b"/d/": Freed(4)}
     coarse = rolled_up(fine, 1, Freed, Freed.add)
     assert {k: v.versions for k, v in coarse.items()} == {b"/a/": 3, b"/d/": 4}
     assert largest(coarse, lambda item: item.versions, 1) == [(b"/d/", Freed(4))]
-    assert fine[b"/a/b/"].versions == 1  # the finer sums stay what they were
+    assert fine[b"/a/b/"].versions == 1  # the original sums are unchanged
 
 
-def test_suggestions_lie_in_the_window() -> None:
+def test_suggested_compact_revisions_are_in_the_retained_history() -> None:
     known = [("keep 24 h", 500), ("keep 1 h", 40)]
     found = [(item.text, item.revision) for item in suggestions(5000, 100, known)]
     assert found == [("keep 24 h", 500), ("keep 1 000 revisions", 4000)]

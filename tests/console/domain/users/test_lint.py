@@ -1,5 +1,4 @@
-"""Findings about users and roles, each from a directory that has it and not from one that has
-not; what the checks before auth enable and disable say."""
+"""Findings about users and roles, and the checks before authentication is enabled or disabled."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ def rules(directory: Directory, is_enabled: bool = True) -> set[str]:
 def of_role(*permissions: Permission, name: str = "r", held: bool = True) -> set[str]:
     users = (ROOT_USER, EtcdUser("u", (name,) if held else ("other",)))
     roles = (EtcdRole(name, permissions), EtcdRole("other", (permission(b"/o/", b"/o0"),)))
-    known = {"unused"} if held else set()  # the other role is then held by nobody
+    known = {"unused"} if held else set()  # no user then has the other role
     return rules(Directory(users, roles)) - known
 
 
@@ -44,7 +43,7 @@ def of_role(*permissions: Permission, name: str = "r", held: bool = True) -> set
         (b"/app/", b"/app1", "adjacent-end"),
     ],
 )
-def test_unusual_ranges_are_reported(key: bytes, end: bytes, rule: str | None) -> None:
+def test_unusual_permission_ranges_are_reported(key: bytes, end: bytes, rule: str | None) -> None:
     found = unusual_range(permission(key, end))
     assert (found and found[0]) == rule
 
@@ -80,7 +79,7 @@ def test_questionable_roles_are_reported() -> None:
 
 
 def test_permissions_of_the_root_role_have_no_effect() -> None:
-    """spec/auth.md §3 "Role name root": newer servers list one permission with an empty key."""
+    # Newer servers list one permission with an empty key (spec/auth.md §3 "Role name root").
     users = (ROOT_USER,)
     granted = EtcdRole("root", (permission(b"/a", b""),))
     listed = EtcdRole("root", (permission(b"", b"\x00", "readwrite"),))
@@ -102,7 +101,7 @@ def test_questionable_users_are_reported() -> None:
     assert of(ROOT_USER, EtcdUser("guest", ("r",))) == {"guest"}
 
 
-def test_authentication_that_is_off_and_the_order_by_gravity() -> None:
+def test_disabled_auth_is_reported_and_findings_are_sorted_by_severity() -> None:
     roles = (EtcdRole("r", (permission(b"b", b"a"),)),)
     directory = Directory((ROOT_USER, EtcdUser("u", ("r",))), roles)
     found = lint(directory, is_enabled=False)
@@ -122,7 +121,7 @@ def met(checks) -> list[bool]:
     return [check.is_met for check in checks]
 
 
-def test_checks_before_enabling() -> None:
+def test_enabling_auth_requires_root_and_a_connection_with_the_root_role() -> None:
     admin = Identity("root", "password", ROOT_USER)
     assert met(before_enabling(ROOT_USER, admin)) == [True] * 5
     assert met(before_enabling(None, Identity("", "nothing", None))) == [False] * 5
@@ -135,13 +134,13 @@ def test_checks_before_enabling() -> None:
     assert met(before_enabling(ROOT_USER, no_credentials)) == [True, True, False, True, True]
 
 
-def test_checks_before_disabling() -> None:
+def test_disabling_auth_requires_the_root_role() -> None:
     assert met(before_disabling(Identity("root", "password", ROOT_USER))) == [True]
     assert met(before_disabling(Identity("u", "password", EtcdUser("u")))) == [False]
     assert met(before_disabling(Identity("", "nothing", None))) == [False]
 
 
-def test_users_who_lose_access_are_listed() -> None:
+def test_users_who_lose_access_by_enabling_auth_are_listed() -> None:
     directory = Directory(
         (
             ROOT_USER,

@@ -1,7 +1,6 @@
-"""Permissions judged and explained without a server (spec/auth.md §4 "Evaluation").
+"""Evaluation of permissions without a server (spec/auth.md §4 "Evaluation").
 
-The model of the auth rules judges key by key, without intervals; the console's arithmetic has to
-agree with it, and its explanation with itself.
+The reference model checks key by key. The console's interval arithmetic must agree with it.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from tests.support.auth_model import AuthModel
 NO_DEADLINE = settings(
     deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
-"""The duration of an example only depends on the machine."""
+"""Hypothesis settings without time limits, which would depend on the machine."""
 
 NUMBERS = {"read": 0, "write": 1, "readwrite": 2}
 
@@ -90,7 +89,7 @@ def model_of(held: list[EtcdRole]) -> AuthModel:
 
 
 def distinct(held: list[EtcdRole]) -> list[EtcdRole]:
-    """As the server keeps them: one entry for the same bounds, the last one."""
+    """Keep only the last permission for the same bounds, as the server does."""
     return [
         EtcdRole(role.name, tuple({(p.key, p.range_end): p for p in role.permissions}.values()))
         for role in held
@@ -99,7 +98,7 @@ def distinct(held: list[EtcdRole]) -> list[EtcdRole]:
 
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
-def test_decisions_match_a_simple_model(held, wire, right: str) -> None:
+def test_permission_decisions_match_the_reference_model(held, wire, right: str) -> None:
     held = distinct(held)
     expected = model_of(held).may("u", right == WRITE, *wire)
     assert decide(held, right, span_of(*wire)).is_allowed == expected
@@ -107,7 +106,7 @@ def test_decisions_match_a_simple_model(held, wire, right: str) -> None:
 
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
-def test_parts_cover_the_range_with_their_permissions(held, wire, right: str) -> None:
+def test_pieces_of_a_permission_decision_cover_the_whole_range(held, wire, right: str) -> None:
     span = span_of(*wire)
     decision = decide(held, right, span)
     at: bytes | None = span.start
@@ -127,8 +126,7 @@ def test_parts_cover_the_range_with_their_permissions(held, wire, right: str) ->
 
 @NO_DEADLINE
 @given(roles, wires(), st.sampled_from(RIGHTS))
-def test_missing_parts_are_complete(held, wire, right: str) -> None:
-    """Granting exactly the missing intervals turns the no into a yes."""
+def test_granting_the_missing_ranges_allows_the_request(held, wire, right: str) -> None:
     decision = decide(held, right, span_of(*wire))
     added = [Permission(right, *request_range(span)) for span in decision.missing]
     assert decide([*held, EtcdRole("mend", tuple(added))], right, span_of(*wire)).is_allowed
@@ -136,7 +134,7 @@ def test_missing_parts_are_complete(held, wire, right: str) -> None:
 
 @NO_DEADLINE
 @given(roles, wires())
-def test_starting_points_match_the_readable_keys(held, wire) -> None:
+def test_readable_ranges_contain_exactly_the_readable_keys(held, wire) -> None:
     span = span_of(*wire)
     roots = readable(held)
     assert decide(held, READ, span).is_allowed == any(root.covers(span) for root in roots)
@@ -154,7 +152,7 @@ def test_merged_ranges_contain_the_same_keys(several, key: bytes) -> None:
 
 @NO_DEADLINE
 @given(wires())
-def test_bounds_and_shapes_are_equivalent(wire) -> None:
+def test_range_converted_to_a_shape_and_back_has_the_same_keys(wire) -> None:
     span = span_of(*wire)
     assert span_of(*request_range(span)) == span
     fields = shape_fields(span)
@@ -176,7 +174,9 @@ def test_bounds_and_shapes_are_equivalent(wire) -> None:
         ("all", b"ignored", b"", (b"\x00", b"\x00")),
     ],
 )
-def test_each_shape_has_its_bounds(shape: str, key: bytes, end: bytes, wire) -> None:
+def test_each_range_shape_has_the_expected_key_and_range_end(
+    shape: str, key: bytes, end: bytes, wire
+) -> None:
     assert bounds(shape, key, end) == wire
     assert shape_of(*wire) in {shape, "all", "from"}
 
@@ -191,7 +191,7 @@ def test_each_shape_has_its_bounds(shape: str, key: bytes, end: bytes, wire) -> 
         ("", b"a", b""),
     ],
 )
-def test_invalid_bounds_are_rejected(shape: str, key: bytes, end: bytes) -> None:
+def test_invalid_permission_bounds_are_rejected(shape: str, key: bytes, end: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         bounds(shape, key, end)
 
@@ -200,7 +200,7 @@ def role(name: str, *grants: tuple[str, bytes, bytes]) -> EtcdRole:
     return EtcdRole(name, tuple(Permission(*grant) for grant in grants))
 
 
-def test_neighbours_of_two_roles_decide_together_and_a_gap_is_named() -> None:
+def test_adjacent_ranges_of_two_roles_are_combined_and_a_gap_is_reported() -> None:
     item, other = role("one", ("read", b"a", b"c")), role("other", ("read", b"c", b"e"))
     decision = decide([item, other], READ, Span(b"a", b"e"))  # spec/auth.md case 6
     assert [grant.role for grant in decision.deciding] == ["one", "other"]
@@ -218,7 +218,7 @@ def test_permission_with_the_farthest_end_is_chosen() -> None:
     ]
 
 
-def test_write_never_implies_read_and_the_near_miss_is_named() -> None:
+def test_write_permission_does_not_allow_reading_and_is_shown_as_a_hint() -> None:
     held = [role("w", ("write", b"k", b""))]
     decision = decide(held, READ, span_of(b"k", b""))
     assert not decision.is_allowed
@@ -242,7 +242,7 @@ def test_previous_value_requires_read_permission() -> None:
     assert not evaluate(held, requirements_of("delete", span, sees_previous=True)).is_allowed
 
 
-def test_keys_of_a_lease_protect_it() -> None:
+def test_attaching_a_lease_requires_write_permission_on_its_keys() -> None:
     held = [role("w", ("write", b"mine", b""))]
     span = span_of(b"mine", b"")  # spec/auth.md case 10
     assert evaluate(held, requirements_of("attach", span, lease_keys=[b"mine"])).is_allowed
@@ -251,7 +251,7 @@ def test_keys_of_a_lease_protect_it() -> None:
     assert [requirement.span for requirement in refused] == [span_of(b"theirs", b"")]
 
 
-def test_both_branches_and_the_compares_of_a_transaction_count() -> None:
+def test_txn_requires_permissions_for_its_compares_and_both_branches() -> None:
     held = [role("r", ("readwrite", b"a", b"b"))]
     assert evaluate(
         held, requirements_of_txn("compare a1\nput a2\n\ndel --prev-kv a3 a4")
@@ -272,7 +272,7 @@ def test_invalid_transaction_is_explained(text: str) -> None:
         requirements_of_txn(text)
 
 
-def test_sufficient_roles_are_suggested() -> None:
+def test_roles_that_would_allow_a_denied_request_are_suggested() -> None:
     held = [role("one", ("read", b"a", b"c"))]
     others = [role("right", ("read", b"c", b"e")), role("wrong", ("write", b"c", b"e"))]
     assert sufficient_roles(held, others, requirements_of("read", Span(b"a", b"e"))) == ("right",)
@@ -311,8 +311,10 @@ def test_users_with_access_to_a_range_are_determined() -> None:
         *[("3.7.0-rc.1", False), ("3.7.1", True), ("3.8.0", True), ("", True), ("who knows", True)],
     ],
 )
-def test_releases_that_check_a_whole_watch_are_known(version: str, checks_range: bool) -> None:
-    """Which releases check a whole watch (spec/watch.md A2)."""
+def test_permission_for_an_open_ended_watch_depends_on_the_release(
+    version: str, checks_range: bool
+) -> None:
+    # spec/watch.md A2
     assert checks_whole_watch(version) == checks_range
     span = Span(b"a", None)
     [requirement] = requirements_of("watch", span, watches_whole=checks_range)

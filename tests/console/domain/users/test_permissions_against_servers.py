@@ -1,6 +1,5 @@
-"""The explainer against servers: random users, roles, ranges and verbs, each answered by the
-server to a user who really signed in. What the console says and what the server does are the
-same, thousands of times (spec/auth.md §3, §4)."""
+"""Compares the console's permission decisions with those of real servers, for thousands of random
+users, roles, ranges and operations (spec/auth.md §3, §4)."""
 
 from __future__ import annotations
 
@@ -40,7 +39,8 @@ VERBS = ("read", "put", "delete", "watch", "attach", "txn")
 
 @pytest.fixture(scope="module", params=kinds("3.4"))
 def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
-    """etcd 3.4 differs: it checks only the first key of a watch without an end."""
+    """A member for the comparison. etcd 3.4 differs: it checks only the first key of an open-ended
+    watch."""
     directory = tmp_path_factory.mktemp("oracle")
     with running_cluster(request.param, directory, flags=["--bcrypt-cost=4"]) as [server]:
         yield server
@@ -49,7 +49,7 @@ def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
 
 @pytest.fixture
 def reader(guarded: ServerProcess, tmp_path, settings) -> Iterator[Reader]:
-    """The console's own way to the cluster, as root."""
+    """The console's reader for the cluster, signed in as root."""
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
     secrets._fernet.cache_clear()
     yield Reader(
@@ -65,7 +65,7 @@ def reader(guarded: ServerProcess, tmp_path, settings) -> Iterator[Reader]:
 
 @dataclass(slots=True)
 class RandomData:
-    """Random data: bounds for questions, and leases with their keys."""
+    """Random range bounds for requests, and leases with their keys."""
 
     rng: random.Random
     bounds: list[bytes]
@@ -98,7 +98,7 @@ def random_wire(rng: random.Random, bounds: list[bytes]) -> tuple[bytes, bytes]:
 
 
 def populate(root: Client, rng: random.Random) -> RandomData:
-    """Users and roles through a client without a name: authentication is off until the end."""
+    """Create random users and roles, then enable authentication."""
 
     def do(pick, request):
         return root.write(pick, request, 10)
@@ -160,7 +160,8 @@ def watch(client: Client, key: bytes, end: bytes) -> bool:
 
 
 class RandomRequest:
-    """One random question: what the console demands, and the server's answer."""
+    """Sends a random request, and returns its required permissions and whether the server allowed
+    it."""
 
     def __init__(self, test_data: RandomData, client: Client) -> None:
         self.test_data = test_data
@@ -191,7 +192,7 @@ class RandomRequest:
         return self.put(self.rng.choice(sorted(self.test_data.leases)))
 
     def _moved(self, key: bytes, lease: int = 0) -> None:
-        """A key that was put or deleted hangs on the lease it was put with, and no other."""
+        """Record that a key is now attached to `lease` only, or to none."""
         for number, attached in self.test_data.leases.items():
             if key in attached and number != lease:
                 attached.remove(key)
@@ -219,8 +220,8 @@ class RandomRequest:
         )
 
     def txn(self) -> tuple[list[Requirement], bool]:
-        """A compare that fails, so that the write in the success branch is checked but never
-        executed; both branches have reads. Keys are in the console's text form."""
+        """Send a transaction with reads in both branches. Its compare fails, so the write in the
+        success branch is checked but never executed."""
         never = b"a\x00never"
         request = rpc_pb2.TxnRequest()
         request.compare.add(key=never, target="VERSION", result="GREATER", version=10**9)
@@ -245,7 +246,7 @@ def typed(data: bytes) -> str:
     return "".join(f"\\x{byte:02x}" for byte in data)
 
 
-def test_tester_agrees_with_the_server(guarded: ServerProcess, reader: Reader) -> None:
+def test_permission_tester_agrees_with_the_server(guarded: ServerProcess, reader: Reader) -> None:
     rng = random.Random(20_25)
     bare = guarded.client()
     test_data = populate(bare, rng)
@@ -267,5 +268,5 @@ def test_tester_agrees_with_the_server(guarded: ServerProcess, reader: Reader) -
         seen[verb, allowed] += 1
     for client in clients.values():
         client.close()
-    for verb in VERBS:  # a question that always has the same answer asks nothing
+    for verb in VERBS:  # each must have been both allowed and denied
         assert min(seen[verb, True], seen[verb, False]) > 20, seen

@@ -1,5 +1,4 @@
-"""The readable ranges as starting points of the key browser: the same keys, as prefixes and
-keys."""
+"""Readable ranges are divided into prefixes and keys, the starting points of the key browser."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from kvserver.client.key_ranges import prefix_range
 NO_DEADLINE = settings(
     deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
-"""The duration of an example only depends on the machine."""
+"""Hypothesis settings without time limits, which would depend on the machine."""
 
 EVERYTHING = Span(b"", None)
 
@@ -43,11 +42,11 @@ def shown(spans: list[Span], within: Span = EVERYTHING) -> list[str]:
         (Span(b"b", b"a"), []),
     ],
 )
-def test_range_is_divided_into_starting_points(span: Span, roots: list[str]) -> None:
+def test_readable_range_is_divided_into_prefixes_and_keys(span: Span, roots: list[str]) -> None:
     assert shown([span]) == roots
 
 
-def test_starting_points_are_limited_to_the_requested_range() -> None:
+def test_readable_prefixes_are_limited_to_the_requested_range() -> None:
     spans = [Span(b"/app/", b"/app0"), Span(b"/b/", b"/b0")]
     assert shown(spans, Span(b"/app/eu/", b"/app/eu0")) == ["prefix /app/eu/"]
     assert shown(spans, Span(b"/a", b"/b")) == ["prefix /app/"]
@@ -59,7 +58,9 @@ ends = st.binary(max_size=2).map(lambda tail: b"k" + tail)
 
 @NO_DEADLINE
 @given(ends, ends, st.binary(max_size=3).map(lambda tail: b"k" + tail))
-def test_starting_points_cover_the_same_keys_once(start: bytes, end: bytes, key: bytes) -> None:
+def test_prefixes_of_a_readable_range_cover_each_key_once(
+    start: bytes, end: bytes, key: bytes
+) -> None:
     span = Span(start, end)
     at = start
     for number, root in enumerate(pieces_of(span)):

@@ -17,7 +17,7 @@ from console.domain.values.decoders import (
 
 
 def form_round_trip(text: str) -> bytes:
-    """Browsers send line ends as CRLF (HTML, form submission)."""
+    """Return the bytes that are saved after a browser submits the text with CRLF line ends."""
     return submitted_bytes(text.replace("\n", "\r\n"))
 
 
@@ -82,7 +82,7 @@ def test_json_too_deep_to_print_is_shown_as_text() -> None:
     assert decode_json(value).text.startswith("[")
 
 
-def test_hex() -> None:
+def test_binary_value_is_shown_as_a_hex_dump() -> None:
     assert decode_hex(bytes(range(65, 82))).text.splitlines() == [
         "00000000  41 42 43 44 45 46 47 48  49 4a 4b 4c 4d 4e 4f 50  ABCDEFGHIJKLMNOP",
         "00000010  51                                                Q",
@@ -96,6 +96,6 @@ def test_long_value_is_truncated_with_a_note() -> None:
 
 
 def test_values_cannot_inject_markup() -> None:
-    """Bidirectional overrides and controls are shown, not obeyed; a diff would lie otherwise."""
+    # Bidirectional overrides and control characters are escaped; they could falsify a diff.
     assert decode_text("a\u202eb\x1b[0m\tc".encode()).text == "a\\u202eb\\u001b[0m\tc"
     assert "\u202e" not in decode_json('["\u202e"]'.encode()).text

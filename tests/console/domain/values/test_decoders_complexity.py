@@ -1,4 +1,4 @@
-"""Values made to keep a page busy: each is read in time that grows with its length."""
+"""Values that are crafted to be expensive are decoded in linear time."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import pytest
 from tests.support.etcd_binaries import REPOSITORY
 
 CPU_SECONDS_MAX = 40
-"""All of them together take a tenth of it; each took a minute or more when time grew with the
-square of the length."""
+"""The CPU limit for all values. They need a tenth of it; with quadratic time, each needs a
+minute."""
 
 MEMORY_BYTES_MAX = 1024**3
 

@@ -1,4 +1,4 @@
-"""For all bytes: a decoder that accepts them has a result."""
+"""A decoder that accepts a value can decode it, whatever its bytes."""
 
 from __future__ import annotations
 

@@ -44,8 +44,7 @@ def test_truncated_kubernetes_object_is_not_decoded(value: bytes) -> None:
     assert "kubernetes" not in [decoder.name for decoder in fitting(value)]
 
 
-def test_message_fields_keep_all_digits() -> None:
-    """64-bit numbers are text, every digit of them."""
+def test_protobuf_numbers_keep_all_64_bits() -> None:
     message = rpc_pb2.TxnRequest(
         success=[
             rpc_pb2.RequestOp(
@@ -84,13 +83,13 @@ def test_matching_decoders_accept_arbitrary_bytes(value: bytes) -> None:
 
 @settings(deadline=None, derandomize=True)
 @given(st.recursive(st.binary(max_size=5), lambda inner: inner.map(lambda b: field(1, b[:100]))))
-def test_nested_messages_end(value: bytes) -> None:
+def test_decoding_nested_protobuf_messages_terminates(value: bytes) -> None:
     if is_message(value):
         assert message_text(value)
 
 
 def test_message_with_very_many_fields_is_truncated() -> None:
-    assert not is_message(b"\x08\x80\x01" * 30_000)  # refused, not read for minutes
+    assert not is_message(b"\x08\x80\x01" * 30_000)  # rejected early
     deep = b"\xff"
     for _ in range(40):
         deep = field(1, deep[-100:])
@@ -104,9 +103,9 @@ def test_message_with_very_many_fields_is_truncated() -> None:
         (b"- a\n- b\n", True),
         (b"# note\na: &x 1\nb: *x\n", True),
         (b"---\na: 1\n---\nb: 2\n", True),
-        (b"a: 1", False),  # one line is as good as text
+        (b"a: 1", False),  # a single line is shown as text
         (b"just\nsome words\n", False),
-        (b'{"a":\n1}', False),  # JSON is JSON
+        (b'{"a":\n1}', False),  # JSON has a separate decoder
         (b"a: 1\n\tb: [", False),
         (b"a: 1\nb: \xff", False),
         (b"- " * 20_000 + b"\nx", False),
