@@ -182,7 +182,7 @@ def signed_in(chromium: Chromium, served: ServeProcess) -> dict[str, object]:
 
 
 @pytest.fixture
-def at(chromium: Chromium, served: ServeProcess, signed_in: dict[str, object]) -> Iterator[Visit]:
+def tab(chromium: Chromium, served: ServeProcess, signed_in: dict[str, object]) -> Iterator[Visit]:
     """A signed-in browser page. The test fails if the page reports an error."""
     with visit(chromium, served.base, storage_state=signed_in) as page_visit:
         yield page_visit

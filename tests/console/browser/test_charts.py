@@ -17,37 +17,37 @@ from tests.support.servers import KEYDECK, program
 pytestmark = pytest.mark.processes
 
 SHOTS = os.environ.get("KEYDECK_SHOTS", "")
-"""A directory to leave pictures in, for who wants to look."""
+"""Optional directory for screenshots of the charts."""
 
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory) -> Iterator[ServeProcess]:
-    one = ServeProcess(tmp_path_factory.mktemp("samples") / "data", member=program(KEYDECK))
-    one.start()
-    yield one
-    one.stop()
+    console = ServeProcess(tmp_path_factory.mktemp("samples") / "data", member=program(KEYDECK))
+    console.start()
+    yield console
+    console.stop()
 
 
 def test_charts_update_automatically(served: ServeProcess) -> None:
     with running_chromium() as browser:
         state = sign_in(browser, served.base, served.password or "")
-        with visit(browser, served.base, storage_state=state) as one:
-            page = one.page
-            one.open("/")
+        with visit(browser, served.base, storage_state=state) as tab:
+            page = tab.page
+            tab.open("/")
             page.get_by_role("link", name="Overview").first.click()
             page.get_by_role("link", name="Over time").click()
-            # Sampled every ten seconds, and polled as often; a line takes two looks.
+            # Samples are taken and polled every ten seconds, and a line needs two samples.
             expect(page.locator("figure.chart")).to_have_count(9, timeout=120_000)
             line = page.locator(".chart .line").first
             expect(line).to_have_attribute("d", re.compile("^M"), timeout=120_000)
             for scheme, width in (("dark", 1280), ("light", 390), ("light", 1280)):
                 page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
                 page.set_viewport_size({"width": width, "height": 844})
-                one.assert_accessible("color-contrast" if scheme == "dark" else None)
-                one.assert_fits()
+                tab.assert_accessible("color-contrast" if scheme == "dark" else None)
+                tab.assert_fits()
                 if SHOTS:
                     shot = Path(SHOTS) / f"over-time-{scheme}-{width}.png"
                     page.screenshot(path=str(shot), full_page=True)
             page.get_by_role("link", name="24 hours").click()
             expect(page.locator("figure.chart")).to_have_count(9)
-            one.assert_no_errors()
+            tab.assert_no_errors()

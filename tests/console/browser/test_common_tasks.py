@@ -19,10 +19,10 @@ from tests.console.support.store import Store
 pytestmark = pytest.mark.processes
 
 
-def test_browse_filter_and_open_a_key(at: Visit) -> None:
-    at.open("/c/local/keys")
-    page = at.page
-    at.press("/")
+def test_key_list_is_filtered_and_a_key_is_opened(tab: Visit) -> None:
+    tab.open("/c/local/keys")
+    page = tab.page
+    tab.press("/")
     page.keyboard.type("/app/")
     expect(page).to_have_url(re.compile(r"prefix=%2Fapp%2F"))
     rows = page.locator("table.keys tbody tr")
@@ -39,22 +39,22 @@ def test_browse_filter_and_open_a_key(at: Visit) -> None:
     expect(page.locator("#prefix")).to_have_value("/app/")
 
 
-def test_put_edit_undo_and_delete(at: Visit, served_store: Store) -> None:
-    page = at.page
-    at.open("/c/local/keys")
+def test_key_is_created_edited_undone_and_deleted_by_mouse(tab: Visit, served_store: Store) -> None:
+    page = tab.page
+    tab.open("/c/local/keys")
     page.get_by_role("link", name="New key").click()
     page.get_by_label("Key", exact=True).fill(r"/made/\xff here")
-    at.write_value("one\ntwo\n")
+    tab.write_value("one\ntwo\n")
     page.get_by_role("button", name="Create key").click()
     expect_success(page, r"/made/\xff here")
     assert served_store.get(b"/made/\xff here").value == b"one\ntwo\n"
 
-    at.press("e")
-    at.write_value("one\nthree\n")
+    tab.press("e")
+    tab.write_value("one\nthree\n")
     page.get_by_role("button", name="Review change").click()
     expect(page.locator(".diff .del")).to_contain_text("two")
     expect(page.locator(".diff .add")).to_contain_text("three")
-    at.assert_accessible()
+    tab.assert_accessible()
     page.get_by_role("button", name="Save", exact=True).click()
     expect(page.locator("pre.value")).to_have_text("one\nthree\n")
     page.get_by_role("button", name="Undo").click()
@@ -64,7 +64,7 @@ def test_put_edit_undo_and_delete(at: Visit, served_store: Store) -> None:
     dialog = page.get_by_role("dialog")
     expect(dialog).to_contain_text(r"/made/\xff here")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
-    at.assert_accessible()
+    tab.assert_accessible()
     dialog.get_by_role("link", name="Cancel").click()
     expect(dialog).to_be_hidden()
     assert served_store.get(b"/made/\xff here") is not None
@@ -74,53 +74,53 @@ def test_put_edit_undo_and_delete(at: Visit, served_store: Store) -> None:
     assert served_store.get(b"/made/\xff here") is None
 
 
-def test_edit_conflict_shows_all_three_versions(at: Visit, served_store: Store) -> None:
+def test_edit_conflict_shows_all_three_versions(tab: Visit, served_store: Store) -> None:
     served_store.put(b"/race", b"base\n")
-    page = at.page
-    at.open("/c/local/key/edit?key=/race")
-    at.write_value("mine\n")
+    page = tab.page
+    tab.open("/c/local/key/edit?key=/race")
+    tab.write_value("mine\n")
     page.get_by_role("button", name="Review change").click()
     served_store.put(b"/race", b"theirs\n")
-    # The answer is 409, which the browser itself reports as a failed load.
+    # The response is 409, which the browser logs as a failed load.
     page.get_by_role("button", name="Save", exact=True).click()
     expect_state(page, "changed")
     for name, text in (("Base", "base\n"), ("Theirs", "theirs\n"), ("Yours", "mine\n")):
         expect(page.get_by_role("region", name=name, exact=True)).to_have_text(text)
-    at.assert_accessible()
+    tab.assert_accessible()
     assert served_store.get(b"/race").value == b"theirs\n"
     page.get_by_role("button", name="Put yours over theirs").click()
     expect(page.locator("pre.value")).to_have_text("mine\n")
-    at.ignore_errors("409 .Conflict")
+    tab.ignore_errors("409 .Conflict")
 
 
-def test_overview_updates_while_open(at: Visit, served_store: Store) -> None:
-    page = at.page
-    at.open("/c/local")
+def test_overview_updates_while_open(tab: Visit, served_store: Store) -> None:
+    page = tab.page
+    tab.open("/c/local")
     expect(page.locator("#live-chip")).to_have_text("live")
     revision = served_store.put(b"/live", b"v")
     expect(page.locator("#figures")).to_contain_text(str(revision))
     expect(page.locator("#member-rows tr")).to_have_count(1)
     expect(page.locator("#member-rows td[data-label=Revision]")).to_have_text(str(revision))
-    at.assert_accessible()
+    tab.assert_accessible()
 
 
-def test_without_websockets_the_overview_is_polled(at: Visit, served_store: Store) -> None:
-    page = at.page
+def test_without_websockets_the_overview_is_polled(tab: Visit, served_store: Store) -> None:
+    page = tab.page
     page.route_web_socket(re.compile("/ws/"), lambda socket: socket.close(code=1011))
     page.clock.install()
-    at.open("/c/local")
+    tab.open("/c/local")
     expect(page.locator("#live-chip")).to_have_text("every 5 s")
     revision = served_store.put(b"/polled", b"v")
     page.clock.run_for(6000)
     expect(page.locator("#figures")).to_contain_text(str(revision))
 
 
-def test_everything_works_without_javascript(
+def test_editing_keys_and_changing_the_theme_work_without_javascript(
     chromium: Browser, served: ServeProcess, signed_in, served_store: Store
 ) -> None:
-    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
-        page = one.page
-        one.open("/c/local/keys")
+    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as tab:
+        page = tab.page
+        tab.open("/c/local/keys")
         page.get_by_label("Prefix").fill("/app/")
         page.get_by_role("button", name="Show").click()
         page.get_by_role("link", name="/app/flags").click()
@@ -146,13 +146,13 @@ def test_everything_works_without_javascript(
         page.locator("summary", has_text="admin").click()
         page.get_by_role("link", name="Change password").click()
         expect(page.locator("h1")).to_have_text("Change password")
-        one.assert_no_errors()
+        tab.assert_no_errors()
 
 
-def test_theme_changes_without_a_reload(at: Visit) -> None:
-    page = at.page
-    at.open("/c/local/keys/new")
-    at.write_value("half a thought")
+def test_theme_changes_without_a_reload(tab: Visit) -> None:
+    page = tab.page
+    tab.open("/c/local/keys/new")
+    tab.write_value("half a thought")
     page.locator("summary[aria-label^=Theme]").click()
     with page.expect_response("**/theme"):
         page.get_by_role("button", name="Dark").click()
@@ -162,9 +162,9 @@ def test_theme_changes_without_a_reload(at: Visit) -> None:
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
 
 
-def test_incomplete_prefix_shows_a_hint(at: Visit) -> None:
-    page = at.page
-    at.open("/c/local/keys")
+def test_incomplete_prefix_shows_a_hint(tab: Visit) -> None:
+    page = tab.page
+    tab.open("/c/local/keys")
     box = page.get_by_label("Prefix")
     box.press_sequentially("/hostile/\\")
     expect(page.locator("#prefix-error")).to_be_visible()
@@ -173,27 +173,27 @@ def test_incomplete_prefix_shows_a_hint(at: Visit) -> None:
     expect(page.locator("table.keys tbody tr")).to_have_count(1)
 
 
-def test_menus_and_keyboard(at: Visit) -> None:
-    page = at.page
-    at.open("/c/local")
-    at.chord("g", "k")
+def test_shortcuts_skip_link_and_menus_respond_to_the_keyboard(tab: Visit) -> None:
+    page = tab.page
+    tab.open("/c/local")
+    tab.chord("g", "k")
     expect(page).to_have_url(re.compile("/c/local/keys$"))
-    at.press("Tab")
+    tab.press("Tab")
     expect(page.locator("a.skip")).to_be_focused()
-    at.press("Enter")
+    tab.press("Enter")
     expect(page.locator("#main")).to_be_focused()
     menu = page.locator("details.cluster-menu")
     menu.locator("summary").click()
     expect(menu).to_have_attribute("open", "")
-    at.assert_accessible()
+    tab.assert_accessible()
     page.keyboard.press("Escape")
     expect(menu).not_to_have_attribute("open", "")
 
 
-def test_expired_session_leads_to_the_sign_in(at: Visit) -> None:
-    page = at.page
-    at.open("/c/local/keys")
+def test_expired_session_leads_to_the_sign_in(tab: Visit) -> None:
+    page = tab.page
+    tab.open("/c/local/keys")
     page.context.clear_cookies()
     page.get_by_label("Prefix").fill("/app/")
     expect(page.get_by_role("button", name="Sign in")).to_be_visible()
-    at.ignore_errors("401 .Unauthorized")
+    tab.ignore_errors("401 .Unauthorized")

@@ -1,4 +1,4 @@
-"""History in a real browser: versions compared and put back, by mouse and by keyboard."""
+"""The history pages in a real browser: comparing and restoring versions."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ KEY = b"/history/<b>key"
 
 @pytest.fixture(scope="module")
 def versions(served_store: Store) -> list[int]:
-    made = [served_store.put(KEY, b"line one\nline %d\n" % number) for number in range(3)]
+    revisions = [served_store.put(KEY, b"line one\nline %d\n" % number) for number in range(3)]
     served_store.put(b"/history/gone", b"bye\n")
     served_store.delete(b"/history/gone")
-    return made
+    return revisions
 
 
-def test_two_versions_are_compared_by_mouse(at: Visit, versions) -> None:
-    at.open("/c/local/key?key=/history/<b>key")
-    page = at.page
+def test_two_versions_are_compared_by_mouse(tab: Visit, versions) -> None:
+    tab.open("/c/local/key?key=/history/<b>key")
+    page = tab.page
     page.get_by_role("link", name="History h").click()
     page.get_by_label(f"Compare from revision {versions[0]}").check()
     page.get_by_role("button", name="Compare a with b").click()
     expect(page.locator(".diff .del")).to_have_text("−line 0")
     expect(page.locator(".diff .add")).to_have_text("+line 2")
-    at.assert_accessible_in_all_layouts()
+    tab.assert_accessible_in_all_layouts()
 
 
-def test_old_version_is_restored_by_keyboard_and_undone(at: Visit, served_store, versions) -> None:
-    at.open("/c/local/key?key=/history/<b>key")
-    page = at.page
-    at.press("h")
+def test_old_version_is_restored_by_keyboard_and_undone(tab: Visit, served_store, versions) -> None:
+    tab.open("/c/local/key?key=/history/<b>key")
+    page = tab.page
+    tab.press("h")
     expect(page).to_have_url(re.compile("key/history"))
     page.get_by_label(f"Restore revision {versions[0]}").focus()
     page.keyboard.press("Enter")
@@ -50,24 +50,24 @@ def test_old_version_is_restored_by_keyboard_and_undone(at: Visit, served_store,
     assert served_store.get(KEY).value == b"line one\nline 2\n"
 
 
-def test_deleted_key_is_found_and_restored(at: Visit, served_store, versions) -> None:
-    at.open("/c/local/keys")
-    page = at.page
-    at.chord("g", "h")
+def test_deleted_key_is_found_and_restored(tab: Visit, served_store, versions) -> None:
+    tab.open("/c/local/keys")
+    page = tab.page
+    tab.chord("g", "h")
     expect(page).to_have_url(re.compile("/history$"))
     page.get_by_role("link", name="Deleted keys").click()
     expect(page.locator("table.deleted")).to_be_visible()
-    at.assert_accessible_in_all_layouts()
+    tab.assert_accessible_in_all_layouts()
     page.get_by_label("Restore /history/gone").click()
     page.get_by_role("button", name="Restore version 1").click()
     expect(page.get_by_role("status")).to_contain_text("Restored /history/gone")
     assert served_store.get(b"/history/gone").value == b"bye\n"
 
 
-def test_from_revision_to_revision_by_keyboard(at: Visit, versions) -> None:
-    at.open(f"/c/local/revision/{versions[1]}")
-    page = at.page
-    at.press("[")
+def test_bracket_keys_open_the_previous_and_next_revision(tab: Visit, versions) -> None:
+    tab.open(f"/c/local/revision/{versions[1]}")
+    page = tab.page
+    tab.press("[")
     expect(page).to_have_url(re.compile(f"/revision/{versions[0]}$"))
-    at.press("]")
+    tab.press("]")
     expect(page).to_have_url(re.compile(f"/revision/{versions[1]}$"))

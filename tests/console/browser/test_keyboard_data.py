@@ -1,5 +1,7 @@
-"""Every flow of the data side by keyboard alone, in the dark theme; the tests of
-each page do the same by mouse in the light one."""
+"""Tasks on keys, watches, leases and accounts, using only the keyboard, in the dark theme.
+
+The tests of each page do the same with the mouse in the light theme.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +20,20 @@ from tests.console.support.store import Store
 pytestmark = pytest.mark.processes
 
 EXPECTED = "409 .Conflict|404 .Not Found"
-"""Answers that the browser itself reports as failed loads."""
+"""Expected responses that the browser logs as failed loads."""
 
 
 @pytest.fixture
 def keys(chromium: Browser, served: ServeProcess, signed_in) -> Iterator[Keyboard]:
-    with keyboard_visit(chromium, served.base, signed_in) as one:
-        yield one
-        one.at.ignore_errors(EXPECTED)
-        one.at.assert_no_errors()
+    with keyboard_visit(chromium, served.base, signed_in) as keyboard:
+        yield keyboard
+        keyboard.at.ignore_errors(EXPECTED)
+        keyboard.at.assert_no_errors()
 
 
-def test_signing_in_and_out(chromium: Browser, served: ServeProcess, served_store: Store) -> None:
+def test_sign_in_and_sign_out_work_by_keyboard(
+    chromium: Browser, served: ServeProcess, served_store: Store
+) -> None:
     with keyboard_visit(chromium, served.base) as keys:
         keys.open("/c/local/keys")
         keys.field("Name", "admin", exact=True)
@@ -43,7 +47,9 @@ def test_signing_in_and_out(chromium: Browser, served: ServeProcess, served_stor
         keys.at.assert_no_errors()
 
 
-def test_cluster_is_added_tested_and_removed(keys: Keyboard, served: ServeProcess) -> None:
+def test_cluster_is_added_tested_and_removed_by_keyboard(
+    keys: Keyboard, served: ServeProcess
+) -> None:
     page = keys.page
     keys.open("/c/local")
     keys.go("c", "Clusters")
@@ -69,7 +75,7 @@ def test_cluster_is_added_tested_and_removed(keys: Keyboard, served: ServeProces
     expect(page.locator("main")).not_to_contain_text("by keys")
 
 
-def test_keys_are_browsed(keys: Keyboard, served_store: Store) -> None:
+def test_keys_are_browsed_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     for number in range(130):
         served_store.put(b"/walk/%03d/v" % number, b"v%d" % number)
@@ -84,7 +90,7 @@ def test_keys_are_browsed(keys: Keyboard, served_store: Store) -> None:
     expect(page.locator("h1")).to_have_text("/walk/129/v")
     keys.link("Hex", exact=True)
     expect(page.locator("pre.value")).to_contain_text("00000000  76")
-    # The tree has one stop for Tab; inside it arrows go.
+    # The tree is a single tab stop. Arrow keys move within it.
     keys.tree("v")
     keys.press("Home", "ArrowDown", "Enter")  # all of /walk/
     expect(page).to_have_url(re.compile("prefix=/walk/$"))
@@ -106,7 +112,7 @@ def test_keys_are_browsed(keys: Keyboard, served_store: Store) -> None:
     expect(page.locator("pre.value")).to_have_text("newer")
 
 
-def test_key_is_created_edited_and_deleted(keys: Keyboard, served_store: Store) -> None:
+def test_key_is_created_edited_and_deleted_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     keys.open("/c/local/keys")
     keys.press("n")
@@ -146,7 +152,7 @@ def test_key_is_created_edited_and_deleted(keys: Keyboard, served_store: Store) 
     assert served_store.get(b"/hand/three").value == b"one\ntwo\n"
 
 
-def test_edit_conflict_is_resolved(keys: Keyboard, served_store: Store) -> None:
+def test_edit_conflict_is_resolved_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     served_store.put(b"/hand/race", b"a\nb\nc\nd\n")
     keys.open("/c/local/key?key=/hand/race")
@@ -164,7 +170,7 @@ def test_edit_conflict_is_resolved(keys: Keyboard, served_store: Store) -> None:
     expect(page.locator("pre.value")).to_have_text("theirs\nb\nc\nmine\n")
 
 
-def test_range_is_deleted_and_restored(keys: Keyboard, served_store: Store) -> None:
+def test_range_is_deleted_and_restored_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     for number in range(3):
         served_store.put(b"/hand-range/%d" % number, b"v")
@@ -187,10 +193,10 @@ def test_range_is_deleted_and_restored(keys: Keyboard, served_store: Store) -> N
     expect_facts(page, deleted=3)
 
 
-def test_keys_are_exported_and_imported(keys: Keyboard, served_store: Store) -> None:
+def test_keys_are_exported_and_imported_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     served_store.put(b"/hand-out/a", b"1")
-    page.on("filechooser", lambda _: None)  # Playwright has to know before it opens
+    page.on("filechooser", lambda _: None)  # must be registered before the chooser opens
     keys.open("/c/local/keys?prefix=/hand-out/")
     keys.menu("More for these keys")
     keys.to("link", "Export as NDJSON")
@@ -215,7 +221,7 @@ def test_keys_are_exported_and_imported(keys: Keyboard, served_store: Store) -> 
     expect(page.locator("h1")).to_have_text("Keys")
 
 
-def test_transaction_is_built(keys: Keyboard, served_store: Store) -> None:
+def test_transaction_is_built_and_sent_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     keys.open("/c/local/keys")
     keys.menu("More for these keys")
@@ -240,7 +246,7 @@ def test_transaction_is_built(keys: Keyboard, served_store: Store) -> None:
     assert served_store.get(b"/hand/txn").value == b"made"
 
 
-def test_keys_and_values_are_searched(keys: Keyboard, served_store: Store) -> None:
+def test_keys_and_values_are_searched_by_keyboard(keys: Keyboard, served_store: Store) -> None:
     page = keys.page
     served_store.put(b"/hand/needle", b"in a haystack")
     keys.open("/c/local/keys?prefix=/hand/")
@@ -258,17 +264,19 @@ def test_keys_and_values_are_searched(keys: Keyboard, served_store: Store) -> No
     expect(page.locator("h1")).to_have_text("/hand/needle")
 
 
-def test_versions_are_compared_and_restore(keys: Keyboard, served_store: Store) -> None:
+def test_versions_are_compared_and_restored_by_keyboard(
+    keys: Keyboard, served_store: Store
+) -> None:
     page = keys.page
-    made = [served_store.put(b"/hand/old", b"line %d\n" % number) for number in range(3)]
+    revisions = [served_store.put(b"/hand/old", b"line %d\n" % number) for number in range(3)]
     served_store.put(b"/hand/lost", b"bye\n")
     served_store.delete(b"/hand/lost")
     keys.open("/c/local/key?key=/hand/old")
     keys.press("h")
-    keys.radio(f"Compare from revision {made[0]}", f"Compare from revision {made[1]}")
+    keys.radio(f"Compare from revision {revisions[0]}", f"Compare from revision {revisions[1]}")
     keys.button("Compare a with b")
     expect(page.locator(".diff .del")).to_have_text("−line 0")
-    keys.link(f"Restore revision {made[0]}")
+    keys.link(f"Restore revision {revisions[0]}")
     keys.button("Restore version 1")
     expect(page.get_by_role("status")).to_contain_text("Restored /hand/old")
     keys.press("u")
@@ -284,15 +292,17 @@ def test_versions_are_compared_and_restore(keys: Keyboard, served_store: Store) 
     expect(page.get_by_role("status")).to_contain_text("Restored /hand/lost")
     assert served_store.get(b"/hand/lost").value == b"bye\n"
     keys.open("/c/local/history?prefix=/hand/old")
-    keys.link(f"revision {made[1]}")
+    keys.link(f"revision {revisions[1]}")
     expect(page.locator("h1")).to_contain_text("Revision")
     keys.press("[")
-    expect(page).to_have_url(re.compile(f"/revision/{made[0]}$"))
+    expect(page).to_have_url(re.compile(f"/revision/{revisions[0]}$"))
     keys.press("]")
-    expect(page).to_have_url(re.compile(f"/revision/{made[1]}$"))
+    expect(page).to_have_url(re.compile(f"/revision/{revisions[1]}$"))
 
 
-def test_watch_is_started_paused_and_exported(keys: Keyboard, served_store: Store) -> None:
+def test_watch_is_started_paused_and_exported_by_keyboard(
+    keys: Keyboard, served_store: Store
+) -> None:
     page = keys.page
     rows = page.locator("#watch-rows > li").filter(has_text=re.compile("/eye/|/ear/"))
     chip = page.locator("#watch-chips")
@@ -330,7 +340,9 @@ def test_watch_is_started_paused_and_exported(keys: Keyboard, served_store: Stor
     expect(chip).to_have_text("live")
 
 
-def test_lease_is_granted_renewed_and_revoked(keys: Keyboard, served_store: Store) -> None:
+def test_lease_is_granted_renewed_and_revoked_by_keyboard(
+    keys: Keyboard, served_store: Store
+) -> None:
     page = keys.page
     keys.open("/c/local/keys")
     keys.go("l", "Leases")
@@ -351,7 +363,7 @@ def test_lease_is_granted_renewed_and_revoked(keys: Keyboard, served_store: Stor
     assert served_store.get(b"/hand/leased") is None
 
 
-def test_accounts_are_managed_and_audited(keys: Keyboard, served: ServeProcess) -> None:
+def test_accounts_are_managed_and_audited_by_keyboard(keys: Keyboard, served: ServeProcess) -> None:
     page = keys.page
     keys.open("/accounts")
     keys.link("New account")
@@ -379,7 +391,7 @@ def test_accounts_are_managed_and_audited(keys: Keyboard, served: ServeProcess) 
     assert "keyra" in download.value.path().read_text()
 
 
-def test_palette_sheet_help_theme_and_the_way_to_the_content(
+def test_skip_link_palette_shortcuts_help_and_theme_work_by_keyboard(
     keys: Keyboard, served_store: Store
 ) -> None:
     page = keys.page

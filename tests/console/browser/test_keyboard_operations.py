@@ -1,4 +1,4 @@
-"""The operations side by keyboard alone, on a cluster of three: never a click."""
+"""Operations tasks on a cluster of three members, using only the keyboard."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def three(base: Path) -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture(scope="module")
 def served(three: list[ServerProcess], base: Path) -> Iterator[ServeProcess]:
-    with console_for(three, base) as one:
-        yield one
+    with console_for(three, base) as console:
+        yield console
 
 
 @pytest.fixture(scope="module")
@@ -57,16 +57,17 @@ def store(three: list[ServerProcess]) -> Iterator[Store]:
 HAS_FOCUS = "document.activeElement !== document.body"
 
 
-class Operator(Keyboard):
-    """Searches only the main content, because the sidebar has links with the same names."""
+class MainContentKeyboard(Keyboard):
+    """A keyboard that looks for elements only in the main content, because the sidebar has links
+    with the same names."""
 
     def to(self, role: Any, name: str, *, within: Locator | None = None, exact: bool = False):
         self.skip()
         super().to(role, name, within=within or self.page.get_by_role("main"), exact=exact)
 
-    def enter(self, role: Any, name: str, *, stays: bool = False, **how: Any) -> None:
-        """`stays`: what it opens is no other page."""
-        self.to(role, name, **how)
+    def enter(self, role: Any, name: str, *, stays: bool = False, **options: Any) -> None:
+        """Focus an element and press Enter. Wait for the next page, unless `stays` is set."""
+        self.to(role, name, **options)
         if stays:
             self.press("Enter")
         else:
@@ -89,14 +90,14 @@ class Operator(Keyboard):
         raise AssertionError(f"{verb} is refused for ever")
 
     def skip(self) -> None:
-        """Past the frame of a fresh page, as people do."""
+        """Use the skip link to focus the main content, if nothing has the focus yet."""
         self.at.settle()
         if not self.page.evaluate(HAS_FOCUS):
             self.press("Tab", "Enter")
             expect(self.page.locator("#main")).to_be_focused()
 
     def labelled(self, label: str, text: str, *, exact: bool = False) -> None:
-        """A field without an ARIA role, such as one for a password."""
+        """Fill a field by its label, for fields without an ARIA role such as passwords."""
         self.reach(self.page.get_by_label(label, exact=exact), label)
         self.press("Control+A")
         self.type(text)
@@ -110,7 +111,7 @@ class Operator(Keyboard):
         self.press("Space")
 
     def confirm(self, verb: str, *, reason: str = "") -> None:
-        """On a plan page: the focus is on Cancel, what acts is one step before it."""
+        """Confirm a plan page, after checking that Cancel has the initial focus."""
         expect(self.page.get_by_role("link", name="Cancel")).to_be_focused()
         if reason:
             self.field("Reason", reason)
@@ -118,14 +119,14 @@ class Operator(Keyboard):
 
 
 @pytest.fixture
-def keys(chromium: Browser, served: ServeProcess, signed_in) -> Iterator[Operator]:
-    with keyboard_visit(chromium, served.base, signed_in) as found:
-        yield Operator(found.at)
-        found.at.assert_no_errors()
+def keys(chromium: Browser, served: ServeProcess, signed_in) -> Iterator[MainContentKeyboard]:
+    with keyboard_visit(chromium, served.base, signed_in) as keyboard:
+        yield MainContentKeyboard(keyboard.at)
+        keyboard.at.assert_no_errors()
 
 
 @pytest.fixture
-def page(keys: Operator) -> Page:
+def page(keys: MainContentKeyboard) -> Page:
     return keys.page
 
 
@@ -139,7 +140,7 @@ PAGE_SHORTCUTS = {
 }
 STOPS_MAX = 150
 REFUSALS_MAX = 60
-SEEN = """() => {
+FOCUS_PROBLEM = """() => {
   const focused = document.activeElement;
   const box = focused.getBoundingClientRect();
   const style = getComputedStyle(focused);
@@ -151,7 +152,7 @@ SEEN = """() => {
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_focused_elements_are_visible_on_every_page(
-    keys: Operator, page: Page, scheme: str
+    keys: MainContentKeyboard, page: Page, scheme: str
 ) -> None:
     """From the top of each page to its end, every focused element has a visible focus ring."""
     page.emulate_media(color_scheme=scheme)
@@ -163,15 +164,16 @@ def test_focused_elements_are_visible_on_every_page(
         stops = 0
         keys.press("Tab")
         while page.evaluate(HAS_FOCUS):
-            assert page.evaluate(SEEN) == "", title
+            assert page.evaluate(FOCUS_PROBLEM) == "", title
             stops += 1
             assert stops < STOPS_MAX, title
             page.keyboard.press("Tab")
         assert stops > 20 or letter == "p", title
 
 
-def test_updates_of_the_page_keep_the_focus(keys: Operator, page: Page) -> None:
-    """Automatic updates keep the focus and expanded parts."""
+def test_live_updates_keep_the_focus_and_expanded_sections(
+    keys: MainContentKeyboard, page: Page
+) -> None:
     page.clock.install()
     for path, name in (
         ("/members", "Change the addresses of m1"),
@@ -185,7 +187,7 @@ def test_updates_of_the_page_keep_the_focus(keys: Operator, page: Page) -> None:
     keys.unfold("As a table")
     wait_for_refresh(page, 11_000)
     expect(page.locator("main details[open] summary")).to_be_focused()
-    keys.press("Tab")  # what has no id of its own, too
+    keys.press("Tab")  # an element without an id keeps the focus too
     values = page.locator("main details[open]").get_by_role("region")
     expect(values).to_be_focused()
     wait_for_refresh(page, 11_000)
@@ -193,7 +195,7 @@ def test_updates_of_the_page_keep_the_focus(keys: Operator, page: Page) -> None:
 
 
 def wait_for_refresh(page: Page, milliseconds: int) -> None:
-    """The focused element is replaced meanwhile."""
+    """Advance the clock, and wait until a refresh has replaced the focused element."""
     page.evaluate("document.activeElement.dataset.before = 'yes'")
     page.clock.run_for(milliseconds)
     expect(page.locator("[data-before]")).to_have_count(0)
@@ -216,7 +218,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
         keys.link("Members")
         expect(page.get_by_role("link", name="Promote m4")).to_be_visible()
         keys.link("Promote m4")
-        until_offered(page, "Promote m4")  # it has caught up
+        wait_until_enabled(page, "Promote m4")  # it has caught up
         keys.confirm_until_accepted("Promote m4")
         expect(page.locator(".toasts")).to_contain_text("m4 votes now")
         keys.link("Change the addresses of m4")
@@ -225,7 +227,7 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
         expect_success(page, peer)
         for name in ("m4", "m0"):
             keys.link(f"Make {name} the leader")
-            until_offered(page, f"Make {name} the leader")
+            wait_until_enabled(page, f"Make {name} the leader")
             keys.confirm(f"Make {name} the leader")
             expect(page.locator(".toasts")).to_contain_text(f"{name} leads now")
             expect(page.locator("tr", has_text=name)).to_contain_text("leader")
@@ -237,18 +239,20 @@ def test_learner_is_added_promoted_made_leader_and_removed(keys, page, three, ba
         fourth.terminate()
 
 
-def until_offered(page: Page, verb: str) -> None:
-    """The page is looked at again until what it is about may be done."""
+def wait_until_enabled(page: Page, verb: str) -> None:
+    """Reload the page until the button `verb` is enabled."""
     button = page.get_by_role("button", name=verb)
 
-    def is_offered() -> bool:
+    def is_enabled() -> bool:
         page.reload()
         return button.is_enabled()
 
-    wait_until(is_offered, SECONDS_MAX, f"{verb} is offered")
+    wait_until(is_enabled, SECONDS_MAX, f"{verb} is offered")
 
 
-def test_replacement_assistant_works(keys: Operator, page: Page) -> None:
+def test_replacement_assistant_opens_and_cancels_a_step_by_keyboard(
+    keys: MainContentKeyboard, page: Page
+) -> None:
     keys.open("/c/local/members")
     keys.link("Replace a member")
     keys.choose("Member to replace", "m2")
@@ -257,12 +261,12 @@ def test_replacement_assistant_works(keys: Operator, page: Page) -> None:
     keys.button("Show the steps")
     keys.link("Remove m2")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
-    keys.submit()  # the safe way out, back to the assistant
+    keys.submit()  # Cancel returns to the assistant
     expect(page.locator('#steps [aria-current="step"]')).to_contain_text("Remove m2")
 
 
 def test_one_or_all_members_are_defragmented_and_a_job_is_aborted(keys, page: Page, three) -> None:
-    make_leader(three, three[0])  # who stands still is not who leads
+    make_leader(three, three[0])  # the stopped member must not be the leader
     keys.open("/c/local")
     keys.go("m", "Maintenance")
     keys.link("Defragment m1")
@@ -286,7 +290,7 @@ def test_one_or_all_members_are_defragmented_and_a_job_is_aborted(keys, page: Pa
         os.kill(three[2].pid, signal.SIGCONT)
 
 
-def test_alarm_is_disarmed(keys: Operator, page: Page, store: Store) -> None:
+def test_alarm_is_disarmed_by_keyboard(keys: MainContentKeyboard, page: Page, store: Store) -> None:
     raised = rpc_pb2.AlarmRequest(action=1, memberID=77, alarm=rpc_pb2.NOSPACE)
     store.client.write(lambda s: s.maintenance.Alarm, raised, CALL_SECONDS_MAX)
     keys.open("/c/local")
@@ -296,7 +300,9 @@ def test_alarm_is_disarmed(keys: Operator, page: Page, store: Store) -> None:
     expect_success(page, "NOSPACE")
 
 
-def test_members_are_compared_scanned_and_compacted(keys, page: Page, store: Store, three) -> None:
+def test_member_comparison_size_scan_and_compaction_work_by_keyboard(
+    keys, page: Page, store: Store, three
+) -> None:
     for number in range(5):
         revision = store.put(b"/keyboard/key", b"%d" % number)
     wait_until_in_sync(three)
@@ -325,7 +331,7 @@ def test_members_are_compared_scanned_and_compacted(keys, page: Page, store: Sto
     expect_success(page, str(revision - 1))
 
 
-def test_snapshots_saved_downloaded_opened_and_scheduled(
+def test_snapshot_is_saved_downloaded_opened_and_scheduled_by_keyboard(
     keys, page, store, three, tmp_path
 ) -> None:
     store.put(b"/keyboard/key", b"v")
@@ -361,7 +367,9 @@ def test_snapshots_saved_downloaded_opened_and_scheduled(
     expect(page.locator("[name=is_on]")).not_to_be_checked()
 
 
-def test_own_backup_is_opened_and_deleted(keys, page, store, three, tmp_path) -> None:
+def test_uploaded_backup_is_opened_and_deleted_by_keyboard(
+    keys, page, store, three, tmp_path
+) -> None:
     store.put(b"/keyboard/key", b"v")
     wait_until_in_sync(three)
     backup = tmp_path / "mine.db"
@@ -386,7 +394,9 @@ def test_own_backup_is_opened_and_deleted(keys, page, store, three, tmp_path) ->
     expect(page.locator(".toasts")).to_contain_text("Removed upload-")
 
 
-def test_users_roles_and_authentication(keys: Operator, page: Page) -> None:
+def test_users_roles_and_authentication_are_managed_by_keyboard(
+    keys: MainContentKeyboard, page: Page
+) -> None:
     keys.open("/c/local")
     for user in ("root", "amy"):
         create_user(keys, user)
@@ -446,7 +456,7 @@ def test_users_roles_and_authentication(keys: Operator, page: Page) -> None:
         expect(page.locator(".toasts")).to_contain_text(f"Deleted {noun} {name}")
 
 
-def create_user(keys: Operator, name: str) -> None:
+def create_user(keys: MainContentKeyboard, name: str) -> None:
     keys.go("s", "Users")
     keys.press("n")
     expect(keys.page.get_by_label("Name", exact=True)).to_be_focused()
@@ -457,7 +467,7 @@ def create_user(keys: Operator, name: str) -> None:
     expect(keys.page.locator(".toasts")).to_contain_text(f"Created user {name}")
 
 
-def give_the_connection_a_user(keys: Operator) -> None:
+def give_the_connection_a_user(keys: MainContentKeyboard) -> None:
     keys.open("/clusters/local")
     keys.unfold("Sign-in to etcd")
     keys.field("User", "root", exact=True)

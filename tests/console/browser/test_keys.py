@@ -39,10 +39,10 @@ def row(page: Page, name: str):
     )
 
 
-def test_tree_works_with_the_mouse(at: Visit, keys: Store) -> None:
-    page = at.page
-    at.open("/c/local/keys")
-    row(page, "/tree/").locator(".tw").click()  # opens, goes nowhere
+def test_tree_works_with_the_mouse(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    tab.open("/c/local/keys")
+    row(page, "/tree/").locator(".tw").click()  # expands without navigating
     expect(page).to_have_url(re.compile("/c/local/keys$"))
     expect(row(page, "/tree/")).to_have_attribute("aria-expanded", "true")
     expect(row(page, "wide/")).to_contain_text("130")
@@ -56,7 +56,7 @@ def test_tree_works_with_the_mouse(at: Visit, keys: Store) -> None:
     expect(page.locator("#crumbs")).to_contain_text("/tree/a/deep/x")
     expect(row(page, "wide/")).to_be_visible()  # the tree stays as it was
     expect(row(page, "x")).to_have_attribute("aria-current", "true")
-    at.assert_accessible()
+    tab.assert_accessible()
     row(page, "/tree/").locator(".tw").click()
     expect(row(page, "wide/")).to_be_hidden()
     page.reload()
@@ -65,37 +65,37 @@ def test_tree_works_with_the_mouse(at: Visit, keys: Store) -> None:
     expect(page.locator("#prefix")).to_have_value("/tree/a/deep/")
 
 
-def test_tree_works_with_the_keyboard(at: Visit, keys: Store) -> None:
-    page = at.page
-    at.open("/c/local/keys?prefix=/tree/")
-    here = page.locator("#tree :focus")
+def test_tree_works_with_the_keyboard(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    tab.open("/c/local/keys?prefix=/tree/")
+    focused = page.locator("#tree :focus")
     row(page, "/tree/").focus()
     page.keyboard.press("ArrowDown")
-    expect(here).to_contain_text("<script>")
+    expect(focused).to_contain_text("<script>")
     page.keyboard.press("End")
     page.keyboard.press("Home")
-    expect(here).to_contain_text("/tree/")
+    expect(focused).to_contain_text("/tree/")
     page.keyboard.press("w")  # type-ahead
-    expect(here).to_contain_text("wide/")
+    expect(focused).to_contain_text("wide/")
     page.keyboard.press("ArrowRight")
     expect(row(page, "000/")).to_be_visible()
     page.keyboard.press("ArrowRight")
-    expect(here).to_contain_text("000/")
+    expect(focused).to_contain_text("000/")
     page.keyboard.press("ArrowLeft")
-    expect(here).to_contain_text("wide/")
+    expect(focused).to_contain_text("wide/")
     page.keyboard.press("ArrowLeft")
     expect(row(page, "000/")).to_be_hidden()
     page.keyboard.press("z")
     page.keyboard.press("Enter")
     expect(page.locator("h1")).to_be_focused()
     expect(page.locator("h1")).to_have_text("/tree/z")
-    at.press("e")  # the letters of the page again
+    tab.press("e")  # page shortcuts work again outside the tree
     expect(page.locator(".cm-content")).to_have_text("last")
 
 
-def test_more_of_a_long_level(at: Visit, keys: Store) -> None:
-    page = at.page
-    at.open("/c/local/keys?prefix=/tree/wide/")
+def test_more_link_loads_the_rest_of_a_long_tree_level(tab: Visit, keys: Store) -> None:
+    page = tab.page
+    tab.open("/c/local/keys?prefix=/tree/wide/")
     more = page.get_by_role("treeitem", name="more…")
     expect(more).to_be_visible()
     shown = page.locator("#tree .folder").count()
@@ -107,11 +107,11 @@ def test_more_of_a_long_level(at: Visit, keys: Store) -> None:
     expect(page.locator("#tree .folder")).to_have_count(132)
 
 
-def test_earlier_revision_is_selected_in_the_bar(at: Visit, keys: Store) -> None:
-    page = at.page
+def test_earlier_revision_is_selected_in_the_display_options(tab: Visit, keys: Store) -> None:
+    page = tab.page
     old = keys.put(b"/tree/moving", b"before")
     keys.put(b"/tree/moving", b"after")
-    at.open("/c/local/key?key=/tree/moving")
+    tab.open("/c/local/key?key=/tree/moving")
     page.get_by_text("Latest revision").click()
     page.get_by_label("As of revision").fill(str(old))
     page.get_by_role("button", name="Apply").click()
@@ -132,9 +132,9 @@ def test_phone_shows_one_pane_at_a_time(
     keys: Store,
 ) -> None:
     phone = {"width": 390, "height": 844}
-    with visit(chromium, served.base, storage_state=signed_in, viewport=phone) as one:
-        page = one.page
-        one.open("/c/local/keys?prefix=/tree/")
+    with visit(chromium, served.base, storage_state=signed_in, viewport=phone) as tab:
+        page = tab.page
+        tab.open("/c/local/keys?prefix=/tree/")
         expect(page.locator("#listing")).to_be_hidden()
         row(page, "z").click()
         expect(page.locator("h1")).to_have_text("/tree/z")
@@ -144,7 +144,7 @@ def test_phone_shows_one_pane_at_a_time(
         page.get_by_role("link", name="List", exact=True).click()
         expect(page.locator("#listing")).to_be_visible()
         expect(page.get_by_role("tree")).to_be_hidden()
-        one.assert_no_errors()
+        tab.assert_no_errors()
 
 
 def test_folders_are_links_without_javascript(
@@ -153,33 +153,32 @@ def test_folders_are_links_without_javascript(
     signed_in,
     keys: Store,
 ) -> None:
-    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
-        page = one.page
-        one.open("/c/local/keys?prefix=/tree/")
+    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as tab:
+        page = tab.page
+        tab.open("/c/local/keys?prefix=/tree/")
         row(page, "a/").click()
         row(page, "deep/").click()
         row(page, "y").click()
         expect(page.locator("pre.value")).to_have_text("why")
         page.get_by_role("link", name="Open the folder /tree/a/deep/").click()
         expect(row(page, "x")).to_be_visible()
-        one.open("/c/local/keys?prefix=/tree/wide/")
+        tab.open("/c/local/keys?prefix=/tree/wide/")
         page.get_by_role("treeitem", name="more…").click()
         expect(row(page, "129/")).to_be_visible()
 
 
-def test_search_runs_to_the_end_and_can_be_stopped(at: Visit, keys: Store) -> None:
-    """A scan of more than a step: visible, stopped, continued."""
+def test_search_of_many_keys_continues_to_the_end_on_request(tab: Visit, keys: Store) -> None:
     if not keys.get(b"/many/20999"):
         for start in range(0, 21_000, 100):
             keys.put_all({b"/many/%05d" % n: b"v" for n in range(start, start + 100)})
-    page = at.page
-    at.open("/c/local/keys?prefix=/many/")
-    at.press("s")
+    page = tab.page
+    tab.open("/c/local/keys?prefix=/many/")
+    tab.press("s")
     page.get_by_label("Text").fill("0999")
     page.keyboard.press("Enter")
-    # A step is bounded in time too: a busy machine comes less far.
+    # Steps also have a time limit, so a busy machine scans fewer keys.
     expect(page.locator(".scan-line")).to_contain_text(re.compile(r"scanned (?!21000)\d+ of 21000"))
-    at.assert_accessible()
+    tab.assert_accessible()
     page.get_by_role("button", name="Scan to the end").click()
     expect(page.locator(".scan-line")).to_contain_text("21000 of 21000")
     expect(page.locator(".scan-line")).to_contain_text("13 matches")
@@ -187,10 +186,10 @@ def test_search_runs_to_the_end_and_can_be_stopped(at: Visit, keys: Store) -> No
     expect(page.locator("#scan-run")).to_have_count(0)
 
 
-def test_key_is_renamed_and_duplicated(at: Visit, keys: Store) -> None:
-    page = at.page
+def test_key_is_renamed_and_duplicated(tab: Visit, keys: Store) -> None:
+    page = tab.page
     keys.put(b"/named/one", b"v")
-    at.open("/c/local/key?key=/named/one")
+    tab.open("/c/local/key?key=/named/one")
     page.locator("summary[aria-label='More for this key']").click()
     page.get_by_role("link", name="Duplicate key").click()
     page.get_by_label("New name").fill("/named/two")
@@ -200,18 +199,18 @@ def test_key_is_renamed_and_duplicated(at: Visit, keys: Store) -> None:
     expect(page.locator(".toast").last).to_contain_text("Undone")
     expect(page.locator("#prefix")).to_have_value("/named/")
     assert keys.get(b"/named/two") is None
-    at.open("/c/local/key/rename?key=/named/one")
+    tab.open("/c/local/key/rename?key=/named/one")
     page.get_by_label("New name").fill("/named/three")
     page.keyboard.press("Enter")
     expect(page.locator("h1")).to_have_text("/named/three")
     assert keys.get(b"/named/one") is None
 
 
-def test_range_is_deleted_with_a_plan_and_restored(at: Visit, keys: Store) -> None:
-    page = at.page
+def test_range_is_deleted_with_a_plan_and_restored(tab: Visit, keys: Store) -> None:
+    page = tab.page
     for number in range(3):
         keys.put(b"/range/%d" % number, b"v")
-    at.open("/c/local/keys?prefix=/range/")
+    tab.open("/c/local/keys?prefix=/range/")
     page.locator("summary[aria-label='More for these keys']").click()
     page.get_by_role("link", name="Delete these keys").click()
     expect_facts(page, keys=3)
@@ -220,25 +219,25 @@ def test_range_is_deleted_with_a_plan_and_restored(at: Visit, keys: Store) -> No
     page.get_by_label("curl").check()
     expect(page.locator("#command-curl")).to_contain_text("/v3/kv/txn")
     expect(page.locator("#command-text")).to_be_hidden()
-    at.assert_accessible()
+    tab.assert_accessible()
     page.get_by_role("button", name="Delete range").click()
     expect(page.locator("h1")).to_contain_text("3 keys deleted")
-    at.assert_accessible()
+    tab.assert_accessible()
     assert keys.get(b"/range/1") is None
     page.get_by_role("link", name="Bring them back").click()
     expect_facts(page, created=3)
     page.get_by_role("button", name="Rewind range").click()
     expect_job(page)
-    at.assert_accessible()
+    tab.assert_accessible()
     assert keys.get(b"/range/1").value == b"v"
 
 
-def test_exported_file_can_be_imported(at: Visit, keys: Store) -> None:
-    """Through the console as it is served, where responses are streamed off the loop."""
-    page = at.page
+def test_exported_file_can_be_imported(tab: Visit, keys: Store) -> None:
+    """Uses the real ASGI server, where the export is streamed from a thread."""
+    page = tab.page
     for number in range(450):
         keys.put(b"/out/%03d\xff" % number, b"\x00\xff")
-    at.open("/c/local/keys?prefix=/out/")
+    tab.open("/c/local/keys?prefix=/out/")
     page.locator("summary[aria-label='More for these keys']").click()
     with page.expect_download() as download:
         page.get_by_role("link", name="Export as NDJSON").click()
@@ -246,20 +245,20 @@ def test_exported_file_can_be_imported(at: Visit, keys: Store) -> None:
     assert path.read_bytes().count(b"\n") == 450
     keys.delete(b"/out/007\xff")
     keys.put(b"/out/008\xff", b"other")
-    at.open("/c/local/keys/import")
+    tab.open("/c/local/keys/import")
     page.get_by_label("File", exact=True).set_input_files(path)
     page.get_by_role("button", name="Compare with the cluster").click()
     expect_facts(page, created=1, changed=1, same=448)
-    at.assert_accessible()
+    tab.assert_accessible()
     page.get_by_role("button", name="Import keys").click()
     expect_job(page)
     assert keys.get(b"/out/007\xff").value == keys.get(b"/out/008\xff").value == b"\x00\xff"
 
 
-def test_transaction_is_built_by_keyboard(at: Visit, keys: Store) -> None:
-    page = at.page
+def test_transaction_is_built_by_keyboard(tab: Visit, keys: Store) -> None:
+    page = tab.page
     keys.delete(b"/txn/new")
-    at.open("/c/local/keys/txn")
+    tab.open("/c/local/keys/txn")
     page.get_by_role("group", name="Compare 1").get_by_label("Key", exact=True).fill("/txn/new")
     page.keyboard.press("Tab")
     page.keyboard.press("Tab")
@@ -269,8 +268,8 @@ def test_transaction_is_built_by_keyboard(at: Visit, keys: Store) -> None:
     page.get_by_role("button", name="Review transaction").press("Enter")
     expect(page.locator(".txn-summary")).to_contain_text("mod /txn/new = 0")
     expect(page.get_by_role("button", name="Send transaction")).to_be_focused()
-    at.assert_accessible()
+    tab.assert_accessible()
     page.keyboard.press("Enter")
     expect(page.locator("h1")).to_have_text("Transaction: then")
-    at.assert_accessible()
+    tab.assert_accessible()
     assert keys.get(b"/txn/new").value == b"made"

@@ -22,12 +22,14 @@ def lease(served_store: Store) -> int:
     return LEASE
 
 
-def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, served_store: Store) -> None:
-    at.open("/c/local/keys")
-    page = at.page
-    at.chord("g", "l")
+def test_lease_is_granted_renewed_and_revoked_with_shortcuts(
+    tab: Visit, served_store: Store
+) -> None:
+    tab.open("/c/local/keys")
+    page = tab.page
+    tab.chord("g", "l")
     expect(page).to_have_url(re.compile("/leases$"))
-    at.press("n")
+    tab.press("n")
     expect(page.get_by_label("Time to live")).to_be_focused()
     page.keyboard.press("Control+A")
     page.keyboard.type("900")
@@ -35,14 +37,14 @@ def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, served_store: Store)
     expect(page).to_have_url(re.compile("/lease/[0-9a-f]+$"))
     lease = int(page.url.rsplit("/", 1)[1], 16)
     served_store.put(b"/leased/by-keyboard", b"v", lease)
-    at.press("r")
+    tab.press("r")
     expect_success(page, "900 s")
     page.get_by_role("link", name="Revoke lease…").focus()
-    at.press("Enter")
+    tab.press("Enter")
     dialog = page.get_by_role("dialog")
     expect(dialog).to_contain_text("/leased/by-keyboard")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
-    at.assert_accessible()
+    tab.assert_accessible()
     page.keyboard.press("Escape")
     expect(dialog).to_be_hidden()
     assert served_store.get(b"/leased/by-keyboard") is not None
@@ -52,8 +54,8 @@ def test_grant_keep_alive_and_revoke_by_keyboard(at: Visit, served_store: Store)
     assert served_store.get(b"/leased/by-keyboard") is None
 
 
-def test_countdown_of_a_lease_updates(at: Visit, lease) -> None:
-    at.open("/c/local/lease/77")
-    clock = at.page.locator("dl.meta time")
+def test_countdown_of_a_lease_updates(tab: Visit, lease) -> None:
+    tab.open("/c/local/lease/77")
+    clock = tab.page.locator("dl.meta time")
     first = clock.text_content()
     expect(clock).not_to_have_text(first or "")

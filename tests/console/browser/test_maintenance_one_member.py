@@ -19,10 +19,10 @@ pytestmark = pytest.mark.processes
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory) -> Iterator[ServeProcess]:
-    one = ServeProcess(tmp_path_factory.mktemp("kept") / "data", member=program(KEYDECK))
-    one.start()
-    yield one
-    one.stop()
+    console = ServeProcess(tmp_path_factory.mktemp("kept") / "data", member=program(KEYDECK))
+    console.start()
+    yield console
+    console.stop()
 
 
 @pytest.fixture(scope="module")
@@ -41,9 +41,9 @@ def signed_in(chromium: Browser, served: ServeProcess, served_store: Store) -> d
     return sign_in(chromium, served.base, served.password or "")
 
 
-def test_defragment_by_mouse_and_see_the_sizes(at: Visit) -> None:
-    page = at.page
-    at.open("/c/local")
+def test_defragmentation_by_mouse_shows_the_new_size(tab: Visit) -> None:
+    page = tab.page
+    tab.open("/c/local")
     page.get_by_role("link", name="Maintenance").click()
     expect(page.locator("h1")).to_have_text("Maintenance")
     page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
@@ -55,17 +55,17 @@ def test_defragment_by_mouse_and_see_the_sizes(at: Visit) -> None:
     expect(page.locator('#job [data-label="After"]')).to_contain_text(re.compile("[KM]iB"))
 
 
-def test_hashes_are_compared(at: Visit) -> None:
-    at.open("/c/local/maintenance")
-    at.page.get_by_role("link", name="Compare hashes").click()
-    expect_state(at.page, "ok")
+def test_hash_comparison_of_one_member_reports_ok(tab: Visit) -> None:
+    tab.open("/c/local/maintenance")
+    tab.page.get_by_role("link", name="Compare hashes").click()
+    expect_state(tab.page, "ok")
 
 
-def test_without_scripts_a_plain_form_does_it(
+def test_defragmentation_starts_without_scripts(
     chromium: Browser, served: ServeProcess, signed_in
 ) -> None:
-    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
-        one.open("/c/local/maintenance")
-        one.page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
-        one.page.get_by_role("button", name=re.compile("^Defragment ")).click()
-        expect(one.page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))
+    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as tab:
+        tab.open("/c/local/maintenance")
+        tab.page.get_by_role("link", name=re.compile("^Defragment (?!all)")).click()
+        tab.page.get_by_role("button", name=re.compile("^Defragment ")).click()
+        expect(tab.page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))

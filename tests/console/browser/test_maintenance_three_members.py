@@ -26,7 +26,7 @@ from tests.support.servers import KEYDECK, ServerProcess
 
 pytestmark = pytest.mark.processes
 
-HERE = "/c/local/maintenance"
+MAINTENANCE_URL = "/c/local/maintenance"
 
 
 @pytest.fixture(scope="module")
@@ -38,8 +38,8 @@ def three(tmp_path_factory) -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture(scope="module")
 def served(three: list[ServerProcess], tmp_path_factory) -> Iterator[ServeProcess]:
-    with console_for(three, tmp_path_factory.mktemp("kept")) as one:
-        yield one
+    with console_for(three, tmp_path_factory.mktemp("kept")) as console:
+        yield console
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +49,7 @@ def store(three: list[ServerProcess]) -> Iterator[Store]:
     client.close()
 
 
-class Writing:
+class BackgroundWriter:
     """A client that writes continuously to any available member."""
 
     def __init__(self, store: Store) -> None:
@@ -59,7 +59,7 @@ class Writing:
         self.written = 0
         self.failures: list[CallFailed] = []
 
-    def __enter__(self) -> Writing:
+    def __enter__(self) -> BackgroundWriter:
         self._thread.start()
         return self
 
@@ -76,15 +76,15 @@ class Writing:
                 self.failures.append(error)
 
 
-def test_writes_succeed_while_all_members_are_defragmented(at: Visit, store, three) -> None:
+def test_writes_succeed_while_all_members_are_defragmented(tab: Visit, store, three) -> None:
     fill_and_free(store)
     wait_until_free(store.client, three)
-    page = at.page
-    with Writing(store) as writing:
-        at.open(HERE)
+    page = tab.page
+    with BackgroundWriter(store) as writer:
+        tab.open(MAINTENANCE_URL)
         page.get_by_role("link", name="Defragment all members").click()
         page.get_by_label("Skip members with less free").fill("0")
-        before = writing.written
+        before = writer.written
         page.get_by_role("button", name="Defragment all members").click()
         expect(page).to_have_url(re.compile(r"/maintenance/jobs/\d+$"))
         # Wait for the end of the job; the test checks the result.
@@ -92,114 +92,116 @@ def test_writes_succeed_while_all_members_are_defragmented(at: Visit, store, thr
         expect(ended).to_be_visible(timeout=180_000)
     expect(page.locator("[data-fact=steps-ended]")).to_have_text("3")
     expect(page.locator('#job [data-label="State"]')).to_have_text(["done"] * 3)
-    assert writing.failures == []
-    assert writing.written > before
-    at.open("/audit")
+    assert writer.failures == []
+    assert writer.written > before
+    tab.open("/audit")
     expect(page.locator("main")).to_contain_text("move leader")
 
 
-def test_compaction_is_previewed_and_done_by_keyboard(at: Visit, store) -> None:
+def test_compaction_is_previewed_and_done_by_keyboard(tab: Visit, store) -> None:
     store.put(b"/compact/gone", b"x" * 3000)
     for i in range(8):
         store.put(b"/compact/hot", b"%d" % i * 500)
     revision = store.delete(b"/compact/gone")
-    page = at.page
-    at.open(f"{HERE}/compact")
+    page = tab.page
+    tab.open(f"{MAINTENANCE_URL}/compact")
     page.get_by_label("Compact at revision").fill(str(revision))
     page.keyboard.press("Enter")
     expect(page).to_have_url(re.compile(rf"revision={revision}"))
     expect(page.locator("[aria-labelledby=undone] table")).to_contain_text("/compact/gone")
     expect(page.locator("[aria-labelledby=frees] table")).to_contain_text("/compact/")
-    at.assert_accessible_in_all_layouts()
+    tab.assert_accessible_in_all_layouts()
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
     page.keyboard.press("Shift+Tab")
     page.keyboard.press("Enter")
     expect_success(page, str(revision))
     store.put(b"/compact/hot", b"after")
-    at.open(f"{HERE}/compact?revision={revision}")
+    tab.open(f"{MAINTENANCE_URL}/compact?revision={revision}")
     expect(page.locator("#revision-error")).to_be_visible()
-    at.ignore_errors("422 ")
+    tab.ignore_errors("422 ")
 
 
 def disarm(store: Store) -> None:
-    """The next test can write even if this one fails."""
+    """Clear the NOSPACE alarm, so that later tests can write even if this one fails."""
     request = rpc_pb2.AlarmRequest(action=2, memberID=77, alarm=rpc_pb2.NOSPACE)
     store.client.write(lambda s: s.maintenance.Alarm, request, CALL_SECONDS_MAX)
 
 
-def test_alarm_is_explained_and_disarmed_with_the_mouse(at: Visit, store, request) -> None:
+def test_alarm_is_explained_and_disarmed_with_the_mouse(tab: Visit, store, request) -> None:
     raised = rpc_pb2.AlarmRequest(action=1, memberID=77, alarm=rpc_pb2.NOSPACE)
     store.client.write(lambda s: s.maintenance.Alarm, raised, CALL_SECONDS_MAX)
     request.addfinalizer(lambda: disarm(store))
-    page = at.page
-    at.open(HERE)
+    page = tab.page
+    tab.open(MAINTENANCE_URL)
     expect(page.locator(".alarms")).to_contain_text(MEANINGS["NOSPACE"])
-    at.assert_accessible_in_all_layouts()
+    tab.assert_accessible_in_all_layouts()
     page.get_by_role("link", name="Disarm NOSPACE on 4d").click()
     expect(page.get_by_role("region", name="Checks")).to_contain_text("MiB")
     expect(page.get_by_role("link", name="Cancel")).to_be_focused()
-    at.assert_accessible_in_all_layouts()
+    tab.assert_accessible_in_all_layouts()
     page.get_by_role("button", name="Disarm NOSPACE").click()
     expect_success(page, "NOSPACE")
     expect(page.locator(".alarms")).to_have_count(0)
 
 
-def test_key_is_read_from_every_member(at: Visit, store, three) -> None:
+def test_key_is_read_from_every_member(tab: Visit, store, three) -> None:
     store.put(b"/compared/key", b"<script>alert(1)</script>")
-    page = at.page
-    make_leader(three, three[0])  # who dies is not who leads, and nobody lags behind
-    at.open(HERE)
+    page = tab.page
+    make_leader(three, three[0])  # the killed member must not be the leader
+    tab.open(MAINTENANCE_URL)
     page.get_by_role("link", name="Compare a key across members").click()
     page.get_by_role("searchbox", name="Key").fill("/compared/key")
     page.keyboard.press("Enter")
-    at.reload_until(".sentence", "ok")
+    tab.reload_until(".sentence", "ok")
     expect(page.locator("#readings tbody tr")).to_have_count(9)
     three[2].kill()
     try:
         page.get_by_role("button", name="Read from every member").click()
         expect(page.locator(".sentence[data-state=warn]")).to_contain_text("m2")
-        at.open(f"{HERE}/hashes")
-        at.reload_until(".sentence", "warn")
+        tab.open(f"{MAINTENANCE_URL}/hashes")
+        tab.reload_until(".sentence", "warn")
         expect(page.locator("td .danger-text")).to_have_count(1)
     finally:
         three[2].spawn()
         wait_until_in_sync(three)
 
 
-def test_size_scan_explains_a_large_database(at: Visit, store) -> None:
+def test_size_scan_explains_a_large_database(tab: Visit, store) -> None:
     for i in range(150):
         store.put(b"/big/hot/key", b"%d" % (i % 10) * 2000)
-    page = at.page
-    at.open(HERE)
+    page = tab.page
+    tab.open(MAINTENANCE_URL)
     page.get_by_role("link", name="Storage by prefix").click()
     page.get_by_role("button", name="Scan the keyspace").click()
     expect_job(page)
     expect(page.locator("#live-chip")).to_contain_text("live")
-    at.assert_accessible_in_all_layouts()
+    tab.assert_accessible_in_all_layouts()
     page.get_by_role("link", name="Storage by prefix").click()
     expect(page.locator("#prefixes")).to_contain_text("/big/hot/")
     expect(page.locator(".findings")).to_contain_text("is rewritten often")
-    at.assert_accessible_in_all_layouts()
+    tab.assert_accessible_in_all_layouts()
     page.get_by_role("navigation", name="Depth of prefixes").get_by_role("link", name="1").click()
     expect(page.locator("#prefixes")).not_to_contain_text("/big/hot/")
     page.get_by_role("link", name="Plan a compaction").first.click()
     expect(page.locator("h1")).to_have_text("Compact existing cluster")
 
 
-def save_a_snapshot(at: Visit) -> None:
-    page = at.page
-    at.open(HERE)
+def save_a_snapshot(tab: Visit) -> None:
+    page = tab.page
+    tab.open(MAINTENANCE_URL)
     page.get_by_role("link", name="Snapshots").click()
     page.get_by_role("button", name="Save a snapshot now").click()
     expect_job(page)
     page.get_by_role("link", name="All snapshots").click()
 
 
-def test_snapshots_are_saved_and_downloaded_whole(at: Visit, store, three, tmp_path: Path) -> None:
+def test_saved_and_direct_snapshot_downloads_have_a_valid_digest(
+    tab: Visit, store, three, tmp_path: Path
+) -> None:
     revision = store.put(b"/snapshot/key", b"x" * 1000)
     wait_until_in_sync(three)
-    page = at.page
-    save_a_snapshot(at)
+    page = tab.page
+    save_a_snapshot(tab)
     expect(page.locator("#saved")).to_contain_text("verified")
     for number, name in enumerate(("Download a snapshot", "Download the snapshot of")):
         with page.expect_download() as started:
@@ -212,12 +214,11 @@ def test_snapshots_are_saved_and_downloaded_whole(at: Visit, store, three, tmp_p
         assert backup_status(str(path)).revision >= revision
 
 
-def test_key_is_restored_from_a_snapshot(at: Visit, store, three) -> None:
-    """It is lost and found again."""
+def test_key_is_restored_from_a_snapshot(tab: Visit, store, three) -> None:
     store.put(b"/snapshot/key", b"x" * 1000)
     wait_until_in_sync(three)
-    page = at.page
-    save_a_snapshot(at)
+    page = tab.page
+    save_a_snapshot(tab)
     store.delete(b"/snapshot/key")
     page.get_by_role("link", name="Look into the snapshot of").first.click()
     page.get_by_role("button", name="Open the snapshot").click()
@@ -233,9 +234,9 @@ def test_key_is_restored_from_a_snapshot(at: Visit, store, three) -> None:
     assert store.get(b"/snapshot/key").value == b"x" * 1000
 
 
-def test_schedule_survives_a_restart(at: Visit, served: ServeProcess) -> None:
-    page = at.page
-    at.open(f"{HERE}/snapshots")
+def test_snapshot_schedule_survives_a_console_restart(tab: Visit, served: ServeProcess) -> None:
+    page = tab.page
+    tab.open(f"{MAINTENANCE_URL}/snapshots")
     saved = page.locator("#saved tbody tr")
     before = saved.count()
     page.get_by_label("Take snapshots automatically").focus()
@@ -244,7 +245,7 @@ def test_schedule_survives_a_restart(at: Visit, served: ServeProcess) -> None:
     every.fill("0")
     every.press("Enter")
     expect(page.locator("#every-error")).to_be_visible()
-    at.ignore_errors("422 ")
+    tab.ignore_errors("422 ")
     every.fill("1")
     page.get_by_label("Unit").select_option("minutes")
     every.press("Enter")
@@ -258,9 +259,9 @@ def test_schedule_survives_a_restart(at: Visit, served: ServeProcess) -> None:
         [killed] = database.execute(f"SELECT count(*) FROM ({newest})").fetchone()
         database.execute(f"UPDATE console_job SET state = 'running' WHERE id IN ({newest})")
     served.start()
-    at.open(HERE)
+    tab.open(MAINTENANCE_URL)
     expect(page.locator("#jobs .chip", has_text="interrupted")).to_have_count(killed)
-    at.open(f"{HERE}/snapshots")
+    tab.open(f"{MAINTENANCE_URL}/snapshots")
     expect(page.get_by_label("Take snapshots automatically")).to_be_checked()
 
     def is_saved() -> bool:

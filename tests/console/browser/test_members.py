@@ -36,8 +36,8 @@ def three(base: Path) -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture(scope="module")
 def served(three: list[ServerProcess], base: Path) -> Iterator[ServeProcess]:
-    with console_for(three, base) as one:
-        yield one
+    with console_for(three, base) as console:
+        yield console
 
 
 def row(page: Page, name: str):
@@ -45,7 +45,7 @@ def row(page: Page, name: str):
 
 
 def assert_down(page: Page, name: str) -> None:
-    """A row like any other, with what it said last and how old that is."""
+    """Assert that the overview shows the member as down, with its last known status and its age."""
     expect(page.locator("#health-sentence")).to_contain_text("2 of 3 healthy")
     expect(page.locator("#health-sentence")).to_contain_text(f"{name} is down")
     expect(page.locator("#health-sentence")).to_contain_text(
@@ -56,47 +56,47 @@ def assert_down(page: Page, name: str) -> None:
     expect(row(page, name).locator("[data-label=Revision]")).to_have_text(re.compile(r"\d"))
 
 
-def test_overview_shows_a_member_that_fails_and_returns(at: Visit, three) -> None:
-    page = at.page
-    at.open("/c/local")
+def test_overview_shows_a_member_that_fails_and_returns(tab: Visit, three) -> None:
+    page = tab.page
+    tab.open("/c/local")
     expect(page.locator("#live-chip")).to_have_text("live")
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
     expect(row(page, "m2").locator("[data-label=Seen]")).to_have_text("now")
     three[2].kill()
     assert_down(page, "m2")
-    at.assert_accessible()
+    tab.assert_accessible()
     three[2].spawn()
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
     expect(row(page, "m2").locator("[data-label=Seen]")).to_have_text("now")
-    expect(page.locator("#live-chip")).to_have_text("live")  # through all of it
+    expect(page.locator("#live-chip")).to_have_text("live")  # the socket stayed connected
 
 
-def test_stopped_member_is_shown_on_every_page(at: Visit, three) -> None:
-    page = at.page
+def test_stopped_member_is_shown_on_every_page(tab: Visit, three) -> None:
+    page = tab.page
     os.kill(three[1].pid, signal.SIGSTOP)
     try:
-        at.open("/c/local")
+        tab.open("/c/local")
         assert_down(page, "m1")
         for path in ("members", "maintenance"):
-            at.open(f"/c/local/{path}")
-            standing = page.locator("table.members tr", has_text="m1").first
-            expect(standing).to_contain_text("down")
-            expect(standing).to_contain_text(re.compile(r"\d+\s.* ago"))
-        at.open("/c/local")
+            tab.open(f"/c/local/{path}")
+            stopped_row = page.locator("table.members tr", has_text="m1").first
+            expect(stopped_row).to_contain_text("down")
+            expect(stopped_row).to_contain_text(re.compile(r"\d+\s.* ago"))
+        tab.open("/c/local")
     finally:
         os.kill(three[1].pid, signal.SIGCONT)
     expect(page.locator("#health-sentence")).to_contain_text("3 of 3 healthy")
 
 
-def test_assistant_replaces_a_failed_member(at: Visit, three, base: Path) -> None:
-    page = at.page
+def test_assistant_replaces_a_failed_member(tab: Visit, three, base: Path) -> None:
+    page = tab.page
     three[2].kill()
     peer = f"http://127.0.0.1:{free_port()}"
-    at.open("/c/local")
+    tab.open("/c/local")
     assert_down(page, "m2")
     # It may have been the leader: requests are lost until the others have elected another one.
     expect(page.locator("#health-sentence")).to_contain_text(re.compile(r"Leader m[01]\b"))
-    at.open("/c/local/members")
+    tab.open("/c/local/members")
     page.get_by_role("link", name="Replace a member").click()
     page.get_by_label("Member to replace").select_option(label="m2 · down")
     page.get_by_label("Name of the new member").fill("m3")
@@ -121,13 +121,13 @@ def test_assistant_replaces_a_failed_member(at: Visit, three, base: Path) -> Non
     page.get_by_role("main").get_by_role("link", name="Members").first.click()
     expect_facts(page, **{"voters": 3, "voters-up": 3})
     expect(page.locator("#membership")).not_to_contain_text("m2")
-    at.open("/audit")
+    tab.open("/audit")
     expect(page.locator("main")).to_contain_text("its disk is gone")
-    at.errors = [text for text in at.errors if "422" not in text]
+    tab.errors = [text for text in tab.errors if "422" not in text]
 
 
 def until_enabled(page: Page, button: str) -> None:
-    """A learner may be promoted once it has caught up; the plan does not look again by itself."""
+    """Reload the plan page until `button` is enabled. The page doesn't refresh itself."""
     deadline = time.monotonic() + 120
     while page.get_by_role("button", name=button).is_disabled():
         assert time.monotonic() < deadline, f"{button} stays disabled"
@@ -135,9 +135,10 @@ def until_enabled(page: Page, button: str) -> None:
 
 
 def confirm_until_accepted(page: Page, button: str) -> None:
-    """Connections between members only count as healthy some seconds after they were established.
-    Before that a change is refused (spec/cluster.md §3.6), and the page shows the reason and keeps
-    the input."""
+    """Click `button` until the cluster accepts the membership change.
+
+    Peer connections count as healthy only a few seconds after they open (spec/cluster.md §3.6).
+    """
     for _ in range(60):
         with page.expect_navigation():
             page.get_by_role("button", name=button).click()
@@ -147,12 +148,12 @@ def confirm_until_accepted(page: Page, button: str) -> None:
     raise AssertionError(f"{button} is refused for ever")
 
 
-def test_without_scripts_the_plan_is_a_form(
+def test_plan_for_adding_a_member_is_shown_without_scripts(
     chromium: Browser, served: ServeProcess, signed_in
 ) -> None:
-    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
-        one.open("/c/local/members")
-        one.page.get_by_role("link", name="Add a member").click()
-        one.page.get_by_label(re.compile(r"^\s*Peer addresses")).fill("http://127.0.0.1:1")
-        one.page.get_by_role("button", name="Show the plan").click()
-        expect(one.page.locator(".met[data-state=has-leader]")).to_be_visible()
+    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as tab:
+        tab.open("/c/local/members")
+        tab.page.get_by_role("link", name="Add a member").click()
+        tab.page.get_by_label(re.compile(r"^\s*Peer addresses")).fill("http://127.0.0.1:1")
+        tab.page.get_by_role("button", name="Show the plan").click()
+        expect(tab.page.locator(".met[data-state=has-leader]")).to_be_visible()

@@ -1,4 +1,4 @@
-"""The parts of every page: command palette, list of shortcuts, help, and shortcuts."""
+"""Navigation on every page: the command palette, keyboard shortcuts and help."""
 
 from __future__ import annotations
 
@@ -16,19 +16,18 @@ pytestmark = pytest.mark.processes
 ACTIVE = '#palette-list [aria-selected="true"]'
 
 
-def ask(at: Visit, text: str) -> None:
-    """Type into the open palette and wait for the complete result. Results of a part of the text
-    may look the same and are replaced."""
-    at.page.keyboard.type(text)
-    expect(at.page.locator("#palette-list [data-of]")).to_have_attribute("data-of", text)
-    expect(at.page.locator("#palette-list [aria-busy]")).to_have_count(0)
+def type_query(tab: Visit, text: str) -> None:
+    """Type `text` into the open palette, and wait for the results for the complete text."""
+    tab.page.keyboard.type(text)
+    expect(tab.page.locator("#palette-list [data-of]")).to_have_attribute("data-of", text)
+    expect(tab.page.locator("#palette-list [aria-busy]")).to_have_count(0)
 
 
 def active(page: Page) -> str:
-    """The text for screen readers while the focus stays in the field."""
-    named = page.locator("#palette-input").get_attribute("aria-activedescendant")
+    """Return the text of the option that screen readers announce as active."""
+    option_id = page.locator("#palette-input").get_attribute("aria-activedescendant")
     assert page.evaluate("document.activeElement.id") == "palette-input"
-    return page.locator(f"#{named} .grow").inner_text()
+    return page.locator(f"#{option_id} .grow").inner_text()
 
 
 @pytest.mark.parametrize("path", ["/c/local", "/c/local/key?key=/app/config", "/accounts", "/nope"])
@@ -38,65 +37,68 @@ def test_command_palette_opens_on_every_page(
     signed_in,
     path: str,
 ) -> None:
-    with visit(chromium, served.base, storage_state=signed_in) as one:
-        one.open(path)
-        one.press("Control+k")
-        expect(one.page.locator(ACTIVE)).to_have_count(1)
-        one.press("Escape")
-        expect(one.page.locator("#palette")).not_to_be_visible()
-        assert [text for text in one.errors if "404" not in text] == []
+    with visit(chromium, served.base, storage_state=signed_in) as tab:
+        tab.open(path)
+        tab.press("Control+k")
+        expect(tab.page.locator(ACTIVE)).to_have_count(1)
+        tab.press("Escape")
+        expect(tab.page.locator("#palette")).not_to_be_visible()
+        assert [text for text in tab.errors if "404" not in text] == []
 
 
-def test_key_is_opened_by_keyboard_alone(at: Visit) -> None:
-    at.open("/c/local")
-    page = at.page
-    at.press("Control+k")
-    ask(at, "/app/")
+def test_key_is_opened_by_keyboard_alone(tab: Visit) -> None:
+    tab.open("/c/local")
+    page = tab.page
+    tab.press("Control+k")
+    type_query(tab, "/app/")
     expect(page.locator(ACTIVE)).to_have_text("/app/config")
-    at.assert_accessible()
-    at.press("ArrowDown")
+    tab.assert_accessible()
+    tab.press("ArrowDown")
     assert active(page) == "/app/flags"
-    at.press("ArrowUp")
-    at.press("ArrowUp")
+    tab.press("ArrowUp")
+    tab.press("ArrowUp")
     assert page.locator(ACTIVE).get_attribute("href") == "/c/local/keys?prefix=/app/"
     assert active(page) == page.locator(f"{ACTIVE} .grow").inner_text()
-    at.press("ArrowDown")
+    tab.press("ArrowDown")
     assert active(page) == "/app/config"
-    at.press("Enter")
+    tab.press("Enter")
     expect(page).to_have_url(re.compile(r"/c/local/key\?key=/app/config$"))
-    at.press("Control+k")
-    ask(at, "rev 3")
+    tab.press("Control+k")
+    type_query(tab, "rev 3")
     expect(page.locator(ACTIVE)).to_contain_text("Revision 3")
-    at.press("Enter")
+    tab.press("Enter")
     expect(page.locator("h1")).to_contain_text("Revision 3")
 
 
-def test_palette_uses_the_final_input_of_a_fast_typist(at: Visit) -> None:
+def test_palette_uses_the_final_input_of_a_fast_typist(tab: Visit) -> None:
     """Enter doesn't open a result for a part of the text."""
-    page = at.page
-    at.open("/c/local")
-    at.press("Control+k")
+    page = tab.page
+    tab.open("/c/local")
+    tab.press("Control+k")
     expect(page.locator(ACTIVE)).to_have_count(1)
     held: list[Route] = []
     is_held = [True]
-    asked = "**/go*q=%2Fapp%2Fconfig*"
-    page.route(asked, lambda one: held.append(one) if is_held else one.continue_())
-    with page.expect_request(asked):
+    url_pattern = "**/go*q=%2Fapp%2Fconfig*"
+    page.route(
+        url_pattern,
+        lambda request_route: held.append(request_route) if is_held else request_route.continue_(),
+    )
+    with page.expect_request(url_pattern):
         page.keyboard.type("/app/config")
-    at.press("Enter")
+    tab.press("Enter")
     is_held.clear()
     for route in held:
         route.continue_()
     expect(page.locator("h1")).to_have_text("/app/config")
 
 
-def test_hostile_keys_are_found_and_opened(at: Visit) -> None:
-    at.open("/c/local")
-    page = at.page
-    at.press("Control+k")
-    ask(at, "/hostile/<script>")
+def test_palette_finds_and_opens_hostile_keys(tab: Visit) -> None:
+    tab.open("/c/local")
+    page = tab.page
+    tab.press("Control+k")
+    type_query(tab, "/hostile/<script>")
     expect(page.locator(ACTIVE)).to_contain_text("<script>document.title")
-    at.press("Enter")
+    tab.press("Enter")
     expect(page.locator("h1")).to_contain_text("<script>")
     assert page.title() != "owned"
 
@@ -105,87 +107,91 @@ def test_palette_works_with_the_mouse_and_without_scripts(
     chromium: Browser,
     served: ServeProcess,
     signed_in,
-    at: Visit,
+    tab: Visit,
 ) -> None:
-    at.open("/c/local/leases")
-    at.page.get_by_role("link", name="Search keys or jump to").click()
-    at.page.get_by_role("option", name="Overview").click()
-    expect(at.page.locator("h1")).to_have_text("Overview")
-    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
-        one.open("/c/local/leases")
-        one.page.get_by_role("link", name="Search keys or jump to").click()
-        one.page.get_by_role("searchbox").fill("/app/co")
-        one.page.get_by_role("button", name="Find").click()
-        one.page.get_by_role("link", name="/app/config").click()
-        expect(one.page.locator("h1")).to_have_text("/app/config")
-        one.assert_no_errors()
+    tab.open("/c/local/leases")
+    tab.page.get_by_role("link", name="Search keys or jump to").click()
+    tab.page.get_by_role("option", name="Overview").click()
+    expect(tab.page.locator("h1")).to_have_text("Overview")
+    with visit(
+        chromium, served.base, storage_state=signed_in, java_script_enabled=False
+    ) as scriptless_tab:
+        scriptless_tab.open("/c/local/leases")
+        scriptless_tab.page.get_by_role("link", name="Search keys or jump to").click()
+        scriptless_tab.page.get_by_role("searchbox").fill("/app/co")
+        scriptless_tab.page.get_by_role("button", name="Find").click()
+        scriptless_tab.page.get_by_role("link", name="/app/config").click()
+        expect(scriptless_tab.page.locator("h1")).to_have_text("/app/config")
+        scriptless_tab.assert_no_errors()
 
 
-def test_shortcut_sheet_lists_the_shortcuts_of_the_page(at: Visit) -> None:
-    page = at.page
-    at.open("/c/local/key?key=/app/config")
-    at.press("?")
+def test_shortcut_sheet_lists_the_shortcuts_of_the_page(tab: Visit) -> None:
+    page = tab.page
+    tab.open("/c/local/key?key=/app/config")
+    tab.press("?")
     lines = page.locator("#shortcuts dl > div")
     expect(lines.filter(has_text="History").first).to_contain_text("h")
     expect(lines.filter(has_text="Edit")).to_have_count(1)
     expect(lines.filter(has_text="Pause")).to_have_count(0)
-    at.assert_accessible()
-    at.press("Escape")
+    tab.assert_accessible()
+    tab.press("Escape")
     expect(page.locator("#shortcuts")).not_to_be_visible()
-    at.open("/c/local/watch")
-    at.press("?")
+    tab.open("/c/local/watch")
+    tab.press("?")
     expect(lines.filter(has_text="Pause")).to_have_count(1)
     expect(lines.filter(has_text="Edit")).to_have_count(0)
 
 
-def test_help_describes_the_page(at: Visit) -> None:
-    at.open("/c/local/leases")
-    page = at.page
+def test_help_describes_the_page(tab: Visit) -> None:
+    tab.open("/c/local/leases")
+    page = tab.page
     page.get_by_label("Help: what is this page?").click()
     expect(page.locator(".help-pop")).to_contain_text(help_of("leases", "console.pages.leases")[0])
-    at.assert_accessible()
-    at.press("Escape")
+    tab.assert_accessible()
+    tab.press("Escape")
     expect(page.locator(".help-pop")).not_to_be_visible()
 
 
-def test_letters_and_brackets_lead_on(at: Visit, served_store) -> None:
-    page = at.page
+def test_letter_and_bracket_shortcuts_navigate_between_pages_and_versions(
+    tab: Visit, served_store
+) -> None:
+    page = tab.page
     for value in (b"1", b"2", b"3"):
         served_store.put(b"/steps/key", value)
-    at.open("/c/local/key?key=/steps/key")
-    at.press("[")
+    tab.open("/c/local/key?key=/steps/key")
+    tab.press("[")
     expect(page.locator("pre.value")).to_have_text("2")
-    at.press("[")
+    tab.press("[")
     expect(page.locator("pre.value")).to_have_text("1")
-    at.press("]")
+    tab.press("]")
     expect(page.locator("pre.value")).to_have_text("3")
-    at.press("d")
+    tab.press("d")
     expect(page.locator("#compare .diff .add")).to_contain_text("3")
-    at.press("h")
+    tab.press("h")
     expect(page.locator("#compare")).to_have_count(0)
-    at.press("d")
+    tab.press("d")
     expect(page.locator("#compare .diff .add")).to_contain_text("3")
-    at.press("[")
+    tab.press("[")
     expect(page.locator("#compare .diff .add")).to_contain_text("2")
-    at.press("]")
+    tab.press("]")
     expect(page.locator("#compare .diff .add")).to_contain_text("3")
-    at.press("w")
+    tab.press("w")
     expect(page).to_have_url(re.compile(r"/watch\?key="))
     for letter, title in (("k", "Keys"), ("l", "Leases"), ("o", "Overview"), ("a", "Audit log")):
-        at.chord("g", letter)
+        tab.chord("g", letter)
         expect(page.locator("h1")).to_have_text(title)
 
 
-def test_two_key_shortcut_requires_both_keys_in_time(at: Visit) -> None:
-    """Even if a busy page processes the keys late."""
-    page = at.page
-    at.open("/c/local/leases")
-    at.chord("g", "k", apart_seconds=2)
-    at.press("?")
+def test_two_key_shortcut_requires_both_keys_in_time(tab: Visit) -> None:
+    """The interval is measured between the key presses, even if a busy page handles them late."""
+    page = tab.page
+    tab.open("/c/local/leases")
+    tab.chord("g", "k", apart_seconds=2)
+    tab.press("?")
     expect(page.locator("#shortcuts")).to_be_visible()
     expect(page.locator("h1")).to_have_text("Leases")
-    at.press("Escape")
-    at.chord("g", "k", apart_seconds=1)
+    tab.press("Escape")
+    tab.chord("g", "k", apart_seconds=1)
     expect(page.locator("h1")).to_have_text("Keys")
 
 
@@ -194,28 +200,28 @@ def test_error_message_is_scrolled_into_view(
     served: ServeProcess,
     signed_in,
 ) -> None:
-    """A plan that is not taken says why at its beginning; Cancel, at its end, has the focus."""
+    """The error is at the top of the page, while the focus is on Cancel at the bottom."""
     window = {"width": 1000, "height": 320}
-    with visit(chromium, served.base, storage_state=signed_in, viewport=window) as one:
-        one.page.route("**/maintenance/compact*", refuse)
-        one.open("/c/local/maintenance/compact?revision=1")
-        expect(one.page.get_by_role("alert")).to_be_in_viewport(ratio=1)
-        expect(one.page.locator("#last")).to_be_focused()
+    with visit(chromium, served.base, storage_state=signed_in, viewport=window) as tab:
+        tab.page.route("**/maintenance/compact*", inject_error)
+        tab.open("/c/local/maintenance/compact?revision=1")
+        expect(tab.page.get_by_role("alert")).to_be_in_viewport(ratio=1)
+        expect(tab.page.locator("#last")).to_be_focused()
 
 
-def refuse(route: Route) -> None:
-    """The page, with words before it and something after it that takes the focus."""
-    answer = route.fetch()
-    words = '<p role="alert" class="banner danger">The cluster refused</p>'
+def inject_error(route: Route) -> None:
+    """Serve the page with an error at its top and an autofocused link far below."""
+    response = route.fetch()
+    alert = '<p role="alert" class="banner danger">The cluster refused</p>'
     tall = "<p>much to read</p>" * 200 + '<a id="last" href="/" autofocus>Cancel</a>'
-    page = answer.text().replace(" autofocus", "")
-    body = re.sub(r"(<main[^>]*>)", rf"\1{words}{tall}", page, count=1)
-    route.fulfill(response=answer, body=body)
+    page = response.text().replace(" autofocus", "")
+    body = re.sub(r"(<main[^>]*>)", rf"\1{alert}{tall}", page, count=1)
+    route.fulfill(response=response, body=body)
 
 
-def test_typing_in_a_field_triggers_no_shortcut(at: Visit) -> None:
-    at.open("/c/local/keys/new")
-    page = at.page
+def test_typing_in_a_field_triggers_no_shortcut(tab: Visit) -> None:
+    tab.open("/c/local/keys/new")
+    page = tab.page
     page.get_by_label("Key", exact=True).fill("")
     page.keyboard.type("?gk[]hw/")
     expect(page.get_by_label("Key", exact=True)).to_have_value("?gk[]hw/")
@@ -227,14 +233,14 @@ def test_expired_session_returns_to_the_page_after_sign_in(
     served: ServeProcess,
     served_store,
 ) -> None:
-    with visit(chromium, served.base) as one:
-        page = one.page
-        one.open("/login")
+    with visit(chromium, served.base) as tab:
+        page = tab.page
+        tab.open("/login")
         page.get_by_label("Name").fill("admin")
         page.get_by_label("Password").fill(served.password or "")
         page.get_by_role("button", name="Sign in").click()
         expect(page.locator("nav.sidebar")).to_be_visible()
-        one.open("/c/local/keys")
+        tab.open("/c/local/keys")
         page.context.clear_cookies(name="keydeck_session")
         page.get_by_label("Prefix").fill("/app/")
         expect(page.get_by_role("button", name="Sign in")).to_be_visible()
@@ -247,4 +253,4 @@ def test_expired_session_returns_to_the_page_after_sign_in(
         expect(page.get_by_role("button", name="Sign in")).to_be_visible()
         page.go_back()
         expect(page.get_by_role("button", name="Sign in")).to_be_visible()
-        assert [text for text in one.errors if "401" not in text] == []
+        assert [text for text in tab.errors if "401" not in text] == []

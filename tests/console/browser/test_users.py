@@ -33,8 +33,8 @@ def three(tmp_path_factory) -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture(scope="module")
 def served(three: list[ServerProcess], tmp_path_factory) -> Iterator[ServeProcess]:
-    with console_for(three, tmp_path_factory.mktemp("console")) as one:
-        yield one
+    with console_for(three, tmp_path_factory.mktemp("console")) as console:
+        yield console
 
 
 def client(three: list[ServerProcess], user: str | None = None, password: str = PASSWORD) -> Client:
@@ -44,42 +44,42 @@ def client(three: list[ServerProcess], user: str | None = None, password: str = 
 
 @pytest.fixture(scope="module")
 def served_store(three: list[ServerProcess]) -> Iterator[Store]:
-    one = client(three)
-    store = Store(one)
+    connection = client(three)
+    store = Store(connection)
     for key in (b"/app/config", b"/apple", b"/pub/a"):
         store.put(key, b"v")
     yield store
-    one.close()
+    connection.close()
 
 
 @pytest.fixture
-def hands(served_store: Store) -> AuthAdmin:
-    """No users, no roles, no authentication."""
-    one = AuthAdmin(served_store.client)
-    one.clear()
-    return one
+def auth_admin(served_store: Store) -> AuthAdmin:
+    """An admin client for a cluster without users, roles or authentication."""
+    admin = AuthAdmin(served_store.client)
+    admin.clear()
+    return admin
 
 
-def puts(three: list[ServerProcess], user: str, key: bytes) -> bool:
+def can_put(three: list[ServerProcess], user: str, key: bytes) -> bool:
     """Whether the servers allow this user to write the key, with a real login at each."""
-    [said] = {puts_at(server, user, key) for server in three}
-    return said
+    [is_allowed] = {can_put_at(server, user, key) for server in three}
+    return is_allowed
 
 
-def puts_at(server: ServerProcess, user: str, key: bytes) -> bool:
-    one = client([server], user)
+def can_put_at(server: ServerProcess, user: str, key: bytes) -> bool:
+    connection = client([server], user)
     try:
-        one.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
+        connection.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
     except CallFailed as error:
         assert error.code is Code.PERMISSION_DENIED
         return False
     finally:
-        one.close()
+        connection.close()
     return True
 
 
-def sidebar(page: Page, words: str) -> None:
-    page.locator("nav.sidebar").get_by_role("link", name=words, exact=True).click()
+def sidebar(page: Page, label: str) -> None:
+    page.locator("nav.sidebar").get_by_role("link", name=label, exact=True).click()
 
 
 def create_user(page: Page, name: str) -> None:
@@ -92,13 +92,13 @@ def create_user(page: Page, name: str) -> None:
     expect(page.get_by_role("status")).to_contain_text(f"Created user {name}")
 
 
-def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
-    at: Visit,
-    hands: AuthAdmin,
+def test_role_is_created_tested_and_enforced_by_mouse(
+    tab: Visit,
+    auth_admin: AuthAdmin,
     three: list[ServerProcess],
 ) -> None:
-    page = at.page
-    at.open("/c/local/users")
+    page = tab.page
+    tab.open("/c/local/users")
     expect(page.locator("main")).to_contain_text("Nothing here yet")
     page.get_by_role("link", name="Create the user root").click()
     expect(page.get_by_label("Name", exact=True)).to_have_value("root")
@@ -131,7 +131,7 @@ def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
     dialog = page.get_by_role("dialog")
     expect(dialog.locator(".points code")).to_contain_text("/app/")
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
-    at.assert_accessible()
+    tab.assert_accessible()
     dialog.get_by_role("button", name="Grant role").click()
     expect(page.locator("a.held[href*='user=amy&role=app']")).to_be_visible()
 
@@ -145,9 +145,9 @@ def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
         expect_state(page, verdict)
     expect_state(page, "nearest-missing")
 
-    enable_by_mouse(at)
-    assert (puts(three, "amy", b"/app/x"), puts(three, "amy", b"/apple")) == (True, False)
-    sidebar(page, "Keys")  # as root, with what it stores
+    enable_by_mouse(tab)
+    assert (can_put(three, "amy", b"/app/x"), can_put(three, "amy", b"/apple")) == (True, False)
+    sidebar(page, "Keys")  # the connection signs in as root
     expect(page.locator("main")).to_contain_text("keys")
     sidebar(page, "Users")
     page.get_by_role("link", name="Disable authentication…").click()
@@ -158,7 +158,7 @@ def test_by_mouse_a_role_is_made_tested_enforced_and_switched_off_again(
 
 
 def fill_credentials(page: Page) -> None:
-    """On the connection's form, whose sign-in is folded away until it has one."""
+    """Enter the root user's credentials in the connection form, expanding the section if needed."""
     expect(page.get_by_label("Endpoints")).to_be_visible()
     if not page.get_by_label("User", exact=True).is_visible():
         page.get_by_text("Sign-in to etcd").press("Enter")
@@ -166,8 +166,8 @@ def fill_credentials(page: Page) -> None:
     page.get_by_label("Password", exact=True).fill(PASSWORD)
 
 
-def enable_by_mouse(at: Visit) -> None:
-    page = at.page
+def enable_by_mouse(tab: Visit) -> None:
+    page = tab.page
     sidebar(page, "Users")
     page.get_by_role("link", name="Enable authentication…").click()
     if page.get_by_role("button", name="Enable authentication").is_disabled():
@@ -181,23 +181,23 @@ def enable_by_mouse(at: Visit) -> None:
     expect_state(page, "auth-on")
 
 
-def test_signing_in_to_etcd_as_oneself(
+def test_personal_etcd_sign_in_limits_pages_to_the_users_permissions(
     chromium: Browser,
-    hands: AuthAdmin,
+    auth_admin: AuthAdmin,
     served: ServeProcess,
     three: list[ServerProcess],
     signed_in,
 ) -> None:
-    hands.role("reader", (0, b"/pub/", b"/pub0"))
-    hands.user("rita", "reader", password=PASSWORD)
-    hands.user("root", "root", password=PASSWORD)
+    auth_admin.role("reader", (0, b"/pub/", b"/pub0"))
+    auth_admin.user("rita", "reader", password=PASSWORD)
+    auth_admin.user("root", "root", password=PASSWORD)
     enabled = rpc_pb2.AuthEnableRequest()
-    hands.client.write(lambda s: s.auth.AuthEnable, enabled, CALL_SECONDS_MAX)
+    auth_admin.client.write(lambda s: s.auth.AuthEnable, enabled, CALL_SECONDS_MAX)
     try:
-        with visit(chromium, served.base, storage_state=signed_in) as one:
-            as_rita(one, three)
-            one.ignore_errors("status of 40[13] ")
-            one.assert_no_errors()
+        with visit(chromium, served.base, storage_state=signed_in) as tab:
+            as_rita(tab, three)
+            tab.ignore_errors("status of 40[13] ")
+            tab.assert_no_errors()
     finally:
         root = client(three, "root")
         disabled = rpc_pb2.AuthDisableRequest()
@@ -205,16 +205,16 @@ def test_signing_in_to_etcd_as_oneself(
         root.close()
 
 
-def as_rita(one: Visit, three: list[ServerProcess]) -> None:
-    page = one.page
-    one.open("/clusters/new")
+def as_rita(tab: Visit, three: list[ServerProcess]) -> None:
+    page = tab.page
+    tab.open("/clusters/new")
     page.get_by_label("Name", exact=True).fill("ours")
     page.get_by_label("Endpoints").fill(" ".join(server.client_url for server in three))
     page.get_by_text("Sign-in to etcd").click()
     page.get_by_label("Ask each person for their own etcd user").check()
     page.get_by_role("button", name="Add cluster").click()
     expect(page.locator("input#user")).to_be_focused()
-    one.assert_accessible_in_all_layouts()
+    tab.assert_accessible_in_all_layouts()
     page.get_by_label("etcd user").fill("rita")
     page.get_by_label("Password").fill("wrong")
     page.get_by_role("button", name="Sign in to etcd").click()
@@ -230,10 +230,10 @@ def as_rita(one: Visit, three: list[ServerProcess]) -> None:
     expect(page.get_by_role("alert")).to_contain_text("uses rita")
     page.get_by_role("link", name="See what rita may do").click()
     expect(page.locator(".reach")).to_contain_text("under /pub/")
-    one.assert_accessible()
+    tab.assert_accessible()
     page.get_by_role("button", name="Sign out of ours").click()
     expect(page.locator("input#user")).to_be_focused()
-    one.open("/c/ours/keys")
+    tab.open("/c/ours/keys")
     expect(page.locator("input#user")).to_be_focused()
 
 
@@ -252,16 +252,18 @@ PAGES = [
 ]
 
 
-def test_pages_with_results_and_long_names_are_accessible(at: Visit, hands: AuthAdmin) -> None:
+def test_pages_with_results_and_long_names_are_accessible(
+    tab: Visit, auth_admin: AuthAdmin
+) -> None:
     grants = ((2, b"/app/", b"/app0"), (0, b"/app/config", b""), (0, b"/shared", b"/sharee"))
-    hands.role("app", *grants, (1, b"\xff\x00", b"\xff" * 40))
-    hands.role("audit", (0, b"\x00", b"\x00"))
-    hands.role("root")
-    hands.role("a-role-of-a-very-long-name-that-somebody-made-by-a-script-" * 3)
-    hands.user("root", "root")
-    hands.user("amy", "app")
-    hands.user("<script>document.title='owned'</script>" + "long-name-" * 12, "audit", "app")
+    auth_admin.role("app", *grants, (1, b"\xff\x00", b"\xff" * 40))
+    auth_admin.role("audit", (0, b"\x00", b"\x00"))
+    auth_admin.role("root")
+    auth_admin.role("a-role-of-a-very-long-name-that-somebody-made-by-a-script-" * 3)
+    auth_admin.user("root", "root")
+    auth_admin.user("amy", "app")
+    auth_admin.user("<script>document.title='owned'</script>" + "long-name-" * 12, "audit", "app")
     for path in PAGES:
-        at.open("/c/local" + path)
-        at.assert_accessible_in_all_layouts()
-        assert at.page.title() != "owned"
+        tab.open("/c/local" + path)
+        tab.assert_accessible_in_all_layouts()
+        assert tab.page.title() != "owned"

@@ -1,4 +1,4 @@
-"""A live watch in a real browser: events as they come, a pause, a flood, a broken socket."""
+"""The watch page in a real browser: live events, pausing, high event rates and reconnects."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RANGES = ".range .mono"
 
 
 def flood(store: Store, keys: int, rounds: int) -> None:
-    """`keys` puts a txn, as fast as they go."""
+    """Send `rounds` transactions of `keys` puts each, as fast as possible."""
     ops = [
         rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"/flood/%d" % n, value=b"v"))
         for n in range(keys)
@@ -31,8 +31,8 @@ def flood(store: Store, keys: int, rounds: int) -> None:
         store.client.write(lambda s: s.kv.Txn, rpc_pb2.TxnRequest(success=ops), CALL_SECONDS_MAX)
 
 
-class Flooding:
-    """A flood for the length of a `with`, and until there were 40 000 events at least."""
+class Flood:
+    """A context manager that writes continuously until it exits, and at least 40,000 events."""
 
     EVENTS_MIN = 40_000
 
@@ -42,7 +42,7 @@ class Flooding:
         self._is_seen = threading.Event()
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="flood")
 
-    def __enter__(self) -> Flooding:
+    def __enter__(self) -> Flood:
         self._running = self._pool.submit(self._run)
         return self
 
@@ -57,12 +57,12 @@ class Flooding:
             self.events += 1000
 
 
-def test_events_appear_and_open_by_keyboard(at: Visit, served_store) -> None:
-    at.open("/c/local/keys")
-    page = at.page
-    at.chord("g", "w")
+def test_watch_events_appear_and_expand_by_keyboard(tab: Visit, served_store) -> None:
+    tab.open("/c/local/keys")
+    page = tab.page
+    tab.chord("g", "w")
     expect(page).to_have_url(re.compile("/watch$"))
-    at.press("/")
+    tab.press("/")
     page.keyboard.type("/live/")
     page.keyboard.press("Enter")
     expect(page.locator(RANGES)).to_have_text(["/live/…"])
@@ -74,7 +74,7 @@ def test_events_appear_and_open_by_keyboard(at: Visit, served_store) -> None:
     page.locator(f"{ROWS} summary").first.focus()
     page.keyboard.press("Enter")
     expect(page.locator(".diff .add").first).to_have_text("+new")
-    at.assert_accessible()
+    tab.assert_accessible()
     served_store.delete(b"/live/<u>one")
     expect(page.locator(f"{ROWS}:has-text('/live/')")).to_have_count(3)
     expect(page.locator(".diff .add").first).to_be_visible()
@@ -84,9 +84,9 @@ def test_events_appear_and_open_by_keyboard(at: Visit, served_store) -> None:
     assert len(download.value.path().read_text().splitlines()) == 3
 
 
-def test_adding_and_removing_ranges_keeps_the_list(at: Visit, served_store) -> None:
-    at.open("/c/local/watch?prefix=/one/")
-    page = at.page
+def test_adding_and_removing_watch_ranges_keeps_the_event_list(tab: Visit, served_store) -> None:
+    tab.open("/c/local/watch?prefix=/one/")
+    page = tab.page
     expect(page.locator(CHIP)).to_have_text("live")
     first = served_store.put(b"/one/a", b"v")
     expect(page.locator(ROWS)).to_have_count(1)
@@ -97,7 +97,7 @@ def test_adding_and_removing_ranges_keeps_the_list(at: Visit, served_store) -> N
     served_store.put(b"/two/a", b"v")
     last = served_store.put(b"/one/b", b"v")
     expect(page.locator(ROWS)).to_have_count(3)
-    at.assert_accessible()
+    tab.assert_accessible()
     page.get_by_role("link", name="Stop watching /one/…").click()
     expect(page.locator(RANGES)).to_have_text(["/two/…"])
     expect(page.locator(CHIP)).to_have_text("live")
@@ -117,20 +117,20 @@ def test_invalid_new_range_keeps_the_watch_running(
     signed_in,
     served_store: Store,
 ) -> None:
-    with visit(chromium, served.base, storage_state=signed_in) as one:
-        one.open("/c/local/watch?prefix=/slip/")
-        expect(one.page.locator(CHIP)).to_have_text("live")
+    with visit(chromium, served.base, storage_state=signed_in) as tab:
+        tab.open("/c/local/watch?prefix=/slip/")
+        expect(tab.page.locator(CHIP)).to_have_text("live")
         served_store.put(b"/slip/a", b"v")
-        expect(one.page.locator(ROWS)).to_have_count(1)
-        one.page.get_by_label("Add a prefix").fill("\\")
-        one.page.keyboard.press("Enter")
-        expect_state(one.page, "partly-invalid")
-        expect(one.page.get_by_label("Add a prefix")).to_have_value("\\")
-        one.assert_accessible_in_all_layouts()
-        expect(one.page.locator(CHIP)).to_have_text("live")
+        expect(tab.page.locator(ROWS)).to_have_count(1)
+        tab.page.get_by_label("Add a prefix").fill("\\")
+        tab.page.keyboard.press("Enter")
+        expect_state(tab.page, "partly-invalid")
+        expect(tab.page.get_by_label("Add a prefix")).to_have_value("\\")
+        tab.assert_accessible_in_all_layouts()
+        expect(tab.page.locator(CHIP)).to_have_text("live")
         served_store.put(b"/slip/b", b"v")
-        expect(one.page.locator(ROWS)).to_have_count(2)
-        assert [text for text in one.errors if "400" not in text] == []
+        expect(tab.page.locator(ROWS)).to_have_count(2)
+        assert [text for text in tab.errors if "400" not in text] == []
 
 
 def test_expired_session_keeps_the_shown_events(
@@ -139,79 +139,79 @@ def test_expired_session_keeps_the_shown_events(
     signed_in,
     served_store: Store,
 ) -> None:
-    with visit(chromium, served.base, storage_state=signed_in) as one:
-        one.page.route_web_socket(re.compile("/watch"), lambda ws: sockets.append(ws))
+    with visit(chromium, served.base, storage_state=signed_in) as tab:
+        tab.page.route_web_socket(re.compile("/watch"), lambda ws: sockets.append(ws))
         sockets: list[WebSocketRoute] = []
-        one.open("/c/local/watch?prefix=/app/")
-        expect(one.page.locator(CHIP)).to_have_text("connecting")
-        shown = one.page.locator(ROWS).count()
+        tab.open("/c/local/watch?prefix=/app/")
+        expect(tab.page.locator(CHIP)).to_have_text("connecting")
+        shown = tab.page.locator(ROWS).count()
         sockets[0].close(code=4401)
-        expect(one.page.locator(f"{CHIP} [data-live=off]")).to_contain_text("sign in")
-        assert one.page.locator(ROWS).count() == shown > 0
-        one.assert_no_errors()
+        expect(tab.page.locator(f"{CHIP} [data-live=off]")).to_contain_text("sign in")
+        assert tab.page.locator(ROWS).count() == shown > 0
+        tab.assert_no_errors()
 
 
-def test_watch_beyond_the_account_limit_says_why(
+def test_watch_beyond_the_account_limit_shows_the_reason(
     chromium: Browser,
     served: ServeProcess,
     signed_in,
 ) -> None:
     narrow = {"width": 390, "height": 800}
-    with visit(chromium, served.base, storage_state=signed_in, viewport=narrow) as one:
-        one.page.route_web_socket(re.compile("/watch"), lambda ws: ws.close(code=4529))
-        one.open("/c/local/watch?prefix=/app/")
-        expect(one.page.locator(f"{CHIP} [data-live=poll]")).to_contain_text("close one")
-        one.assert_fits()
-        one.assert_no_errors()
+    with visit(chromium, served.base, storage_state=signed_in, viewport=narrow) as tab:
+        tab.page.route_web_socket(re.compile("/watch"), lambda ws: ws.close(code=4529))
+        tab.open("/c/local/watch?prefix=/app/")
+        expect(tab.page.locator(f"{CHIP} [data-live=poll]")).to_contain_text("close one")
+        tab.assert_fits()
+        tab.assert_no_errors()
 
 
-def test_paused_view_keeps_new_events_in_a_buffer(at: Visit, served_store) -> None:
-    at.open("/c/local/watch?prefix=/paused/")
-    page = at.page
+def test_paused_view_keeps_new_events_in_a_buffer(tab: Visit, served_store) -> None:
+    tab.open("/c/local/watch?prefix=/paused/")
+    page = tab.page
     expect(page.locator(CHIP)).to_have_text("live")
-    at.press("p")
+    tab.press("p")
     expect(page.locator("#watch-counts")).to_contain_text("paused: 0 waiting")
     served_store.put(b"/paused/a", b"v")
     served_store.put(b"/paused/b", b"v")
     expect(page.locator("#watch-counts")).to_contain_text("paused: 2 waiting")
     expect(page.locator(ROWS)).to_have_count(0)
-    at.assert_accessible()
+    tab.assert_accessible()
     page.get_by_role("button", name="Go on").click()
     expect(page.locator(ROWS)).to_have_count(2)
 
 
 def test_page_stays_responsive_with_very_many_events(
-    at: Visit,
+    tab: Visit,
     served_store: Store,
     served: ServeProcess,
 ) -> None:
-    """40 000 events and more as fast as they go: 10 000 a second and more on a usual machine."""
-    at.open("/c/local/watch?prefix=/flood/")
-    page = at.page
+    """Sends at least 40,000 events, typically more than 10,000 per second."""
+    tab.open("/c/local/watch?prefix=/flood/")
+    page = tab.page
     expect(page.locator(CHIP)).to_have_text("live")
     before = served.console_rss_bytes()
     count = page.locator("#watch-counts b").first
-    with Flooding(served_store) as flooding:
-        for _ in range(3):  # the page does not stand still while it lasts
+    with Flood(served_store) as load:
+        for _ in range(3):  # the page keeps updating during the flood
             expect(count).not_to_have_text(count.inner_text())
     served_store.put(b"/flood/last", b"v")
-    expect(count).to_have_text(str(flooding.events + 1))
+    expect(count).to_have_text(str(load.events + 1))
     expect(page.locator(f"{ROWS}:has-text('/flood/last')")).to_have_count(1)
     assert page.locator(ROWS).count() <= 300
     expect(page.locator("[data-state=too-fast]").first).to_be_attached()
     assert served.console_rss_bytes() - before < 48 * 1024 * 1024
 
 
-def test_reconnected_socket_shows_missed_events(at: Visit, served_store) -> None:
+def test_reconnected_socket_shows_missed_events(tab: Visit, served_store) -> None:
     sockets: list[WebSocketRoute] = []
 
-    def through(ws: WebSocketRoute) -> None:
+    def forward(ws: WebSocketRoute) -> None:
         sockets.append(ws)
         ws.connect_to_server()
 
-    page = at.page
-    page.route_web_socket(re.compile("/watch"), through)
-    at.open("/c/local/watch?prefix=/broken/")
+    page = tab.page
+    page.route_web_socket(re.compile("/watch"), forward)
+    tab.open("/c/local/watch?prefix=/broken/")
     served_store.put(b"/broken/1", b"v")
     expect(page.locator(ROWS)).to_have_count(1)
     sockets[0].close(code=1012)
@@ -222,18 +222,18 @@ def test_reconnected_socket_shows_missed_events(at: Visit, served_store) -> None
     expect(page.locator(CHIP)).to_have_text("live")
 
 
-def test_without_scripts_it_is_a_page_of_the_newest_events(
+def test_watch_page_shows_the_newest_events_without_scripts(
     chromium: Browser,
     served: ServeProcess,
     signed_in,
     served_store: Store,
 ) -> None:
     served_store.put(b"/plain/a", b"v")
-    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as one:
-        one.open("/c/local/watch?prefix=/plain/")
-        expect(one.page.locator(ROWS)).to_have_count(1)
-        expect(one.page.get_by_role("button", name="Pause")).to_be_hidden()
+    with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as tab:
+        tab.open("/c/local/watch?prefix=/plain/")
+        expect(tab.page.locator(ROWS)).to_have_count(1)
+        expect(tab.page.get_by_role("button", name="Pause")).to_be_hidden()
         served_store.put(b"/plain/b", b"v")
-        one.page.get_by_role("link", name="Look again").click()
-        expect(one.page.locator(ROWS)).to_have_count(2)
-        one.assert_no_errors()
+        tab.page.get_by_role("link", name="Look again").click()
+        expect(tab.page.locator(ROWS)).to_have_count(2)
+        tab.assert_no_errors()

@@ -33,10 +33,10 @@ def test_passwords_are_hashed_with_argon2(ada: Account) -> None:
     assert ada.password.startswith("argon2")
 
 
-def test_signing_in_and_out(ada: Account, client: Browser) -> None:
-    answer = sign_in(client)
-    assert answer.headers["Location"] == "/"
-    session = answer.cookies[settings.SESSION_COOKIE_NAME]
+def test_sign_in_starts_a_session_and_sign_out_ends_it(ada: Account, client: Browser) -> None:
+    response = sign_in(client)
+    assert response.headers["Location"] == "/"
+    session = response.cookies[settings.SESSION_COOKIE_NAME]
     assert session["httponly"]
     assert session["samesite"] == "Lax"
     assert settings.SESSION_COOKIE_AGE - 60 < int(session["max-age"]) <= settings.SESSION_COOKIE_AGE
@@ -70,22 +70,22 @@ def test_wrong_password_and_unknown_user_have_the_same_message(ada, client: Brow
 
 @pytest.fixture
 def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """None ends during a test."""
+    """Make the throttle's delays so long that none ends during a test."""
     monkeypatch.setattr(throttle, "WAIT_SECONDS_FIRST", throttle.WAIT_SECONDS_MAX)
 
 
-def test_after_too_many_tries_the_right_password_has_to_wait_too(
+def test_correct_password_is_throttled_after_too_many_failed_attempts(
     ada, client: Browser, long_waits
 ) -> None:
     for _ in range(FREE_ATTEMPTS):
         assert sign_in(client, "wrong").status_code == 401
     assert sign_in(client).status_code == 429
     elsewhere = Browser(REMOTE_ADDR="192.0.2.7")
-    assert sign_in(elsewhere).status_code == 302  # nobody locks somebody else out
+    assert sign_in(elsewhere).status_code == 302  # other addresses are not locked out
 
 
 @pytest.mark.parametrize(
-    "where",
+    "next_url",
     [
         "https://evil.example/",
         "//evil.example/",
@@ -97,55 +97,57 @@ def test_after_too_many_tries_the_right_password_has_to_wait_too(
         "/" + "a" * 5000,
     ],
 )
-def test_external_next_url_leads_to_the_start_page(ada, client: Browser, where) -> None:
-    """A word without a slash is the name of a view to Django's `redirect`."""
-    assert sign_in(client, next=where).headers["Location"] == "/"
-    assert client.get("/login", {"next": where}).headers["Location"] == "/"
-    assert client.post("/theme", {"next": where}).headers["Location"] == "/"
+def test_external_next_url_leads_to_the_start_page(ada, client: Browser, next_url) -> None:
+    """Includes words without a slash, which Django's `redirect` would treat as view names."""
+    assert sign_in(client, next=next_url).headers["Location"] == "/"
+    assert client.get("/login", {"next": next_url}).headers["Location"] == "/"
+    assert client.post("/theme", {"next": next_url}).headers["Location"] == "/"
 
 
-def fail(browser: Browser, times: int, name: str = "ada") -> list[int]:
+def fail_sign_in(browser: Browser, times: int, name: str = "ada") -> list[int]:
     answers = [
         browser.post("/login", {"username": name, "password": "wrong"}) for _ in range(times)
     ]
-    return [answer.status_code for answer in answers]
+    return [response.status_code for response in answers]
 
 
 def test_known_browser_signs_in_while_its_address_and_account_are_blocked(ada, long_waits) -> None:
-    known, stranger = Browser(), Browser()
+    known, unknown_browser = Browser(), Browser()
     sign_in(known)
     known.post("/logout")
     for number in range(throttle.FREE_ATTEMPTS_ADDRESS):
-        fail(stranger, 1, f"name-{number}")
+        fail_sign_in(unknown_browser, 1, f"name-{number}")
     for number in range(throttle.FREE_ATTEMPTS_ACCOUNT // FREE_ATTEMPTS):
-        fail(Browser(REMOTE_ADDR=f"192.0.2.{number}"), FREE_ATTEMPTS)
-    assert sign_in(stranger).status_code == 429
+        fail_sign_in(Browser(REMOTE_ADDR=f"192.0.2.{number}"), FREE_ATTEMPTS)
+    assert sign_in(unknown_browser).status_code == 429
     assert sign_in(Browser(REMOTE_ADDR="198.51.100.1")).status_code == 429
     assert sign_in(known).status_code == 302
 
 
-def test_known_browser_only_helps_its_own_account(ada, long_waits) -> None:
+def test_known_browser_is_throttled_without_locking_out_other_browsers(ada, long_waits) -> None:
     known = Browser()
     sign_in(known)
     known.post("/logout")
-    assert fail(known, FREE_ATTEMPTS + 1) == [401] * FREE_ATTEMPTS + [429]
-    assert fail(known, FREE_ATTEMPTS + 1, "bob") == [401] * FREE_ATTEMPTS + [429]
+    assert fail_sign_in(known, FREE_ATTEMPTS + 1) == [401] * FREE_ATTEMPTS + [429]
+    assert fail_sign_in(known, FREE_ATTEMPTS + 1, "bob") == [401] * FREE_ATTEMPTS + [429]
     assert sign_in(Browser()).status_code == 302, "they do not count against others"
 
 
-def test_try_is_counted_while_its_password_is_checked(ada, client, monkeypatch, long_waits) -> None:
-    """Parallel tries see each other: the last of them is refused before any has failed."""
+def test_sign_in_attempt_is_counted_before_its_password_is_checked(
+    ada, client, monkeypatch, long_waits
+) -> None:
+    """Concurrent attempts count against each other: the last is rejected before any has failed."""
     pending = []
 
     def check(self: Account, password: str) -> bool:
         if len(pending) < FREE_ATTEMPTS:
             pending.append(1)
-            pending.append(fail(Browser(), 1)[0])
+            pending.append(fail_sign_in(Browser(), 1)[0])
         return False
 
     monkeypatch.setattr(Account, "check_password", check)
     monkeypatch.setattr(throttle, "FREE_ATTEMPTS", 2)
-    assert fail(client, 1) == [401]
+    assert fail_sign_in(client, 1) == [401]
     assert 429 in pending
 
 
@@ -182,7 +184,7 @@ def test_password_change_ends_other_sessions(ada, client: Browser) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "message"),
     [
         ({"current": "wrong", "new": "another good one", "again": "another good one"}, "present"),
         ({"current": PASSWORD, "new": "another good one", "again": "different one"}, "differ"),
@@ -190,15 +192,15 @@ def test_password_change_ends_other_sessions(ada, client: Browser) -> None:
         ({"current": PASSWORD, "new": "password123", "again": "password123"}, "too common"),
     ],
 )
-def test_weak_new_password_is_rejected(ada, client: Browser, fields, said: str) -> None:
+def test_weak_new_password_is_rejected(ada, client: Browser, fields, message: str) -> None:
     sign_in(client)
-    answer = client.post(reverse("password"), fields)
-    assert answer.status_code == 422
-    assert said in answer.text
+    response = client.post(reverse("password"), fields)
+    assert response.status_code == 422
+    assert message in response.text
 
 
-def test_guesses_of_the_present_password_are_throttled(ada, client, long_waits) -> None:
-    """For a session that is left open, and without keeping the owner from signing in."""
+def test_password_change_throttles_guesses_of_the_current_password(ada, client, long_waits) -> None:
+    """This protects an unattended session, and doesn't prevent the owner from signing in."""
     sign_in(client)
     fields = {"current": "wrong", "new": "another good one", "again": "another good one"}
     for _ in range(FREE_ATTEMPTS):
@@ -218,14 +220,14 @@ def test_first_admin_has_to_choose_a_password(db) -> None:
 
 def test_request_without_a_csrf_token_is_rejected(ada) -> None:
     browser = Browser(enforce_csrf_checks=True)
-    answer = sign_in(browser)
-    assert answer.status_code == 403
-    assert select(answer, "#error-page")
+    response = sign_in(browser)
+    assert response.status_code == 403
+    assert select(response, "#error-page")
 
 
 def test_theme_can_be_changed_without_scripts(client: Browser, db) -> None:
-    answer = client.post(reverse("theme"), {"theme": "dark", "next": "/login"})
-    assert answer.headers["Location"] == "/login"
+    response = client.post(reverse("theme"), {"theme": "dark", "next": "/login"})
+    assert response.headers["Location"] == "/login"
     assert 'data-theme="dark"' in client.get("/login").text
     client.post(reverse("theme"), {"theme": 'hack"><script>'})
     assert 'data-theme="dark"' in client.get("/login").text
@@ -235,8 +237,8 @@ def test_theme_can_be_changed_without_scripts(client: Browser, db) -> None:
 
 def test_password_of_a_new_account_is_shown_once(as_admin, cluster) -> None:
     fields = {"username": "grace", f"role-{cluster.pk}": int(Role.EDITOR)}
-    answer = as_admin.post(reverse("new_account"), fields)
-    password = re.search(r'id="password-once">([^<]+)<', answer.text)[1]
+    response = as_admin.post(reverse("new_account"), fields)
+    password = re.search(r'id="password-once">([^<]+)<', response.text)[1]
     grace = Account.objects.get(username="grace")
     assert grace.check_password(password)
     assert grace.must_change_password
@@ -257,13 +259,13 @@ def test_roles_can_be_granted_and_revoked(as_admin, cluster: Cluster) -> None:
 
 def test_admin_cannot_remove_their_own_access(as_admin) -> None:
     root = Account.objects.get(username="root")
-    answer = as_admin.post(reverse("account", args=[root.pk]), {"is_active": "1"})
-    assert answer.status_code == 422
+    response = as_admin.post(reverse("account", args=[root.pk]), {"is_active": "1"})
+    assert response.status_code == 422
     root.refresh_from_db()
     assert root.is_admin
 
 
 def test_duplicate_account_name_is_rejected(as_admin, ada) -> None:
-    answer = as_admin.post(reverse("new_account"), {"username": "ada"})
-    assert answer.status_code == 422
-    assert errors(answer) == {"username"}
+    response = as_admin.post(reverse("new_account"), {"username": "ada"})
+    assert response.status_code == 422
+    assert errors(response) == {"username"}

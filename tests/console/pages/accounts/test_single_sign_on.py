@@ -1,4 +1,4 @@
-"""Signing in with OpenID Connect, at a provider that speaks the whole protocol."""
+"""Sign-in with OpenID Connect, against a test provider that implements the full protocol."""
 
 from __future__ import annotations
 
@@ -39,12 +39,14 @@ def clusters(settings: Any, provider: str) -> None:
 
 
 def sign_in(name: str) -> Any:
-    """The last response; `wsgi_request.user` is who is signed in."""
+    """Sign in at the provider as `name`, and return the console's response to the callback."""
     browser = Browser()
     start = browser.get(reverse("sso_start"), {"next": "/accounts"})
     assert start.status_code == 302
-    there = requests.get(f"{start['Location']}&sub={name}", allow_redirects=False, timeout=60)
-    return browser.get(there.headers["Location"].removeprefix("http://testserver"))
+    authorization = requests.get(
+        f"{start['Location']}&sub={name}", allow_redirects=False, timeout=60
+    )
+    return browser.get(authorization.headers["Location"].removeprefix("http://testserver"))
 
 
 def roles_of(name: str) -> dict[str, Role | None]:
@@ -52,10 +54,10 @@ def roles_of(name: str) -> dict[str, Role | None]:
     return {cluster.slug: account.role_on(cluster) for cluster in Cluster.objects.all()}
 
 
-def test_groups_decide_on_roles_at_each_sign_in(settings: Any) -> None:
-    answer = sign_in("bob")
-    assert answer["Location"] == "/accounts"
-    assert answer.wsgi_request.user.username == "bob"
+def test_sso_groups_determine_the_roles_at_each_sign_in(settings: Any) -> None:
+    response = sign_in("bob")
+    assert response["Location"] == "/accounts"
+    assert response.wsgi_request.user.username == "bob"
     assert roles_of("bob") == {"prod": Role.EDITOR, "test": Role.VIEWER}
     settings.OIDC_ROLES = parse_roles("shop=operator@test")
     sign_in("bob")
@@ -63,37 +65,37 @@ def test_groups_decide_on_roles_at_each_sign_in(settings: Any) -> None:
     assert Account.objects.count() == 1
 
 
-def test_admins_group_makes_admins_of_the_console() -> None:
+def test_sso_member_of_the_admin_group_becomes_a_console_admin() -> None:
     assert sign_in("ada").wsgi_request.user.is_admin
 
 
-def test_person_without_a_role_is_refused_and_noted() -> None:
-    answer = sign_in("eve")
-    assert answer.status_code == 403 and text_of(answer, "[role=alert], #error-page")
+def test_sso_user_without_a_role_is_rejected_and_audited() -> None:
+    response = sign_in("eve")
+    assert response.status_code == 403 and text_of(response, "[role=alert], #error-page")
     assert not Account.objects.exists()
     assert AuditRow.objects.get().outcome == "refused"
 
 
-def test_account_with_a_password_is_not_taken_over() -> None:
-    own = Account.objects.create("bob", "a long password", is_admin=True)
-    answer = sign_in("bob")
-    assert answer.status_code == 403 and "another account" in answer.text
-    own.refresh_from_db()
-    assert own.is_admin and not own.identity
+def test_sso_does_not_take_over_an_account_with_a_password() -> None:
+    local_account = Account.objects.create("bob", "a long password", is_admin=True)
+    response = sign_in("bob")
+    assert response.status_code == 403 and "another account" in response.text
+    local_account.refresh_from_db()
+    assert local_account.is_admin and not local_account.identity
 
 
-def test_unrequested_response_is_rejected() -> None:
-    answer = Browser().get(reverse("sso_end"), {"code": "x", "state": "y"})
-    assert answer.status_code == 401
+def test_sso_callback_without_a_started_sign_in_is_rejected() -> None:
+    response = Browser().get(reverse("sso_end"), {"code": "x", "state": "y"})
+    assert response.status_code == 401
 
 
-def test_silent_provider_is_reported(settings: Any) -> None:
+def test_unreachable_sso_provider_is_reported(settings: Any) -> None:
     settings.OIDC_ISSUER = "http://127.0.0.1:1"
-    answer = Browser().get(reverse("sso_start"))
-    assert answer.status_code == 502 and "does not answer" in answer.text
+    response = Browser().get(reverse("sso_start"))
+    assert response.status_code == 502 and "does not answer" in response.text
 
 
-def test_highest_role_counts() -> None:
+def test_highest_role_of_a_users_groups_applies() -> None:
     rules = parse_roles("a=viewer, b=editor, b=operator@prod, *=viewer@test")
     access = access_of(rules, ["a", "b"])
     assert (access.role_on("prod"), access.role_on("x")) == (Role.OPERATOR, Role.EDITOR)
@@ -101,6 +103,6 @@ def test_highest_role_counts() -> None:
 
 
 @pytest.mark.parametrize("text", ["a", "=viewer", "a=boss", "a=@prod"])
-def test_invalid_rules_are_explained(text: str) -> None:
+def test_invalid_group_role_mapping_is_rejected_with_the_expected_syntax(text: str) -> None:
     with pytest.raises(ValueError, match="GROUP=ROLE"):
         parse_roles(text)

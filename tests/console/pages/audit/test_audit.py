@@ -1,4 +1,4 @@
-"""The audit: found by who, where, what and when, and taken along as it is."""
+"""Filtering, paging and export of the audit log."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def as_root(db):
 
 @pytest.fixture
 def rows(db) -> None:
-    for day, who, cluster, action, outcome in (
+    for day, account_name, cluster, action, outcome in (
         (1, "olga", "east", "put", "done"),
         (2, "olga", "west", "delete", "refused"),
         (3, "vera", "east", "put", "conflict"),
         (3, HOSTILE, "east", "compact", "done"),
     ):
         row = AuditRow.objects.create(
-            account_name=who,
+            account_name=account_name,
             cluster_name=cluster,
             action=action,
             target=f"key-{day}",
@@ -41,38 +41,38 @@ def rows(db) -> None:
         AuditRow.objects.filter(pk=row.pk).update(at=datetime(2026, 5, day, 23, 59, tzinfo=UTC))
 
 
-def found(browser, **query: str) -> list[str]:
-    answer = browser.get(reverse("audit_export"), query)
-    assert answer.headers["Content-Type"] == "application/x-ndjson"
-    assert "attachment" in answer.headers["Content-Disposition"]
-    lines = b"".join(answer.streaming_content).decode().splitlines()
+def exported_rows(browser, **query: str) -> list[str]:
+    response = browser.get(reverse("audit_export"), query)
+    assert response.headers["Content-Type"] == "application/x-ndjson"
+    assert "attachment" in response.headers["Content-Disposition"]
+    lines = b"".join(response.streaming_content).decode().splitlines()
     return [json.loads(line)["target"] + " " + json.loads(line)["account"] for line in lines]
 
 
 @pytest.mark.usefixtures("rows")
-def test_rows_are_found_by_everything_they_hold(as_root) -> None:
-    everybody = [f"key-3 {HOSTILE}", "key-3 vera", "key-2 olga", "key-1 olga"]
-    assert found(as_root) == everybody
-    assert found(as_root, account="olga") == ["key-2 olga", "key-1 olga"]
-    assert found(as_root, cluster="west") == ["key-2 olga"]
-    assert found(as_root, action="put") == ["key-3 vera", "key-1 olga"]
-    assert found(as_root, outcome="refused") == ["key-2 olga"]
-    assert found(as_root, since="2026-05-02", until="2026-05-02") == ["key-2 olga"]
-    assert found(as_root, until="2026-05-01") == ["key-1 olga"]
-    assert found(as_root, q="script") == [f"key-3 {HOSTILE}"]
-    assert found(as_root, account="olga", outcome="done", q="key") == ["key-1 olga"]
+def test_audit_rows_can_be_filtered_by_every_field(as_root) -> None:
+    all_rows = [f"key-3 {HOSTILE}", "key-3 vera", "key-2 olga", "key-1 olga"]
+    assert exported_rows(as_root) == all_rows
+    assert exported_rows(as_root, account="olga") == ["key-2 olga", "key-1 olga"]
+    assert exported_rows(as_root, cluster="west") == ["key-2 olga"]
+    assert exported_rows(as_root, action="put") == ["key-3 vera", "key-1 olga"]
+    assert exported_rows(as_root, outcome="refused") == ["key-2 olga"]
+    assert exported_rows(as_root, since="2026-05-02", until="2026-05-02") == ["key-2 olga"]
+    assert exported_rows(as_root, until="2026-05-01") == ["key-1 olga"]
+    assert exported_rows(as_root, q="script") == [f"key-3 {HOSTILE}"]
+    assert exported_rows(as_root, account="olga", outcome="done", q="key") == ["key-1 olga"]
 
 
 @pytest.mark.usefixtures("rows")
-def test_export_contains_all_rows_with_escaped_text(as_root) -> None:
-    answer = as_root.get(reverse("audit_export"), {"account": "vera"})
-    row = json.loads(b"".join(answer.streaming_content))
+def test_audit_export_has_exact_revisions_commands_and_times(as_root) -> None:
+    response = as_root.get(reverse("audit_export"), {"account": "vera"})
+    row = json.loads(b"".join(response.streaming_content))
     assert row["revision_before"] == str(2**60) and row["command"] == "etcdctl put a b"
     assert row["at"] == "2026-05-03T23:59:00+00:00"
 
 
 @pytest.mark.usefixtures("rows")
-def test_page_keeps_the_filter_and_escapes_keys(as_root) -> None:
+def test_audit_page_applies_the_filter_and_escapes_html(as_root) -> None:
     text = as_root.get(reverse("audit"), {"cluster": "east", "since": "2026-05-03"}).text
     assert "key-3" in text and "key-1" not in text and "key-2" not in text
     assert "Export these rows" in text
@@ -81,12 +81,12 @@ def test_page_keeps_the_filter_and_escapes_keys(as_root) -> None:
 
 
 @pytest.mark.usefixtures("rows")
-def test_invalid_dates_are_reported(as_root) -> None:
+def test_invalid_date_in_the_audit_filter_is_reported(as_root) -> None:
     text = as_root.get(reverse("audit"), {"since": "yesterday"}).text
     assert errors(text) == {"filter"} and "key-1" in text
 
 
-def test_older_pages_keep_the_filter(as_root) -> None:
+def test_link_to_older_audit_rows_keeps_the_filter(as_root) -> None:
     for number in range(60):
         AuditRow.objects.create(account_name="a", action="put", target=f"{number}")
     AuditRow.objects.create(account_name="b", action="put", target="other")

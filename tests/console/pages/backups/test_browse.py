@@ -1,4 +1,4 @@
-"""Looking into snapshots, ours and a real etcd's, and taking single keys out of them."""
+"""Browsing snapshots of Keydeck and etcd, and restoring single keys from them."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def olga(cluster):
     return make_account("olga", cluster, Role.OPERATOR)
 
 
-def taken(cluster, directory: Path, name: str = "x.db") -> Path:
-    """A snapshot that was copied to the cluster's directory."""
+def save_snapshot(cluster, directory: Path, name: str = "x.db") -> Path:
+    """Save a snapshot of the cluster to its directory, and return the path."""
     member = Reader(cluster).health().rows[0].member
     path = directory / name
     path.write_bytes(b"".join(SnapshotStream(Reader(cluster), member)))
@@ -51,13 +51,13 @@ def taken(cluster, directory: Path, name: str = "x.db") -> Path:
 
 def listing(store: Store) -> dict[bytes, bytes]:
     request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
-    answer = store.client.read(lambda s: s.kv.Range, request, CALL_SECONDS_MAX)
-    return {kv.key: kv.value for kv in answer.kvs}
+    response = store.client.read(lambda s: s.kv.Range, request, CALL_SECONDS_MAX)
+    return {kv.key: kv.value for kv in response.kvs}
 
 
 @pytest.mark.also_on_etcd
 def test_backup_contains_the_records_of_the_store(cluster, store, prefix, directory) -> None:
-    """Many enough for branch pages; overwritten, deleted and put again."""
+    """Uses enough keys for branch pages, and keys that were overwritten, deleted and recreated."""
     for i in range(300):
         store.put(prefix + b"%03d" % (i % 200), b"v%d" % i * 40)
     for i in range(0, 200, 7):
@@ -65,20 +65,20 @@ def test_backup_contains_the_records_of_the_store(cluster, store, prefix, direct
     store.put(prefix + b"000", b"again")
     store.put(prefix + b"empty", b"")
     expected = listing(store)
-    path = str(taken(cluster, directory))
-    places: dict[bytes, bytes] = {}
+    path = str(save_snapshot(cluster, directory))
+    revision_keys: dict[bytes, bytes] = {}
     last = 0
     for page in backup_records(path):
         for record in page:
             assert record.revision >= last
             last = record.revision
             if record.is_tombstone:
-                places.pop(record.kv.key, None)
+                revision_keys.pop(record.kv.key, None)
             else:
-                places[record.kv.key] = record.revision_key
-    assert places.keys() == expected.keys()
-    for key, place in places.items():
-        found = backup_record(path, place)
+                revision_keys[record.kv.key] = record.revision_key
+    assert revision_keys.keys() == expected.keys()
+    for key, revision_key in revision_keys.items():
+        found = backup_record(path, revision_key)
         assert found is not None and found.kv.value == expected[key]
     assert backup_record(path, b"\0" * 17) is None
     assert backup_record(path, b"\xff" * 17) is None
@@ -96,17 +96,17 @@ def entry(key: bytes, revision: int) -> Entry:
     return Entry(key, b"%017d" % revision, revision, revision, 1, 0, 5)
 
 
-def test_index_contains_the_live_keys(tmp_path) -> None:
+def test_backup_index_contains_only_live_keys(tmp_path) -> None:
     snapshot = tmp_path / "a.db"
     snapshot.write_bytes(b"x")
-    told: list[int] = []
+    progress: list[int] = []
     pages = [
         [(2, entry(b"/a", 2), b"/a"), (3, entry(b"/b", 3), b"/b"), (4, entry(b"\0", 4), b"\0")],
         [(5, None, b"/a"), (6, entry(b"/b", 6), b"/b"), (7, entry(b"\xff", 7), b"\xff")],
     ]
     path = index_path(snapshot)
-    build(path, pages, told.append)
-    assert told == [3, 6]
+    build(path, pages, progress.append)
+    assert progress == [3, 6]
     found = backup_index.facts(path)
     assert (found.revision, found.records, found.keys) == (7, 6, 3)
     rows, count = backup_index.page_of(path, prefix_range(b""), None, 2)
@@ -116,13 +116,13 @@ def test_index_contains_the_live_keys(tmp_path) -> None:
     assert backup_index.page_of(path, prefix_range(b"/"), None, 9)[1] == 1
     assert backup_index.entry_of(path, b"/b") == entry(b"/b", 6)
     assert backup_index.entry_of(path, b"/a") is None
-    snapshot.write_bytes(b"xy")  # another file of the same name has another index
+    snapshot.write_bytes(b"xy")  # a changed file needs a new index
     assert not index_path(snapshot).exists()
-    build(index_path(snapshot), pages, told.append)
-    assert [one.name for one in path.parent.iterdir()] == [index_path(snapshot).name]
+    build(index_path(snapshot), pages, progress.append)
+    assert [file.name for file in path.parent.iterdir()] == [index_path(snapshot).name]
 
 
-def test_interrupted_index_is_ignored(tmp_path) -> None:
+def test_interrupted_backup_indexing_leaves_no_index_file(tmp_path) -> None:
     snapshot = tmp_path / "a.db"
     snapshot.write_bytes(b"x")
 
@@ -135,7 +135,7 @@ def test_interrupted_index_is_ignored(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "../x.db", "one/x.db", "/etc/passwd", ".index", "gone.db"])
-def test_file_name_cannot_leave_the_directory(cluster, olga, name: str) -> None:
+def test_snapshot_file_name_cannot_escape_the_snapshot_directory(cluster, olga, name: str) -> None:
     with pytest.raises(ArchiveError):
         file_of(cluster, name)
     url = reverse("browse_snapshot", args=["one"])
@@ -149,7 +149,7 @@ def test_key_is_restored_from_a_backup_file(cluster, olga, store, prefix, direct
     changed, deleted, same = prefix + b"changed", prefix + b"deleted", prefix + b"same"
     for key in (changed, deleted, same):
         store.put(key, b"then <b>\n")
-    taken(cluster, directory)
+    save_snapshot(cluster, directory)
     mod = store.put(changed, b"now\n")
     store.delete(deleted)
     browser = browser_of(olga)
@@ -162,43 +162,46 @@ def test_key_is_restored_from_a_backup_file(cluster, olga, store, prefix, direct
     assert AuditRow.objects.get().action == "open snapshot"
     text = browser.get(url, {"file": "x.db", "prefix": prefix.decode()}).text
     assert numbers(text_of(text, ".pager")) == [1, 3, 3]
-    one = reverse("snapshot_key", args=["one"])
-    at = f"{one}?file=x.db&key={changed.decode()}"
-    text = browser.get(at).text
+    base_url = reverse("snapshot_key", args=["one"])
+    key_url = f"{base_url}?file=x.db&key={changed.decode()}"
+    text = browser.get(key_url).text
     assert "then &lt;b&gt;" in text and "now" in text
-    answer = browser.post(at, {"base": mod - 1})
-    assert answer.status_code == 409
-    assert "conflict" in states(answer)
+    response = browser.post(key_url, {"base": mod - 1})
+    assert response.status_code == 409
+    assert "conflict" in states(response)
     assert store.get(changed).value == b"now\n"
-    assert browser.post(at, {"base": mod}).status_code == 302
+    assert browser.post(key_url, {"base": mod}).status_code == 302
     assert store.get(changed).value == b"then <b>\n"
     row = AuditRow.objects.first()
     assert (row.action, row.outcome) == ("take key out of snapshot", "done")
     assert "txn" in row.command
-    assert browser.post(f"{one}?file=x.db&key={deleted.decode()}", {"base": 0}).status_code == 302
+    assert (
+        browser.post(f"{base_url}?file=x.db&key={deleted.decode()}", {"base": 0}).status_code == 302
+    )
     assert store.get(deleted).value == b"then <b>\n"
-    assert "unchanged" in states(browser.get(f"{one}?file=x.db&key={same.decode()}"))
-    assert browser.get(f"{one}?file=x.db&key=/no/such").status_code == 404
+    assert "unchanged" in states(browser.get(f"{base_url}?file=x.db&key={same.decode()}"))
+    assert browser.get(f"{base_url}?file=x.db&key=/no/such").status_code == 404
 
 
 def test_restored_key_keeps_its_current_lease(cluster, olga, store, prefix, directory) -> None:
-    """Putting a value back is not a reason to lose a lease."""
     store.put(prefix, b"then")
-    taken(cluster, directory)
+    save_snapshot(cluster, directory)
     lease = store.grant_lease(600)
     mod = store.put(prefix, b"now", lease)
     browser = browser_of(olga)
     browser.post(reverse("browse_snapshot", args=["one"]), {"file": "x.db"})
-    at = reverse("snapshot_key", args=["one"]) + f"?file=x.db&key={prefix.decode()}"
-    assert select(browser.get(at), "[name=lease][value=keep][checked]")
-    browser.post(at, {"base": mod, "lease": "keep"})
+    key_url = reverse("snapshot_key", args=["one"]) + f"?file=x.db&key={prefix.decode()}"
+    assert select(browser.get(key_url), "[name=lease][value=keep][checked]")
+    browser.post(key_url, {"base": mod, "lease": "keep"})
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"then", lease)
 
 
-def test_next_page_continues_after_the_last_key(cluster, olga, store, prefix, directory) -> None:
+def test_next_page_of_a_backup_continues_after_the_last_key(
+    cluster, olga, store, prefix, directory
+) -> None:
     for i in range(130):
         store.put(prefix + b"%03d" % i, b"x")
-    taken(cluster, directory)
+    save_snapshot(cluster, directory)
     browser = browser_of(olga)
     url = reverse("browse_snapshot", args=["one"])
     browser.post(url, {"file": "x.db"})
@@ -213,7 +216,7 @@ def test_next_page_continues_after_the_last_key(cluster, olga, store, prefix, di
 @pytest.mark.also_on_etcd
 def test_damaged_backup_is_rejected(cluster, olga, store, prefix, directory) -> None:
     store.put(prefix, b"x" * 5000)
-    path = taken(cluster, directory)
+    path = save_snapshot(cluster, directory)
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
@@ -225,20 +228,20 @@ def test_damaged_backup_is_rejected(cluster, olga, store, prefix, directory) -> 
     assert not index_path(path).exists()
 
 
-def test_opening_is_stopped_by_its_button_and_by_a_restart(
+def test_job_that_opens_a_backup_ends_on_abort_or_console_restart(
     cluster, olga, store, prefix, directory, monkeypatch
 ) -> None:
     monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
     store.put(prefix, b"x")
-    path = taken(cluster, directory)
+    path = save_snapshot(cluster, directory)
 
-    def asked(file: str):
+    def read_and_abort(file: str):
         for page in backups.read(file):
             Job.objects.update(abort_asked=True)
             yield page
 
     job = jobs.create_for(cluster, olga, Job.Kind.OPEN, open_job.stages("x.db"))
-    work.execute(job.pk, open_job.Dependencies(asked))
+    work.execute(job.pk, open_job.Dependencies(read_and_abort))
     job.refresh_from_db()
     assert (job.state, job.detail) == ("aborted", "Stopped as asked.")
     assert not index_path(path).exists()

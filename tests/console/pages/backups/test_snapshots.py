@@ -1,5 +1,5 @@
-"""Snapshots: streamed and verified, saved by a job, on a schedule, kept by retention
-(spec/maintenance.md §6, spec/bbolt.md F17)."""
+"""Saving, verifying, scheduling and retention of snapshots (spec/maintenance.md §6, spec/bbolt.md
+F17)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def directory(settings, tmp_path):
 
 
 @pytest.fixture
-def at_once(monkeypatch) -> None:
+def synchronous_jobs(monkeypatch) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
 
 
@@ -63,12 +63,14 @@ def files(directory) -> list[str]:
 
 
 @pytest.mark.also_on_etcd
-def test_snapshot_is_saved_verified_and_listed(olga, cluster, store, prefix, directory, at_once):
+def test_snapshot_is_saved_verified_and_listed(
+    olga, cluster, store, prefix, directory, synchronous_jobs
+):
     revision = store.put(prefix, b"kept" * 1000)
     browser = browser_of(olga)
-    answer = browser.post(reverse("save_snapshot", args=["one"]))
+    response = browser.post(reverse("save_snapshot", args=["one"]))
     job = Job.objects.get()
-    assert answer.headers["Location"] == reverse("job", args=["one", job.pk])
+    assert response.headers["Location"] == reverse("job", args=["one", job.pk])
     assert (job.state, [step["state"] for step in job.steps]) == ("done", ["done"] * 3)
     row = Snapshot.objects.get()
     assert (row.state, row.revision, row.account_name) == ("verified", revision, "olga")
@@ -88,7 +90,9 @@ def test_snapshot_is_saved_verified_and_listed(olga, cluster, store, prefix, dir
     assert row.sha256[:12] in text
 
 
-def test_read_only_connection_can_be_backed_up(olga, cluster, store, prefix, at_once) -> None:
+def test_read_only_connection_can_be_backed_up(
+    olga, cluster, store, prefix, synchronous_jobs
+) -> None:
     store.put(prefix, b"x")
     cluster.is_read_only = True
     cluster.save()
@@ -98,8 +102,8 @@ def test_read_only_connection_can_be_backed_up(olga, cluster, store, prefix, at_
 
 def member(i: int, *, learner: bool = False, up: bool = True, leader: int = 1) -> Member:
     status = MemberStatus("3.6.0", 1, 1, 0, leader, 2, 50, 50, 9, learner, ())
-    where = f"http://m{i}:1" if up else ""
-    return Member(i, f"m{i}", learner, (), status if up else None, "gone", reached_at=where)
+    address = f"http://m{i}:1" if up else ""
+    return Member(i, f"m{i}", learner, (), status if up else None, "gone", reached_at=address)
 
 
 def test_healthy_follower_is_preferred_for_snapshots() -> None:
@@ -111,8 +115,8 @@ def test_healthy_follower_is_preferred_for_snapshots() -> None:
     assert snapshot_job.source(health_of([member(2, up=False)])) is None
 
 
-class Messages:
-    """A member's stream, as it should be or not."""
+class FakeClient:
+    """A fake client whose Snapshot stream yields `blobs` and then raises `fails`, if given."""
 
     def __init__(self, blobs: list[bytes], fails: Exception | None = None) -> None:
         self._blobs, self._fails = blobs, fails
@@ -138,7 +142,7 @@ class Messages:
 
 
 def read(blobs: list[bytes], fails: Exception | None = None) -> tuple[bytes, SnapshotStream]:
-    stream = SnapshotStream(SimpleNamespace(_client=Messages(blobs, fails)), member(4))
+    stream = SnapshotStream(SimpleNamespace(_client=FakeClient(blobs, fails)), member(4))
     return b"".join(stream), stream
 
 
@@ -146,7 +150,7 @@ DATA = [b"a" * 60, b"b" * 40]
 DIGEST = hashlib.sha256(b"".join(DATA)).digest()
 
 
-def test_digest_is_verified_during_the_download() -> None:
+def test_snapshot_digest_is_verified_during_the_download() -> None:
     data, stream = read([*DATA, DIGEST])
     assert data == b"".join(DATA) + DIGEST
     assert (stream.total_bytes, stream.sent_bytes) == (132, 132)
@@ -154,7 +158,7 @@ def test_digest_is_verified_during_the_download() -> None:
 
 
 @pytest.mark.parametrize(
-    ("blobs", "why"),
+    ("blobs", "message"),
     [
         ([*DATA, b"x" * 32], "do not have the digest"),
         (DATA, "ended after 100 of 132 bytes"),
@@ -163,20 +167,20 @@ def test_digest_is_verified_during_the_download() -> None:
         ([], "ended before it began"),
     ],
 )
-def test_snapshot_with_a_wrong_digest_is_rejected(blobs, why) -> None:
-    with pytest.raises(ClusterError, match=why) as raised:
+def test_snapshot_with_a_wrong_digest_is_rejected(blobs, message) -> None:
+    with pytest.raises(ClusterError, match=message) as raised:
         read(blobs)
     assert raised.value.code == "DATA_LOSS"
 
 
-def test_interrupted_stream_is_reported_as_a_server_error() -> None:
+def test_interrupted_snapshot_stream_raises_a_cluster_error() -> None:
     broken = CallFailed(Code.UNAVAILABLE, "connection reset", "e", was_sent=True)
     with pytest.raises(ClusterError, match="connection reset"):
         read(DATA, broken)
 
 
-class Fake:
-    """A stream in hand."""
+class FakeStream:
+    """A fake `SnapshotStream`. Exceptions in `chunks` are raised, and callables are called."""
 
     revision, sha256 = 9, "ab"
 
@@ -184,35 +188,35 @@ class Fake:
         self.chunks, self.total_bytes, self.is_cancelled = chunks, total, False
 
     def __iter__(self) -> Iterator[bytes]:
-        for one in self.chunks:
-            if isinstance(one, Exception):
-                raise one
-            if callable(one):
-                one()
+        for chunk in self.chunks:
+            if isinstance(chunk, Exception):
+                raise chunk
+            if callable(chunk):
+                chunk()
                 continue
-            yield one
+            yield chunk
 
     def cancel(self) -> None:
         self.is_cancelled = True
 
 
-def sound(path: str) -> BackupStatus:
+def valid_status(path: str) -> BackupStatus:
     return BackupStatus(1, 9, 5, 100, "3.6.0")
 
 
-def save(cluster, olga, stream, inspect=sound, **options) -> Job:
+def save(cluster, olga, stream, inspect=valid_status, **options) -> Job:
     account = None if options.get("is_scheduled") else olga
     job = jobs.create_for(cluster, account, Job.Kind.SNAPSHOT, snapshot_job.stages())
     if options.get("is_scheduled"):
         Job.objects.filter(pk=job.pk).update(account_name=snapshot_job.SCHEDULE)
-    dependencies = snapshot_job.Dependencies(lambda: member(4), lambda one: stream, inspect)
+    dependencies = snapshot_job.Dependencies(lambda: member(4), lambda source: stream, inspect)
     work.execute(job.pk, dependencies)
     job.refresh_from_db()
     return job
 
 
-def test_interrupted_download_leaves_no_file(cluster, olga, directory) -> None:
-    stream = Fake([b"a" * 60, ClusterError("UNAVAILABLE", "connection reset", "e")])
+def test_interrupted_snapshot_download_leaves_no_file(cluster, olga, directory) -> None:
+    stream = FakeStream([b"a" * 60, ClusterError("UNAVAILABLE", "connection reset", "e")])
     job = save(cluster, olga, stream)
     assert job.state == "stopped" and "UNAVAILABLE: connection reset" in job.detail
     assert [step["state"] for step in job.steps] == ["failed", "not run", "not run"]
@@ -222,11 +226,11 @@ def test_interrupted_download_leaves_no_file(cluster, olga, directory) -> None:
     assert stream.is_cancelled
 
 
-def test_unreadable_file_is_deleted(cluster, olga, directory) -> None:
-    def unsound(path: str) -> BackupStatus:
+def test_snapshot_that_fails_verification_is_deleted(cluster, olga, directory) -> None:
+    def corrupt_status(path: str) -> BackupStatus:
         raise BackupError("corrupt image, page 3: used twice")
 
-    job = save(cluster, olga, Fake([b"a" * 132]), unsound)
+    job = save(cluster, olga, FakeStream([b"a" * 132]), corrupt_status)
     assert "corrupt image, page 3" in job.detail
     assert [step["state"] for step in job.steps] == ["done", "failed", "not run"]
     assert files(directory) == []
@@ -235,7 +239,7 @@ def test_unreadable_file_is_deleted(cluster, olga, directory) -> None:
 
 def test_snapshot_job_can_be_aborted(cluster, olga, directory, monkeypatch) -> None:
     monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
-    stream = Fake([b"a" * 60, lambda: Job.objects.update(abort_asked=True), b"b" * 40])
+    stream = FakeStream([b"a" * 60, lambda: Job.objects.update(abort_asked=True), b"b" * 40])
     job = save(cluster, olga, stream)
     assert (job.state, job.detail) == ("aborted", "Stopped as asked.")
     assert job.steps[0]["state"] == "aborted"
@@ -243,25 +247,25 @@ def test_snapshot_job_can_be_aborted(cluster, olga, directory, monkeypatch) -> N
     assert stream.is_cancelled
 
 
-def test_missing_disk_space_is_reported_before_writing(
+def test_snapshot_job_reports_missing_disk_space_before_writing(
     cluster, olga, directory, monkeypatch
 ) -> None:
     monkeypatch.setattr(Archive, "free_bytes", lambda self: 1000)
-    job = save(cluster, olga, Fake([b"a" * 132]))
+    job = save(cluster, olga, FakeStream([b"a" * 132]))
     assert (job.state, numbers(job.detail)) == ("stopped", [132, 1000])
     assert files(directory) == []
 
 
 def test_revoked_role_stops_manual_but_not_scheduled_snapshots(cluster, olga, directory) -> None:
     ClusterGrant.objects.update(role=Role.EDITOR)
-    assert save(cluster, olga, Fake([b"a" * 132])).state == "stopped"
-    assert save(cluster, olga, Fake([b"a" * 132]), is_scheduled=True).state == "done"
+    assert save(cluster, olga, FakeStream([b"a" * 132])).state == "stopped"
+    assert save(cluster, olga, FakeStream([b"a" * 132]), is_scheduled=True).state == "done"
     assert Snapshot.objects.first().is_scheduled
     assert AuditRow.objects.first().account_name == "schedule"
 
 
 def test_restarted_console_marks_unfinished_snapshots_as_failed(cluster, olga, directory) -> None:
-    """No half file stays, and a schedule does not wait a whole interval for the next."""
+    """The partial file is deleted, and the schedule retries before the next interval."""
     schedule = SnapshotSchedule.objects.create(
         cluster=cluster, is_on=True, every_minutes=1440, next_at=now() + timedelta(days=1)
     )
@@ -308,45 +312,45 @@ def test_retention_deletes_by_number_and_age_but_never_the_last(kept, count, day
 def test_retention_deletes_files_only_after_a_successful_snapshot(cluster, olga, directory) -> None:
     SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=2)
     for _ in range(3):
-        assert save(cluster, olga, Fake([b"a" * 132]), is_scheduled=True).state == "done"
+        assert save(cluster, olga, FakeStream([b"a" * 132]), is_scheduled=True).state == "done"
     assert len(files(directory)) == 2
     assert [row.state for row in Snapshot.objects.all()] == ["verified", "verified", "removed"]
     removed = AuditRow.objects.filter(action="remove snapshot")
     assert [row.target for row in removed] == [Snapshot.objects.last().file]
-    bad = Fake([ClusterError("UNAVAILABLE", "gone", "e")])
+    bad = FakeStream([ClusterError("UNAVAILABLE", "gone", "e")])
     save(cluster, olga, bad, is_scheduled=True)
     assert len(files(directory)) == 2
     text = browser_of(olga).get(reverse("snapshots", args=["one"])).text
     assert cell(text, "State")[0].startswith("failed")
 
 
-def test_without_a_schedule_nothing_is_removed(cluster, olga, directory) -> None:
+def test_retention_deletes_no_snapshots_while_the_schedule_is_off(cluster, olga, directory) -> None:
     SnapshotSchedule.objects.create(cluster=cluster, is_on=False, keep_count=1)
     for _ in range(2):
-        save(cluster, olga, Fake([b"a" * 132]))
+        save(cluster, olga, FakeStream([b"a" * 132]))
     assert len(files(directory)) == 2
 
 
-def test_schedule_settings_are_limited(cluster, olga) -> None:
+def test_snapshot_schedule_rejects_invalid_settings_and_saves_valid_ones(cluster, olga) -> None:
     browser = browser_of(olga)
     url = reverse("schedule_snapshots", args=["one"])
     form = {"is_on": "on", "every": "6", "unit": "hours", "keep_count": "4", "keep_days": "30"}
     for name, text in (("every", "0"), ("unit", "years"), ("keep_count", "0"), ("keep_days", "-1")):
-        answer = browser.post(url, form | {name: text})
-        assert answer.status_code == 422, name
-        assert len(errors(answer)) == 1
+        response = browser.post(url, form | {name: text})
+        assert response.status_code == 422, name
+        assert len(errors(response)) == 1
     assert not SnapshotSchedule.objects.exists()
     assert browser.post(url, form).status_code == 302
     schedule = SnapshotSchedule.objects.get()
     assert (schedule.is_on, schedule.every_minutes, schedule.account_name) == (True, 360, "olga")
-    assert schedule.next_at <= now()  # there is none yet: at once
+    assert schedule.next_at <= now()  # due now, because there is no snapshot yet
     audit = AuditRow.objects.get()
     assert (audit.action, numbers(audit.detail)) == ("schedule snapshots", [6, 4, 30])
     browser.post(url, {name: text for name, text in form.items() if name != "is_on"})
     assert SnapshotSchedule.objects.get().next_at is None
 
 
-def test_schedule_requires_stored_credentials(cluster, olga, monkeypatch) -> None:
+def test_snapshot_schedule_requires_stored_credentials(cluster, olga, monkeypatch) -> None:
     monkeypatch.setenv("KEYDECK_ENCRYPTION_KEY", Fernet.generate_key().decode())
     cluster.asks_sign_in = True
     cluster.save()
@@ -355,35 +359,35 @@ def test_schedule_requires_stored_credentials(cluster, olga, monkeypatch) -> Non
     remember(session, cluster, PersonalCredentials("olga", "hers"))
     session.save()
     form = {"is_on": "on", "every": "6", "unit": "hours", "keep_count": "4"}
-    answer = browser.post(reverse("schedule_snapshots", args=["one"]), form)
-    assert answer.status_code == 422
-    assert errors(answer) == {"is_on"}
+    response = browser.post(reverse("schedule_snapshots", args=["one"]), form)
+    assert response.status_code == 422
+    assert errors(response) == {"is_on"}
     assert not SnapshotSchedule.objects.exists()
 
 
 def test_scheduled_snapshot_runs_once_per_interval(cluster, monkeypatch) -> None:
-    begun = []
-    monkeypatch.setattr(work, "launch", lambda job: begun.append(job.pk))
+    started = []
+    monkeypatch.setattr(work, "launch", lambda job: started.append(job.pk))
     moment = now()
     schedule = SnapshotSchedule.objects.create(
         cluster=cluster, is_on=True, every_minutes=60, next_at=moment - timedelta(hours=5)
     )
     assert len(scheduler.start_due_snapshots(moment)) == 1
     schedule.refresh_from_db()
-    assert schedule.next_at == moment + timedelta(minutes=60)  # what was missed is taken once
+    assert schedule.next_at == moment + timedelta(minutes=60)  # missed runs are not repeated
     assert scheduler.start_due_snapshots(moment) == []
     SnapshotSchedule.objects.update(next_at=moment)
-    assert scheduler.start_due_snapshots(moment) == []  # one is being saved: a little later
+    assert scheduler.start_due_snapshots(moment) == []  # postponed while a snapshot is running
     schedule.refresh_from_db()
     assert schedule.next_at == moment + timedelta(seconds=scheduler.BUSY_SECONDS)
     Job.objects.update(state="done")
     SnapshotSchedule.objects.update(is_on=False, next_at=moment)
     assert scheduler.start_due_snapshots(moment) == []
-    assert len(begun) == 1
+    assert len(started) == 1
 
 
-def test_two_consoles_take_one_scheduled_snapshot(cluster, monkeypatch) -> None:
-    """The other one moved `next_at` on between our look and our update."""
+def test_due_snapshot_is_started_by_only_one_of_two_consoles(cluster, monkeypatch) -> None:
+    """The other console advances `next_at` between this console's read and its update."""
     monkeypatch.setattr(work, "launch", lambda job: None)
     moment = now()
     SnapshotSchedule.objects.create(cluster=cluster, is_on=True, next_at=moment)
@@ -398,31 +402,33 @@ def _first_stale(stale):
     real = SnapshotSchedule.objects.filter
     calls = []
 
-    def filtered(**wanted):
-        calls.append(wanted)
-        return stale if len(calls) == 1 else real(**wanted)
+    def filtered(**conditions):
+        calls.append(conditions)
+        return stale if len(calls) == 1 else real(**conditions)
 
     return filtered
 
 
-def test_failed_scheduled_snapshot_is_retried_earlier(cluster, olga) -> None:
+def test_failed_scheduled_snapshot_is_retried_before_the_next_interval(cluster, olga) -> None:
     schedule = SnapshotSchedule.objects.create(
         cluster=cluster, is_on=True, every_minutes=1440, next_at=now() + timedelta(days=1)
     )
-    save(cluster, olga, Fake([ClusterError("UNAVAILABLE", "gone", "e")]), is_scheduled=True)
+    save(cluster, olga, FakeStream([ClusterError("UNAVAILABLE", "gone", "e")]), is_scheduled=True)
     schedule.refresh_from_db()
     assert schedule.next_at < now() + timedelta(minutes=16)
 
 
-def test_files_stay_in_their_directory(tmp_path) -> None:
+def test_archive_rejects_paths_outside_its_directory(tmp_path) -> None:
     archive = Archive(tmp_path / "kept")
     for name in ("../outside.db", "/etc/passwd", "one/../../outside.db"):
         with pytest.raises(ArchiveError, match="not in the snapshot directory"):
             archive.path(name)
 
 
-def test_missing_file_is_reported_and_not_offered(cluster, olga, directory) -> None:
-    save(cluster, olga, Fake([b"a" * 132]))
+def test_missing_snapshot_file_is_reported_and_cannot_be_downloaded(
+    cluster, olga, directory
+) -> None:
+    save(cluster, olga, FakeStream([b"a" * 132]))
     row = Snapshot.objects.get()
     browser = browser_of(olga)
     (directory / row.file).unlink()
@@ -430,7 +436,7 @@ def test_missing_file_is_reported_and_not_offered(cluster, olga, directory) -> N
     assert browser.post(reverse("download_saved", args=["one", row.pk])).status_code == 404
 
 
-def test_new_connection_with_a_removed_ones_name_does_not_see_its_snapshots(
+def test_recreated_connection_does_not_see_the_old_connections_snapshots(
     as_admin, directory, server
 ) -> None:
     fields = {
@@ -441,13 +447,13 @@ def test_new_connection_with_a_removed_ones_name_does_not_see_its_snapshots(
     }
     as_admin.post(reverse("new_cluster"), fields)
     old = Cluster.objects.get(slug="payments")
-    there = directory / old.snapshot_directory
-    there.mkdir(parents=True)
-    (there / "secret.db").write_bytes(b"every key")
+    old_directory = directory / old.snapshot_directory
+    old_directory.mkdir(parents=True)
+    (old_directory / "secret.db").write_bytes(b"every key")
     page = reverse("snapshots", args=["payments"])
     assert "secret.db" in as_admin.get(page).text
     removal = reverse("remove_cluster", args=["payments"])
-    assert str(there) in as_admin.get(removal).text
+    assert str(old_directory) in as_admin.get(removal).text
     as_admin.post(removal)
     as_admin.post(reverse("new_cluster"), fields)
     assert "secret.db" not in as_admin.get(page).text
@@ -456,7 +462,7 @@ def test_new_connection_with_a_removed_ones_name_does_not_see_its_snapshots(
 
 
 def test_snapshot_of_another_cluster_is_not_found(cluster, olga) -> None:
-    save(cluster, olga, Fake([b"a" * 132]))
+    save(cluster, olga, FakeStream([b"a" * 132]))
     other = Cluster.objects.create(slug="other", name="other", endpoints="http://m1:1")
     ClusterGrant.objects.create(account=olga, cluster=other, role=Role.OPERATOR)
     url = reverse("download_saved", args=["other", Snapshot.objects.get().pk])
@@ -464,7 +470,9 @@ def test_snapshot_of_another_cluster_is_not_found(cluster, olga) -> None:
 
 
 @pytest.mark.also_on_etcd
-def test_snapshot_of_a_real_member_is_accepted_by_etcdutl(cluster, store, prefix, tmp_path) -> None:
+def test_snapshot_of_a_real_member_passes_the_integrity_check(
+    cluster, store, prefix, tmp_path
+) -> None:
     revision = store.put(prefix, b"x" * 5000)
     found = Reader(cluster).health().rows[0].member
     stream = SnapshotStream(Reader(cluster), found)
@@ -479,7 +487,7 @@ def test_snapshot_of_a_real_member_is_accepted_by_etcdutl(cluster, store, prefix
 
 
 @pytest.mark.also_on_etcd
-def test_address_that_belongs_to_another_member_now_is_rejected(cluster) -> None:
+def test_snapshot_from_an_address_with_a_different_member_id_is_rejected(cluster) -> None:
     found = Reader(cluster).health().rows[0].member
     wrong = Member(77, "m", False, (), found.status, reached_at=found.reached_at)
     with pytest.raises(ClusterError, match="answers, not 4d"):

@@ -35,7 +35,7 @@ def olga(cluster):
 
 
 @pytest.fixture
-def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def synchronous_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
 
 
@@ -55,21 +55,21 @@ def send(browser, data: bytes, name: str = "my backup.db"):
     return browser.post(reverse("upload_snapshot", args=["one"]), {"file": file})
 
 
-def kept(directory: Path) -> list[str]:
+def stored_files(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.glob("*/*") if path.is_file())
 
 
-@pytest.mark.usefixtures("at_once")
+@pytest.mark.usefixtures("synchronous_jobs")
 @pytest.mark.also_on_etcd
 def test_uploaded_backup_is_opened_and_a_key_restored(
     olga, backup, store, prefix: bytes, directory: Path
 ) -> None:
     store.delete(prefix + b"kept")
-    answer = send(olga, backup)
+    response = send(olga, backup)
     job = Job.objects.get()
-    assert answer.headers["Location"] == reverse("job", args=["one", job.pk])
+    assert response.headers["Location"] == reverse("job", args=["one", job.pk])
     assert (job.kind, job.state) == ("open", "done")
-    [name] = kept(directory)
+    [name] = stored_files(directory)
     assert uploads.is_upload(name) and name.endswith("-my-backup.db")
     assert (directory / "one" / name).stat().st_mode & 0o777 == 0o600
     query = {"file": name, "prefix": prefix.decode()}
@@ -85,62 +85,66 @@ def test_uploaded_backup_is_opened_and_a_key_restored(
     assert row.target == name and f"{len(backup)} bytes" in row.detail
 
 
-@pytest.mark.usefixtures("at_once")
+@pytest.mark.usefixtures("synchronous_jobs")
 @pytest.mark.also_on_etcd
 def test_invalid_backup_is_reported_and_deleted(olga, backup, directory: Path) -> None:
-    spoilt = bytearray(backup)
-    spoilt[len(spoilt) // 2] ^= 1
-    for data in (bytes(spoilt), b"no backup at all" * 4096, backup[:-100]):
+    corrupted = bytearray(backup)
+    corrupted[len(corrupted) // 2] ^= 1
+    for data in (bytes(corrupted), b"no backup at all" * 4096, backup[:-100]):
         send(olga, data)
         job = Job.objects.first()
         assert job.state == "stopped"
-        assert kept(directory) == []
+        assert stored_files(directory) == []
 
 
-@pytest.mark.usefixtures("at_once")
+@pytest.mark.usefixtures("synchronous_jobs")
 def test_empty_and_too_large_uploads_are_rejected(olga, directory: Path, settings) -> None:
     empty = olga.post(reverse("upload_snapshot", args=["one"]), {})
     assert empty.status_code == 422 and "Choose a file" in empty.text
     settings.UPLOAD_BYTES_MAX = 1000
-    answer = send(olga, bytes(1001))
-    assert answer.status_code == 413
-    assert kept(directory) == [] and not Job.objects.exists()
+    response = send(olga, bytes(1001))
+    assert response.status_code == 413
+    assert stored_files(directory) == [] and not Job.objects.exists()
 
 
-@pytest.mark.usefixtures("at_once")
-def test_full_disk_is_reported_and_leaves_no_file(olga, backup, directory, monkeypatch) -> None:
+@pytest.mark.usefixtures("synchronous_jobs")
+def test_upload_to_a_full_disk_is_reported_and_leaves_no_file(
+    olga, backup, directory, monkeypatch
+) -> None:
     monkeypatch.setattr("console.domain.backups.archive.SPARE_BYTES", 10**18)
-    answer = send(olga, backup)
-    assert answer.status_code == 507 and "are free" in answer.text
-    assert kept(directory) == []
+    response = send(olga, backup)
+    assert response.status_code == 507 and "are free" in response.text
+    assert stored_files(directory) == []
 
 
-def test_upload_waits_while_another_backup_is_opened(olga, backup, directory, monkeypatch) -> None:
+def test_upload_is_stored_but_not_opened_while_another_backup_is_being_opened(
+    olga, backup, directory, monkeypatch
+) -> None:
     monkeypatch.setattr(work, "launch", lambda job: None)
     send(olga, backup, "first.db")
     second = send(olga, backup, "second.db")
     assert "/snapshots/browse?file=upload-" in second.headers["Location"]
-    assert len(kept(directory)) == 2
+    assert len(stored_files(directory)) == 2
 
 
-@pytest.mark.usefixtures("at_once")
+@pytest.mark.usefixtures("synchronous_jobs")
 def test_upload_is_deleted_manually_or_after_some_days(olga, backup, directory: Path) -> None:
     send(olga, backup)
-    [name] = kept(directory)
+    [name] = stored_files(directory)
     address = reverse("remove_upload", args=["one"])
     assert "Remove this backup" in olga.get(address, {"file": name}).text
-    assert kept(directory) == [name]
+    assert stored_files(directory) == [name]
     assert olga.post(address, {"file": name}).status_code == 302
-    assert list(directory.rglob("*.sqlite3")) == [] and kept(directory) == []
+    assert list(directory.rglob("*.sqlite3")) == [] and stored_files(directory) == []
     assert AuditRow.objects.filter(action="remove upload", target=name).exists()
     send(olga, backup)
-    [name] = kept(directory)
+    [name] = stored_files(directory)
     assert scheduler.remove_expired_uploads(now() + uploads.KEPT - timedelta(minutes=1)) == 0
     assert scheduler.remove_expired_uploads(now() + uploads.KEPT + timedelta(minutes=1)) == 1
-    assert list(directory.rglob("*.sqlite3")) == [] and kept(directory) == []
+    assert list(directory.rglob("*.sqlite3")) == [] and stored_files(directory) == []
 
 
-def test_only_uploads_are_removed(olga, directory: Path) -> None:
+def test_removing_uploads_never_deletes_saved_snapshots(olga, directory: Path) -> None:
     saved = directory / "one" / "one-20260101T000000Z-1.db"
     saved.parent.mkdir(parents=True)
     saved.write_bytes(b"x")
@@ -152,19 +156,19 @@ def test_only_uploads_are_removed(olga, directory: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "sent",
+    "file_name",
     ["../../etc/passwd", "C:\\back up.db", "ключ.db", ".hidden", "", "a" * 300, "<script>.db"],
 )
-def test_file_name_of_an_upload_is_safe(sent: str) -> None:
-    name = uploads.name_for(sent, datetime(2026, 11, 29, 13, 5, 0, tzinfo=UTC))
+def test_file_name_of_an_upload_is_sanitized(file_name: str) -> None:
+    name = uploads.name_for(file_name, datetime(2026, 11, 29, 13, 5, 0, tzinfo=UTC))
     assert uploads.is_upload(name)
     assert name.startswith("upload-20261129T130500Z-") and len(name) < 100
     assert uploads.ends_at(name) == datetime(2026, 12, 6, 13, 5, 0, tzinfo=UTC)
 
 
-def test_rejected_body_is_discarded() -> None:
+def test_rejected_request_body_is_discarded() -> None:
     from console.serving.bodies import Discarded
 
-    nothing = Discarded()
-    assert nothing.write(b"x" * 10**6) == 10**6
-    assert nothing.seek(0) == 0 and not isinstance(nothing, io.BytesIO)
+    sink = Discarded()
+    assert sink.write(b"x" * 10**6) == 10**6
+    assert sink.seek(0) == 0 and not isinstance(sink, io.BytesIO)

@@ -1,4 +1,4 @@
-"""The page of all clusters, and what to do without a quorum."""
+"""The cluster list, the start page and the recovery page."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.ports import free_ports
 
 
 @pytest.fixture(autouse=True)
-def asks_again() -> None:
+def empty_sampler_cache() -> None:
     clear_sampler_cache()
 
 
@@ -29,7 +29,9 @@ def dead(cluster: Cluster) -> Cluster:
     )
 
 
-def test_worst_cluster_is_first(cluster: Cluster, dead: Cluster) -> None:
+def test_cluster_list_shows_the_least_healthy_cluster_first(
+    cluster: Cluster, dead: Cluster
+) -> None:
     Snapshot.objects.create(cluster=cluster, state=Snapshot.State.VERIFIED, taken_at=now())
     text = plain(browser_of(make_account("root")).get(reverse("clusters")).text)
     assert text.index("No response.") < text.index("Healthy.")
@@ -38,7 +40,9 @@ def test_worst_cluster_is_first(cluster: Cluster, dead: Cluster) -> None:
     assert "just now" in text
 
 
-def test_only_own_clusters_are_shown(cluster: Cluster, dead: Cluster) -> None:
+def test_cluster_list_shows_only_clusters_that_the_account_has_a_role_on(
+    cluster: Cluster, dead: Cluster
+) -> None:
     browser = browser_of(make_account("vera", cluster, Role.VIEWER))
     text = browser.get(reverse("clusters")).text
     assert reverse("overview", args=["one"]) in text
@@ -52,7 +56,7 @@ def test_start_page_depends_on_the_number_of_clusters(cluster: Cluster) -> None:
     assert browser.get("/").headers["Location"] == reverse("clusters")
 
 
-def test_recovery_of_an_unreachable_cluster_restores_only_on_request(dead: Cluster) -> None:
+def test_recovery_page_shows_restore_commands_only_on_request(dead: Cluster) -> None:
     browser, url = browser_of(make_account("root")), reverse("recovery", args=["dead"])
     text = plain(browser.get(url).text)
     assert "1. Bring members back" in text
@@ -65,6 +69,6 @@ def test_healthy_cluster_needs_no_recovery(cluster: Cluster) -> None:
     assert "has-quorum" in states(text)
 
 
-def test_address_without_tls_has_no_certificate() -> None:
+def test_unreachable_endpoint_has_no_certificate_expiry() -> None:
     [port] = free_ports(1)
     assert certificate_end(Endpoint("127.0.0.1", port, is_tls=True), 30) is None

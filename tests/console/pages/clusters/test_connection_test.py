@@ -1,4 +1,4 @@
-"""A connection tried before it is kept: what works, and what does not with why."""
+"""Testing a connection's settings before they are saved."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.servers import ServerProcess
 
 
 @pytest.fixture
-def own_key(settings, tmp_path) -> Iterator[None]:
+def temporary_encryption_key(settings, tmp_path) -> Iterator[None]:
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
     secrets._fernet.cache_clear()
     yield
@@ -31,19 +31,23 @@ def as_root(db) -> Browser:
     return browser_of(make_account("root"))
 
 
-def tried(browser: Browser, endpoints: str, *, in_page: bool = False, **fields: str) -> str:
+def run_connection_test(
+    browser: Browser, endpoints: str, *, in_page: bool = False, **fields: str
+) -> str:
     data = {"name": "new one", "environment": "staging", "colour": "teal", "test": "1"}
     headers = {} if in_page else {"HX-Request": "true"}
-    answer = browser.post(
+    response = browser.post(
         reverse("new_cluster"), {**data, "endpoints": endpoints, **fields}, headers=headers
     )
-    assert answer.status_code in (200, 422)
-    return answer.text
+    assert response.status_code in (200, 422)
+    return response.text
 
 
 @pytest.mark.also_on_etcd
-def test_successful_test_is_reported_and_stores_nothing(as_root, server: ServerProcess) -> None:
-    text = tried(as_root, server.client_url)
+def test_successful_connection_test_is_reported_and_stores_nothing(
+    as_root, server: ServerProcess
+) -> None:
+    text = run_connection_test(as_root, server.client_url)
     assert (states(text), counts(text)) == (["works"], {"members": 1})
     assert texts(text, ".met .mono")[0] in server.client_url
     assert not Cluster.objects.exists() and not AuditRow.objects.exists()
@@ -53,7 +57,7 @@ def test_unreachable_endpoint_is_reported_next_to_a_good_one(
     as_root, server: ServerProcess
 ) -> None:
     dead = f"http://127.0.0.1:{free_ports(1)[0]}"
-    text = tried(as_root, f"{server.client_url}\n{dead}")
+    text = run_connection_test(as_root, f"{server.client_url}\n{dead}")
     assert (states(text), fact(text, "hint")) == (["fails"], dict(HINTS)["Connection refused"])
     assert counts(text) == {"members": 1}
 
@@ -62,32 +66,32 @@ def test_unreachable_endpoint_is_reported_next_to_a_good_one(
 def test_tls_connection_to_a_server_without_tls_is_explained(
     as_root, server: ServerProcess
 ) -> None:
-    text = tried(as_root, server.client_url.replace("http://", "https://"))
+    text = run_connection_test(as_root, server.client_url.replace("http://", "https://"))
     assert states(text) == ["fails"]
     causes = ("WRONG_VERSION_NUMBER", "Socket closed", "tlsv1 alert")
     assert "handshake" in text or fact(text, "hint") in map(dict(HINTS).get, causes)
 
 
 def test_invalid_certificate_is_reported_before_connecting(as_root, server: ServerProcess) -> None:
-    text = tried(as_root, server.client_url, tls_certificate="no certificate")
+    text = run_connection_test(as_root, server.client_url, tls_certificate="no certificate")
     assert states(text) == ["invalid"] and "certificate" in text
-    text = tried(as_root, "nonsense://x")
+    text = run_connection_test(as_root, "nonsense://x")
     assert states(text) == ["invalid"]
 
 
 def test_connection_test_works_without_scripts(
-    as_root, server: ServerProcess, own_key: None
+    as_root, server: ServerProcess, temporary_encryption_key: None
 ) -> None:
-    text = tried(as_root, server.client_url, in_page=True, etcd_password="sesame")
+    text = run_connection_test(as_root, server.client_url, in_page=True, etcd_password="sesame")
     assert select(text, "form #probe") and states(text) == ["works", "secrets-cleared"]
     assert "sesame" not in text
 
 
-def test_stored_connection_is_tested_with_its_stored_secrets(
+def test_testing_an_edited_connection_does_not_save_the_changes(
     as_root, server: ServerProcess
 ) -> None:
     cluster = Cluster.objects.create(slug="one", name="one", endpoints="http://127.0.0.1:1")
-    answer = as_root.post(
+    response = as_root.post(
         reverse("edit_cluster", args=["one"]),
         {
             "name": "one",
@@ -98,7 +102,7 @@ def test_stored_connection_is_tested_with_its_stored_secrets(
         },
         headers={"HX-Request": "true"},
     )
-    assert "works Connection test" in plain(answer.text)
+    assert "works Connection test" in plain(response.text)
     cluster.refresh_from_db()
     assert (cluster.endpoints, cluster.environment) == ("http://127.0.0.1:1", "development")
 
@@ -118,7 +122,12 @@ def test_stored_connection_is_tested_with_its_stored_secrets(
 )
 @pytest.mark.parametrize("button", ["test", "save"])
 def test_stored_password_is_not_used_for_another_server(
-    as_root, own_key: None, monkeypatch, button: str, changed: dict[str, str], is_sent: bool
+    as_root,
+    temporary_encryption_key: None,
+    monkeypatch,
+    button: str,
+    changed: dict[str, str],
+    is_sent: bool,
 ) -> None:
     probed: list[Cluster] = []
     monkeypatch.setattr(views, "probe", lambda cluster: probed.append(cluster))
@@ -132,17 +141,17 @@ def test_stored_password_is_not_used_for_another_server(
     }
     as_root.post(reverse("new_cluster"), fields | {"etcd_password": "sesame"})
     Cluster.objects.update(tls_ca="first\nsecond")
-    answer = as_root.post(reverse("edit_cluster", args=["one"]), fields | changed | {button: "1"})
-    is_refused = "etcd_password" in errors(answer) or "invalid" in states(answer)
+    response = as_root.post(reverse("edit_cluster", args=["one"]), fields | changed | {button: "1"})
+    is_refused = "etcd_password" in errors(response) or "invalid" in states(response)
     assert is_refused is not is_sent
     assert len(probed) == (is_sent and button == "test")
-    assert (answer.status_code == 422) is not is_sent
+    assert (response.status_code == 422) is not is_sent
 
 
 def test_only_console_admins_can_test_connections(cluster, server) -> None:
-    """No request goes where a user pointed it."""
+    """Otherwise any user could make the console connect to arbitrary addresses."""
     from console.domain.roles import Role
 
     olga = browser_of(make_account("olga", cluster, Role.ADMIN))
-    answer = olga.post(reverse("new_cluster"), {"endpoints": server.client_url, "test": "1"})
-    assert answer.status_code == 403
+    response = olga.post(reverse("new_cluster"), {"endpoints": server.client_url, "test": "1"})
+    assert response.status_code == 403

@@ -1,4 +1,4 @@
-"""History pages against real servers: versions, revisions, deleted keys, putting back."""
+"""The history pages against real servers: versions, revisions, deleted keys and restores."""
 
 from __future__ import annotations
 
@@ -35,12 +35,9 @@ pytestmark = pytest.mark.also_on_etcd
 
 
 def get(browser: Browser, key: bytes, view: str = "key_history", **params: object) -> str:
-    answer = browser.get(key_url(Cluster(slug="one"), key, view, **params))
-    assert answer.status_code == 200, words(answer.text)
-    return answer.text
-
-
-"""Keydeck's members know its address (`words`)."""
+    response = browser.get(key_url(Cluster(slug="one"), key, view, **params))
+    assert response.status_code == 200, words(response.text)
+    return response.text
 
 
 # --- versions of a key --------------------------------------------------------------------------
@@ -59,10 +56,12 @@ def version_rows(page: str) -> list[tuple[str, str, list[str], bool]]:
     ]
 
 
-def test_every_version_and_both_lives_are_listed(as_viewer, store: Store, prefix) -> None:
+def test_key_history_lists_versions_before_and_after_a_deletion(
+    as_viewer, store: Store, prefix
+) -> None:
     first = store.put(prefix, b"one")
     second = store.put(prefix, b"two")
-    gone = store.delete(prefix)
+    deleted = store.delete(prefix)
     again = store.put(prefix, b"three")
     store.put(prefix + b"other", b"v")
     text = get(as_viewer, prefix)
@@ -72,11 +71,13 @@ def test_every_version_and_both_lives_are_listed(as_viewer, store: Store, prefix
         ("old", "put", ["2", "3 B"], True),
         ("old", "create", ["1", "3 B"], False),
     ]
-    assert revisions(text) == [again, gone, second, first]
+    assert revisions(text) == [again, deleted, second, first]
     assert len(select(text, "tbody .changed")) == 4
 
 
-def test_compacted_cluster_has_a_history(as_viewer, store: Store, prefix) -> None:
+def test_key_history_starts_with_the_version_kept_by_compaction(
+    as_viewer, store: Store, prefix
+) -> None:
     old = store.put(prefix, b"one")
     other = store.put(prefix + b"x", b"v")
     new = store.put(prefix, b"two")
@@ -91,7 +92,7 @@ def test_compacted_cluster_has_a_history(as_viewer, store: Store, prefix) -> Non
     assert other in numbers(text_of(text, "[data-state=compacted]"))
 
 
-def test_state_of_a_key_deleted_before_the_history_is_unknown(as_viewer, store, prefix) -> None:
+def test_key_deleted_before_the_compaction_has_no_history(as_viewer, store, prefix) -> None:
     store.put(prefix, b"one")
     store.delete(prefix)
     store.compact(store.revision())
@@ -123,7 +124,7 @@ def test_comparison_with_a_deletion_is_explained(as_viewer, store, prefix) -> No
 
 
 @pytest.mark.parametrize(("key", "value"), HOSTILE.items())
-def test_hostile_keys_have_a_history_that_is_only_text(as_viewer, store, prefix, key, value):
+def test_history_pages_escape_hostile_keys_and_values(as_viewer, store, prefix, key, value):
     name = prefix + key
     a, b = store.put(name, b"x"), store.put(name, value)
     text = get(as_viewer, name, a=a, b=b)
@@ -138,13 +139,15 @@ def test_oldest_events_are_left_out_if_there_are_too_many(
     as_viewer, store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(events, "EVENTS_MAX", 3)
-    made = [store.put(prefix, b"%d" % number) for number in range(5)]
+    written = [store.put(prefix, b"%d" % number) for number in range(5)]
     text = get(as_viewer, prefix)
-    assert revisions(text) == made[:1:-1]
+    assert revisions(text) == written[:1:-1]
     assert fact(text, "left-out") == "2"
 
 
-def test_incomplete_reading_shows_its_progress(as_viewer, store, prefix, monkeypatch) -> None:
+def test_key_history_that_times_out_is_marked_as_incomplete(
+    as_viewer, store, prefix, monkeypatch
+) -> None:
     monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
     store.put(prefix, b"one")
     store.delete(prefix)
@@ -152,7 +155,7 @@ def test_incomplete_reading_shows_its_progress(as_viewer, store, prefix, monkeyp
     assert "timed-out" in shown and "current" not in shown
 
 
-# --- putting back -------------------------------------------------------------------------------
+# --- restoring a version --------------------------------------------------------------------------
 
 
 def restore(browser: Browser, key: bytes, rev: int, fields: dict[str, object]):
@@ -171,12 +174,12 @@ def test_old_version_is_restored_by_a_guarded_transaction(as_editor, store: Stor
     assert 'mod("' in row.command
 
 
-def test_putting_back_over_a_newer_write_writes_nothing(as_editor, store, prefix) -> None:
+def test_restore_after_a_concurrent_write_is_a_conflict(as_editor, store, prefix) -> None:
     old, base = store.put(prefix, b"old"), store.put(prefix, b"new")
     store.put(prefix, b"newer")
-    answer = restore(as_editor, prefix, old, {"base": base, "lease": "none"})
-    assert answer.status_code == 409
-    assert "conflict" in states(answer)
+    response = restore(as_editor, prefix, old, {"base": base, "lease": "none"})
+    assert response.status_code == 409
+    assert "conflict" in states(response)
     assert store.get(prefix).value == b"newer"
     assert AuditRow.objects.latest("id").outcome == "conflict"
 
@@ -213,9 +216,9 @@ def test_nonexistent_version_cannot_be_restored(as_editor, store, prefix) -> Non
 
 
 def range_page(browser: Browser, prefix: bytes, **params: object) -> str:
-    answer = browser.get(reverse("history", args=["one"]), {"prefix": show(prefix), **params})
-    assert answer.status_code == 200
-    return answer.text
+    response = browser.get(reverse("history", args=["one"]), {"prefix": show(prefix), **params})
+    assert response.status_code == 200
+    return response.text
 
 
 def test_changes_of_a_range_are_grouped_by_key(as_viewer, store, prefix) -> None:
@@ -236,8 +239,10 @@ def test_changes_of_a_range_are_grouped_by_key(as_viewer, store, prefix) -> None
     assert states(second) == ["current"]
 
 
-def test_changes_are_found_however_much_else_is_written(as_viewer, store, prefix, monkeypatch):
-    """The search ends early, and the keys themselves say when they changed last."""
+def test_range_history_finds_old_changes_among_many_unrelated_writes(
+    as_viewer, store, prefix, monkeypatch
+):
+    """The history search ends early, so older changes come from the keys' mod_revision."""
     store.put(prefix + b"old", b"v")
     for number in range(5):
         store.put(b"/elsewhere", b"%d" % number)
@@ -263,7 +268,7 @@ def test_values_of_secrets_stay_hidden_in_the_history(as_viewer, store, prefix) 
         assert "68 75 6e 74" not in page
 
 
-def test_keys_say_when_they_changed_if_the_history_takes_too_long(
+def test_range_history_falls_back_to_mod_revisions_after_a_timeout(
     as_viewer, store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
@@ -273,21 +278,23 @@ def test_keys_say_when_they_changed_if_the_history_takes_too_long(
     assert "Earlier changes" not in text
 
 
-def test_earlier_changes_follow_page_by_page(as_viewer, store, prefix, monkeypatch) -> None:
+def test_range_history_pages_through_all_earlier_changes(
+    as_viewer, store, prefix, monkeypatch
+) -> None:
     monkeypatch.setattr("console.cluster_api.recent_changes.FIRST_WINDOW_REVISIONS", 3)
     monkeypatch.setattr("console.cluster_api.recent_changes.CHANGES_WANTED", 3)
-    made = [store.put(prefix + b"%d" % number, b"v") for number in range(7)]
+    written = [store.put(prefix + b"%d" % number, b"v") for number in range(7)]
     seen: list[int] = []
     text = range_page(as_viewer, prefix)
     seen += dict.fromkeys(revisions(text))
-    while len(seen) < len(made):
+    while len(seen) < len(written):
         url = html.unescape(re.search(r'href="([^"]*)" rel="next"', text)[1])
         text = as_viewer.get(url).text
         seen += dict.fromkeys(revisions(text))
-    assert seen == made[::-1]
+    assert seen == written[::-1]
 
 
-def test_deleted_keys_are_found_unless_they_are_back(as_editor, store, prefix) -> None:
+def test_list_of_deleted_keys_omits_recreated_keys(as_editor, store, prefix) -> None:
     for name in (b"back", b"gone", b"stays"):
         store.put(prefix + name, b"value")
     store.delete(prefix + b"gone")
@@ -320,7 +327,9 @@ def test_revision_page_shows_all_keys_before_and_after(as_viewer, store, prefix)
     assert "later" not in text
 
 
-def test_missing_revisions_are_explained(as_viewer, store, prefix) -> None:
+def test_revision_page_explains_future_compacted_and_invalid_revisions(
+    as_viewer, store, prefix
+) -> None:
     store.put(prefix, b"v")
     newest = store.put(prefix, b"v")
     store.compact(newest - 1)
@@ -332,11 +341,11 @@ def test_missing_revisions_are_explained(as_viewer, store, prefix) -> None:
         (2**63, 400, "#error-page"),
         (0, 400, "#error-page"),
     ):
-        answer = as_viewer.get(reverse("revision", args=["one", revision]))
-        assert (answer.status_code, len(select(answer, shown))) == (status, 1), revision
+        response = as_viewer.get(reverse("revision", args=["one", revision]))
+        assert (response.status_code, len(select(response, shown))) == (status, 1), revision
 
 
-# --- pure ---------------------------------------------------------------------------------------
+# --- without a server -----------------------------------------------------------------------------
 
 
 def key_at(revision: int, version: int = 1) -> Key:
@@ -364,11 +373,13 @@ def test_incomplete_history_marks_no_version_as_current() -> None:
 
 
 @pytest.mark.parametrize(("compacted", "newest"), [(0, 1), (0, 10**12), (7, 7), (7, 8)])
-def test_all_changes_are_inside_the_bar(compacted: int, newest: int) -> None:
+def test_history_bar_places_all_revision_ticks_within_its_bounds(
+    compacted: int, newest: int
+) -> None:
     bar = window(compacted, newest, range(max(1, newest - 3), newest + 2))
     assert all(bar.bar_start <= tick < 1000 for tick in bar.ticks)
     assert bool(bar.ticks) == (newest > compacted)
 
 
-def test_viewer_sees_no_restore_button() -> None:
+def test_reader_has_no_put_method() -> None:
     assert not hasattr(gateway.Reader, "put")

@@ -36,9 +36,9 @@ from tests.console.support.store import Store
 
 def listed(browser: Browser, prefix: bytes = b"", **params: object) -> str:
     query = {"prefix": show(prefix), **params}
-    answer = browser.get(reverse("keys", args=["one"]), query)
-    assert answer.status_code == 200
-    return answer.text
+    response = browser.get(reverse("keys", args=["one"]), query)
+    assert response.status_code == 200
+    return response.text
 
 
 def keys_on(text: str) -> list[str]:
@@ -61,8 +61,8 @@ def test_keys_without_a_slash_are_listed_too(as_viewer, store, prefix) -> None:
     assert show(b"no-slash" + prefix) in keys_on(listed(as_viewer, b"no-slash"))
 
 
-def test_pages_show_one_revision(as_viewer, store: Store, prefix) -> None:
-    """limit and key + NUL on the server; every page after the first at its revision."""
+def test_all_pages_of_a_key_list_show_the_same_revision(as_viewer, store: Store, prefix) -> None:
+    """Writes between the page requests don't affect the later pages."""
     names = [prefix + b"%03d" % number for number in range(2 * PAGE_KEYS + 5)]
     for name in names:
         store.put(name, b"v")
@@ -100,13 +100,13 @@ def test_page_of_a_compacted_revision_is_explained(as_viewer, store: Store, pref
         store.put(prefix + b"%d" % number, b"v")
     old = store.revision() - 1
     store.compact(store.revision())
-    answer = as_viewer.get(
+    response = as_viewer.get(
         reverse("keys", args=["one"]),
         {"prefix": show(prefix), "after": show(prefix + b"0"), "rev": old, "seen": 1},
     )
-    assert answer.status_code == 410
-    assert "OUT_OF_RANGE" in answer.text
-    [restart] = select(answer, "#failure a.primary")
+    assert response.status_code == 410
+    assert "OUT_OF_RANGE" in response.text
+    [restart] = select(response, "#failure a.primary")
     assert "rev=" not in restart["href"]
 
 
@@ -139,7 +139,9 @@ def test_keys_with_arbitrary_bytes_are_shown_and_found(
     assert raw.content == value
 
 
-def test_empty_lists_are_explained(as_viewer, as_editor, store, prefix) -> None:
+def test_empty_key_list_offers_key_creation_only_to_editors(
+    as_viewer, as_editor, store, prefix
+) -> None:
     text = listed(as_viewer, prefix)
     assert "No matches" in text
     assert "create this key" not in text
@@ -147,9 +149,9 @@ def test_empty_lists_are_explained(as_viewer, as_editor, store, prefix) -> None:
 
 
 def test_invalid_prefix_is_explained(as_viewer) -> None:
-    answer = as_viewer.get(reverse("keys", args=["one"]), {"prefix": "\\"})
-    assert answer.status_code == 400
-    assert errors(answer) == {"prefix"}
+    response = as_viewer.get(reverse("keys", args=["one"]), {"prefix": "\\"})
+    assert response.status_code == 400
+    assert errors(response) == {"prefix"}
 
 
 @pytest.mark.parametrize("rev", ["x", "-1", "99999999999999999999", "١"])
@@ -158,7 +160,7 @@ def test_invalid_revision_is_rejected(as_viewer, rev) -> None:
 
 
 @pytest.mark.also_on_etcd
-def test_keys_are_listed_without_values_that_are_too_large(as_viewer, store, prefix) -> None:
+def test_key_list_omits_values_if_they_are_too_large(as_viewer, store, prefix) -> None:
     for number in range(33):
         store.put(prefix + b"%02d" % number, b"x" * 1_040_000)
     text = listed(as_viewer, prefix)
@@ -217,21 +219,21 @@ def test_remaining_time_of_a_lease_is_shown(as_viewer, store, prefix) -> None:
 
 
 def test_missing_key_page_suggests_a_next_step(as_viewer, prefix) -> None:
-    answer = page_of(as_viewer, prefix)
-    assert answer.status_code == 404
-    assert "not-found" in states(answer)
+    response = page_of(as_viewer, prefix)
+    assert response.status_code == 404
+    assert "not-found" in states(response)
     assert f"/c/one/keys?prefix={show(prefix)}" in links(
-        select(answer, "[data-state=not-found]")[0]
+        select(response, "[data-state=not-found]")[0]
     )
 
 
 def test_downloads_are_attachments_in_a_sandbox(as_viewer, store, prefix) -> None:
     store.put(prefix + b'a"b\r\n<x>.html', b"<script>alert(1)</script>")
-    answer = page_of(as_viewer, prefix + b'a"b\r\n<x>.html', "key_raw")
-    assert answer["Content-Disposition"] == 'attachment; filename="a_b___x_.html"'
-    assert answer["Content-Type"] == "application/octet-stream"
-    assert answer["Content-Security-Policy"] == "default-src 'none'; sandbox"
-    assert answer["X-Content-Type-Options"] == "nosniff"
+    response = page_of(as_viewer, prefix + b'a"b\r\n<x>.html', "key_raw")
+    assert response["Content-Disposition"] == 'attachment; filename="a_b___x_.html"'
+    assert response["Content-Type"] == "application/octet-stream"
+    assert response["Content-Security-Policy"] == "default-src 'none'; sandbox"
+    assert response["X-Content-Type-Options"] == "nosniff"
 
 
 def test_equivalent_command_is_shown(as_viewer, server, store, prefix) -> None:
@@ -246,27 +248,29 @@ def test_equivalent_command_is_shown(as_viewer, server, store, prefix) -> None:
 @pytest.mark.also_on_etcd
 def test_rejected_form_keeps_its_input(as_editor, store, prefix) -> None:
     value = "x" * 1_600_000
-    answer = as_editor.post(reverse("new_key", args=["one"]), {"key": show(prefix), "value": value})
-    assert answer.status_code == 502
-    assert "request is too large" in answer.text
-    assert value in answer.text
+    response = as_editor.post(
+        reverse("new_key", args=["one"]), {"key": show(prefix), "value": value}
+    )
+    assert response.status_code == 502
+    assert "request is too large" in response.text
+    assert value in response.text
     assert AuditRow.objects.get().outcome == "refused"
 
 
 def test_put_without_a_response_has_an_unknown_outcome(as_editor, prefix, monkeypatch) -> None:
-    """It may have happened. Sending it again is safe: the txn compares the revision."""
+    """The put may have been applied. Retrying is safe, because the txn compares the revision."""
 
-    def no_answer(self, pick, request, seconds):
+    def fail_write(self, pick, request, seconds):
         raise CallFailed(
             Code.DEADLINE_EXCEEDED, "Deadline Exceeded", "h", was_sent=True, is_write=True
         )
 
-    monkeypatch.setattr(Client, "write", no_answer)
+    monkeypatch.setattr(Client, "write", fail_write)
     fields = {"key": show(prefix), "value": "typed"}
-    answer = as_editor.post(reverse("new_key", args=["one"]), fields)
-    assert answer.status_code == 504
-    assert "DEADLINE_EXCEEDED" in text_of(answer, "#failure")
-    assert "typed" in answer.text
+    response = as_editor.post(reverse("new_key", args=["one"]), fields)
+    assert response.status_code == 504
+    assert "DEADLINE_EXCEEDED" in text_of(response, "#failure")
+    assert "typed" in response.text
     assert AuditRow.objects.get().outcome == "sent"
 
 
@@ -281,34 +285,34 @@ FORMS = {
 
 @pytest.mark.parametrize(("was_sent", "status"), [(False, 503), (True, 504)])
 @pytest.mark.parametrize("view", FORMS)
-def test_unanswered_form_keeps_its_input(
+def test_form_keeps_its_input_when_the_cluster_is_unavailable(
     as_admin, store, prefix, monkeypatch, view: str, was_sent: bool, status: int
 ) -> None:
-    """Between two leaders, for instance: who waits a moment need not type it again."""
+    """This happens during a leader election, for example."""
     base = store.put(prefix, b"v")
     address = reverse(view, args=["one"])
     if view.endswith("_key"):
         address += f"?key={show(prefix)}"
 
-    def no_answer(self, pick, request, seconds):
+    def fail_write(self, pick, request, seconds):
         raise CallFailed(Code.UNAVAILABLE, "no leader", "e", was_sent=was_sent, is_write=True)
 
-    monkeypatch.setattr(Client, "write", no_answer)
-    answer = as_admin.post(address, {**FORMS[view], "base": base})
-    assert answer.status_code == status
+    monkeypatch.setattr(Client, "write", fail_write)
+    response = as_admin.post(address, {**FORMS[view], "base": base})
+    assert response.status_code == status
     for name, text in FORMS[view].items():
         if name not in ("choice", "password", "again"):
-            assert f'value="{text}"' in answer.text
-    assert "no leader" in answer.text
+            assert f'value="{text}"' in response.text
+    assert "no leader" in response.text
     assert AuditRow.objects.latest("id").outcome == ("sent" if was_sent else "failed")
 
 
-def test_putting_a_new_key(as_editor, store, prefix) -> None:
+def test_new_key_is_written_and_audited(as_editor, store, prefix) -> None:
     before = store.revision()
     fields = {"key": show(prefix), "value": "one\r\ntwo\r\n"}
-    answer = as_editor.post(reverse("new_key", args=["one"]), fields, follow=True)
+    response = as_editor.post(reverse("new_key", args=["one"]), fields, follow=True)
     assert store.get(prefix).value == b"one\ntwo\n"
-    assert show(prefix) in toast(answer) and before + 1 in numbers(toast(answer))
+    assert show(prefix) in toast(response) and before + 1 in numbers(toast(response))
     row = AuditRow.objects.get()
     assert (row.account_name, row.cluster_name, row.action) == ("eddie", "one", "put key")
     assert (row.target, row.outcome) == (show(prefix), "done")
@@ -325,9 +329,9 @@ def test_new_key_can_have_any_bytes(as_editor, store, prefix) -> None:
 def test_creating_a_key_never_overwrites_one(as_editor, store, prefix) -> None:
     store.put(prefix, b"theirs")
     fields = {"key": show(prefix), "value": "mine"}
-    answer = as_editor.post(reverse("new_key", args=["one"]), fields)
-    assert answer.status_code == 409
-    assert "exists" in states(answer)
+    response = as_editor.post(reverse("new_key", args=["one"]), fields)
+    assert response.status_code == 409
+    assert "exists" in states(response)
     assert store.get(prefix).value == b"theirs"
     assert AuditRow.objects.get().outcome == "conflict"
 
@@ -341,10 +345,12 @@ def test_creating_a_key_never_overwrites_one(as_editor, store, prefix) -> None:
         ({"key": "a", "value": "v", "lease": "7f00000000000001"}, "lease"),
     ],
 )
-def test_invalid_form_is_rejected(as_editor, fields, field: str) -> None:
-    answer = as_editor.post(reverse("new_key", args=["one"]), fields)
-    assert answer.status_code == 422
-    assert errors(answer) == {field}
+def test_new_key_form_with_an_invalid_key_or_lease_is_rejected(
+    as_editor, fields, field: str
+) -> None:
+    response = as_editor.post(reverse("new_key", args=["one"]), fields)
+    assert response.status_code == 422
+    assert errors(response) == {field}
 
 
 def edit(browser: Browser, key: bytes, value: str, base: int, step: str = "put", **more: object):
@@ -359,7 +365,7 @@ def test_editing_shows_the_diff_and_then_puts(as_editor, store, prefix) -> None:
     review = edit(as_editor, prefix, "one\r\nthree\r\n", base, "review")
     assert "two" in review.text
     assert "three" in review.text
-    assert store.get(prefix).value == b"one\ntwo\n"  # nothing is written by looking
+    assert store.get(prefix).value == b"one\ntwo\n"  # the review writes nothing
     assert edit(as_editor, prefix, "one\r\nthree\r\n", base).status_code == 302
     assert store.get(prefix).value == b"one\nthree\n"
 
@@ -367,7 +373,7 @@ def test_editing_shows_the_diff_and_then_puts(as_editor, store, prefix) -> None:
 @pytest.mark.parametrize(
     "value", [b"\nleading newline", b"</textarea><script>", b"&amp; &lt;", b"\t"]
 )
-def test_unchanged_edit_changes_no_byte(as_editor, store, prefix, value) -> None:
+def test_saving_an_unchanged_value_keeps_every_byte(as_editor, store, prefix, value) -> None:
     base = store.put(prefix, value)
     form = page_of(as_editor, prefix, "edit_key").text
     area = re.search(r"<textarea[^>]*>\n(.*?)</textarea>", form, re.S)[1]
@@ -376,14 +382,14 @@ def test_unchanged_edit_changes_no_byte(as_editor, store, prefix, value) -> None
 
 
 @pytest.mark.parametrize("value", [b"\xff", b"a\x00b", b"a\r\nb"])
-def test_value_that_cannot_be_converted_back_is_not_editable(
+def test_value_that_does_not_round_trip_as_text_is_not_editable(
     as_editor, store, prefix, value
 ) -> None:
     store.put(prefix, value)
     assert "not-editable" in states(page_of(as_editor, prefix))
-    answer = page_of(as_editor, prefix, "edit_key")
-    assert answer.status_code == 409
-    assert "<textarea" not in answer.text
+    response = page_of(as_editor, prefix, "edit_key")
+    assert response.status_code == 409
+    assert "<textarea" not in response.text
 
 
 def test_edit_keeps_the_lease(as_editor, store, prefix) -> None:
@@ -407,14 +413,14 @@ def test_lease_is_detached_only_if_selected(as_editor, store, prefix) -> None:
 def test_concurrent_change_is_a_conflict_with_three_versions(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"base line\n")
     theirs = store.put(prefix, b"their line\n")
-    answer = edit(as_editor, prefix, "your line\n", base)
-    assert answer.status_code == 409
+    response = edit(as_editor, prefix, "your line\n", base)
+    assert response.status_code == 409
     assert store.get(prefix).value == b"their line\n"
-    text = plain(answer.text)
+    text = plain(response.text)
     for line in ("base line", "their line", "your line"):
         assert line in text
-    assert "changed" in states(answer)
-    assert fact(answer, "their-revision") == str(theirs)
+    assert "changed" in states(response)
+    assert fact(response, "their-revision") == str(theirs)
     row = AuditRow.objects.get()
     assert (row.outcome, row.revision_before) == ("conflict", base)
 
@@ -423,18 +429,18 @@ def test_overwriting_after_a_conflict_is_guarded_too(as_editor, store, prefix) -
     base = store.put(prefix, b"base\n")
     store.put(prefix, b"theirs\n")
     text = edit(as_editor, prefix, "yours\n", base).text
-    over = int(re.search(r'name="base" value="(\d+)"', text)[1])
+    their_revision = int(re.search(r'name="base" value="(\d+)"', text)[1])
     store.put(prefix, b"third\n")
-    assert edit(as_editor, prefix, "yours\n", over).status_code == 409
+    assert edit(as_editor, prefix, "yours\n", their_revision).status_code == 409
     assert store.get(prefix).value == b"third\n"
 
 
-def test_key_deleted_meanwhile_is_not_recreated(as_editor, store, prefix) -> None:
+def test_edit_of_a_concurrently_deleted_key_does_not_recreate_it(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"one")
     store.delete(prefix)
-    answer = edit(as_editor, prefix, "two", base)
-    assert answer.status_code == 409
-    assert "deleted" in states(answer)
+    response = edit(as_editor, prefix, "two", base)
+    assert response.status_code == 409
+    assert "deleted" in states(response)
     assert store.get(prefix) is None
 
 
@@ -443,12 +449,12 @@ def test_conflict_with_a_compacted_original_is_shown(as_editor, store, prefix) -
     base = store.put(prefix, b"base")
     store.put(prefix, b"theirs")
     store.compact(store.revision())
-    answer = edit(as_editor, prefix, "yours", base)
-    assert answer.status_code == 409
-    assert "base-compacted" in states(answer)
+    response = edit(as_editor, prefix, "yours", base)
+    assert response.status_code == 409
+    assert "base-compacted" in states(response)
 
 
-def test_deletion_requires_a_confirmation_with_the_key(as_editor, store, prefix) -> None:
+def test_key_deletion_requires_a_confirmation(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"v")
     page = page_of(as_editor, prefix, "delete_key")
     assert show(prefix) in page.text
@@ -461,12 +467,12 @@ def test_deletion_requires_a_confirmation_with_the_key(as_editor, store, prefix)
     assert AuditRow.objects.get().action == "delete key"
 
 
-def test_key_that_was_not_deleted_is_still_shown(as_editor, store, prefix) -> None:
+def test_deletion_of_a_concurrently_changed_key_is_a_conflict(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"v")
     store.put(prefix, b"changed")
-    answer = post_to(as_editor, prefix, "delete_key", {"base": base})
-    assert answer.status_code == 409
-    assert "Nothing was deleted" in answer.text
+    response = post_to(as_editor, prefix, "delete_key", {"base": base})
+    assert response.status_code == 409
+    assert "Nothing was deleted" in response.text
     assert keys_on(listed(as_editor, prefix)) == [show(prefix)]
 
 
@@ -484,11 +490,11 @@ def test_undoing_an_edit_puts_the_old_value_back(as_editor, store, prefix) -> No
     assert (found.value, found.lease) == (b"one", lease)
 
 
-def test_undoing_a_new_key_and_a_delete(as_editor, store, prefix) -> None:
+def test_undo_reverts_the_creation_and_the_deletion_of_a_key(as_editor, store, prefix) -> None:
     as_editor.post(reverse("new_key", args=["one"]), {"key": show(prefix), "value": "v"})
     undo(as_editor, page_of(as_editor, prefix).text)
     assert store.get(prefix) is None
-    as_editor.get(reverse("keys", args=["one"]))  # the toasts are read
+    as_editor.get(reverse("keys", args=["one"]))  # consumes the pending messages
     base = store.put(prefix, b"\xff binary")
     post_to(as_editor, prefix, "delete_key", {"base": base})
     undo(as_editor, listed(as_editor))
@@ -506,13 +512,13 @@ def test_undo_does_nothing_after_another_change(as_editor, store, prefix) -> Non
 
 
 def test_get_requests_never_write(as_admin, store: Store, prefix) -> None:
-    """Not a revision and not even a raft entry: asking for alarms would be one."""
+    """GET requests don't even add a Raft entry, as an Alarm request would."""
     store.put(prefix, b"v")
     urls = [reverse("overview", args=["one"]), reverse("overview_live", args=["one"])]
-    bare = ("keys", "new_key", "key_search", "import_keys", "export_keys", "build_txn")
-    urls += [reverse(name, args=["one"]) for name in bare]
-    about = ("key", "key_raw", "edit_key", "delete_key", "rename_key", "duplicate_key")
-    urls += [page_url(prefix, name) for name in about]
+    plain_views = ("keys", "new_key", "key_search", "import_keys", "export_keys", "build_txn")
+    urls += [reverse(name, args=["one"]) for name in plain_views]
+    key_views = ("key", "key_raw", "edit_key", "delete_key", "rename_key", "duplicate_key")
+    urls += [page_url(prefix, name) for name in key_views]
     ranges = ("delete_range", "rewind", "key_search")
     tail = f"?prefix={show(prefix)}&q=x&to={store.revision()}"
     urls += [reverse(name, args=["one"]) + tail for name in ranges]
@@ -522,7 +528,7 @@ def test_get_requests_never_write(as_admin, store: Store, prefix) -> None:
     assert store.raft_index() == before
 
 
-def test_viewer_has_no_access_to_writes() -> None:
+def test_reader_has_no_write_methods() -> None:
     writes = set(vars(Writer)) - set(vars(Reader)) - {"__doc__", "__module__"}
     assert {"put", "delete"} <= writes
     assert not any(hasattr(Reader, name) for name in ("put", "delete", "_guarded"))

@@ -1,4 +1,4 @@
-"""A connection whose etcd user may read only a part."""
+"""Pages of a connection whose etcd user may read only some keys."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module", params=kinds())
-def guarded(request, tmp_path_factory) -> Iterator[ServerProcess]:
-    with running_cluster(request.param, tmp_path_factory.mktemp("denied")) as [one]:
-        client = one.client()
+def auth_server(request, tmp_path_factory) -> Iterator[ServerProcess]:
+    with running_cluster(request.param, tmp_path_factory.mktemp("denied")) as [server]:
+        client = server.client()
         Store(client).put(b"/pub/a", b"v")
         enable_auth(client)
         client.close()
-        yield one
+        yield server
         clients.close()
 
 
 @pytest.fixture
-def browser(db, guarded: ServerProcess, tmp_path, settings):
+def browser(db, auth_server: ServerProcess, tmp_path, settings):
     settings.ENCRYPTION_KEY_FILE = tmp_path / "key"
     secrets._fernet.cache_clear()
     cluster = Cluster.objects.create(
         slug="g",
         name="g",
-        endpoints=guarded.client_url,
+        endpoints=auth_server.client_url,
         etcd_user="rita",
         etcd_password_encrypted=secrets.encrypt("pw"),
     )
@@ -49,49 +49,49 @@ def browser(db, guarded: ServerProcess, tmp_path, settings):
     secrets._fernet.cache_clear()
 
 
-def test_unreadable_keys_are_explained_and_others_shown(browser) -> None:
-    answer = browser.get(reverse("keys", args=["g"]), {"prefix": "/other/"})
-    assert answer.status_code == 403
-    assert "denied" in states(answer)
-    assert "PERMISSION_DENIED" in answer.text
-    assert "rita" in answer.text
+def test_key_list_explains_a_denied_prefix_and_shows_a_permitted_one(browser) -> None:
+    response = browser.get(reverse("keys", args=["g"]), {"prefix": "/other/"})
+    assert response.status_code == 403
+    assert "denied" in states(response)
+    assert "PERMISSION_DENIED" in response.text
+    assert "rita" in response.text
     assert "/pub/a" in browser.get(reverse("keys", args=["g"]), {"prefix": "/pub/"}).text
 
 
 def test_denied_put_keeps_the_input(browser) -> None:
-    answer = browser.post(reverse("new_key", args=["g"]), {"key": "/pub/b", "value": "typed"})
-    assert answer.status_code == 403
-    assert "PERMISSION_DENIED" in text_of(answer, "#failure")
-    assert "typed" in answer.text
+    response = browser.post(reverse("new_key", args=["g"]), {"key": "/pub/b", "value": "typed"})
+    assert response.status_code == 403
+    assert "PERMISSION_DENIED" in text_of(response, "#failure")
+    assert "typed" in response.text
 
 
 def test_overview_works_with_limited_permissions(browser) -> None:
-    answer = browser.get(reverse("overview", args=["g"]))
-    assert answer.status_code == 200
-    assert "m0" in answer.text
+    response = browser.get(reverse("overview", args=["g"]))
+    assert response.status_code == 200
+    assert "m0" in response.text
 
 
 def test_lost_encryption_key_is_explained(browser, settings, tmp_path) -> None:
     clients.close()
     settings.ENCRYPTION_KEY_FILE = tmp_path / "another"
     secrets._fernet.cache_clear()
-    answer = browser.get(reverse("keys", args=["g"]))
-    assert answer.status_code == 500
+    response = browser.get(reverse("keys", args=["g"]))
+    assert response.status_code == 500
     with pytest.raises(secrets.SecretLost) as lost:
         secrets.decrypt(Cluster.objects.get().etcd_password_encrypted)
-    assert str(lost.value) in text_of(answer, "#error-page")
+    assert str(lost.value) in text_of(response, "#error-page")
 
 
 def test_denied_watch_is_explained(browser) -> None:
-    answer = browser.get(reverse("watch", args=["g"]), {"prefix": "/secret/"})
-    assert answer.status_code == 403
-    assert "denied" in states(answer)
-    answer = browser.get(reverse("watch", args=["g"]), {"prefix": "/pub/"})
-    assert answer.status_code == 200
-    assert "/pub/a" in answer.text
+    response = browser.get(reverse("watch", args=["g"]), {"prefix": "/secret/"})
+    assert response.status_code == 403
+    assert "denied" in states(response)
+    response = browser.get(reverse("watch", args=["g"]), {"prefix": "/pub/"})
+    assert response.status_code == 200
+    assert "/pub/a" in response.text
 
 
-def test_watch_that_loses_its_permission_stops_with_a_reason(browser) -> None:
+def test_feed_of_a_denied_range_stops_with_a_reason(browser) -> None:
     feed = Reader(Cluster.objects.get()).feed(
         [(prefix_range(b"/secret/"), 1)], puts=True, deletes=True, kept_max=10
     )
@@ -101,17 +101,17 @@ def test_watch_that_loses_its_permission_stops_with_a_reason(browser) -> None:
     assert (part.connection.state, part.connection.why) == ("stopped", "permission denied")
 
 
-def test_only_the_denied_one_of_several_ranges_is_skipped(browser) -> None:
+def test_watch_of_several_ranges_skips_only_the_denied_range(browser) -> None:
     path = reverse("watch", args=["g"]) + "?prefix=/secret/&prefix=/pub/"
-    answer = browser.get(path)
-    assert answer.status_code == 200
-    assert "/pub/a" in answer.text
-    assert texts(answer, ".range.refused .mono") == ["/secret/…"]
+    response = browser.get(path)
+    assert response.status_code == 200
+    assert "/pub/a" in response.text
+    assert texts(response, ".range.refused .mono") == ["/secret/…"]
 
 
-def test_history_needs_no_additional_permissions(browser) -> None:
-    """Sentinels watch the whole keyspace: without that right the replay ends all the same."""
-    answer = browser.get(reverse("history", args=["g"]), {"prefix": "/pub/"})
-    assert answer.status_code == 200
-    assert "/pub/a" in answer.text
+def test_range_history_needs_read_permission_only_on_that_range(browser) -> None:
+    """The replay ends even though the sentinel watch on the whole keyspace is denied."""
+    response = browser.get(reverse("history", args=["g"]), {"prefix": "/pub/"})
+    assert response.status_code == 200
+    assert "/pub/a" in response.text
     assert browser.get(reverse("history", args=["g"])).status_code == 403

@@ -1,4 +1,5 @@
-"""Plan → review → apply → undo: names, leases, ranges and rewinds, against real servers."""
+"""Changes with a preview, against real servers: rename, lease changes, range deletion and
+rewind."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ from tests.console.support.store import Store
 
 
 @pytest.fixture(autouse=True)
-def jobs_are_done_at_once(monkeypatch) -> None:
+def synchronous_jobs(monkeypatch) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
 
 
@@ -43,44 +44,44 @@ def test_rename_is_one_transaction_and_keeps_value_and_lease(
     base = store.put(prefix + b"old", b"\xff\x00\r", lease)
     new = prefix + b"\xffnew"
     fields = {"new": show(new), "base": base, "choice": "keep"}
-    answer = as_editor.post(url("rename_key", prefix + b"old"), fields)
-    assert answer.status_code == 302
+    response = as_editor.post(url("rename_key", prefix + b"old"), fields)
+    assert response.status_code == 302
     found = store.get(new)
     assert (found.value, found.lease) == (b"\xff\x00\r", lease)
     assert store.get(prefix + b"old") is None
-    assert store.revision() == base + 1  # one revision: nobody saw both or neither
+    assert store.revision() == base + 1  # atomic: a single revision
     row = AuditRow.objects.get()
     assert (row.action, row.outcome, row.revision_after) == ("rename key", "done", base + 1)
     assert "del" in row.command
 
 
 @pytest.mark.parametrize("view", ["rename_key", "duplicate_key"])
-def test_existing_name_or_changed_source_is_a_conflict(
+def test_copy_to_an_existing_key_or_from_a_changed_source_is_a_conflict(
     as_editor, store: Store, prefix, view
 ) -> None:
     base = store.put(prefix + b"a", b"mine")
     store.put(prefix + b"b", b"theirs")
-    answer = as_editor.post(url(view, prefix + b"a"), {"new": show(prefix + b"b"), "base": base})
-    assert answer.status_code == 409
-    assert "already" in answer.text
+    response = as_editor.post(url(view, prefix + b"a"), {"new": show(prefix + b"b"), "base": base})
+    assert response.status_code == 409
+    assert "already" in response.text
     store.put(prefix + b"a", b"changed")
-    answer = as_editor.post(url(view, prefix + b"a"), {"new": show(prefix + b"c"), "base": base})
-    assert answer.status_code == 409
-    assert "the key changed" in answer.text
+    response = as_editor.post(url(view, prefix + b"a"), {"new": show(prefix + b"c"), "base": base})
+    assert response.status_code == 409
+    assert "the key changed" in response.text
     assert store.get(prefix + b"b").value == b"theirs"
     assert store.get(prefix + b"c") is None
     assert [row.outcome for row in AuditRow.objects.all()] == ["conflict", "conflict"]
 
 
-def test_duplicate_has_the_selected_lease(as_editor, store: Store, prefix) -> None:
-    held, other = store.grant_lease(3600), store.grant_lease(3600)
-    base = store.put(prefix + b"a", b"v", held)
-    for choice, wanted in (("keep", held), ("detach", 0), ("attach", other)):
+def test_duplicated_key_has_the_selected_lease(as_editor, store: Store, prefix) -> None:
+    source_lease, other = store.grant_lease(3600), store.grant_lease(3600)
+    base = store.put(prefix + b"a", b"v", source_lease)
+    for choice, expected in (("keep", source_lease), ("detach", 0), ("attach", other)):
         new = prefix + choice.encode()
         fields = {"new": show(new), "base": base, "choice": choice, "lease": f"{other:x}"}
         assert as_editor.post(url("duplicate_key", prefix + b"a"), fields).status_code == 302
-        assert store.get(new).lease == wanted
-    assert store.get(prefix + b"a").lease == held
+        assert store.get(new).lease == expected
+    assert store.get(prefix + b"a").lease == source_lease
     page = as_editor.get(url("key", prefix + b"attach")).text
     as_editor.post(html.unescape(re.search(r'action="([^"]*/key/undo[^"]*)"', page)[1]))
 
@@ -95,12 +96,14 @@ def test_duplicate_has_the_selected_lease(as_editor, store: Store, prefix) -> No
         ({"choice": "attach", "lease": "7f00000000000001"}, "lease"),
     ],
 )
-def test_invalid_copy_is_rejected(as_editor, store, prefix, fields, field) -> None:
+def test_duplicate_with_an_invalid_name_or_lease_is_rejected(
+    as_editor, store, prefix, fields, field
+) -> None:
     base = store.put(prefix, b"v")
     given_fields = {"new": show(prefix) + "x", "base": base, **fields}
-    answer = as_editor.post(url("duplicate_key", prefix), given_fields)
-    assert answer.status_code == 422
-    assert errors(answer) == {field}
+    response = as_editor.post(url("duplicate_key", prefix), given_fields)
+    assert response.status_code == 422
+    assert errors(response) == {field}
     assert store.revision() == base
 
 
@@ -108,36 +111,36 @@ def test_invalid_copy_is_rejected(as_editor, store, prefix, fields, field) -> No
 
 
 def test_edit_keeps_attaches_or_detaches_the_lease(as_editor, store, prefix) -> None:
-    one, two = store.grant_lease(3600), store.grant_lease(3600)
-    base = store.put(prefix, b"v", one)
-    for choice, wanted in (("keep", one), ("attach", two), ("keep", two), ("detach", 0)):
+    first, second = store.grant_lease(3600), store.grant_lease(3600)
+    base = store.put(prefix, b"v", first)
+    for choice, expected in (("keep", first), ("attach", second), ("keep", second), ("detach", 0)):
         fields = {"value": choice, "base": base, "step": "review", "choice": choice}
-        fields |= {"lease": f"{two:x}"}
+        fields |= {"lease": f"{second:x}"}
         review = as_editor.post(url("edit_key", prefix), fields)
         assert review.status_code == 200
         assert f'name="choice" value="{choice}"' in review.text
         assert as_editor.post(url("edit_key", prefix), fields | {"step": "put"}).status_code == 302
         found = store.get(prefix)
-        assert (found.value, found.lease) == (choice.encode(), wanted)
+        assert (found.value, found.lease) == (choice.encode(), expected)
         base = found.mod_revision
 
 
-# --- two edits at once ----------------------------------------------------------------------------
+# --- concurrent edits -----------------------------------------------------------------------------
 
 
 def test_edits_of_different_lines_are_merged(as_editor, store: Store, prefix) -> None:
     base = store.put(prefix, b"one\ntwo\nthree\nfour\n")
     theirs = store.put(prefix, b"ONE\ntwo\nthree\nfour\n")
     fields = {"value": "one\ntwo\nthree\nFOUR\n", "base": base, "step": "put"}
-    answer = as_editor.post(url("edit_key", prefix), fields)
-    assert answer.status_code == 409
-    merged = re.search(r"<textarea[^>]*>\n(ONE.*?)</textarea>", answer.text, re.S)[1]
+    response = as_editor.post(url("edit_key", prefix), fields)
+    assert response.status_code == 409
+    merged = re.search(r"<textarea[^>]*>\n(ONE.*?)</textarea>", response.text, re.S)[1]
     assert merged == "ONE\ntwo\nthree\nFOUR\n"
     review = as_editor.post(
         url("edit_key", prefix), {"value": merged, "base": theirs, "step": "review"}
     )
     assert review.status_code == 200
-    assert store.get(prefix).value == b"ONE\ntwo\nthree\nfour\n"  # not written by itself
+    assert store.get(prefix).value == b"ONE\ntwo\nthree\nfour\n"  # the merge is only proposed
     fields["value"] = "mine\ntwo\nthree\nfour\n"
     assert "put together" not in as_editor.post(url("edit_key", prefix), fields).text
 
@@ -158,7 +161,7 @@ def test_merge_with_one_changed_side_takes_that_side(base, edited) -> None:
         ("A\nb\nc\nd\n", "a\nb\nc\nD\n", "A\nb\nc\nD\n"),
         ("b\nc\nd\n", "a\nb\nc\nd\ne\n", "b\nc\nd\ne\n"),
         ("A\nb\nc\nd\n", "X\nb\nc\nd\n", None),
-        ("A\nb\nc\nd\n", "a\nB\nc\nd\n", None),  # they touch
+        ("A\nb\nc\nd\n", "a\nB\nc\nd\n", None),  # adjacent lines
         ("x\na\nb\nc\nd\n", "y\na\nb\nc\nd\n", None),
     ],
 )
@@ -173,21 +176,21 @@ def test_overlapping_edits_need_a_manual_merge(theirs, yours, merged) -> None:
 def test_range_deletion_shows_bounds_count_and_sample(as_editor, store: Store, prefix) -> None:
     for number in range(30):
         store.put(prefix + b"%02d" % number, b"v")
-    beside = prefix[:-1] + b"0"  # the first key beyond the prefix
-    store.put(beside, b"stays")
+    outside = prefix[:-1] + b"0"  # the first key beyond the prefix
+    store.put(outside, b"stays")
     before = store.revision()
     page = as_editor.get(url("delete_range"), {"prefix": show(prefix)})
     text = plain(page.text)
     assert f"under {show(prefix)}" in text
     assert "Delete 30 keys" in text
     assert "The first 20" in text
-    assert store.revision() == before  # looking deletes nothing
+    assert store.revision() == before  # the preview deletes nothing
     assert as_editor.post(url("delete_range"), hidden(page.text)).status_code == 200
-    assert store.revision() == before  # neither does a form without its verb
+    assert store.revision() == before  # neither does a POST without `step=start`
     done = as_editor.post(url("delete_range"), {**hidden(page.text), "step": "start"})
     assert "30 keys deleted" in plain(done.text)
     assert store.revision() == before + 1
-    assert store.get(beside).value == b"stays"
+    assert store.get(outside).value == b"stays"
     row = AuditRow.objects.get()
     assert (row.action, row.outcome, row.detail) == ("delete range", "done", "30 keys deleted")
     undo = html.unescape(re.search(r'href="([^"]*/keys/rewind[^"]*)"', done.text)[1])
@@ -195,7 +198,7 @@ def test_range_deletion_shows_bounds_count_and_sample(as_editor, store: Store, p
     assert "30 come back" in plain(plan.text)
     as_editor.post(url("rewind"), {**hidden(plan.text), "step": "start"})
     assert store.get(prefix + b"29").value == b"v"
-    store.delete(beside)
+    store.delete(outside)
 
 
 def test_range_deletion_shows_the_leases_of_its_sample(as_editor, store: Store, prefix) -> None:
@@ -209,19 +212,21 @@ def test_range_changed_since_the_plan_is_not_deleted(as_editor, store, prefix) -
     store.put(prefix + b"a", b"v")
     page = as_editor.get(url("delete_range"), {"prefix": show(prefix)}).text
     store.put(prefix + b"b", b"new")
-    answer = as_editor.post(url("delete_range"), {**hidden(page), "step": "start"})
-    assert answer.status_code == 409
-    assert "Nothing was deleted" in answer.text
-    assert "Delete 2 keys" in plain(answer.text)
+    response = as_editor.post(url("delete_range"), {**hidden(page), "step": "start"})
+    assert response.status_code == 409
+    assert "Nothing was deleted" in response.text
+    assert "Delete 2 keys" in plain(response.text)
     assert store.get(prefix + b"a") is not None
     assert AuditRow.objects.get().outcome == "conflict"
     store.put(prefix + b"c", b"newer")
-    fields = {**hidden(answer.text), "step": "start", "anyway": "yes"}
+    fields = {**hidden(response.text), "step": "start", "anyway": "yes"}
     assert as_editor.post(url("delete_range"), fields).status_code == 200
     assert store.get(prefix + b"c") is None
 
 
-def test_production_cluster_requires_its_name(as_editor, store, prefix, cluster: Cluster) -> None:
+def test_rewind_and_range_deletion_in_production_require_the_cluster_name(
+    as_editor, store, prefix, cluster: Cluster
+) -> None:
     cluster.environment = Cluster.Environment.PRODUCTION
     cluster.save()
     old = store.put(prefix + b"a", b"v")
@@ -238,7 +243,7 @@ def test_production_cluster_requires_its_name(as_editor, store, prefix, cluster:
     assert AuditRow.objects.count() == 2
 
 
-def test_range_can_be_given_by_its_bounds(as_editor, store, prefix) -> None:
+def test_range_to_delete_can_be_given_by_start_and_end(as_editor, store, prefix) -> None:
     for name in (b"a", b"b", b"c"):
         store.put(prefix + name, b"v")
     params = {"start": show(prefix + b"a"), "end": show(prefix + b"c")}
@@ -301,7 +306,7 @@ def test_rewind_restores_existing_leases_only_if_selected(as_editor, store, pref
     assert store.get(prefix + b"a").lease == lease
 
 
-def test_batch_with_a_conflict_is_skipped_and_reported(
+def test_rewind_skips_and_reports_a_batch_with_a_conflict(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(batches, "OPS_MAX", 2)
@@ -327,8 +332,8 @@ def test_rewind_before_the_compact_revision_is_explained(as_editor, store, prefi
     old = store.put(prefix, b"v")
     store.put(prefix, b"w")
     store.compact(store.revision())
-    answer = as_editor.get(url("rewind"), {"prefix": show(prefix), "to": old})
-    assert answer.status_code == 410
+    response = as_editor.get(url("rewind"), {"prefix": show(prefix), "to": old})
+    assert response.status_code == 410
 
 
 def test_rewind_of_too_many_keys_is_rejected(as_editor, store, prefix, monkeypatch) -> None:
@@ -336,40 +341,42 @@ def test_rewind_of_too_many_keys_is_rejected(as_editor, store, prefix, monkeypat
     for number in range(3):
         store.put(prefix + b"%d" % number, b"v")
     params = {"prefix": show(prefix), "to": store.revision()}
-    answer = as_editor.get(url("rewind"), params)
-    assert answer.status_code == 422
-    assert "longer prefix" in answer.text
+    response = as_editor.get(url("rewind"), params)
+    assert response.status_code == 422
+    assert "longer prefix" in response.text
     assert "To revision" in as_editor.get(url("rewind"), {"prefix": show(prefix)}).text
 
 
-# --- the arithmetic -------------------------------------------------------------------------------
+# --- diffs and batches, without a server ----------------------------------------------------------
 
 STORES = st.dictionaries(st.binary(min_size=1, max_size=2), st.integers(1, 3), max_size=30)
 
 
 @settings(deadline=None, derandomize=True)
 @given(STORES, STORES)
-def test_differences_match_the_states_at_both_revisions(old, now) -> None:
-    def ask(keys: KeyRange, limit: int, revision: int) -> Part:
+def test_rewind_differences_match_the_states_at_both_revisions(old, now) -> None:
+    def read_part(keys: KeyRange, limit: int, revision: int) -> Part:
         state = old if revision == 1 else now
         inside = sorted(key for key in state if key in keys)
         found = tuple(Key(key, None, 1, state[key], 1, 0) for key in inside[:3])
         return Part(found, len(inside), 9, len(inside) > 3)
 
     everything = KeyRange(FROM_NUL, FROM_NUL)
-    found = list(differences(walk(ask, everything, 1), walk(ask, everything, 2)))
-    changed = [one for one in found if one is not None]
+    found = list(differences(walk(read_part, everything, 1), walk(read_part, everything, 2)))
+    changed = [difference for difference in found if difference is not None]
     keys = sorted(old.keys() | now.keys())
     assert len(found) == len(keys)
-    assert [one.key for one in changed] == [k for k in keys if old.get(k) != now.get(k)]
-    for one in changed:
+    assert [difference.key for difference in changed] == [
+        k for k in keys if old.get(k) != now.get(k)
+    ]
+    for difference in changed:
         kinds = {(True, True): "change", (True, False): "create", (False, True): "delete"}
-        assert one.kind == kinds[one.key in old, one.key in now]
+        assert difference.kind == kinds[difference.key in old, difference.key in now]
 
 
 @settings(deadline=None, derandomize=True)
 @given(st.lists(st.sampled_from([0, 9, 90_000, 400_000, 2_000_000]), max_size=300))
-def test_batches_are_bounded_and_lose_nothing(sizes) -> None:
+def test_write_batches_respect_their_limits_and_contain_every_change(sizes) -> None:
     changes = [Change(b"%d" % n, 0, bytes(size)) for n, size in enumerate(sizes)]
     found = list(batched(changes))
     assert [change for batch in found for change in batch] == changes

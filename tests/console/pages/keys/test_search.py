@@ -1,4 +1,4 @@
-"""Search as an honest scan: everything once, one revision, bounded steps."""
+"""Key search: it scans every key once, at one revision, in bounded steps."""
 
 from __future__ import annotations
 
@@ -21,20 +21,22 @@ from tests.console.support.store import Store
 EVERYTHING = KeyRange(FROM_NUL, FROM_NUL)
 
 
-def asked(pairs: dict[bytes, bytes]):
-    def ask(keys: KeyRange, limit: int, revision: int) -> Part:
+def fake_reader(pairs: dict[bytes, bytes]):
+    def read_part(keys: KeyRange, limit: int, revision: int) -> Part:
         inside = sorted(key for key in pairs if key in keys)
         found = tuple(Key(key, pairs[key], 1, 1, 1, 0) for key in inside[:limit])
         return Part(found, len(inside), 9, len(inside) > limit)
 
-    return ask
+    return read_part
 
 
-def whole(pairs: dict[bytes, bytes], needle: Needle) -> list[bytes]:
+def search_all(pairs: dict[bytes, bytes], needle: Needle) -> list[bytes]:
     found: list[bytes] = []
     scanned, last, steps = 0, None, 0
     while True:
-        step = scan(asked(pairs), EVERYTHING, needle, last_key=last, revision=9 if last else 0)
+        step = scan(
+            fake_reader(pairs), EVERYTHING, needle, last_key=last, revision=9 if last else 0
+        )
         assert scanned + step.left == len(pairs)
         scanned += step.scanned
         found += [match.key.key for match in step.matches]
@@ -56,26 +58,28 @@ PAIRS = st.dictionaries(
 def test_search_finds_every_match_once(pairs, data, case, values) -> None:
     needle = Needle(data, case, values)
 
-    def holds(text: bytes) -> bool:
+    def matches(text: bytes) -> bool:
         return data.lower() in text.lower() if case else data in text
 
-    expected = [key for key in sorted(pairs) if holds(pairs[key] if values else key)]
-    assert whole(pairs, needle) == expected
+    expected = [key for key in sorted(pairs) if matches(pairs[key] if values else key)]
+    assert search_all(pairs, needle) == expected
 
 
-def test_steps_are_bounded_by_calls_matches_bytes_and_time(monkeypatch) -> None:
+def test_search_steps_are_bounded_by_calls_matches_bytes_and_time(monkeypatch) -> None:
     pairs = {b"%06d" % n: b"x" * 1000 for n in range(30_000)}
-    step = scan(asked(pairs), EVERYTHING, Needle(b"nothing"))
+    step = scan(fake_reader(pairs), EVERYTHING, Needle(b"nothing"))
     assert (step.scanned, step.calls) == (20_000, search.CALLS_PER_STEP)
     few = {key: pairs[key] for key in list(pairs)[:5000]}
-    assert len(scan(asked(few), EVERYTHING, Needle(b"0")).matches) == search.MATCHES_PER_STEP
-    assert scan(asked(few), EVERYTHING, Needle(b"nope"), is_out_of_time=lambda: True).calls == 1
+    assert len(scan(fake_reader(few), EVERYTHING, Needle(b"0")).matches) == search.MATCHES_PER_STEP
+    assert (
+        scan(fake_reader(few), EVERYTHING, Needle(b"nope"), is_out_of_time=lambda: True).calls == 1
+    )
     monkeypatch.setattr(search, "BYTES_PER_STEP", 150_000)
-    assert scan(asked(few), EVERYTHING, Needle(b"nope", in_values=True)).scanned == 200
-    assert whole(few, Needle(b"0")) == sorted(few)  # the bound on matches loses none
+    assert scan(fake_reader(few), EVERYTHING, Needle(b"nope", in_values=True)).scanned == 200
+    assert search_all(few, Needle(b"0")) == sorted(few)  # the limit per step loses no match
 
 
-def test_excerpt_contains_the_match() -> None:
+def test_search_excerpt_contains_the_match() -> None:
     value = b"a" * 100 + b"NEEDLE" + b"b" * 100
     found = Needle(b"needle", ignores_case=True, in_values=True).find(Key(b"k", value, 1, 1, 1, 0))
     assert found is not None
@@ -84,7 +88,7 @@ def test_excerpt_contains_the_match() -> None:
     assert found.is_cut_after
 
 
-# --- served ---------------------------------------------------------------------------------------
+# --- pages, against a real server -----------------------------------------------------------------
 
 
 @pytest.fixture
@@ -105,24 +109,24 @@ def test_search_shows_its_progress_and_continues_at_the_same_revision(
         store.put(prefix + name + b"%02d" % number, value + b"v")
     pinned = store.revision()
     url = reverse("key_search", args=["one"]) + f"?prefix={show(prefix)}&q=needle&in={where}"
-    said, found = [], []
+    progress, found = [], []
     while url:
         calls.clear()
         page = as_viewer.get(url).text
         assert len(calls) <= 2
-        said.append(re.search(r"scanned (\d+) of (\d+)", plain(page)).groups())
+        progress.append(re.search(r"scanned (\d+) of (\d+)", plain(page)).groups())
         found += re.findall(r'<th scope="row"><a class="mono" href="([^"]*)"', compact(page))
         assert f"at revision {pinned}" in plain(page)
-        store.put(prefix + b"00-late-needle", b"needle")  # another revision's business
+        store.put(prefix + b"00-late-needle", b"needle")  # newer than the pinned revision
         link = re.search(r'href="([^"]*)" rel="next"', page)
         url = html.unescape(link[1]) if link else ""
-    assert said == [("10", "25"), ("20", "25"), ("25", "25")]
+    assert progress == [("10", "25"), ("20", "25"), ("25", "25")]
     assert len(found) == 3
     assert "3 matches" in plain(page)
     assert "complete" in plain(page)
 
 
-def test_hostile_text_is_geted_for_and_shown_as_text(as_viewer, store, prefix) -> None:
+def test_search_finds_and_escapes_hostile_text(as_viewer, store, prefix) -> None:
     store.put(prefix + b"<script>\xff", b"v")
     url = reverse("key_search", args=["one"])
     page = as_viewer.get(url, {"prefix": show(prefix), "q": "<script>\\xff"}).text
@@ -150,5 +154,5 @@ def test_search_of_a_compacted_revision_is_explained(as_viewer, store, prefix) -
     store.put(prefix, b"w")
     store.compact(store.revision())
     url = reverse("key_search", args=["one"])
-    answer = as_viewer.get(url, {"prefix": show(prefix), "q": "x", "pin": old, "after": "a"})
-    assert answer.status_code == 410
+    response = as_viewer.get(url, {"prefix": show(prefix), "q": "x", "pin": old, "after": "a"})
+    assert response.status_code == 410

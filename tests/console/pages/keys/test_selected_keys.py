@@ -31,8 +31,8 @@ def plan(browser, keys: list[bytes]) -> dict[str, list[str]]:
 def test_selected_keys_are_deleted_and_others_stay(as_editor, store: Store, prefix) -> None:
     keys = [prefix + name for name in (b"a", b"c")]
     store.put_all(dict.fromkeys([*keys, prefix + b"b"], b"v"))
-    answer = as_editor.post(DELETE, plan(as_editor, keys))
-    assert "2 keys deleted" in answer.text
+    response = as_editor.post(DELETE, plan(as_editor, keys))
+    assert "2 keys deleted" in response.text
     assert [store.get(prefix + name) is None for name in (b"a", b"b", b"c")] == [True, False, True]
 
 
@@ -41,22 +41,22 @@ def test_nothing_is_deleted_if_a_selected_key_changed(as_editor, store: Store, p
     store.put_all(dict.fromkeys(keys, b"v"))
     planned = plan(as_editor, keys)
     store.put(prefix + b"b", b"newer")
-    answer = as_editor.post(DELETE, planned)
-    assert answer.status_code == 409
-    assert "Nothing was deleted" in answer.text
+    response = as_editor.post(DELETE, planned)
+    assert response.status_code == 409
+    assert "Nothing was deleted" in response.text
     assert all(store.get(key) for key in keys)
 
 
 def test_selected_keys_are_exported(as_viewer, store: Store, prefix) -> None:
     store.put_all({prefix + b"a": b"1", prefix + b"b": b"2"})
     keys = [(prefix + name).decode() for name in (b"b", b"gone")]
-    answer = as_viewer.post(reverse("export_selected", args=["one"]), {"key": keys})
-    entries = [json.loads(line) for line in answer.text.splitlines()]
+    response = as_viewer.post(reverse("export_selected", args=["one"]), {"key": keys})
+    entries = [json.loads(line) for line in response.text.splitlines()]
     assert [(entry["key"], entry["value"]) for entry in entries] == [(keys[0], "2")]
 
 
 @pytest.mark.parametrize("keys", [[], [""], [str(number) for number in range(129)]])
-def test_none_and_too_many_keys_are_refused(as_editor, keys) -> None:
+def test_deleting_no_keys_or_too_many_keys_is_rejected(as_editor, keys) -> None:
     assert as_editor.post(DELETE, {"key": keys}).status_code == 400
 
 
@@ -69,5 +69,5 @@ def test_none_and_too_many_keys_are_refused(as_editor, keys) -> None:
         ([b"a", b"b"], b""),
     ],
 )
-def test_cancel_leads_to_the_folder_of_the_keys(keys, folder) -> None:
+def test_folder_of_selected_keys_is_their_deepest_common_folder(keys, folder) -> None:
     assert folder_of(keys) == folder

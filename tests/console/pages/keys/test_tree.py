@@ -1,4 +1,4 @@
-"""The tree of folders: the arithmetic against a plain model, calls counted, pages served."""
+"""The key tree: its levels compared with a simple model, its number of requests, and its pages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.console.support.store import Store
 
 
 class Model:
-    """Keys in a list, read as a server reads them (spec/kv.md R3, R4, R9); every call counted."""
+    """An in-memory key store that serves range reads (spec/kv.md R3, R4, R9) and counts them."""
 
     def __init__(self, keys: list[bytes]) -> None:
         self.keys = sorted(set(keys))
@@ -34,7 +34,7 @@ class Model:
 
 
 def expected(keys: list[bytes], prefix: bytes, separator: bytes) -> list[tuple[bytes, int | None]]:
-    """The rows of a level, the slow way: (path, keys in it or None for a key)."""
+    """Compute a level's rows by brute force: (path, number of keys), with None for a single key."""
     rows: dict[bytes, int | None] = {}
     for key in sorted(set(keys)):
         if not key.startswith(prefix):
@@ -98,18 +98,18 @@ def test_level_of_large_folders_needs_one_call_per_folder() -> None:
     ],
     ids=["folders", "keys", "folders of one", "no separator"],
 )
-def test_pages_of_a_long_level_are_bounded_and_whole(keys: list[bytes]) -> None:
+def test_pages_of_a_long_tree_level_are_bounded_and_complete(keys: list[bytes]) -> None:
     pages = all_pages(Model(keys), b"", b"/")
     rows = rows_of(pages)
     assert rows == expected(keys, b"", b"/")
 
 
-def test_level_that_takes_too_long_can_be_continued() -> None:
+def test_tree_level_that_times_out_can_be_continued() -> None:
     model = Model([b"/f%02d/%d" % (f, n) for f in range(20) for n in range(50)])
     page = read_branch(model, b"", b"/", is_out_of_time=lambda: model.calls >= 3)
     assert page.calls == 3
     assert page.rest is not None
-    assert page.nodes[-1].count is None  # not known, not guessed
+    assert page.nodes[-1].count is None  # unknown counts are not estimated
     again = read_branch(model, b"", b"/", start=page.rest, revision=page.revision)
     assert [n.path for n in (*page.nodes, *again.nodes)] == [b"/f%02d/" % f for f in range(20)]
 
@@ -129,7 +129,7 @@ def test_folder_can_also_be_a_key() -> None:
     ]
 
 
-def test_folders_of_a_path() -> None:
+def test_path_is_split_into_its_parent_folders() -> None:
     assert folders_of(b"/app/pay/cfg", b"/") == [b"/app/", b"/app/pay/"]
     assert folders_of(b"/app/pay/", b"/") == [b"/app/", b"/app/pay/"]
     assert folders_of(b"a::b::c", b"::") == [b"a::", b"a::b::"]
@@ -138,7 +138,7 @@ def test_folders_of_a_path() -> None:
     assert base_of(b"/app/pa", b"/") == b"/app/"
 
 
-# --- served ---------------------------------------------------------------------------------------
+# --- pages, against a real server -----------------------------------------------------------------
 
 
 def rows_on(text: str) -> list[str]:
@@ -148,17 +148,17 @@ def rows_on(text: str) -> list[str]:
     ]
 
 
-def opened(browser, **params: object) -> str:
-    answer = browser.get(reverse("keys", args=["one"]), params)
-    assert answer.status_code == 200
-    return compact(answer.text)
+def get_keys_page(browser, **params: object) -> str:
+    response = browser.get(reverse("keys", args=["one"]), params)
+    assert response.status_code == 200
+    return compact(response.text)
 
 
 def test_folder_url_shows_its_parents(as_viewer, store, prefix) -> None:
     for name in (b"a/deep/x", b"a/deep/y", b"a/other", b"b"):
         store.put(prefix + name, b"v")
     stem = show(prefix)
-    text = opened(as_viewer, prefix=stem + "a/")
+    text = get_keys_page(as_viewer, prefix=stem + "a/")
     [test, mine] = folders_of(prefix, b"/")
     assert rows_on(text) == [show(test), show(mine[len(test) :]), "a/", "deep/", "other"]
     assert 'aria-expanded="true"' in text
@@ -168,7 +168,7 @@ def test_folder_url_shows_its_parents(as_viewer, store, prefix) -> None:
 
 
 @pytest.mark.parametrize("width", [20, 400], ids=["few", "many"])
-def test_every_page_of_the_tree_is_a_bounded_number_of_calls(
+def test_every_tree_page_needs_a_bounded_number_of_calls(
     as_viewer, store, prefix, calls, width
 ) -> None:
     for number in range(width):
@@ -179,9 +179,9 @@ def test_every_page_of_the_tree_is_a_bounded_number_of_calls(
     while url:
         calls.clear()
         text = as_viewer.get(url).text
-        assert len(calls) <= 64  # the listing, 51 for a level, 12 for the folders around
+        assert len(calls) <= 64  # the listing, 51 for a level, 12 for the parent folders
         assert all(call.limit or call.count_only for call in calls)
-        seen += rows_on(text)[2:]  # behind the two folders around
+        seen += rows_on(text)[2:]  # skip the two parent folders
         more = re.search(r'class="others" href="([^"]*)"[^>]*data-more', text)
         url = html.unescape(more[1]) if more else ""
     assert seen == [f"{number:04d}/" for number in range(width)]
@@ -191,26 +191,28 @@ def test_deep_path_needs_a_limited_number_of_calls(as_viewer, store, prefix, cal
     deep = prefix + b"d/" * 60
     store.put(deep + b"x", b"v")
     calls.clear()
-    text = opened(as_viewer, prefix=show(deep))
+    text = get_keys_page(as_viewer, prefix=show(deep))
     assert len(calls) <= 64
     assert "50 folders above" in text
 
 
-def test_every_key_has_a_row_without_marker_keys(as_viewer, store: Store, prefix) -> None:
-    """For all keys: folders are only a view, and viewing writes nothing."""
+def test_tree_shows_unusual_keys_without_writing_folder_markers(
+    as_viewer, store: Store, prefix
+) -> None:
+    """Folders are derived from key names, so browsing writes nothing."""
     names = [b"a\xff/b", b"a\xff/\x00", b"//", b"/", b"x:y", b"<script>/x", b"\xff"]
     for name in names:
         store.put(prefix + name, b"v")
     before = store.raft_index()
     stem = show(prefix)
     for separator in ("/", ":", ".", "none", "\\xff"):
-        text = opened(as_viewer, prefix=stem, sep=separator)
+        text = get_keys_page(as_viewer, prefix=stem, sep=separator)
         assert "<script>/x" not in text
-    text = opened(as_viewer, prefix=stem)
+    text = get_keys_page(as_viewer, prefix=stem)
     assert rows_on(text)[2:] == ["/", "<script>/", "a\\xff/", "x:y", "\\xff"]
-    assert rows_on(opened(as_viewer, prefix=stem + "a\\xff/"))[3:] == ["\\x00", "b"]
+    assert rows_on(get_keys_page(as_viewer, prefix=stem + "a\\xff/"))[3:] == ["\\x00", "b"]
     by_ff = [b"/", b"//", b"<script>/x", b"a\xff", b"x:y", b"\xff"]
-    found = rows_on(opened(as_viewer, prefix=stem, sep="\\xff"))
+    found = rows_on(get_keys_page(as_viewer, prefix=stem, sep="\\xff"))
     assert found == [show(prefix + name) for name in by_ff]
     assert store.raft_index() == before
 
@@ -218,16 +220,16 @@ def test_every_key_has_a_row_without_marker_keys(as_viewer, store: Store, prefix
 def test_list_without_a_separator_is_flat(as_viewer, store, prefix, calls) -> None:
     store.put(prefix + b"a/b/c", b"v")
     calls.clear()
-    text = opened(as_viewer, prefix=show(prefix), sep="none")
+    text = get_keys_page(as_viewer, prefix=show(prefix), sep="none")
     assert 'role="tree"' not in text
     assert len(calls) == 1
-    assert "sep=none" in text  # kept on what is clicked next
+    assert "sep=none" in text  # links keep the option
 
 
 def test_tree_does_not_read_values(as_viewer, store, prefix, calls) -> None:
     store.put(prefix + b"big/v", b"x" * 1_000_000)
     calls.clear()
-    opened(as_viewer, prefix=show(prefix))
+    get_keys_page(as_viewer, prefix=show(prefix))
     tree_calls = calls[1:]
     assert tree_calls
     assert all(call.keys_only or call.count_only for call in tree_calls)
@@ -236,11 +238,11 @@ def test_tree_does_not_read_values(as_viewer, store, prefix, calls) -> None:
 def test_tree_and_list_show_the_same_revision(as_viewer, store, prefix, calls) -> None:
     store.put(prefix + b"a/x", b"v")
     calls.clear()
-    opened(as_viewer, prefix=show(prefix))
+    get_keys_page(as_viewer, prefix=show(prefix))
     assert {call.revision for call in calls[1:]} == {store.revision()}
 
 
-def test_branch_works_with_and_without_scripts(as_viewer, store, prefix) -> None:
+def test_tree_branch_loads_with_and_without_scripts(as_viewer, store, prefix) -> None:
     store.put(prefix + b"a/x", b"v")
     params = {"prefix": show(prefix) + "a/", "level": 4}
     url = reverse("key_tree", args=["one"])
@@ -248,13 +250,13 @@ def test_branch_works_with_and_without_scripts(as_viewer, store, prefix) -> None
     assert rows_on(fragment) == ["x"]
     assert "<html" not in fragment
     assert 'aria-level="4"' in fragment
-    answer = as_viewer.get(url, params)
-    assert answer.status_code == 302
-    assert answer["Location"].startswith(reverse("keys", args=["one"]) + "?prefix=")
+    response = as_viewer.get(url, params)
+    assert response.status_code == 302
+    assert response["Location"].startswith(reverse("keys", args=["one"]) + "?prefix=")
 
 
 @pytest.mark.parametrize("params", [{"prefix": "\\"}, {"pin": "x"}, {"sep": "\\q"}, {"key": "\\"}])
-def test_invalid_branch_is_rejected(as_viewer, params) -> None:
+def test_tree_request_with_invalid_parameters_is_rejected(as_viewer, params) -> None:
     url = reverse("key_tree", args=["one"])
     assert as_viewer.get(url, params, headers={"HX-Request": "true"}).status_code == 400
 
@@ -270,13 +272,13 @@ def test_key_page_can_load_its_tree(as_viewer, store, prefix) -> None:
     assert f'Open the folder <span class="mono">{show(prefix)}a/' in text
 
 
-# --- as of a revision, and who answers ------------------------------------------------------------
+# --- display options: revision, separator and consistency -----------------------------------------
 
 
 def test_display_options_are_part_of_every_link(as_viewer, store, prefix) -> None:
     old = store.put(prefix + b"a:x", b"v")
     store.put(prefix + b"a:y", b"v")
-    text = opened(as_viewer, prefix=show(prefix), sep=":", rev=old, read="serializable")
+    text = get_keys_page(as_viewer, prefix=show(prefix), sep=":", rev=old, read="serializable")
     links = re.findall(r'href="([^"]*\?(?:key|prefix)=[^"]*)"', text)
     assert len(links) > 3
     for link in map(html.unescape, links):
@@ -294,17 +296,17 @@ def test_display_options_apply_to_every_read(as_viewer, store, prefix, calls) ->
         ("key_raw", {"key": show(prefix + b"a/x")}),
         ("key_tree", {"prefix": show(prefix)}),
     ):
-        for read, wanted in (("serializable", True), ("", False)):
+        for read, is_serializable in (("serializable", True), ("", False)):
             calls.clear()
             url = reverse(view, args=["one"])
             header = {"HX-Request": "true"} if view == "key_tree" else {}
-            answer = as_viewer.get(url, {**params, "rev": old, "read": read}, headers=header)
-            assert answer.status_code == 200
+            response = as_viewer.get(url, {**params, "rev": old, "read": read}, headers=header)
+            assert response.status_code == 200
             assert calls
-            assert all(call.serializable is wanted for call in calls), view
+            assert all(call.serializable is is_serializable for call in calls), view
             assert all(call.revision == old for call in calls), view
             if view in {"keys", "key"}:
-                assert ("serializable read</span>" in answer.text) is wanted
+                assert ("serializable read</span>" in response.text) is is_serializable
 
 
 def test_earlier_revision_is_not_editable(as_editor, store, prefix) -> None:

@@ -23,10 +23,10 @@ def line(part: str, **fields: str) -> dict[str, list[str]]:
     return {f"{part}_{name}": [value] for name, value in (base | fields).items()}
 
 
-def together(*lines: dict[str, list[str]]) -> dict[str, list[str]]:
+def merge_lines(*lines: dict[str, list[str]]) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
-    for one in lines:
-        for name, values in one.items():
+    for fields_of_line in lines:
+        for name, values in fields_of_line.items():
             found.setdefault(name, []).extend(values)
     return found
 
@@ -40,14 +40,14 @@ def test_transaction_is_built_reviewed_and_sent(as_editor, store: Store, prefix)
     key = prefix.decode()
     lease = store.grant_lease(3600)
     base = store.put(prefix + b"a", b"old", lease)
-    fields = together(
+    fields = merge_lines(
         line("if", target="mod", key=key + "a", given=str(base)),
         line("if", target="value", key=key + "a", sign="!=", given="x"),
         line("if", target="lease", key=key + "a", given=f"{lease:x}"),
         line("then", op="put", key=key + "a", value="new\r\nlines", lease="keep"),
         line("then", op="put", key=key + r"\xff", value="", lease=f"{lease:x}"),
         line("then", op="get", key=key, span="prefix"),
-        line("then"),  # a line without a key is not there
+        line("then"),  # a line without a key is ignored
         line("else", op="delete", key=key + "a"),
     )
     review = send(as_editor, fields, "review")
@@ -69,7 +69,7 @@ def test_transaction_is_built_reviewed_and_sent(as_editor, store: Store, prefix)
     assert store.get(prefix + b"a") is None
 
 
-def test_review_keeps_all_bytes_of_the_input(as_editor, prefix) -> None:
+def test_transaction_review_keeps_all_bytes_of_the_input(as_editor, prefix) -> None:
     value = "\nfirst </textarea><script>\r\n\tlast "
     fields = line("then", key=prefix.decode(), value=value)
     review = send(as_editor, fields, "review").text
@@ -91,31 +91,31 @@ def test_review_keeps_all_bytes_of_the_input(as_editor, prefix) -> None:
         (line("then", key="a", op="move"), "then_key"),
     ],
 )
-def test_invalid_row_shows_its_error(as_editor, fields, invalid: str) -> None:
-    answer = send(as_editor, fields, "start")
-    assert answer.status_code == 422
-    [row] = select(answer, ".line:has(.error)")
+def test_invalid_transaction_row_shows_its_error(as_editor, fields, invalid: str) -> None:
+    response = send(as_editor, fields, "start")
+    assert response.status_code == 422
+    [row] = select(response, ".line:has(.error)")
     assert select(row, f"[name={invalid}][aria-invalid]")
     assert AuditRow.objects.count() == 0
 
 
 def test_transaction_without_operations_is_rejected(as_editor) -> None:
-    answer = send(as_editor, {}, "start")
-    assert (answer.status_code, errors(answer)) == (422, {"txn"})
+    response = send(as_editor, {}, "start")
+    assert (response.status_code, errors(response)) == (422, {"txn"})
     assert AuditRow.objects.count() == 0
 
 
-def test_number_of_rows_is_limited() -> None:
-    fields = together(*[line("then", key=f"k{n}") for n in range(200)])
+def test_number_of_transaction_rows_is_limited() -> None:
+    fields = merge_lines(*[line("then", key=f"k{n}") for n in range(200)])
     assert len(TxnForm.from_lists(lambda name: fields.get(name, [])).then) == 128
 
 
-def test_error_of_the_server_keeps_the_input(as_editor, store, prefix) -> None:
-    fields = together(*[line("then", key=prefix.decode(), value=v) for v in "ab"])
-    answer = send(as_editor, fields, "start")
-    assert answer.status_code == 502
-    assert "duplicate key given in txn request" in answer.text
-    assert f'value="{prefix.decode()}"' in answer.text  # nothing typed is lost
+def test_transaction_form_keeps_its_input_after_a_server_error(as_editor, store, prefix) -> None:
+    fields = merge_lines(*[line("then", key=prefix.decode(), value=v) for v in "ab"])
+    response = send(as_editor, fields, "start")
+    assert response.status_code == 502
+    assert "duplicate key given in txn request" in response.text
+    assert f'value="{prefix.decode()}"' in response.text  # nothing typed is lost
     assert AuditRow.objects.get().outcome == "refused"
 
 
@@ -134,8 +134,8 @@ def test_range_deletion_in_a_transaction_requires_confirmation_in_production(
     assert "1 key deleted" in plain(send(as_editor, fields, "start", confirm="one").text)
 
 
-def test_lines_are_added_without_scripts(as_editor) -> None:
-    fields = together(line("then", key="a", value="v"), line("then", key="b"))
+def test_transaction_rows_can_be_added_without_scripts(as_editor) -> None:
+    fields = merge_lines(line("then", key="a", value="v"), line("then", key="b"))
     text = send(as_editor, fields, "add").text
     assert text.count('name="then_key"') == 3
     assert text.count('name="if_key"') == 1

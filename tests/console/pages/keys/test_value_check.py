@@ -1,4 +1,4 @@
-"""Values that were valid JSON, YAML or TOML are not broken without a warning."""
+"""The editor warns before it saves invalid JSON, YAML or TOML."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.console.support.store import Store
 
 
 @pytest.mark.parametrize(
-    ("key", "before", "after", "found"),
+    ("key", "before", "after", "expected"),
     [
         (b"/a", b'{"a": 1}', '{"a": 1,}', ("JSON", 1, 9)),
         (b"/a", b"text", '{"a": 1,}', None),
@@ -24,12 +24,16 @@ from tests.console.support.store import Store
         (b"/a.json", b"{}", "", None),
     ],
 )
-def test_problem_has_a_line_and_column(key: bytes, before: bytes | None, after: str, found) -> None:
+def test_syntax_error_in_a_value_has_a_line_and_column(
+    key: bytes, before: bytes | None, after: str, expected
+) -> None:
     problem = problem_of(key, before, after)
-    assert (problem and (problem.format, problem.line, problem.column)) == found
+    assert (problem and (problem.format, problem.line, problem.column)) == expected
 
 
-def test_broken_json_is_saved_only_on_purpose(as_editor, store: Store, prefix) -> None:
+def test_edit_that_breaks_json_shows_a_warning_before_saving(
+    as_editor, store: Store, prefix
+) -> None:
     key = prefix + b"config"
     base = store.put(key, b'{"a": 1}')
     fields = {"value": '{"a": 1,}', "base": str(base), "step": "review"}
@@ -41,12 +45,14 @@ def test_broken_json_is_saved_only_on_purpose(as_editor, store: Store, prefix) -
     assert "syntax-error" not in states(post_to(as_editor, key, "edit_key", fields))
 
 
-def test_new_key_is_checked_too(as_editor, store: Store, prefix) -> None:
+def test_new_key_with_invalid_json_is_saved_only_after_confirmation(
+    as_editor, store: Store, prefix
+) -> None:
     key = prefix + b"new.json"
     url = page_of(as_editor, key).request["PATH_INFO"].removesuffix("/key") + "/keys/new"
     fields = {"key": key.decode(), "value": "{"}
-    answer = as_editor.post(url, fields)
-    assert (answer.status_code, "Save anyway" in answer.text) == (422, True)
+    response = as_editor.post(url, fields)
+    assert (response.status_code, "Save anyway" in response.text) == (422, True)
     assert store.get(key) is None
     assert as_editor.post(url, fields | {"anyway": "yes"}).status_code == 302
     assert store.get(key).value == b"{"

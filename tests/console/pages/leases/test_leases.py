@@ -1,4 +1,4 @@
-"""Lease pages against real servers: list, grant, keep alive, revoke with its impact."""
+"""The lease pages against real servers: list, grant, keep alive and revoke."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def url(view: str, lease: int) -> str:
     return reverse(view, args=["one", f"{lease:x}"])
 
 
-def left(store: Store, lease: int) -> int:
+def remaining_ttl(store: Store, lease: int) -> int:
     request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease)
     return store.client.read(lambda s: s.lease.LeaseTimeToLive, request, CALL_SECONDS_MAX).TTL
 
@@ -44,9 +44,9 @@ def test_lease_list_shows_keys_and_is_sorted_by_expiry(as_viewer, store, prefix)
     assert store.get(prefix + b"0").lease == later
 
 
-def test_more_leases_than_a_page_are_paged(as_viewer, store, monkeypatch) -> None:
+def test_long_lease_list_is_paginated(as_viewer, store, monkeypatch) -> None:
     monkeypatch.setattr(views, "PAGE_LEASES", 2)
-    made = {f"{store.grant_lease(600):x}" for _ in range(5)}
+    granted = {f"{store.grant_lease(600):x}" for _ in range(5)}
     seen: list[str] = []
     page = reverse("leases", args=["one"])
     while page:
@@ -54,25 +54,25 @@ def test_more_leases_than_a_page_are_paged(as_viewer, store, monkeypatch) -> Non
         seen += [row.split()[0] for row in rows(text)]
         link = re.search(r'href="([^"]*)" rel="next"', text)
         page = html.unescape(link[1]) if link else ""
-    assert made <= set(seen)
+    assert granted <= set(seen)
     assert len(seen) == len(set(seen))
 
 
 def test_lease_page_escapes_its_keys(as_viewer, store, prefix) -> None:
     lease = store.grant_lease(600)
     store.put(prefix + b"<script>alert(1)</script>\xff", b"v", lease)
-    answer = as_viewer.get(url("lease", lease))
-    assert answer.status_code == 200
-    assert "<script>alert" not in answer.text
-    assert r"<script>alert(1)</script>\xff" in html.unescape(answer.text)
-    assert f"decimal {lease}" in words(answer.text)
+    response = as_viewer.get(url("lease", lease))
+    assert response.status_code == 200
+    assert "<script>alert" not in response.text
+    assert r"<script>alert(1)</script>\xff" in html.unescape(response.text)
+    assert f"decimal {lease}" in words(response.text)
 
 
 @pytest.mark.parametrize("lease", [0x7ABC, -3])
 def test_missing_lease_is_explained(as_viewer, lease) -> None:
-    answer = as_viewer.get(url("lease", lease))
-    assert answer.status_code == 404
-    assert "not-found" in states(answer)
+    response = as_viewer.get(url("lease", lease))
+    assert response.status_code == 404
+    assert "not-found" in states(response)
 
 
 @pytest.mark.parametrize("text", ["", "x", "0x1", "1" * 17, "ffffffffffffffff", "١", "1_0", "+1"])
@@ -82,29 +82,29 @@ def test_invalid_lease_id_is_rejected(text: str) -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1, -3, 2**63 - 1, -(2**63)])
-def test_lease_id_has_one_canonical_form(number: int) -> None:
-    """64-bit ids are strings on the way, hexadecimal on screen; negative ones exist (M1)."""
+def test_lease_id_round_trips_through_hexadecimal(number: int) -> None:
+    """Lease IDs are shown in hexadecimal and can be negative (spec/lease.md M1)."""
     assert views.lease_id(f"{number:x}") == number
 
 
-def test_grant(as_editor, store) -> None:
-    answer = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "700", "id": ""})
-    assert answer.status_code == 302
-    lease = int(answer["Location"].rsplit("/", 1)[1], 16)
-    assert 690 < left(store, lease) <= 700
+def test_lease_is_granted_with_the_entered_ttl_and_audited(as_editor, store) -> None:
+    response = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "700", "id": ""})
+    assert response.status_code == 302
+    lease = int(response["Location"].rsplit("/", 1)[1], 16)
+    assert 690 < remaining_ttl(store, lease) <= 700
     row = AuditRow.objects.latest("id")
     assert (row.action, row.target, row.outcome) == ("grant lease", f"{lease:x}", "done")
 
 
 @pytest.mark.also_on_etcd
 def test_granted_ttl_above_the_requested_one_is_shown(as_editor) -> None:
-    """Granted ttl above the requested one is shown (spec/lease.md G4)."""
+    """The server raises a TTL that is below its minimum (spec/lease.md G4)."""
     page = as_editor.post(reverse("grant_lease", args=["one"]), {"ttl": "1"}, follow=True)
     assert numbers(toast(page))[-2:] == [2, 1]
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "message"),
     [
         ({"ttl": "0"}, "Seconds from 1"),
         ({"ttl": "-5"}, "Seconds from 1"),
@@ -113,23 +113,23 @@ def test_granted_ttl_above_the_requested_one_is_shown(as_editor) -> None:
         ({"ttl": "60", "id": "zz"}, "hexadecimal"),
     ],
 )
-def test_invalid_ttl_is_rejected(as_editor, fields, said) -> None:
-    answer = as_editor.post(reverse("grant_lease", args=["one"]), fields)
-    assert answer.status_code == 422
-    assert said in answer.text
+def test_invalid_ttl_is_rejected(as_editor, fields, message) -> None:
+    response = as_editor.post(reverse("grant_lease", args=["one"]), fields)
+    assert response.status_code == 422
+    assert message in response.text
     assert not AuditRow.objects.filter(action="grant lease").exists()
 
 
-def test_existing_lease_id_is_reported(as_editor, store) -> None:
+def test_granting_an_existing_lease_id_is_rejected(as_editor, store) -> None:
     lease = store.grant_lease(600)
     fields = {"ttl": "60", "id": f"{lease:x}"}
-    answer = as_editor.post(reverse("grant_lease", args=["one"]), fields)
-    assert answer.status_code == 422
-    assert errors(answer) == {"id"}
+    response = as_editor.post(reverse("grant_lease", args=["one"]), fields)
+    assert response.status_code == 422
+    assert errors(response) == {"id"}
 
 
 @pytest.mark.also_on_etcd
-def test_keep_alive_once(as_editor, store) -> None:
+def test_keep_alive_renews_the_lease_and_is_audited(as_editor, store) -> None:
     lease = store.grant_lease(600)
     page = as_editor.post(url("keep_alive", lease), follow=True)
     assert f"{lease:x}" in toast(page) and 600 in numbers(toast(page))
@@ -138,7 +138,7 @@ def test_keep_alive_once(as_editor, store) -> None:
 
 @pytest.mark.also_on_etcd
 def test_expired_lease_is_not_reported_as_renewed(as_editor) -> None:
-    """spec/lease.md K3: TTL 0 and no error."""
+    """The server responds with TTL 0 and no error (spec/lease.md K3)."""
     page = as_editor.post(url("keep_alive", 0x5555), follow=True)
     assert "5555" in toast(page, "error")
     assert AuditRow.objects.latest("id").outcome == "failed"
@@ -156,24 +156,26 @@ def test_revocation_shows_the_attached_keys_before_confirmation(as_editor, store
     done = as_editor.post(url("revoke_lease", lease), fields, follow=True)
     assert f"{lease:x}" in toast(done) and 2 in numbers(toast(done))
     assert store.get(prefix + b"a") is None
-    assert left(store, lease) == -1
+    assert remaining_ttl(store, lease) == -1
     row = AuditRow.objects.latest("id")
     assert (row.action, row.outcome, numbers(row.detail)) == ("revoke lease", "done", [2])
     assert row.revision_after == store.revision()
 
 
-def test_other_keys_than_were_seen_are_not_revoked(as_editor, store, prefix) -> None:
+def test_lease_is_not_revoked_if_its_keys_changed_since_the_preview(
+    as_editor, store, prefix
+) -> None:
     lease = store.grant_lease(600)
     seen = digest_on(as_editor, lease)
     store.put(prefix, b"v", lease)
     for fields in ({"keys": seen}, {}):
-        answer = as_editor.post(url("revoke_lease", lease), fields)
-        assert answer.status_code == 409
-        assert "conflict" in states(answer)
+        response = as_editor.post(url("revoke_lease", lease), fields)
+        assert response.status_code == 409
+        assert "conflict" in states(response)
     assert store.get(prefix) is not None
     assert not AuditRow.objects.filter(action="revoke lease").exists()
 
 
 def test_revocation_of_a_missing_lease_is_explained(as_editor) -> None:
-    answer = as_editor.post(url("revoke_lease", 0x5555), {"keys": "x"})
-    assert answer.status_code == 404
+    response = as_editor.post(url("revoke_lease", 0x5555), {"keys": "x"})
+    assert response.status_code == 404

@@ -1,4 +1,4 @@
-"""Compaction with its preview, and alarms taken back (spec/kv.md §9, spec/maintenance.md §2)."""
+"""Compaction with its preview, and disarming alarms (spec/kv.md §9, spec/maintenance.md §2)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def url(cluster) -> str:
     return reverse("compact", args=[cluster.slug])
 
 
-def test_preview_shows_freed_space_and_lost_revisions(as_operator, store, prefix, url):
+def test_compaction_preview_shows_freed_space_and_lost_revisions(as_operator, store, prefix, url):
     store.compact(store.revision())
     kept, gone = prefix + b"kept", prefix + b"gone"
     for i in range(5):
@@ -39,7 +39,7 @@ def test_preview_shows_freed_space_and_lost_revisions(as_operator, store, prefix
     before = store.raft_index()
     page = as_operator.get(f"{url}?revision={revision}")
     text = plain(page.text)
-    assert fact(page, "versions") == "5"  # four of kept, the one of gone
+    assert fact(page, "versions") == "5"  # four versions of `kept`, one of `gone`
     assert (fact(page, "tombstones"), fact(page, "lost-keys")) == ("1", "1")
     assert gone.decode() in text and "2.0 KiB" in text
     assert fact(page, "kept-revisions") == "1"
@@ -72,38 +72,40 @@ def test_physical_compaction_is_requested_and_shown(as_operator, store, prefix, 
 def test_already_compacted_revision_shows_the_servers_error(
     as_operator, store, prefix, url, monkeypatch
 ):
-    """Another change between the plan and the click: shown and audited as refused."""
+    """Another client compacts between the preview and the confirmation."""
     from console.cluster_api import Reader
 
     store.put(prefix, b"1")
     revision = store.put(prefix, b"2")
     store.compact(revision)
     monkeypatch.setattr(Reader, "compacted", lambda self, keys, newest: revision - 2)
-    answer = as_operator.post(url, {"step": "start", "revision": revision})
-    assert answer.status_code == 410
+    response = as_operator.post(url, {"step": "start", "revision": revision})
+    assert response.status_code == 410
     assert AuditRow.objects.get().outcome == "refused"
     assert "required revision has been compacted" in AuditRow.objects.get().detail
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "many", "²", "9" * 30])
-def test_revision_outside_the_history_is_rejected(as_operator, store, url, text):
+def test_compaction_at_a_revision_outside_the_history_is_rejected(as_operator, store, url, text):
     newest = store.put(b"/t/window", b"x")
-    answer = as_operator.get(url, {"revision": text})
-    assert answer.status_code == 422
-    assert f"to {newest}." in answer.text
+    response = as_operator.get(url, {"revision": text})
+    assert response.status_code == 422
+    assert f"to {newest}." in response.text
     assert as_operator.post(url, {"step": "start", "revision": text}).status_code == 422
     assert as_operator.post(url, {"step": "start", "revision": ""}).status_code == 422
     assert not AuditRow.objects.exists()
 
 
-def test_production_cluster_requires_its_name(as_operator, cluster, store, prefix, url) -> None:
+def test_compaction_in_production_requires_the_cluster_name(
+    as_operator, cluster, store, prefix, url
+) -> None:
     cluster.environment = "production"
     cluster.save()
     revision = store.put(prefix, b"2")
     form = {"step": "start", "revision": revision, "confirm": "two"}
-    answer = as_operator.post(url, form)
-    assert answer.status_code == 422
-    assert "nothing was done" in answer.text
+    response = as_operator.post(url, form)
+    assert response.status_code == 422
+    assert "nothing was done" in response.text
     assert not AuditRow.objects.exists()
     assert as_operator.post(url, form | {"confirm": "one"}).status_code == 302
 
@@ -116,7 +118,7 @@ def test_nothing_to_compact_is_explained(as_operator, store, url) -> None:
     assert "Compact cluster" not in text
 
 
-def test_preview_that_runs_out_of_time_shows_its_progress(
+def test_compaction_preview_that_times_out_is_marked_as_partial(
     as_operator, store, prefix, url, monkeypatch
 ):
     from console.pages.maintenance import views_compact
@@ -136,8 +138,8 @@ def alarm(store: Store, action: int, member: int, kind: int = rpc_pb2.NOSPACE) -
 
 
 @pytest.fixture
-def raised(store):
-    """Two members' NOSPACE, and none left behind."""
+def nospace_alarms(store):
+    """Raise NOSPACE alarms for two members, and clear them after the test."""
     for member in (77, 78):
         alarm(store, rpc_pb2.AlarmRequest.ACTIVATE, member)
     yield
@@ -145,7 +147,7 @@ def raised(store):
         alarm(store, rpc_pb2.AlarmRequest.DEACTIVATE, member)
 
 
-def test_one_of_two_alarms_is_disarmed(as_operator, store, raised) -> None:
+def test_disarming_one_alarm_leaves_the_other_active(as_operator, store, nospace_alarms) -> None:
     page = as_operator.get("/c/one/maintenance").text
     assert "kind=NOSPACE&amp;member=4d" in page
     assert MEANINGS["NOSPACE"] in text_of(page, ".alarms")
@@ -161,7 +163,9 @@ def test_one_of_two_alarms_is_disarmed(as_operator, store, raised) -> None:
     assert as_operator.post(disarm, form).status_code == 400
 
 
-def test_failed_check_prevents_disarming_until_overridden(as_operator, store, raised, monkeypatch):
+def test_failed_check_prevents_disarming_until_overridden(
+    as_operator, store, nospace_alarms, monkeypatch
+):
     from console.domain.maintenance.preflight import Check
     from console.pages.maintenance import views_alarms
 
@@ -169,15 +173,15 @@ def test_failed_check_prevents_disarming_until_overridden(as_operator, store, ra
     monkeypatch.setattr(views_alarms, "space_checks", lambda health: full)
     disarm = reverse("disarm", args=["one"])
     form = {"kind": "NOSPACE", "member": "4e", "step": "start"}
-    answer = as_operator.post(disarm, form)
-    assert answer.status_code == 422
-    assert errors(answer) == {"anyway"}
+    response = as_operator.post(disarm, form)
+    assert response.status_code == 422
+    assert errors(response) == {"anyway"}
     assert len(alarm(store, rpc_pb2.AlarmRequest.GET, 0)) == 2
     assert as_operator.post(disarm, form | {"anyway": "on"}).status_code == 302
     assert "100 %" in AuditRow.objects.get().detail
 
 
-def test_corrupt_is_checked_by_hashes(as_operator, store) -> None:
+def test_corrupt_alarm_is_disarmed_after_a_hash_check(as_operator, store) -> None:
     alarm(store, rpc_pb2.AlarmRequest.ACTIVATE, 77, rpc_pb2.CORRUPT)
     try:
         disarm = reverse("disarm", args=["one"])
@@ -190,6 +194,6 @@ def test_corrupt_is_checked_by_hashes(as_operator, store) -> None:
 
 
 @pytest.mark.parametrize("member", ["", "4f", "<script>"])
-def test_page_of_an_inactive_alarm_is_not_found(as_operator, member: str) -> None:
+def test_disarming_an_inactive_alarm_is_rejected(as_operator, member: str) -> None:
     form = {"kind": "NOSPACE", "member": member}
     assert as_operator.get(reverse("disarm", args=["one"]), form).status_code == 400

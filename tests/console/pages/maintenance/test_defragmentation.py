@@ -1,4 +1,4 @@
-"""Defragmentation by point and click, against real members (spec/maintenance.md §4)."""
+"""The defragmentation pages, against real members (spec/maintenance.md §4)."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ SECONDS_MAX = 60
 
 
 @pytest.fixture(autouse=True)
-def at_once(monkeypatch) -> None:
-    """Jobs are worked off before the response; threads have tests of their own in the browser."""
+def synchronous_jobs(monkeypatch) -> None:
+    """Run jobs synchronously. The browser tests cover jobs that run in threads."""
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
     clear_sampler_cache()
 
@@ -44,14 +44,16 @@ def as_operator(operator: Account) -> Browser:
 
 
 def member_ids(store: Store) -> list[str]:
-    answer = store.client.read(
+    response = store.client.read(
         lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS_MAX
     )
-    return [f"{member.ID:x}" for member in answer.members]
+    return [f"{member.ID:x}" for member in response.members]
 
 
 @pytest.mark.also_on_etcd
-def test_sizes_of_all_members_are_shown(as_operator, store: Store) -> None:
+def test_maintenance_page_shows_the_database_sizes_of_all_members(
+    as_operator, store: Store
+) -> None:
     text = as_operator.get(reverse("maintenance", args=["one"])).text
     assert cell(text, "Member") == ["m0 leader"]
     assert cell(text, "Alarms") == ["none"]
@@ -59,14 +61,16 @@ def test_sizes_of_all_members_are_shown(as_operator, store: Store) -> None:
     assert f"member={member_ids(store)[0]}" in text
 
 
-def test_opening_the_plan_changes_nothing_and_names_the_command(as_operator, store, server) -> None:
+def test_defragmentation_plan_shows_the_command_and_changes_nothing(
+    as_operator, store, server
+) -> None:
     before = store.raft_index()
     url = reverse("defragment", args=["one"]) + f"?member={member_ids(store)[0]}"
-    answer = as_operator.get(url)
-    assert answer.status_code == 200
-    assert f"etcdctl --endpoints={server.client_url} defrag" in answer.text
-    assert "stops-cluster" in states(answer)
-    assert "autofocus>Cancel</a>" in answer.text
+    response = as_operator.get(url)
+    assert response.status_code == 200
+    assert f"etcdctl --endpoints={server.client_url} defrag" in response.text
+    assert "stops-cluster" in states(response)
+    assert "autofocus>Cancel</a>" in response.text
     assert not Job.objects.exists()
     assert store.raft_index() == before
 
@@ -77,9 +81,9 @@ def test_member_is_defragmented_and_sizes_are_shown(as_operator, store) -> None:
     [member] = member_ids(store)
     revision = store.revision()
     form = {"member": member, "step": "start"}
-    answer = as_operator.post(reverse("defragment", args=["one"]), form)
+    response = as_operator.post(reverse("defragment", args=["one"]), form)
     job = Job.objects.get()
-    assert answer.headers["Location"] == reverse("job", args=["one", job.pk])
+    assert response.headers["Location"] == reverse("job", args=["one", job.pk])
     assert (job.state, job.account_name, job.kind) == ("done", "olga", "defragment")
     [step] = job.steps
     assert step["state"] == "done"
@@ -88,42 +92,44 @@ def test_member_is_defragmented_and_sizes_are_shown(as_operator, store) -> None:
     row = AuditRow.objects.get(action="defragment member")
     assert (row.outcome, row.account_name, row.target) == ("done", "olga", "m0")
     assert row.command.endswith(" defrag")
-    text = as_operator.get(answer.headers["Location"]).text
+    text = as_operator.get(response.headers["Location"]).text
     assert cell(text, "State") == ["done"]
     assert "1 of 1 member" in plain(text)
 
 
-def test_production_cluster_requires_its_name(as_operator, cluster: Cluster, store) -> None:
+def test_defragmentation_in_production_requires_the_cluster_name(
+    as_operator, cluster: Cluster, store
+) -> None:
     cluster.environment = "production"
     cluster.save()
     form = {"member": member_ids(store)[0], "step": "start", "confirm": "two"}
     for name in ("defragment", "defragment_all"):
-        answer = as_operator.post(reverse(name, args=["one"]), form)
-        assert answer.status_code == 422
-        assert errors(answer) == {"confirm"}
+        response = as_operator.post(reverse(name, args=["one"]), form)
+        assert response.status_code == 422
+        assert errors(response) == {"confirm"}
     assert not Job.objects.exists()
-    answer = as_operator.post(reverse("defragment", args=["one"]), form | {"confirm": "one"})
-    assert answer.status_code == 302
+    response = as_operator.post(reverse("defragment", args=["one"]), form | {"confirm": "one"})
+    assert response.status_code == 302
 
 
-def test_unknown_member_is_not_found(as_operator) -> None:
+def test_defragmentation_of_an_unknown_member_is_rejected(as_operator) -> None:
     for member in ("", "77", "<script>"):
-        answer = as_operator.get(reverse("defragment", args=["one"]) + f"?member={member}")
-        assert answer.status_code == 400
+        response = as_operator.get(reverse("defragment", args=["one"]) + f"?member={member}")
+        assert response.status_code == 400
 
 
-def test_all_members_below_the_threshold_are_skipped(as_operator, store) -> None:
+def test_defragmentation_skips_members_below_the_threshold(as_operator, store) -> None:
     form = {"step": "start", "threshold": "100"}
     as_operator.post(reverse("defragment_all", args=["one"]), form)
     job = Job.objects.get()
     assert job.state == "done"
     assert [step["state"] for step in job.steps] == ["skipped"]
     assert "below 100 %" in job.steps[0]["detail"]
-    assert not AuditRow.objects.exists()  # nothing was written, so nothing is claimed
+    assert not AuditRow.objects.exists()  # skipped members are not audited
 
 
 @pytest.mark.parametrize("text", ["-1", "101", "many", "²"])
-def test_threshold_must_be_a_percentage(as_operator, text: str) -> None:
+def test_defragmentation_threshold_must_be_a_percentage(as_operator, text: str) -> None:
     form = {"step": "start", "threshold": text}
     assert as_operator.post(reverse("defragment_all", args=["one"]), form).status_code == 422
     assert not Job.objects.exists()
@@ -161,7 +167,7 @@ def test_three_members_are_defragmented_in_order_with_the_leader_last(as_operato
     client.close()
     url = reverse("defragment_all", args=["three"])
     assert fact(as_operator_of_three.get(url), "due") == "3"
-    answer = as_operator_of_three.post(url, {"step": "start", "threshold": "20"})
+    response = as_operator_of_three.post(url, {"step": "start", "threshold": "20"})
     job = Job.objects.get()
     assert (job.state, job.detail) == ("done", "")
     assert [step["state"] for step in job.steps] == ["done"] * 3
@@ -170,7 +176,7 @@ def test_three_members_are_defragmented_in_order_with_the_leader_last(as_operato
     rows = AuditRow.objects.filter(action="defragment member").order_by("id")
     assert [row.target for row in rows] == [step["member"] for step in job.steps]
     assert AuditRow.objects.get(action="move leader").outcome == "done"
-    text = as_operator_of_three.get(answer.headers["Location"]).text
+    text = as_operator_of_three.get(response.headers["Location"]).text
     assert fact(text, "steps-ended") == "3"
 
 
@@ -183,10 +189,10 @@ def test_defragmentation_of_one_member_does_not_affect_others(as_operator_of_thr
 
     def sizes() -> list[int]:
         endpoints = [server.client_endpoint for server in three]
-        asked = client.fan_out(
+        results = client.fan_out(
             endpoints, lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), 5
         )
-        return [answer.response.dbSize for answer in asked]
+        return [result.response.dbSize for result in results]
 
     before = sizes()
     page = as_operator_of_three.get(reverse("maintenance", args=["three"])).text
@@ -200,7 +206,7 @@ def test_defragmentation_of_one_member_does_not_affect_others(as_operator_of_thr
 
 
 @pytest.mark.processes
-def test_three_members_hold_the_same_data(as_operator_of_three) -> None:
+def test_hash_comparison_of_three_healthy_members_shows_equal_hashes(as_operator_of_three) -> None:
     text = as_operator_of_three.get(reverse("hashes", args=["three"])).text
     assert states(text) == ["ok"]
     hashes = texts(text, "td.mono")

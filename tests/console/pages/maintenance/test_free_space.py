@@ -33,13 +33,13 @@ def full(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ServerProce
     """A member whose database is full of old values of one key."""
     with running_cluster(
         request.param, tmp_path, flags=[f"--quota-backend-bytes={QUOTA_BYTES}"]
-    ) as [one]:
-        client = one.client()
+    ) as [server]:
+        client = server.client()
         with pytest.raises(CallFailed, match="space exceeded"):
             for number in range(PUTS_MAX):
                 Store(client).put(b"/blob", bytes([number % 256]) * VALUE_BYTES)
         client.close()
-        yield one
+        yield server
         clients.close()
 
 
@@ -51,13 +51,15 @@ def as_operator(db: None, full: ServerProcess, monkeypatch: pytest.MonkeyPatch) 
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
 
 
-def test_full_database_accepts_writes_again(as_operator: Browser, full: ServerProcess) -> None:
+def test_full_database_accepts_writes_after_the_free_space_job(
+    as_operator: Browser, full: ServerProcess
+) -> None:
     url = reverse("free_space", args=["full"])
     assert "full" in states(as_operator.get(url))
-    answer = as_operator.post(url, {"step": "start", "keep": "none"})
+    response = as_operator.post(url, {"step": "start", "keep": "none"})
     job = Job.objects.get()
     assert (job.state, [step["state"] for step in job.steps]) == ("done", ["done"] * 4), job.steps
-    page = as_operator.get(answer.headers["Location"])
+    page = as_operator.get(response.headers["Location"])
     assert states(page) == ["done"] and "MiB" in text_of(page, "#job .status-text")
     client = full.client()
     Store(client).put(b"/after", b"x" * VALUE_BYTES)

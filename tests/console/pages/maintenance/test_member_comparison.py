@@ -1,4 +1,4 @@
-"""One key from every member, side by side: what differs is marked (spec/kv.md R12, §13)."""
+"""Comparing one key across all members (spec/kv.md R12, §13)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.support.observations import health_of
 from tests.support.servers import ServerProcess, kinds
 
 
-def said(revision: int, value: bytes | None, mod: int = 5) -> MemberAnswer:
+def member_answer(revision: int, value: bytes | None, mod: int = 5) -> MemberAnswer:
     return MemberAnswer(revision, None if value is None else Key(b"k", value, 2, mod, 3, 0))
 
 
@@ -50,15 +50,15 @@ def members_in(sentence: str) -> list[str]:
     return re.findall(r"\bm\d\b", sentence)
 
 
-def test_equal_values_are_consistent() -> None:
-    one = said(9, b"v")
-    rows = compare_readings([reading("a", one, one), reading("b", one, one)])
+def test_members_with_equal_values_are_reported_as_consistent() -> None:
+    same = member_answer(9, b"v")
+    rows = compare_readings([reading("a", same, same), reading("b", same, same)])
     assert not any(row.differs or row.is_old or row.behind for row in rows)
     assert summarize(rows, 9)[0] == "ok"
 
 
 def test_different_value_at_the_same_revision_is_marked() -> None:
-    good, bad = said(9, b"v"), said(9, b"w")
+    good, bad = member_answer(9, b"v"), member_answer(9, b"w")
     rows = compare_readings(
         [reading("a", good, good), reading("b", good, bad), reading("c", good, good)]
     )
@@ -70,8 +70,8 @@ def test_different_value_at_the_same_revision_is_marked() -> None:
 
 
 def test_outdated_serializable_value_is_not_marked_as_different() -> None:
-    new, old = said(9, b"w", 9), said(7, b"v", 5)
-    at_seven = said(9, b"v", 5)
+    new, old = member_answer(9, b"w", 9), member_answer(7, b"v", 5)
+    at_seven = member_answer(9, b"v", 5)
     rows = compare_readings([reading("m1", new, new, at_seven), reading("m2", new, old, at_seven)])
     assert [(row.differs, row.is_old, row.behind) for row in rows] == [
         (False, False, 0),
@@ -81,33 +81,36 @@ def test_outdated_serializable_value_is_not_marked_as_different() -> None:
     assert (level, numbers(sentence), members_in(sentence)) == ("warn", [7, 2], ["m2"])
 
 
-def test_deletion_that_one_member_lacks_is_shown_as_outdated() -> None:
+def test_member_that_has_not_applied_a_deletion_is_shown_as_outdated() -> None:
     rows = compare_readings(
         [
-            reading("a", said(9, None), said(9, None), said(8, b"v")),
-            reading("b", said(9, None), said(8, b"v")),
+            reading("a", member_answer(9, None), member_answer(9, None), member_answer(8, b"v")),
+            reading("b", member_answer(9, None), member_answer(8, b"v")),
         ]
     )
     assert [row.is_old for row in rows] == [False, True]
 
 
-def test_member_with_a_lower_revision_and_the_same_key_is_current() -> None:
+def test_lagging_member_with_the_same_value_is_not_shown_as_outdated() -> None:
     rows = compare_readings(
-        [reading("a", said(9, b"v"), said(9, b"v")), reading("b", said(9, b"v"), said(8, b"v"))]
+        [
+            reading("a", member_answer(9, b"v"), member_answer(9, b"v")),
+            reading("b", member_answer(9, b"v"), member_answer(8, b"v")),
+        ]
     )
     assert [(row.is_old, row.behind) for row in rows] == [(False, 0), (False, 1)]
 
 
-def test_silent_and_unconfirmed_members_are_named() -> None:
-    one, gone = said(9, b"v"), MemberAnswer(failure="connection refused")
-    rows = compare_readings([reading("m1", gone, one), reading("m2", gone, gone)])
+def test_key_comparison_names_the_members_whose_reads_failed() -> None:
+    same, failed = member_answer(9, b"v"), MemberAnswer(failure="connection refused")
+    rows = compare_readings([reading("m1", failed, same), reading("m2", failed, failed)])
     level, sentence = summarize(rows, 9)
     assert level == "warn"
     assert members_in(sentence) == ["m1", "m2"]
-    assert summarize(compare_readings([reading("m2", gone, gone)]), 0)[0] == "danger"
+    assert summarize(compare_readings([reading("m2", failed, failed)]), 0)[0] == "danger"
 
 
-def test_space_is_checked_member_by_member() -> None:
+def test_space_check_rates_each_member_against_its_quota() -> None:
     def member(i: int, size: int, quota: int) -> Member:
         status = MemberStatus("3.6.0", size, size, quota, 1, 2, 50, 50, 9, False, ())
         return Member(i, f"m{i}", False, (), status)
@@ -121,24 +124,24 @@ def test_space_is_checked_member_by_member() -> None:
 
 
 def test_members_are_compared_at_their_lowest_revision() -> None:
-    asked: list[rpc_pb2.RangeRequest] = []
+    requests: list[rpc_pb2.RangeRequest] = []
 
-    class Fake:
+    class FakeClient:
         def fan_out(self, endpoints, pick, request, seconds):
-            asked.append(request)
-            header = [rpc_pb2.ResponseHeader(revision=revision) for revision in (9, 7)]
-            answers = [rpc_pb2.RangeResponse(header=one) for one in header]
+            requests.append(request)
+            headers = [rpc_pb2.ResponseHeader(revision=revision) for revision in (9, 7)]
+            answers = [rpc_pb2.RangeResponse(header=header) for header in headers]
             return [
                 EndpointResult(e, a, None, 0.0) for e, a in zip(endpoints, answers, strict=True)
             ]
 
     members = [Member(i, f"m{i}", False, (), None, reached_at=f"http://m{i}:1") for i in (1, 2)]
     silent = Member(3, "m3", False, (), None, "gone")
-    readings, at = read_on_members(
-        SimpleNamespace(_client=Fake()), [members[0], silent, members[1]], b"k"
+    readings, revision_read = read_on_members(
+        SimpleNamespace(_client=FakeClient()), [members[0], silent, members[1]], b"k"
     )
-    assert at == 7
-    assert [(r.serializable, r.revision) for r in asked] == [(False, 0), (True, 0), (True, 7)]
+    assert revision_read == 7
+    assert [(r.serializable, r.revision) for r in requests] == [(False, 0), (True, 0), (True, 7)]
     assert [r.label for r in readings] == ["m1", "m3", "m2"]
     assert readings[1].pinned.failure == "gone"
 
@@ -159,11 +162,11 @@ def olga(db, three: list[ServerProcess]) -> Browser:
 
 
 @pytest.mark.processes
-def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
+def test_key_comparison_shows_every_member_even_if_one_is_down(olga, three, prefix) -> None:
     client = three[0].client()
     store = Store(client)
     revision = store.put(prefix, b"<script>alert(1)</script>")
-    make_leader(three, three[0])  # who dies is not who leads, and nobody lags behind
+    make_leader(three, three[0])  # the killed member must not be the leader
     url = reverse("compare_key", args=["three"])
     text = olga.get(url, {"key": prefix.decode()}).text
     assert cell(text, "Read") == ["linearizable", "serializable", "at one revision"] * 3
@@ -184,7 +187,7 @@ def test_every_member_has_a_row_even_if_it_failed(olga, three, prefix) -> None:
 
 
 @pytest.mark.processes
-def test_absent_and_missing_keys_are_explained(olga, three) -> None:
+def test_key_comparison_explains_an_empty_invalid_or_nonexistent_key(olga, three) -> None:
     url = reverse("compare_key", args=["three"])
     assert "Which key?" in olga.get(url).text
     assert olga.get(url, {"key": "\\xzz"}).status_code == 400

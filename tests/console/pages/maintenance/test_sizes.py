@@ -56,7 +56,7 @@ def file(size: int, in_use: int, quota: int = 0) -> FileSizes:
     return FileSizes("m0", Sizes(size * MIB, in_use * MIB), quota * MIB)
 
 
-def test_largest_prefix_is_named_first() -> None:
+def test_size_findings_name_the_largest_prefix() -> None:
     groups = [
         (b"/blobs/", PrefixUsage(live_keys=3, live_bytes=6 * MIB)),
         (b"/a/", PrefixUsage(live_bytes=MIB)),
@@ -66,7 +66,7 @@ def test_largest_prefix_is_named_first() -> None:
     assert numbers(first.description) == [85, 3]
 
 
-def test_each_finding_has_its_action() -> None:
+def test_each_size_finding_suggests_an_action() -> None:
     assert findings([file(100, 95)], [(b"/a/", PrefixUsage(live_keys=5, live_bytes=MIB))], 9) == []
     [quota] = findings([file(90, 90, 100)], [], 0)
     assert (quota.level, quota.action) == ("danger", "compact")
@@ -85,13 +85,13 @@ def test_each_finding_has_its_action() -> None:
     assert (forgotten.action, forgotten.prefix) == ("keys", b"/a/")
 
 
-def test_most_important_finding_comes_first() -> None:
+def test_most_severe_size_finding_comes_first() -> None:
     old = PrefixUsage(live_keys=20, live_bytes=MIB, old_versions=400, old_bytes=MIB)
     found = findings([file(100, 50), file(95, 95, 100)], [(b"/a/", old)], 900)
-    assert [one.level for one in found] == ["danger", "warn", "warn", "info"]
+    assert [finding.level for finding in found] == ["danger", "warn", "warn", "info"]
 
 
-def test_bar_widths_are_proportional() -> None:
+def test_size_bar_widths_are_proportional_to_the_sizes() -> None:
     assert [(s.x, s.width) for s in bar([("live", 1), ("history", 3)], 4)] == [(0, 250), (250, 750)]
     assert [s.width for s in bar([("live", 1), ("history", 0)], 10**9)] == [2, 0]
     assert sum(s.width for s in bar([("a", 5), ("b", 9)], 4)) == 1000
@@ -101,7 +101,7 @@ def test_bar_widths_are_proportional() -> None:
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 
 
-def test_forecast_is_a_line_through_the_samples() -> None:
+def test_size_forecast_extrapolates_the_samples_linearly() -> None:
     def at(hours: float, size: int) -> tuple[datetime, int]:
         return NOON + timedelta(hours=hours), size
 
@@ -115,17 +115,18 @@ def test_forecast_is_a_line_through_the_samples() -> None:
     assert forecast([at(0, 100), at(24, 2000)], 1000).days_left == 0
 
 
-class Pages:
-    """A member's ranges: `values` by key, a limit of bytes a message, compactions on the way."""
+class FakeReader:
+    """A fake reader that serves `values` in pages, and can simulate a size limit or a
+    compaction."""
 
     def __init__(self, values: dict[bytes, bytes], limit_bytes: int = 10**9) -> None:
         self.values, self.limit_bytes = values, limit_bytes
-        self.asked: list[rpc_pb2.RangeRequest] = []
+        self.requests: list[rpc_pb2.RangeRequest] = []
         self.compacts_at = -1
 
     def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-        self.asked.append(request)
-        if len(self.asked) == self.compacts_at and request.revision:
+        self.requests.append(request)
+        if len(self.requests) == self.compacts_at and request.revision:
             raise Compacted("OUT_OF_RANGE", "revision has been compacted", "e")
         inside = [k for k in sorted(self.values) if k >= request.key]
         kvs = [
@@ -142,41 +143,46 @@ class Pages:
         )
 
 
-def walked(pages: Pages) -> tuple[list[bytes], Walk]:
-    one = Walk(pages)
-    return [key.key for page in one for key in page], one
+def walked(pages: FakeReader) -> tuple[list[bytes], Walk]:
+    key_walk = Walk(pages)
+    return [key.key for page in key_walk for key in page], key_walk
 
 
 def test_walk_returns_every_key_once_at_one_revision() -> None:
     values = {b"%05d" % i: b"x" * 50 for i in range(2500)}
-    pages = Pages(values)
-    keys, one = walked(pages)
+    pages = FakeReader(values)
+    keys, key_walk = walked(pages)
     assert keys == sorted(values)
-    assert (one.total, one.seen, one.revision, one.restarts) == (2500, 2500, 9, 0)
-    assert {request.revision for request in pages.asked[1:]} == {9}
-    assert max(request.limit for request in pages.asked) == walk.PAGE_KEYS_MAX
-    assert walked(Pages({}))[0] == []
+    assert (key_walk.total, key_walk.seen, key_walk.revision, key_walk.restarts) == (
+        2500,
+        2500,
+        9,
+        0,
+    )
+    assert {request.revision for request in pages.requests[1:]} == {9}
+    assert max(request.limit for request in pages.requests) == walk.PAGE_KEYS_MAX
+    assert walked(FakeReader({}))[0] == []
 
 
-def test_pages_shrink_until_they_fit_and_a_giant_is_counted_without_its_value() -> None:
+def test_walk_shrinks_pages_to_fit_and_reads_an_oversized_key_without_its_value() -> None:
     values = {b"%03d" % i: b"x" * 100 for i in range(50)} | {b"025!": b"x" * 9000}
-    keys, _ = walked(Pages(values, limit_bytes=1000))
+    keys, _ = walked(FakeReader(values, limit_bytes=1000))
     assert keys == sorted(values)
 
 
 def test_walk_continues_after_a_compaction_and_reports_it() -> None:
-    pages = Pages({b"%05d" % i: b"x" for i in range(2500)})
+    pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     pages.compacts_at = 2
-    keys, one = walked(pages)
+    keys, key_walk = walked(pages)
     assert len(keys) == 2500
-    assert one.restarts == 1
+    assert key_walk.restarts == 1
 
 
 def status(size: int = 100) -> MemberStatus:
     return MemberStatus("3.6.0", size, size // 2, 1000, 1, 2, 50, 50, 9, False, ())
 
 
-def dependencies(events: list[Event], pages: Pages, **more) -> Dependencies:
+def dependencies(events: list[Event], pages: FakeReader, **more) -> Dependencies:
     healthy = health_of([Member(1, "m1", False, (), status(), reached_at="http://m1:1")])
 
     def replay(start: int, until: int):
@@ -209,7 +215,7 @@ EVENTS = history([(b"/a/x", b"1"), (b"/a/x", b"22"), (b"/b/y", b"1"), (b"/b/y", 
 
 
 def test_size_scan_stores_its_sums(cluster, olga) -> None:
-    pages = Pages({b"/a/x": b"22", b"plain": b"1"})
+    pages = FakeReader({b"/a/x": b"22", b"plain": b"1"})
     job = scan(cluster, olga, dependencies(EVENTS, pages))
     assert job.state == "done"
     assert [step["state"] for step in job.steps] == ["done"] * 4
@@ -225,11 +231,11 @@ def test_size_scan_stores_its_sums(cluster, olga) -> None:
 
 def test_stopped_size_scan_shows_its_partial_result(cluster, olga, monkeypatch) -> None:
     monkeypatch.setattr(jobs, "PROGRESS_SECONDS", 0.0)
-    pages = Pages({b"%05d" % i: b"x" for i in range(2500)})
+    pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     real = pages._range
 
     def stopping(request):
-        if len(pages.asked) == 2:
+        if len(pages.requests) == 2:
             Job.objects.update(abort_asked=True)
         return real(request)
 
@@ -245,7 +251,7 @@ def test_unreachable_cluster_ends_the_size_scan_with_its_error(cluster, olga) ->
     def gone(start: int, until: int):
         raise ClusterError("UNAVAILABLE", "connection refused", "e")
 
-    job = scan(cluster, olga, dependencies(EVENTS, Pages({b"a": b"1"}), replay=gone))
+    job = scan(cluster, olga, dependencies(EVENTS, FakeReader({b"a": b"1"}), replay=gone))
     assert (job.state, job.steps[2]["state"]) == ("stopped", "failed")
     assert job.steps[2]["detail"] == "UNAVAILABLE: connection refused"
     assert usage_by_prefix(job, 0)[b""].live_keys == 1
@@ -255,29 +261,29 @@ def test_stalled_replay_ends_the_size_scan(cluster, olga) -> None:
     def silent(start: int, until: int):
         return [], lambda: History((), start, 0, start - 1, until, 0, False)
 
-    job = scan(cluster, olga, dependencies([], Pages({}), replay=silent))
+    job = scan(cluster, olga, dependencies([], FakeReader({}), replay=silent))
     assert job.state == "done"
     assert numbers(job.steps[2]["detail"]) == [1, 9]
 
 
-def test_size_scan_continues_after_the_last_block(cluster, olga) -> None:
-    asked = []
+def test_size_scan_replays_the_history_in_consecutive_blocks(cluster, olga) -> None:
+    requests = []
 
     def blocks(start: int, until: int):
-        asked.append(start)
+        requests.append(start)
         read_to = min(start + 2, until)
         events = [event for event in EVENTS if start <= event.revision <= read_to]
         return events, lambda: History((), start, 0, read_to, until, 0, read_to == until)
 
-    job = scan(cluster, olga, dependencies([], Pages({}), replay=blocks))
-    assert asked == [2, 5, 8]
+    job = scan(cluster, olga, dependencies([], FakeReader({}), replay=blocks))
+    assert requests == [2, 5, 8]
     assert usage_by_prefix(job, 0)[b""].writes == len(EVENTS)
     assert job.result["read_to"] == 9
 
 
 def test_limits_of_a_size_scan_are_enforced_and_shown(cluster, olga, monkeypatch) -> None:
     monkeypatch.setattr(sizes_job, "KEYS_MAX", 100)
-    pages = Pages({b"%05d" % i: b"x" for i in range(2500)})
+    pages = FakeReader({b"%05d" % i: b"x" for i in range(2500)})
     job = scan(cluster, olga, dependencies(EVENTS, pages))
     assert numbers(job.steps[1]["detail"]) == [100, 2500]
 
@@ -292,7 +298,7 @@ def test_restarted_console_marks_a_size_scan_as_interrupted(cluster, olga) -> No
     assert [s["state"] for s in job.steps] == ["not run", "interrupted", "not run", "not run"]
 
 
-def test_size_scan_runs_next_to_a_defragmentation(cluster, olga) -> None:
+def test_size_scan_can_run_during_a_defragmentation(cluster, olga) -> None:
     jobs.create_for(cluster, olga, Job.Kind.ROLLING, [])
     jobs.create_for(cluster, olga, Job.Kind.SIZES, stages())
     with pytest.raises(jobs.Busy):
@@ -301,21 +307,21 @@ def test_size_scan_runs_next_to_a_defragmentation(cluster, olga) -> None:
         jobs.create_for(cluster, olga, Job.Kind.DEFRAGMENT, [])
 
 
-def test_old_scans_lose_their_rows(cluster, olga) -> None:
-    made = [
-        scan(cluster, olga, dependencies(EVENTS, Pages({})))
+def test_results_of_old_size_scans_are_deleted(cluster, olga) -> None:
+    scans = [
+        scan(cluster, olga, dependencies(EVENTS, FakeReader({})))
         for _ in range(sizes_job.SCANS_KEPT + 2)
     ]
     kept = set(PrefixSize.objects.values_list("job_id", flat=True))
-    assert kept == {job.pk for job in made[2:]}
+    assert kept == {job.pk for job in scans[2:]}
 
 
 @pytest.mark.also_on_etcd
-def test_size_scan_works_from_the_button_to_the_result(
+def test_size_scan_of_a_real_cluster_reports_usage_by_prefix(
     cluster, olga, store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
-    store.compact(store.put(prefix + b"before", b"x"))  # never twice at one revision
+    store.compact(store.put(prefix + b"before", b"x"))  # a new revision to compact at
     lease = store.grant_lease(600)
     for i in range(6):
         store.put(prefix + b"hot/key", b"%d" % i * 1000)
@@ -323,9 +329,9 @@ def test_size_scan_works_from_the_button_to_the_result(
     store.put(prefix + b"gone/key", b"x" * 2000)
     store.delete(prefix + b"gone/key")
     browser = browser_of(olga)
-    answer = browser.post(reverse("sizes", args=["one"]))
+    response = browser.post(reverse("sizes", args=["one"]))
     job = Job.objects.get()
-    assert answer.headers["Location"] == reverse("job", args=["one", job.pk])
+    assert response.headers["Location"] == reverse("job", args=["one", job.pk])
     assert (job.state, job.detail) == ("done", "")
     assert AuditRow.objects.get().action == "scan sizes"
     sums = usage_by_prefix(job, 3)
@@ -342,25 +348,25 @@ def test_size_scan_works_from_the_button_to_the_result(
 
 
 @pytest.mark.also_on_etcd
-def test_walk_works_on_a_real_member(cluster, store, prefix) -> None:
+def test_walk_returns_all_keys_of_a_real_member(cluster, store, prefix) -> None:
     names = [prefix + b"%03d" % i for i in range(250)]
     for name in names:
         store.put(name, b"x" * 10)
-    one = Walk(Reader(cluster))
-    found = [key for page in one for key in page if key.key.startswith(prefix)]
+    key_walk = Walk(Reader(cluster))
+    found = [key for page in key_walk for key in page if key.key.startswith(prefix)]
     assert [key.key for key in found] == names
-    assert one.total == one.seen
+    assert key_walk.total == key_walk.seen
     assert all(key.size_bytes == 10 for key in found)
 
 
-def test_page_shows_a_forecast_from_earlier_scans(cluster, olga) -> None:
-    first = scan(cluster, olga, dependencies(EVENTS, Pages({})))
+def test_sizes_page_shows_a_forecast_from_earlier_scans(cluster, olga) -> None:
+    first = scan(cluster, olga, dependencies(EVENTS, FakeReader({})))
     url = reverse("sizes", args=["one"])
     assert "no-forecast" in states(browser_of(olga).get(url))
     first.started_at -= timedelta(days=2)
     first.result["members"][0]["in_use"] = 30
     first.save()
-    scan(cluster, olga, dependencies(EVENTS, Pages({})))  # 50 in use of 1000
+    scan(cluster, olga, dependencies(EVENTS, FakeReader({})))  # 50 in use of 1000
     page = browser_of(olga).get(url)
     assert fact(page, "daily-growth") in ("9 B", "10 B")
     assert 90 <= counts(page)["days-left"] <= 110
@@ -379,7 +385,7 @@ def sample(cluster, at, revision: int, in_use: int, member: str = "1") -> None:
     )
 
 
-def test_samples_give_growth_and_the_revision_to_keep(cluster) -> None:
+def test_samples_provide_database_growth_and_compaction_suggestions(cluster) -> None:
     assert revisions_before(cluster) == []
     assert sizes_in_use(cluster) == []
     for hours_ago, revision, in_use in ((30, 100, 10), (25, 200, 20), (2, 900, 40), (0.5, 950, 70)):

@@ -21,7 +21,7 @@ PAGE = reverse("clients", args=["one"])
 KEYS = reverse("busiest_keys", args=["one"])
 
 
-def test_clients_and_their_watches_are_listed_and_ended(
+def test_clients_and_watches_are_listed_and_a_watch_can_be_cancelled(
     as_admin, server: ServerProcess, store: Store, prefix
 ) -> None:
     page = as_admin.get(PAGE).text
@@ -58,10 +58,10 @@ def test_busiest_keys_are_counted(as_admin, server: ServerProcess, store: Store,
     reader = threading.Thread(target=read)
     reader.start()
     try:
-        answer = as_admin.get(KEYS, {"count": ""})
+        response = as_admin.get(KEYS, {"count": ""})
     finally:
         is_over.set()
         reader.join()
     is_counted = "kvserver" in server.command
-    assert ("unsupported" in states(answer)) is not is_counted
-    assert (f"{prefix.decode()}busy</a>" in answer.text) is is_counted
+    assert ("unsupported" in states(response)) is not is_counted
+    assert (f"{prefix.decode()}busy</a>" in response.text) is is_counted

@@ -1,4 +1,4 @@
-"""Members by point and click, on clusters of three (spec/cluster.md §3)."""
+"""The member pages, on clusters of three members (spec/cluster.md §3)."""
 
 from __future__ import annotations
 
@@ -51,8 +51,10 @@ def three(kind: str, base: Path) -> Iterator[list[ServerProcess]]:
 
 @pytest.fixture(scope="module")
 def settled(three: list[ServerProcess]) -> None:
-    """Links between members count as healthy some seconds after they came up: before that every
-    change is refused (spec/cluster.md §3.6)."""
+    """Wait until the cluster accepts membership changes.
+
+    Peer connections count as healthy only a few seconds after they open (spec/cluster.md §3.6).
+    """
     client = three[0].client()
     urls = [f"http://127.0.0.1:{free_ports(1)[0]}"]
 
@@ -72,7 +74,7 @@ def settled(three: list[ServerProcess]) -> None:
 
 
 @pytest.fixture(autouse=True)
-def fresh_looks() -> None:
+def empty_sampler_cache() -> None:
     clear_sampler_cache()
 
 
@@ -93,12 +95,12 @@ def page(name: str, /, **query: str) -> str:
 
 
 def ids(three: list[ServerProcess]) -> dict[str, str]:
-    """Hexadecimal ids by name; of a member without a name, by its first peer URL."""
+    """Return the hexadecimal member IDs by name, or by first peer URL for unnamed members."""
     client = three[0].client()
     request = rpc_pb2.MemberListRequest()
-    answer = client.read(lambda s: s.cluster.MemberList, request, SECONDS_MAX)
+    response = client.read(lambda s: s.cluster.MemberList, request, SECONDS_MAX)
     client.close()
-    return {m.name or m.peerURLs[0]: f"{m.ID:x}" for m in answer.members}
+    return {m.name or m.peerURLs[0]: f"{m.ID:x}" for m in response.members}
 
 
 def leader_name(three: list[ServerProcess]) -> str:
@@ -106,21 +108,24 @@ def leader_name(three: list[ServerProcess]) -> str:
 
 
 def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[str, str]):
-    """The page's form, sent until the cluster takes it: a link between members that broke off for
-    a moment counts as unhealthy for some seconds (spec/cluster.md §3.6)."""
-    answers: list = []
+    """Submit the page's form until the cluster accepts it.
 
-    def is_taken() -> bool:
+    After a short interruption, a peer connection counts as unhealthy for a few seconds
+    (spec/cluster.md §3.6).
+    """
+    responses: list = []
+
+    def is_accepted() -> bool:
         clear_sampler_cache()
         form = browser.get(page).text
         hidden = dict(re.findall(r'name="(\w+)" value="([^"]*)"', form))
-        answers.append(browser.post(address, {**hidden, **fields}))
-        if answers[-1].status_code != 302:
-            assert "unhealthy cluster" in answers[-1].text, plain(answers[-1].text)
-        return answers[-1].status_code == 302
+        responses.append(browser.post(address, {**hidden, **fields}))
+        if responses[-1].status_code != 302:
+            assert "unhealthy cluster" in responses[-1].text, plain(responses[-1].text)
+        return responses[-1].status_code == 302
 
-    wait_until(is_taken, SECONDS_MAX, f"{address} is taken")
-    return answers[-1]
+    wait_until(is_accepted, SECONDS_MAX, f"{address} is taken")
+    return responses[-1]
 
 
 def audit() -> list[tuple[str, str]]:
@@ -147,15 +152,15 @@ def test_viewer_can_see_members_but_not_change_them(cluster, three) -> None:
     assert viewer.get(page("add_member")).status_code == 403
 
 
-def test_leadership_moves_and_moves_back(as_operator, three) -> None:
+def test_leadership_is_transferred_and_a_repeated_transfer_is_rejected(as_operator, three) -> None:
     before = leader_name(three)
     target = next(name for name in ids(three) if name != before)
     url = page("move_leader", member=ids(three)[target])
     shown = as_operator.get(url)
     assert target in text_of(shown, "h1") and not unmet(shown)
     assert f"move-leader {ids(three)[target]}" in shown.text
-    answer = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
-    assert answer.headers["Location"] == page("members")
+    response = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
+    assert response.headers["Location"] == page("members")
     wait_until(lambda: leader_name(three) == target, SECONDS_MAX, "the new leader")
     assert audit() == [("move leader", "done")]
     clear_sampler_cache()
@@ -167,47 +172,46 @@ def test_leadership_moves_and_moves_back(as_operator, three) -> None:
 def test_member_is_added_started_promoted_and_removed(
     as_operator, three, kind: str, base: Path
 ) -> None:
-    """The whole life of a fourth member, and every page on the way."""
     peer = f"http://127.0.0.1:{free_port()}"
-    asked = as_operator.get(page("add_member", name="m9", peer_urls=peer))
-    assert "m9" in text_of(asked, ".confirm h2") and not unmet(asked)
-    assert f"member add m9 --peer-urls={peer} --learner" in asked.text
-    answer = as_operator.post(page("add_member"), {"name": "m9", "peer_urls": peer})
-    assert answer.status_code == 302, plain(answer.text)
-    number = ids(three)[peer]
-    start = as_operator.get(answer.headers["Location"]).text
+    preview = as_operator.get(page("add_member", name="m9", peer_urls=peer))
+    assert "m9" in text_of(preview, ".confirm h2") and not unmet(preview)
+    assert f"member add m9 --peer-urls={peer} --learner" in preview.text
+    response = as_operator.post(page("add_member"), {"name": "m9", "peer_urls": peer})
+    assert response.status_code == 302, plain(response.text)
+    member_id = ids(three)[peer]
+    start = as_operator.get(response.headers["Location"]).text
     cluster_flag = re.search(r"--initial-cluster=(\S+)", start)
     assert cluster_flag and f"m9={peer}" in cluster_flag[1]
     # Not started: nothing else may be added, and it cannot be promoted.
     second = as_operator.post(page("add_member"), {"peer_urls": "http://127.0.0.1:1"})
     assert (second.status_code, unmet(second)) == (422, ["all-started"])
-    early = as_operator.post(page("promote_member"), {"member": number})
+    early = as_operator.post(page("promote_member"), {"member": member_id})
     assert early.status_code == 422
     fourth = join(kind, base / "m9", peer, cluster_flag[1])
     try:
 
         def may_be_promoted() -> bool:
             clear_sampler_cache()
-            shown = as_operator.get(page("promote_member", member=number))
+            shown = as_operator.get(page("promote_member", member=member_id))
             return shown.status_code == 200 and not unmet(shown)
 
         wait_until(may_be_promoted, SECONDS_MAX, "the learner has caught up")
-        assert as_operator.post(page("promote_member"), {"member": number}).status_code == 302
+        assert as_operator.post(page("promote_member"), {"member": member_id}).status_code == 302
         clear_sampler_cache()
         assert counts(as_operator.get(page("members"))) == {"voters": 4, "voters-up": 4}
         moved = f"http://127.0.0.1:{free_ports(1)[0]}"
         changed = as_operator.post(
-            page("update_member"), {"member": number, "peer_urls": f"{peer}\n{moved}"}
+            page("update_member"), {"member": member_id, "peer_urls": f"{peer}\n{moved}"}
         )
         assert changed.status_code == 302
         clear_sampler_cache()
-        without = as_operator.post(page("remove_member"), {"member": number})
+        without = as_operator.post(page("remove_member"), {"member": member_id})
         assert (without.status_code, errors(without)) == (422, {"reason"})
         gone = as_operator.post(
-            page("remove_member"), {"member": number, "reason": "the test is over"}
+            page("remove_member"), {"member": member_id, "reason": "the test is over"}
         )
         assert gone.status_code == 302
-        assert number not in ids(three).values()
+        assert member_id not in ids(three).values()
     finally:
         fourth.terminate()
     assert audit() == [
@@ -220,54 +224,55 @@ def test_member_is_added_started_promoted_and_removed(
 
 
 @pytest.mark.usefixtures("settled")
-def test_error_of_the_server_is_shown_as_a_refusal(as_operator, three, monkeypatch) -> None:
-    """Another change was faster: the server's state differs from what the console checked."""
+def test_membership_change_rejected_by_the_server_shows_its_error(
+    as_operator, three, monkeypatch
+) -> None:
+    """The server's state has changed since the console's checks passed."""
     from console.domain.cluster import membership_plan as plan
 
     monkeypatch.setattr(plan, "IN_SYNC_PERCENT", 0)
     peer = f"http://127.0.0.1:{free_ports(1)[0]}"
     as_operator.post(page("add_member"), {"peer_urls": peer})
-    number = ids(three)[peer]
+    member_id = ids(three)[peer]
     try:
         monkeypatch.setattr(
             "console.pages.members.views_change.plan_promote",
             lambda health, row: plan.Plan(plan.Quorum(3, 3), plan.Quorum(4, 3), ()),
         )
         clear_sampler_cache()
-        answer = as_operator.post(page("promote_member"), {"member": number})
-        assert answer.status_code == 422
-        assert "FAILED_PRECONDITION" in text_of(answer, "#checks-error")
-        assert "in sync with leader" in answer.text
+        response = as_operator.post(page("promote_member"), {"member": member_id})
+        assert response.status_code == 422
+        assert "FAILED_PRECONDITION" in text_of(response, "#checks-error")
+        assert "in sync with leader" in response.text
         assert audit()[-1] == ("promote member", "refused")
     finally:
         clear_sampler_cache()
-        as_operator.post(page("remove_member"), {"member": number, "reason": "test"})
-    assert number not in ids(three).values()
+        as_operator.post(page("remove_member"), {"member": member_id, "reason": "test"})
+    assert member_id not in ids(three).values()
 
 
-def test_change_with_unknown_outcome_is_explained_on_its_plan(
+def test_membership_change_with_an_unknown_outcome_is_explained(
     as_operator, three, monkeypatch
 ) -> None:
-    """The leader died with it: the outcome is unknown, and the page doesn't suggest to repeat
-    it."""
+    """The request times out, so the change may or may not have been applied."""
 
-    def no_answer(*_: object) -> None:
+    def time_out(*_: object) -> None:
         raise OutcomeUnknown("UNAVAILABLE", "etcdserver: request timed out", "h:1")
 
-    monkeypatch.setattr("console.pages.members.views_change.membership.remove", no_answer)
+    monkeypatch.setattr("console.pages.members.views_change.membership.remove", time_out)
     follower = next(n for name, n in ids(three).items() if name != leader_name(three))
-    answer = as_operator.post(page("remove_member"), {"member": follower, "reason": "it is old"})
-    assert answer.status_code == 504
-    assert "UNAVAILABLE" in text_of(answer, "#checks-error")
-    assert "it is old" in answer.text, "what was typed is kept"
+    response = as_operator.post(page("remove_member"), {"member": follower, "reason": "it is old"})
+    assert response.status_code == 504
+    assert "UNAVAILABLE" in text_of(response, "#checks-error")
+    assert "it is old" in response.text, "what was typed is kept"
     assert audit()[-1] == ("remove member", "sent")
     assert follower in ids(three).values()
 
 
-def test_invalid_input_is_reported(as_operator, three) -> None:
+def test_invalid_peer_urls_and_member_ids_are_rejected(as_operator, three) -> None:
     for peer_urls in ("", "nonsense", "http://h"):
-        answer = as_operator.post(page("add_member"), {"peer_urls": peer_urls})
-        assert answer.status_code == 422, peer_urls
+        response = as_operator.post(page("add_member"), {"peer_urls": peer_urls})
+        assert response.status_code == 422, peer_urls
     assert as_operator.get(page("remove_member", member="zz")).status_code == 404
     assert as_operator.get(page("remove_member", member="1234")).status_code == 404
     taken = as_operator.get(page("add_member", peer_urls=three[0].peer_url))
@@ -275,26 +280,28 @@ def test_invalid_input_is_reported(as_operator, three) -> None:
     assert audit() == []
 
 
-def test_production_cluster_requires_its_name(as_operator, cluster, three) -> None:
+def test_member_removal_in_production_requires_the_cluster_name(
+    as_operator, cluster, three
+) -> None:
     cluster.environment = Cluster.Environment.PRODUCTION
     cluster.save()
-    number = next(iter(ids(three).values()))
-    fields = {"member": number, "reason": "why not", "confirm": "four"}
-    answer = as_operator.post(page("remove_member"), fields)
-    assert answer.status_code == 422 and "confirm" in errors(answer)
+    member_id = next(iter(ids(three).values()))
+    fields = {"member": member_id, "reason": "why not", "confirm": "four"}
+    response = as_operator.post(page("remove_member"), fields)
+    assert response.status_code == 422 and "confirm" in errors(response)
     assert len(ids(three)) == 3
 
 
 def test_read_only_connection_cannot_change_members(as_operator, cluster, three) -> None:
     cluster.is_read_only = True
     cluster.save()
-    number = next(iter(ids(three).values()))
-    answer = as_operator.post(page("remove_member"), {"member": number, "reason": "x"})
-    assert answer.status_code == 403
+    member_id = next(iter(ids(three).values()))
+    response = as_operator.post(page("remove_member"), {"member": member_id, "reason": "x"})
+    assert response.status_code == 403
     assert "remove…" not in as_operator.get(page("members")).text
 
 
-def test_next_page_is_always_a_page_of_the_console(as_operator, three) -> None:
+def test_member_pages_ignore_an_external_next_url(as_operator, three) -> None:
     shown = as_operator.get(
         page("add_member", next="https://evil.example/", peer_urls="http://h:1")
     )
@@ -304,34 +311,34 @@ def test_next_page_is_always_a_page_of_the_console(as_operator, three) -> None:
 
 @pytest.mark.usefixtures("settled")
 def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, base: Path) -> None:
-    """The assistant, followed by its links."""
+    """Follows the links of the replacement assistant."""
     leader = leader_name(three)
-    victim = next(s for s in three if s.name != leader)
-    number = ids(three)[victim.name]
-    victim.kill()
+    failed = next(s for s in three if s.name != leader)
+    member_id = ids(three)[failed.name]
+    failed.kill()
     peer = f"http://127.0.0.1:{free_port()}"
-    asked = page("replace_member", member=number, name="m8", peer_urls=peer)
+    assistant_url = page("replace_member", member=member_id, name="m8", peer_urls=peer)
 
     def link(step: str) -> str:
-        [found] = select(as_operator.get(asked), f"#step-{step}")
+        [found] = select(as_operator.get(assistant_url), f"#step-{step}")
         return found["href"]
 
     def follow(step: str, **fields: str) -> None:
         target = link(step)
-        answer = post_until_accepted(as_operator, target.partition("?")[0], target, fields)
-        assert "/members/replace?" in answer.headers["Location"]
+        response = post_until_accepted(as_operator, target.partition("?")[0], target, fields)
+        assert "/members/replace?" in response.headers["Location"]
 
     follow("remove", reason="it is dead")
     follow("add")
     clear_sampler_cache()
-    flag = re.search(r"--initial-cluster=(\S+)", as_operator.get(asked).text)
+    flag = re.search(r"--initial-cluster=(\S+)", as_operator.get(assistant_url).text)
     assert flag
-    eighth = join(kind, base / "m8", peer, flag[1])
-    three.append(eighth)  # stopped with the others
+    replacement = join(kind, base / "m8", peer, flag[1])
+    three.append(replacement)  # stopped with the others
 
     def is_promotable() -> bool:
         clear_sampler_cache()
-        return bool(select(as_operator.get(asked), "#step-promote"))
+        return bool(select(as_operator.get(assistant_url), "#step-promote"))
 
     wait_until(is_promotable, SECONDS_MAX, "the learner has started")
 
@@ -342,5 +349,5 @@ def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, b
     wait_until(is_ready, SECONDS_MAX, "the learner has caught up")
     follow("promote")
     clear_sampler_cache()
-    assert "replaced" in states(as_operator.get(asked))
-    assert "m8" in ids([s for s in three if s is not victim])
+    assert "replaced" in states(as_operator.get(assistant_url))
+    assert "m8" in ids([s for s in three if s is not failed])

@@ -1,4 +1,4 @@
-"""Problems that last are reported once, with the page that helps."""
+"""Notifications: a persistent problem is reported once, with a link to the relevant page."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ DOWN = Verdict(
 HEALTHY = Verdict(Severity.OK, "Healthy", "One member can fail without affecting writes.")
 
 
-class Seen:
-    """Calls the notifier once per verdict, and collects the messages."""
+class NotifierDriver:
+    """Runs the notifier with given verdicts, and records the messages that it sends."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.sent: list[tuple[str, str, str]] = []
         self.verdict = HEALTHY
         monkeypatch.setattr(module, "verdict_of", lambda snapshot: self.verdict)
         self.notifier = Notifier(self._send)
-        # In the test's own thread, which has its database.
+        # Send in the test's thread, because only that thread sees the test's transaction.
         monkeypatch.setattr(self.notifier._pool, "submit", lambda call, *args: call(*args))
         monkeypatch.setattr(module.connections, "close_all", lambda: None)
 
@@ -46,8 +46,8 @@ class Seen:
         self.sent.append((address, title, text))
         return True
 
-    def look(self, verdict: Verdict, times: int = CHECKS_MIN) -> list[str]:
-        """The titles that were sent meanwhile."""
+    def run(self, verdict: Verdict, times: int = CHECKS_MIN) -> list[str]:
+        """Run the notifier `times` times with `verdict`, and return the titles that it sent."""
         self.verdict, before = verdict, len(self.sent)
         for _ in range(times):
             self.notifier()
@@ -65,28 +65,28 @@ def target(db: None) -> NotificationTarget:
     )
 
 
-def test_problem_is_reported_once_and_so_is_its_end(target, monkeypatch) -> None:
-    seen = Seen(monkeypatch)
-    assert seen.look(HEALTHY) == []
-    assert seen.look(FULL, CHECKS_MIN - 1) == []
-    assert seen.look(HEALTHY) == [], "it did not last"
-    assert seen.look(FULL) == ["prod: Database full"]
-    assert seen.look(FULL) == []
-    address, _, text = seen.sent[-1]
+def test_persistent_problem_and_its_resolution_are_each_notified_once(target, monkeypatch) -> None:
+    driver = NotifierDriver(monkeypatch)
+    assert driver.run(HEALTHY) == []
+    assert driver.run(FULL, CHECKS_MIN - 1) == []
+    assert driver.run(HEALTHY) == [], "it did not last"
+    assert driver.run(FULL) == ["prod: Database full"]
+    assert driver.run(FULL) == []
+    address, _, text = driver.sent[-1]
     assert address == "json://hook"
     assert text.endswith("\nhttps://console.example.com/c/prod/maintenance/free-space")
-    restarted = Seen(monkeypatch)
-    assert restarted.look(FULL) == [], "a restarted console repeats nothing"
-    assert restarted.look(HEALTHY) == ["prod: Healthy"]
+    restarted = NotifierDriver(monkeypatch)
+    assert restarted.run(FULL) == [], "a restarted console repeats nothing"
+    assert restarted.run(HEALTHY) == ["prod: Healthy"]
     target.refresh_from_db()
     assert target.has_failed is False
 
 
-def test_critical_problems_only(target, monkeypatch) -> None:
+def test_target_for_critical_problems_receives_no_warnings(target, monkeypatch) -> None:
     NotificationTarget.objects.update(level_min=2)
-    seen = Seen(monkeypatch)
-    assert seen.look(DOWN) == []
-    assert seen.look(FULL) == ["prod: Database full"]
+    driver = NotifierDriver(monkeypatch)
+    assert driver.run(DOWN) == []
+    assert driver.run(FULL) == ["prod: Database full"]
 
 
 @pytest.fixture
@@ -114,7 +114,7 @@ def as_root(db: None) -> Browser:
     return browser_of(make_account("root"))
 
 
-def test_recipient_is_added_tested_and_removed(as_root, webhook) -> None:
+def test_notification_target_is_added_tested_and_removed(as_root, webhook) -> None:
     address, received = webhook
     url = reverse("notifications")
     fields = {"name": "On-call", "address": address, "level": "2"}
@@ -131,8 +131,8 @@ def test_recipient_is_added_tested_and_removed(as_root, webhook) -> None:
     assert AuditRow.objects.count() == 2
 
 
-def test_unsupported_address_is_refused(as_root) -> None:
-    answer = as_root.post(reverse("notifications"), {"name": "x", "address": "nonsense"})
-    assert answer.status_code == 422
-    assert errors(answer) == {"address"}
+def test_unsupported_notification_address_is_rejected(as_root) -> None:
+    response = as_root.post(reverse("notifications"), {"name": "x", "address": "nonsense"})
+    assert response.status_code == 422
+    assert errors(response) == {"address"}
     assert not NotificationTarget.objects.exists()

@@ -111,7 +111,7 @@ class Tools:
         with CliRunner().isolation() as (out, _, _):
             code = run_kvctl(["doctor", "-w", "json", *self._flags])
             sys.stdout.flush()
-        problems = {one["id"] for one in json.loads(out.getvalue()) if not one["ok"]}
+        problems = {finding["id"] for finding in json.loads(out.getvalue()) if not finding["ok"]}
         assert code == bool(problems)
         return {problem for problem in problems if not problem.startswith("slow-")}
 
@@ -121,7 +121,8 @@ class Tools:
         return set(ids.split())
 
     def operator(self) -> set[str]:
-        """With all pods ready, so that Kubernetes adds no evidence."""
+        """Return the operator's findings, with all pods ready so that Kubernetes adds no
+        evidence."""
         health = diagnose_pods(self._spec, self._members.observe(), self._pods)
         return {finding.id for finding in health.problems}
 
@@ -224,7 +225,7 @@ def test_rejected_certificates_are_diagnosed(
     kind: str, tmp_path: Path, connect: Callable[..., Tools]
 ) -> None:
     authority, other = Authority(), Authority("another authority")
-    client, stranger = authority.issue_client("ada"), other.issue_client("eve")
+    client, untrusted = authority.issue_client("ada"), other.issue_client("eve")
     certificate, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
     ca, _ = authority.identity.write(tmp_path, "ca")
     flags = [f"--cert-file={certificate}", f"--key-file={key}", f"--trusted-ca-file={ca}"]
@@ -233,7 +234,7 @@ def test_rejected_certificates_are_diagnosed(
     with running_cluster(kind, tmp_path, flags=[*flags, "--client-cert-auth"], tls=tls) as servers:
         for changes in (
             {"ca.crt": other.certificate},
-            {"tls.crt": stranger.certificate, "tls.key": stranger.key},
+            {"tls.crt": untrusted.certificate, "tls.key": untrusted.key},
         ):
             connect(servers, servers, tls=good | changes).expect(
                 "quorum-unknown", "certificate-rejected"

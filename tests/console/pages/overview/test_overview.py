@@ -1,4 +1,4 @@
-"""The overview against real members, alive and dead (console.md §3 traps 9, 14 and 15)."""
+"""The overview and other pages with healthy, stopped and unreachable members."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
-from console.cluster_api import member_comparison as lens
+from console.cluster_api import member_comparison
 from console.cluster_api import reader as reading
 from console.cluster_api.client_pool import clients
 from console.cluster_api.member_comparison import COMPARISON_SECONDS_MAX
@@ -55,14 +55,14 @@ def test_revision_is_read_from_status_and_not_from_the_member_list(as_viewer, st
 def test_member_id_is_complete_and_hexadecimal(as_viewer, store) -> None:
     from kvserver.proto import rpc_pb2
 
-    answer = store.client.read(
+    response = store.client.read(
         lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS_MAX
     )
     text = as_viewer.get(reverse("overview", args=["one"])).text
-    assert cell(text, "ID") == [f"{answer.members[0].ID:x}"]
+    assert cell(text, "ID") == [f"{response.members[0].ID:x}"]
 
 
-def test_poll_returns_the_updated_part_of_the_page(as_viewer) -> None:
+def test_overview_poll_returns_only_the_live_region(as_viewer) -> None:
     page = as_viewer.get(reverse("overview", args=["one"])).text
     part = as_viewer.get(reverse("overview_live", args=["one"])).text
     assert 'id="health-sentence"' in part
@@ -73,7 +73,7 @@ def test_poll_returns_the_updated_part_of_the_page(as_viewer) -> None:
 
 
 def test_failed_first_endpoint_is_skipped(cluster: Cluster, server: ServerProcess, prefix) -> None:
-    """Trap 15: the console stays usable, reads and writes."""
+    """Pages can still read and write through the second endpoint."""
     [dead] = free_ports(1)
     cluster.endpoints = f"http://127.0.0.1:{dead}\n{server.client_url}"
     cluster.save()
@@ -106,9 +106,9 @@ def test_unreachable_cluster_is_explained(dead_cluster: Cluster) -> None:
 
 def test_write_without_a_connection_is_reported_as_not_applied(dead_cluster) -> None:
     browser = browser_of(make_account("eddie", dead_cluster, Role.EDITOR))
-    answer = browser.post(reverse("new_key", args=["dead"]), {"key": "k", "value": "v"})
-    assert answer.status_code == 503
-    assert "Nothing was changed." in answer.text
+    response = browser.post(reverse("new_key", args=["dead"]), {"key": "k", "value": "v"})
+    assert response.status_code == 503
+    assert "Nothing was changed." in response.text
     assert AuditRow.objects.get().outcome == "failed"
 
 
@@ -126,8 +126,8 @@ def three_browser(three: list[ServerProcess]) -> Browser:
 
 
 @pytest.mark.processes
-def test_every_member_is_asked_and_shown(db, three: list[ServerProcess]) -> None:
-    make_leader(three, three[0])  # who dies is not who leads
+def test_overview_shows_every_member_as_members_fail(db, three: list[ServerProcess]) -> None:
+    make_leader(three, three[0])  # the killed member must not be the leader
     browser = three_browser(three)
     text = browser.get(reverse("overview", args=["three"])).text
     assert "3 of 3 healthy" in plain(text)
@@ -167,60 +167,60 @@ DATA_PAGES = (
 
 
 @pytest.fixture
-def silence(long_timeouts, monkeypatch) -> None:
-    """A stopped member is detected as quickly as in production."""
+def production_timeouts(long_timeouts, monkeypatch) -> None:
+    """Use the production timeouts for detecting a stopped member."""
     monkeypatch.setattr(reading, "STATUS_SECONDS", STATUS_SECONDS)
-    monkeypatch.setattr(lens, "COMPARISON_SECONDS_MAX", COMPARISON_SECONDS_MAX)
+    monkeypatch.setattr(member_comparison, "COMPARISON_SECONDS_MAX", COMPARISON_SECONDS_MAX)
 
 
 @pytest.mark.processes
-@pytest.mark.usefixtures("silence")
+@pytest.mark.usefixtures("production_timeouts")
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_stopped_member_does_not_delay_pages(
     db, three: list[ServerProcess], number: int, monkeypatch
 ) -> None:
-    """SIGSTOP: connections stay open, but the process doesn't answer. One of the stopped members is
-    the leader."""
+    """After SIGSTOP, a member's connections stay open but it doesn't respond. One case stops the
+    leader."""
     monkeypatch.setattr("console.cluster_api.reader.READ_SECONDS", 60.0)
     ends: list[grpc.StatusCode] = []
     begin = Client._start_call
 
-    def noted(*args):
+    def record(*args):
         call = begin(*args)
         call.add_done_callback(lambda ended: ends.append(ended.code()))
         return call
 
-    monkeypatch.setattr(Client, "_start_call", noted)
-    wait_until_in_sync(three)  # the one of before has woken up
+    monkeypatch.setattr(Client, "_start_call", record)
+    wait_until_in_sync(three)  # the member stopped by the previous case is back
     endpoints = "\n".join(server.client_url for server in (*three[number:], *three[:number]))
     cluster = Cluster.objects.create(slug="three", name="three", endpoints=endpoints)
     browser = browser_of(make_account("eddie", cluster, Role.EDITOR))
     client = Client(ClientConfig(tuple(server.client_endpoint for server in three)))
     revision = Store(client).put(b"/app/a", b"v")
     client.close()
-    assert browser.get("/c/three/keys").status_code == 200  # connected to all that is there
+    assert browser.get("/c/three/keys").status_code == 200  # connects to all members
     process = three[number].process
     assert process
     os.kill(process.pid, signal.SIGSTOP)
     try:
         for page in DATA_PAGES:
-            answer = browser.get(f"/c/three/{page.format(revision=revision)}")
-            assert answer.status_code == 200, page
-            if answer.streaming:
-                assert b"/app/a" in b"".join(answer.streaming_content)
+            response = browser.get(f"/c/three/{page.format(revision=revision)}")
+            assert response.status_code == 200, page
+            if response.streaming:
+                assert b"/app/a" in b"".join(response.streaming_content)
         assert grpc.StatusCode.DEADLINE_EXCEEDED not in ends
     finally:
         os.kill(process.pid, signal.SIGCONT)
         clients.close()
 
 
-def test_pages_of_an_unreachable_cluster_are_explained(dead_cluster: Cluster) -> None:
+def test_data_pages_explain_that_the_cluster_is_unreachable(dead_cluster: Cluster) -> None:
     browser = browser_of(make_account("eddie", dead_cluster, Role.EDITOR))
     for page in DATA_PAGES:
-        answer = browser.get(f"/c/dead/{page.format(revision=2)}")
-        text = plain(answer.text)
-        is_found = answer.status_code == 503 and "The cluster does not respond" in text
-        # The palette leads elsewhere, also from a cluster that is gone.
+        response = browser.get(f"/c/dead/{page.format(revision=2)}")
+        text = plain(response.text)
+        is_found = response.status_code == 503 and "The cluster does not respond" in text
+        # The palette works without the cluster.
         assert is_found or page.startswith("go"), page
 
 
@@ -249,8 +249,8 @@ OPERATIONS_PAGES = (
     "key_access",
     "enable_auth",
 )
-ASKED = {"add_member": "?peer_urls=http://h:1"}
-ASKED |= {
+QUERY_BY_PAGE = {"add_member": "?peer_urls=http://h:1"}
+QUERY_BY_PAGE |= {
     "compare_key": "?key=/app/a",
     "key_access": "?key=/app/a",
     "permissions_who": "?shape=all",
@@ -260,27 +260,29 @@ WITH_ROWS = {"members", "members_live", "maintenance", "maintenance_live", "over
 
 def operations_page(browser: Browser, name: str, slug: str):
     clear_sampler_cache()
-    return browser.get(reverse(name, args=[slug]) + ASKED.get(name, ""))
+    return browser.get(reverse(name, args=[slug]) + QUERY_BY_PAGE.get(name, ""))
 
 
 @pytest.mark.processes
-@pytest.mark.usefixtures("silence")
+@pytest.mark.usefixtures("production_timeouts")
 def test_operations_pages_wait_only_once_for_a_stopped_member(
     db, three: list[ServerProcess], monkeypatch
 ) -> None:
-    """It is a row like the others, with what it said last; one page pays for finding out."""
+    """Only the first page waits for the timeout. Later pages show the last known status."""
     monkeypatch.setattr("console.cluster_api.reader.READ_SECONDS", 60.0)
     waits: list[str] = []
     request_statuses = Observer._request_statuses
 
-    def noted(self, endpoints, seconds):
+    def record(self, endpoints, seconds):
         results = request_statuses(self, endpoints, seconds)
         # A request that ran into its deadline has gRPC's message; one that wasn't awaited has none.
-        waits.extend(str(one.endpoint) for one in results if one.failure and one.failure.message)
+        waits.extend(
+            str(result.endpoint) for result in results if result.failure and result.failure.message
+        )
         return results
 
-    monkeypatch.setattr(Observer, "_request_statuses", noted)
-    make_leader(three, three[0])  # who stands still is not who leads
+    monkeypatch.setattr(Observer, "_request_statuses", record)
+    make_leader(three, three[0])  # the stopped member must not be the leader
     three_browser(three)
     browser = browser_of(make_account("root"))
     assert "3 of 3 healthy" in operations_page(browser, "members", "three").text
@@ -290,22 +292,22 @@ def test_operations_pages_wait_only_once_for_a_stopped_member(
     try:
         waits.clear()
         for name in OPERATIONS_PAGES:
-            answer = operations_page(browser, name, "three")
-            assert answer.status_code == 200, name
+            response = operations_page(browser, name, "three")
+            assert response.status_code == 200, name
             if name in WITH_ROWS:
-                assert re.search("member-(unreachable|down)", answer.text), name
+                assert re.search("member-(unreachable|down)", response.text), name
         assert waits == [str(three[2].client_endpoint)]
     finally:
         os.kill(process.pid, signal.SIGCONT)
         clients.close()
 
 
-def test_operations_pages_of_an_unreachable_cluster_are_explained(dead_cluster: Cluster) -> None:
+def test_operations_pages_explain_that_the_cluster_is_unreachable(dead_cluster: Cluster) -> None:
     browser = browser_of(make_account("root"))
     for name in OPERATIONS_PAGES:
-        answer = operations_page(browser, name, "dead")
-        text = plain(answer.text)
-        says = any(
+        response = operations_page(browser, name, "dead")
+        text = plain(response.text)
+        is_explained = any(
             w in text
             for w in (
                 "does not respond",
@@ -315,44 +317,44 @@ def test_operations_pages_of_an_unreachable_cluster_are_explained(dead_cluster: 
                 "not responding",
             )
         )
-        says = says or "not met: There is a leader" in text
-        says_elsewhere = name in {"over_time", "sizes"}  # the console's own memory
-        assert answer.status_code in {200, 503}, name
-        assert says or says_elsewhere, (name, text[-500:])
+        is_explained = is_explained or "not met: There is a leader" in text
+        needs_no_cluster = name in {"over_time", "sizes"}  # these show only stored data
+        assert response.status_code in {200, 503}, name
+        assert is_explained or needs_no_cluster, (name, text[-500:])
 
 
 def test_missing_leader_is_reported_at_once(as_admin, monkeypatch) -> None:
     """Requests that need a quorum would otherwise wait until their deadline."""
-    taken = sampling.Sampler._take
+    original_take = sampling.Sampler._take
 
     def leaderless(self, cluster, slot):
-        found = taken(self, cluster, slot)
+        found = original_take(self, cluster, slot)
         return replace(found, health=health_of([responding(1, leader_id=0)]))
 
     monkeypatch.setattr(sampling.Sampler, "_take", leaderless)
     for name in ("users", "roles", "findings", "own_access", "compact"):
-        answer = operations_page(as_admin, name, "one")
-        assert answer.status_code == 503, name
-        assert "The cluster has no leader" in answer.text
+        response = operations_page(as_admin, name, "one")
+        assert response.status_code == 503, name
+        assert "The cluster has no leader" in response.text
 
 
 def test_concurrent_pages_share_one_poll(cluster: Cluster, monkeypatch) -> None:
     from console.monitoring import sampler as module
 
-    asked = []
-    monkeypatch.setattr(module.Reader, "health", lambda self: asked.append(1) or health_of([]))
+    calls = []
+    monkeypatch.setattr(module.Reader, "health", lambda self: calls.append(1) or health_of([]))
     sampler = Sampler()
     for _ in range(20):
         sampler.snapshot(cluster)
-    assert len(asked) == 1
-    cluster.save()  # an edited connection is another one
+    assert len(calls) == 1
+    cluster.save()  # editing the connection invalidates the cache
     sampler.snapshot(cluster)
-    assert len(asked) == 2
+    assert len(calls) == 2
 
 
 def test_alarms_are_shown_from_status(as_viewer, store) -> None:
-    """spec/maintenance.md §3: Status contains alarms; reading them with Alarm would write to the
-    raft log."""
+    """Status includes the alarms, and an Alarm request would write to the Raft log
+    (spec/maintenance.md §3)."""
     from kvserver.proto import rpc_pb2
 
     def alarm(action: int) -> None:
@@ -368,19 +370,22 @@ def test_alarms_are_shown_from_status(as_viewer, store) -> None:
     assert "NOSPACE on 4d: writes are refused" in plain(text)
 
 
-def test_members_that_take_long_leave_the_page_its_shape(as_viewer, cluster, monkeypatch) -> None:
-    """Trap 15: the page does not wait for a member that says nothing."""
-    answered = threading.Event()
-    asked = sampling.Reader.health
-    monkeypatch.setattr(sampling.Reader, "health", lambda self: answered.wait(60) and asked(self))
+def test_overview_shows_placeholders_while_members_are_slow(
+    as_viewer, cluster, monkeypatch
+) -> None:
+    may_respond = threading.Event()
+    original_health = sampling.Reader.health
+    monkeypatch.setattr(
+        sampling.Reader, "health", lambda self: may_respond.wait(60) and original_health(self)
+    )
     monkeypatch.setattr("console.pages.overview.views.WAIT_SECONDS", 0.01)
     sampling.sampler.forget(cluster)
     try:
         text = as_viewer.get(reverse("overview", args=["one"])).text
     finally:
-        answered.set()
+        may_respond.set()
     assert "Loading the state of the members" in text
     assert cluster.endpoints in text
     for region in ("health-sentence", "figures", "member-rows"):
-        assert f'id="{region}"' in text  # what the socket fills
+        assert f'id="{region}"' in text  # placeholders for the WebSocket
     assert "1 of 1 healthy" in as_viewer.get(reverse("overview_live", args=["one"])).text

@@ -1,4 +1,4 @@
-"""The overview's socket: who may hold one, how it ends, what it sends."""
+"""The overview's WebSocket: authorization, close codes and messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.servers import ServerProcess
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-async def test_viewer_receives_updates(server: ServerProcess) -> None:
+async def test_overview_socket_sends_updates_to_a_viewer(server: ServerProcess) -> None:
     communicator = socket(await viewer(server))
     await communicator.connect(timeout=SECONDS_MAX)
     blocks = await communicator.receive_from(timeout=SECONDS_MAX)
@@ -30,7 +30,7 @@ async def test_viewer_receives_updates(server: ServerProcess) -> None:
     await communicator.disconnect(timeout=SECONDS_MAX)
 
 
-async def test_only_changed_parts_are_sent(
+async def test_overview_socket_sends_only_changed_fragments(
     server: ServerProcess, store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(consumer, "TICK_SECONDS", 0.01)
@@ -49,7 +49,7 @@ async def test_only_changed_parts_are_sent(
     await communicator.disconnect(timeout=SECONDS_MAX)
 
 
-async def test_without_a_session_it_ends_with_4401(server: ServerProcess) -> None:
+async def test_socket_without_a_session_is_closed_with_4401(server: ServerProcess) -> None:
     await viewer(server)
     assert await closed_with(socket(None)) == 4401
     assert await closed_with(socket("x" * 32)) == 4401
@@ -62,7 +62,7 @@ async def test_request_from_a_foreign_origin_is_closed_with_4403(
     assert await closed_with(socket(await viewer(server), origin=origin)) == 4403
 
 
-async def test_without_a_role_it_ends_with_4403(server: ServerProcess) -> None:
+async def test_socket_without_a_role_is_closed_with_4403(server: ServerProcess) -> None:
     await viewer(server)
     session = await sync_to_async(lambda: session_of(make_account("nobody")))()
     assert await closed_with(socket(session)) == 4403
@@ -83,7 +83,7 @@ async def test_revoked_role_closes_the_socket(
     await communicator.connect(timeout=SECONDS_MAX)
 
     @sync_to_async
-    def lose() -> None:
+    def revoke_access() -> None:
         if loss == "signed out":
             import_module(settings.SESSION_ENGINE).SessionStore(session).delete()
         elif loss == "role taken":
@@ -91,7 +91,7 @@ async def test_revoked_role_closes_the_socket(
         else:
             Account.objects.filter(username="vera").update(is_active=False)
 
-    await lose()
+    await revoke_access()
     message = await communicator.receive_output(timeout=SECONDS_MAX)
     while message["type"] != "websocket.close":
         message = await communicator.receive_output(timeout=SECONDS_MAX)

@@ -1,4 +1,4 @@
-"""The palette: what can be reached from where, by whom."""
+"""The command palette: its targets for each role and query."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ pytestmark = pytest.mark.django_db
 
 
 def options(browser: Browser, query: str = "", name: str = "palette") -> dict[str, str]:
-    """Label and address of each option, in order."""
+    """Return the URL of each palette option by its label, in order."""
     args = ["one"] if name == "palette_keys" else []
-    answer = browser.get(reverse(name, args=args), {"q": query}, headers={"HX-Request": "true"})
-    assert answer.status_code == 200
+    response = browser.get(reverse(name, args=args), {"q": query}, headers={"HX-Request": "true"})
+    assert response.status_code == 200
     found = re.findall(
-        r'role="option"[^>]*href="([^"]*)".*?<span[^>]*>(.*?)</span>', compact(answer.text)
+        r'role="option"[^>]*href="([^"]*)".*?<span[^>]*>(.*?)</span>', compact(response.text)
     )
     return {html.unescape(label): html.unescape(url) for url, label in found}
 
@@ -47,7 +47,7 @@ def test_palette_offers_what_the_role_allows(as_editor, as_admin) -> None:
     assert "New key" not in options(as_editor)
 
 
-def test_every_word_has_to_match(as_admin) -> None:
+def test_palette_entry_must_match_every_word_of_the_query(as_admin) -> None:
     assert list(options(as_admin, "new lease")) == []
     assert list(options(as_admin, "lea gr")) == ["Grant lease"]
 
@@ -63,22 +63,26 @@ def test_every_word_has_to_match(as_admin) -> None:
         ("9223372036854775807", "Revision 9223372036854775807", "revision", 2**63 - 1),
     ],
 )
-def test_numbers_lead_to_revisions_and_leases(as_viewer, query, label, route, number) -> None:
+def test_palette_links_numbers_to_revisions_and_leases(
+    as_viewer, query, label, route, number
+) -> None:
     assert options(as_viewer, query)[label] == reverse(route, args=["one", number])
 
 
 @pytest.mark.parametrize("query", ["0", "9223372036854775808", "beef", "lease 0", "r", "1" * 30])
-def test_text_that_is_no_number_has_no_revision_target(as_viewer, query) -> None:
+def test_palette_offers_no_revision_or_lease_for_invalid_numbers(as_viewer, query) -> None:
     assert not [label for label in options(as_viewer, query) if label.startswith(("Rev", "Lease "))]
 
 
-def test_other_clusters_are_found_by_name(as_admin, cluster) -> None:
+def test_palette_finds_other_clusters_by_name(as_admin, cluster) -> None:
     Cluster.objects.create(slug="two", name="second", endpoints="http://127.0.0.1:1")
     assert options(as_admin, "second") == {"second": reverse("overview", args=["two"])}
     assert "one" not in options(as_admin, "switch")
 
 
-def test_keys_by_exact_name_and_by_prefix(as_viewer, store: Store, prefix: bytes) -> None:
+def test_palette_finds_keys_by_exact_name_and_by_prefix(
+    as_viewer, store: Store, prefix: bytes
+) -> None:
     text = prefix.decode()
     for key in (b"a", b"a/1", b"a/2", b"b"):
         store.put(prefix + key, b"v")
@@ -91,18 +95,20 @@ def test_keys_by_exact_name_and_by_prefix(as_viewer, store: Store, prefix: bytes
     assert options(as_viewer, text + "zzz", "palette_keys").keys() == {"Search values"}
 
 
-def test_keys_are_found_by_any_part_of_their_name(as_viewer, store: Store, prefix: bytes) -> None:
+def test_palette_finds_keys_by_any_part_of_their_name(
+    as_viewer, store: Store, prefix: bytes
+) -> None:
     store.put(prefix + b"pool/Max-Conn", b"v")
     part = f"{prefix.decode()[3:]}pool/max-conn"
     assert list(options(as_viewer, part, "palette_keys")) == [f"{prefix.decode()}pool/Max-Conn"]
 
 
 @pytest.mark.parametrize(("key", "value"), HOSTILE.items())
-def test_hostile_keys_are_only_text(as_viewer, store, prefix, key, value) -> None:
+def test_palette_escapes_hostile_keys(as_viewer, store, prefix, key, value) -> None:
     store.put(prefix + key, value)
-    answer = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": prefix.decode()})
+    response = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": prefix.decode()})
     for bad in ("<script>alert", "<img src=x", "\u202e", "\x00"):
-        assert bad not in answer.text
+        assert bad not in response.text
     page = as_viewer.get(reverse("palette"), {"q": "<script>alert(1)</script>"})
     assert "<script>alert" not in page.text
 
@@ -110,20 +116,20 @@ def test_hostile_keys_are_only_text(as_viewer, store, prefix, key, value) -> Non
 def test_unreachable_cluster_does_not_delay_the_palette(as_admin, cluster) -> None:
     Cluster.objects.update(endpoints="http://127.0.0.1:1")
     assert "Audit log" in options(as_admin, "audit")
-    answer = as_admin.get(reverse("palette_keys", args=["one"]), {"q": "a"})
-    assert "UNAVAILABLE" in answer.text
+    response = as_admin.get(reverse("palette_keys", args=["one"]), {"q": "a"})
+    assert "UNAVAILABLE" in response.text
     page = as_admin.get(reverse("palette"), {"q": "a"})
     assert page.status_code == 200
     assert "UNAVAILABLE" in page.text
     assert "Retry" in page.text
 
 
-def test_invalid_key_is_explained(as_viewer) -> None:
-    answer = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": "\\"})
-    assert "\\" in text_of(answer, ".nothing") and not links(answer)
+def test_palette_explains_an_invalid_key(as_viewer) -> None:
+    response = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": "\\"})
+    assert "\\" in text_of(response, ".nothing") and not links(response)
 
 
-def test_without_scripts_it_is_a_page(as_viewer, store: Store, prefix: bytes) -> None:
+def test_palette_is_a_full_page_without_scripts(as_viewer, store: Store, prefix: bytes) -> None:
     store.put(prefix + b"a", b"v")
     text = as_viewer.get(reverse("palette"), {"q": prefix.decode()}).text
     assert "<h1>Go to</h1>" in text
@@ -138,16 +144,20 @@ def test_palette_without_a_cluster_has_few_entries(db) -> None:
     assert list(options(browser_of(account))) == ["Clusters", "Change password"]
 
 
-def test_cluster_without_a_role_is_not_queried(as_viewer, cluster) -> None:
+def test_palette_does_not_query_a_cluster_that_the_account_has_no_role_on(
+    as_viewer, cluster
+) -> None:
     Cluster.objects.create(slug="two", name="two", endpoints="http://127.0.0.1:1")
-    answer = as_viewer.get(reverse("palette_keys", args=["two"]), {"q": "a"})
-    assert answer.status_code == 404
+    response = as_viewer.get(reverse("palette_keys", args=["two"]), {"q": "a"})
+    assert response.status_code == 404
     found = as_viewer.get(reverse("palette"), {"cluster": "two"}, headers={"HX-Request": "1"})
     assert reverse("keys", args=["one"]) in found.text
     assert Account.objects.get(username="vera").role_on(cluster) is Role.VIEWER
 
 
-def test_recent_keys_and_favourites_come_first(as_viewer, store: Store, prefix: bytes) -> None:
+def test_palette_lists_favourites_and_recent_keys_first(
+    as_viewer, store: Store, prefix: bytes
+) -> None:
     first, second = prefix + b"first", prefix + b"second"
     for key in (first, second):
         store.put(key, b"v")
@@ -167,17 +177,19 @@ def test_recent_keys_and_favourites_come_first(as_viewer, store: Store, prefix: 
     assert first.decode() not in options(as_viewer)
 
 
-def test_only_the_last_keys_are_remembered(cluster: Cluster) -> None:
+def test_number_of_remembered_recent_keys_is_limited(cluster: Cluster) -> None:
     viewer = make_account("vera", cluster, Role.VIEWER)
     for number in range(RECENT_MAX + 3):
         remember(viewer, cluster, b"/%d" % number)
     remember(viewer, cluster, b"/5")
-    keys = [one.key for one in visited_keys(viewer, cluster)]
+    keys = [visit.key for visit in visited_keys(viewer, cluster)]
     assert len(keys) == RECENT_MAX
     assert keys[:2] == ["/5", f"/{RECENT_MAX + 2}"]
 
 
-def test_others_do_not_see_recent_keys(as_viewer, as_editor, store: Store, prefix: bytes) -> None:
+def test_recent_keys_are_private_to_each_account(
+    as_viewer, as_editor, store: Store, prefix: bytes
+) -> None:
     store.put(prefix + b"mine", b"v")
     as_viewer.get(reverse("key", args=["one"]), {"key": (prefix + b"mine").decode()})
     assert (prefix + b"mine").decode() in options(as_viewer)

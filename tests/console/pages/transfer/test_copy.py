@@ -15,13 +15,13 @@ from tests.console.support.store import Store
 
 
 @pytest.fixture(autouse=True)
-def own_directory(settings, tmp_path) -> None:
+def temporary_directories(settings, tmp_path) -> None:
     settings.CONSOLE_DIR = tmp_path
     settings.SNAPSHOT_DIR = tmp_path / "snapshots"
 
 
 @pytest.fixture(autouse=True)
-def jobs_are_done_at_once(monkeypatch) -> None:
+def synchronous_jobs(monkeypatch) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
 
 
@@ -32,8 +32,8 @@ def compare(browser, prefix: bytes, target: bytes, **more: str):
 
 def apply(browser, plan) -> None:
     form = {**hidden(plan.text), "step": "start"}
-    answer = browser.post(reverse("import_keys", args=["one"]), form, follow=True)
-    assert answer.status_code == 200
+    response = browser.post(reverse("import_keys", args=["one"]), form, follow=True)
+    assert response.status_code == 200
 
 
 def values(prefix: bytes) -> dict[bytes, bytes | None]:
@@ -42,7 +42,9 @@ def values(prefix: bytes) -> dict[bytes, bytes | None]:
     return {key.key.removeprefix(prefix): key.value for key in part.keys}
 
 
-def test_target_becomes_equal_to_the_source(as_editor, store: Store, prefix: bytes) -> None:
+def test_copy_with_deletions_makes_the_target_equal_to_the_source(
+    as_editor, store: Store, prefix: bytes
+) -> None:
     source, target = prefix + b"staging/", prefix + b"production/"
     for key, value in ((b"a", b"1"), (b"b", b"2")):
         store.put(source + key, value)
@@ -78,14 +80,16 @@ def test_prefix_is_restored_from_a_backup(as_admin, store: Store, prefix: bytes)
 @pytest.mark.parametrize(
     "fields", [{}, {"source": "cluster:none"}, {"source": "backup:1"}, {"revision": "x"}]
 )
-def test_invalid_source_is_rejected(as_editor, store: Store, prefix: bytes, fields) -> None:
+def test_copy_from_an_invalid_source_is_rejected(
+    as_editor, store: Store, prefix: bytes, fields
+) -> None:
     """Without other fields, the source is invalid because it is the target."""
     store.put(prefix + b"a", b"v")
-    answer = compare(as_editor, prefix, b"/elsewhere/" if fields else prefix, **fields)
-    assert (answer.status_code, errors(answer)) == (422, {"source"})
+    response = compare(as_editor, prefix, b"/elsewhere/" if fields else prefix, **fields)
+    assert (response.status_code, errors(response)) == (422, {"source"})
 
 
-def test_source_without_keys_is_reported(as_editor, store: Store) -> None:
-    answer = compare(as_editor, b"/nothing/", b"/nothing/", revision=str(store.revision()))
-    assert answer.status_code == 422
-    assert errors(answer) == {"source"}
+def test_copy_from_an_empty_source_is_rejected(as_editor, store: Store) -> None:
+    response = compare(as_editor, b"/nothing/", b"/nothing/", revision=str(store.revision()))
+    assert response.status_code == 422
+    assert errors(response) == {"source"}

@@ -1,4 +1,4 @@
-"""Export and import: what goes out comes back byte for byte, bounded, planned and guarded."""
+"""Export and import: exact round trips, size limits, previews and conflicts."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ BYTES = st.one_of(
 def test_exported_keys_are_imported_unchanged(kind, items) -> None:
     keys = [Key(key, value, 2, 2**62 + 1, 1, lease) for key, value, lease in items]
     file = io.BytesIO(b"".join(encode_entry(key, kind) for key in keys))
-    found = [(one.key, one.value, one.lease) for one in read_entries(file, kind)]
+    found = [(entry.key, entry.value, entry.lease) for entry in read_entries(file, kind)]
     assert found == items
 
 
-def test_numbers_of_64_bits_are_strings() -> None:
+def test_export_writes_64_bit_numbers_as_strings() -> None:
     text = encode_entry(Key(b"k", b"v", 1, 2**62 + 1, 1, 2**62 + 3), "ndjson")
     assert b'"mod_revision": "4611686018427387905"' in text
     assert b'"lease": "4000000000000003"' in text
@@ -71,38 +71,38 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize(("kind", "text", "said"), BAD, ids=range(len(BAD)))
-def test_invalid_file_is_rejected_with_the_line_number(kind, text, said) -> None:
-    with pytest.raises(KeyFileError, match=re.escape(said)):
+@pytest.mark.parametrize(("kind", "text", "message"), BAD, ids=range(len(BAD)))
+def test_invalid_import_file_is_rejected_with_the_line_number(kind, text, message) -> None:
+    with pytest.raises(KeyFileError, match=re.escape(message)):
         list(read_entries(io.BytesIO(text), kind))
 
 
-def test_very_long_line_is_not_read_into_memory(monkeypatch) -> None:
+def test_import_rejects_a_line_above_the_size_limit(monkeypatch) -> None:
     monkeypatch.setattr(key_files, "LINE_BYTES_MAX", 1000)
     with pytest.raises(KeyFileError, match="longer than 1000"):
         list(read_entries(io.BytesIO(b" " * 5000), "ndjson"))
 
 
-# --- served ---------------------------------------------------------------------------------------
+# --- pages, against a real server -----------------------------------------------------------------
 
 
 @pytest.fixture(autouse=True)
-def own_directory(settings, tmp_path) -> None:
+def temporary_directory(settings, tmp_path) -> None:
     settings.CONSOLE_DIR = tmp_path
 
 
 @pytest.fixture(autouse=True)
-def jobs_are_done_at_once(monkeypatch) -> None:
+def synchronous_jobs(monkeypatch) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
 
 
 def export(browser, prefix: bytes, kind: str, **more: object) -> bytes:
     params = {"prefix": show(prefix), "format": kind, **more}
-    answer = browser.get(reverse("export_keys", args=["one"]), params)
-    assert answer.status_code == 200
-    assert answer["Content-Disposition"].startswith("attachment; filename=")
-    assert answer["Content-Security-Policy"] == "default-src 'none'; sandbox"
-    return b"".join(answer.streaming_content)
+    response = browser.get(reverse("export_keys", args=["one"]), params)
+    assert response.status_code == 200
+    assert response["Content-Disposition"].startswith("attachment; filename=")
+    assert response["Content-Security-Policy"] == "default-src 'none'; sandbox"
+    return b"".join(response.streaming_content)
 
 
 @pytest.mark.parametrize("kind", key_files.FORMATS)
@@ -167,7 +167,7 @@ def test_failed_export_is_marked_as_incomplete(
         list(read_entries(io.BytesIO(data), "ndjson"))
 
 
-def test_import_options_decide_about_existing_keys(as_editor, store: Store, prefix) -> None:
+def test_import_option_keeps_or_overwrites_existing_keys(as_editor, store: Store, prefix) -> None:
     lease = store.grant_lease(3600)
     store.put(prefix + b"held", b"mine", lease)
     lines = [f'{{"key": "{show(prefix)}{name}", "value": "file"}}' for name in ("held", "new")]
@@ -182,7 +182,7 @@ def test_import_options_decide_about_existing_keys(as_editor, store: Store, pref
     assert (found.value, found.lease) == (b"file", lease)
 
 
-def test_leases_of_a_file_are_attached_if_they_exist(as_editor, store: Store, prefix) -> None:
+def test_import_attaches_leases_only_if_they_exist(as_editor, store: Store, prefix) -> None:
     lease = store.grant_lease(3600)
     data = b""
     for name, number in ((b"alive", lease), (b"gone", 0x7F00_0000_0000_0001)):
@@ -192,7 +192,7 @@ def test_leases_of_a_file_are_attached_if_they_exist(as_editor, store: Store, pr
     assert store.get(prefix + b"gone").lease == 0
 
 
-def test_key_changed_since_the_plan_is_a_conflict(
+def test_import_of_a_key_changed_since_the_plan_is_a_conflict(
     as_editor, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr(batches, "OPS_MAX", 2)
@@ -219,15 +219,15 @@ def test_production_import_requires_the_clusters_name(
     assert store.get(prefix) is None
     assert apply(as_editor, plan, confirm="one").status_code == 200
     assert store.get(prefix).value == b"v"
-    assert "send it again" in apply(as_editor, plan, confirm="one").text  # it is gone
+    assert "send it again" in apply(as_editor, plan, confirm="one").text  # file deleted
 
 
-def test_rejected_file_is_deleted(as_editor, prefix, tmp_path, monkeypatch) -> None:
+def test_rejected_import_file_is_deleted(as_editor, prefix, tmp_path, monkeypatch) -> None:
     key = show(prefix)
     twice = f'{{"key": "{key}", "value": "a"}}\n{{"key": "{key}", "value": "b"}}'.encode()
-    answer = upload(as_editor, twice)
-    assert answer.status_code == 422
-    assert numbers(text_of(answer, "#file-error")) == [2]  # the line
+    response = upload(as_editor, twice)
+    assert response.status_code == 422
+    assert numbers(text_of(response, "#file-error")) == [2]  # the line
     monkeypatch.setattr(import_file, "ENTRIES_MAX", 1)
     other = f'{{"key": "{key}", "value": "a"}}\n{{"key": "{key}x", "value": "b"}}'.encode()
     assert errors(upload(as_editor, other)) == {"file"}
@@ -252,7 +252,7 @@ def test_import_without_a_revision_writes_nothing(as_editor, store, prefix, base
     assert store.get(prefix) is None
 
 
-def test_old_uploads_are_deleted(as_editor, tmp_path, prefix) -> None:
+def test_old_import_files_are_deleted(as_editor, tmp_path, prefix) -> None:
     import os
 
     directory = import_file.spool()

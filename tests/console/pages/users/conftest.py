@@ -25,10 +25,10 @@ def kind(request) -> str:
 
 @pytest.fixture(scope="module")
 def member(kind: str, tmp_path_factory) -> Iterator[ServerProcess]:
-    """A member whose users and roles are this module's."""
+    """A member for the user and role tests of one module."""
     directory = tmp_path_factory.mktemp("users")
-    with running_cluster(kind, directory, flags=["--bcrypt-cost=4"]) as [one]:
-        yield one
+    with running_cluster(kind, directory, flags=["--bcrypt-cost=4"]) as [server]:
+        yield server
         clients.close()
 
 
@@ -41,11 +41,11 @@ def key_file(tmp_path, settings) -> Iterator[None]:
 
 
 @pytest.fixture
-def hands(kind: str, member: ServerProcess) -> Iterator[AuthAdmin]:
+def auth_admin(kind: str, member: ServerProcess) -> Iterator[AuthAdmin]:
     client = member.client()
-    one = AuthAdmin(client)
-    one.clear()
-    yield one
+    admin = AuthAdmin(client)
+    admin.clear()
+    yield admin
     if kind == KEYDECK:
         assert try_to_disable_auth(member)
     else:  # under load, etcd sometimes rejects a correct password
@@ -54,8 +54,8 @@ def hands(kind: str, member: ServerProcess) -> Iterator[AuthAdmin]:
 
 
 @pytest.fixture
-def cluster(db: None, member: ServerProcess, hands: AuthAdmin, key_file: None) -> Cluster:
-    clients.close()  # ids of connections come again when a test is rolled back
+def cluster(db: None, member: ServerProcess, auth_admin: AuthAdmin, key_file: None) -> Cluster:
+    clients.close()  # connection IDs are reused after a test's rollback
     return Cluster.objects.create(
         slug="one",
         name="one",

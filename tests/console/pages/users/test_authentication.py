@@ -1,5 +1,5 @@
-"""Authentication on and off with its checks (spec/auth.md §3 "Preconditions of AuthEnable"), a
-connection without root rights, and people who sign in to etcd as themselves."""
+"""Enabling and disabling authentication (spec/auth.md §3 "Preconditions of AuthEnable"),
+connections without the root role, and sign-in with personal etcd users."""
 
 from __future__ import annotations
 
@@ -41,32 +41,32 @@ from tests.support.servers import ServerProcess
 REASON = {"reason": "the auditors come on Monday"}
 
 
-def with_root(hands: AuthAdmin, password: str = "root's") -> None:
-    hands.user("root", "root", password=password)
+def with_root(auth_admin: AuthAdmin, password: str = "root's") -> None:
+    auth_admin.user("root", "root", password=password)
 
 
-def ticks(text: str) -> list[str]:
+def check_results(text: str) -> list[str]:
     return [check["class"][0] for check in select(text, ".checks li")]
 
 
 def test_connection_works_after_authentication_is_enabled(
     admin: Browser,
-    hands: AuthAdmin,
+    auth_admin: AuthAdmin,
     member: ServerProcess,
     cluster: Cluster,
 ) -> None:
-    with_root(hands, "another than the connection's")
-    hands.role("app", (2, b"/app/", b"/app0"))
-    hands.user("amy", "app")
-    hands.user("idle")
+    with_root(auth_admin, "another than the connection's")
+    auth_admin.role("app", (2, b"/app/", b"/app0"))
+    auth_admin.user("amy", "app")
+    auth_admin.user("idle")
     shown = admin.get(url("enable_auth"))
-    assert ticks(shown.text) == ["met"] * 5
+    assert check_results(shown.text) == ["met"] * 5
     assert texts(shown, "[data-state=keeps-all] b") == ["root"]
     assert texts(shown, "[data-state=keeps-some] b") == ["amy"]
     assert texts(shown, "[data-state=keeps-nothing] b") == ["idle"]
     assert not auth.is_enabled(Reader(cluster))
-    answer = admin.post(url("enable_auth"), {**REASON, "set_password": "on"}, follow=True)
-    assert "auth-on" in states(answer)
+    response = admin.post(url("enable_auth"), {**REASON, "set_password": "on"}, follow=True)
+    assert "auth-on" in states(response)
     assert auth.is_enabled(Reader(cluster))
     assert admin.get(url("keys")).status_code == 200
     assert (put(member, "amy", b"/app/x"), put(member, "amy", b"/other")) == (True, False)
@@ -79,17 +79,17 @@ def test_connection_works_after_authentication_is_enabled(
 @pytest.mark.parametrize("missing", ["user", "role", "own"])
 def test_failed_check_prevents_enabling_authentication(
     admin,
-    hands,
+    auth_admin,
     cluster: Cluster,
     missing: str,
 ) -> None:
     if missing == "role":
-        hands.user("root")
+        auth_admin.user("root")
     if missing == "own":
-        with_root(hands)
+        with_root(auth_admin)
         Cluster.objects.update(etcd_user="rita")
     shown = compact(admin.get(url("enable_auth")).text)
-    assert "unmet" in ticks(shown)
+    assert "unmet" in check_results(shown)
     assert select(shown, "form.confirm button[disabled]")
     remedy = {
         "user": url("new_user", name="root"),
@@ -97,24 +97,24 @@ def test_failed_check_prevents_enabling_authentication(
         "own": url("new_user", name="rita"),
     }[missing]
     assert f'href="{remedy}"' in shown
-    answer = admin.post(url("enable_auth"), REASON)
-    assert answer.status_code == 422
-    assert errors(answer) == {"checks"}
+    response = admin.post(url("enable_auth"), REASON)
+    assert response.status_code == 422
+    assert errors(response) == {"checks"}
     assert not auth.is_enabled(Reader(cluster))
     assert not AuditRow.objects.exists()
 
 
-def test_enabling_requires_a_reason_and_in_production_the_name(
+def test_enabling_authentication_requires_a_reason_and_in_production_the_name(
     admin,
-    hands,
+    auth_admin,
     cluster: Cluster,
 ) -> None:
-    with_root(hands)
+    with_root(auth_admin)
     Cluster.objects.update(environment="production")
     for form in ({}, {"reason": " "}, REASON, {**REASON, "confirm": "two"}):
-        answer = admin.post(url("enable_auth"), form)
-        assert answer.status_code == 422
-    assert errors(answer) == {"confirm"}
+        response = admin.post(url("enable_auth"), form)
+        assert response.status_code == 422
+    assert errors(response) == {"confirm"}
     assert not auth.is_enabled(Reader(cluster))
     form = {**REASON, "confirm": "one"}
     assert admin.post(url("enable_auth"), form).status_code == 302
@@ -129,44 +129,44 @@ def test_enabling_requires_a_reason_and_in_production_the_name(
     assert toast(again, "info") and "auth-off" in states(again)
 
 
-def test_wrong_password_after_enabling_explains_how_to_continue(
+def test_lockout_after_enabling_authentication_explains_how_to_recover(
     admin,
-    hands,
+    auth_admin,
 ) -> None:
-    with_root(hands, "pw")
-    answer = admin.post(url("enable_auth"), REASON)
-    assert answer.status_code == 403
-    said = plain(answer.text)
-    assert "locked-out" in states(answer)
-    assert "invalid user ID or password" in said
-    assert "etcdctl --user=root auth disable" in said
+    with_root(auth_admin, "pw")
+    response = admin.post(url("enable_auth"), REASON)
+    assert response.status_code == 403
+    text = plain(response.text)
+    assert "locked-out" in states(response)
+    assert "invalid user ID or password" in text
+    assert "etcdctl --user=root auth disable" in text
     row = last_row()
     assert (row.action, row.outcome) == ("sign in to etcd", "refused")
 
 
 @pytest.fixture
-def as_rita(admin: Browser, hands: AuthAdmin, cluster: Cluster) -> Browser:
-    """The same pages over a connection that may read /pub/ only."""
-    hands.role("reader", (0, b"/pub/", b"/pub0"), (2, b"/mine", b""))
-    hands.role("other", (2, b"/secret/", b"/secret0"))
-    hands.user("rita", "reader")
-    hands.enable()
+def as_rita(admin: Browser, auth_admin: AuthAdmin, cluster: Cluster) -> Browser:
+    """A browser whose connection uses the etcd user rita, who may access only /pub/ and /mine."""
+    auth_admin.role("reader", (0, b"/pub/", b"/pub0"), (2, b"/mine", b""))
+    auth_admin.role("other", (2, b"/secret/", b"/secret0"))
+    auth_admin.user("rita", "reader")
+    auth_admin.enable()
     cluster.etcd_user, cluster.etcd_password_encrypted = "rita", secrets.encrypt("pw")
     cluster.save()
     return admin
 
 
-def test_admin_pages_without_root_are_explained(as_rita: Browser) -> None:
+def test_user_and_role_pages_explain_that_the_root_role_is_required(as_rita: Browser) -> None:
     for page in ("users", "roles", "permissions_who", "findings", "enable_auth"):
         query = {"shape": "key", "key": "a"} if page == "permissions_who" else {}
-        answer = as_rita.get(url(page, **query), follow=True)
-        assert answer.status_code == 403, page
-        said = plain(answer.text)
-        assert "needs-root" in states(answer)
-        assert fact(answer, "user") == "rita"
-        assert "PERMISSION_DENIED" in said
-    answer = as_rita.post(url("new_role"), {"name": "x"})
-    assert answer.status_code == 403
+        response = as_rita.get(url(page, **query), follow=True)
+        assert response.status_code == 403, page
+        text = plain(response.text)
+        assert "needs-root" in states(response)
+        assert fact(response, "user") == "rita"
+        assert "PERMISSION_DENIED" in text
+    response = as_rita.post(url("new_role"), {"name": "x"})
+    assert response.status_code == 403
     assert last_row().outcome == "refused"
 
 
@@ -179,28 +179,30 @@ def test_user_without_root_sees_their_own_permissions(as_rita: Browser) -> None:
     assert "without-root" in states(page)
     query = {"user": "rita", "verb": "put", "shape": "key", "key": "/pub/a"}
     assert select(as_rita.get(url("permissions", **query)), "#answer[data-state=denied]")
-    own = as_rita.get(url("etcd_user", name="rita"))
-    assert own.status_code == 200
+    own_page = as_rita.get(url("etcd_user", name="rita"))
+    assert own_page.status_code == 200
     assert as_rita.get(url("etcd_user", name="root")).status_code == 403
 
 
 def readable_ranges(page: Page) -> list[tuple[list[str], int]]:
-    """The link of each range, unless it is neither a prefix nor a key, and its number of keys."""
+    """Return the link texts and the number of keys for each readable range on the page."""
     rows = select(page, "#readable-ranges tbody tr")
     return [(texts(row, "a"), int(text_of(row, ".n"))) for row in rows]
 
 
 def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
     root = as_user(member, "root", "root's")
-    behind = AuthAdmin(root)
-    behind.role("wide", (0, b"/deep/er/", b"/deep/er0"), (0, b"/q/a", b"/q/c"), (0, b"/r", b"/r/z"))
-    behind("UserGrantRole", user="rita", role="wide")
+    root_admin = AuthAdmin(root)
+    root_admin.role(
+        "wide", (0, b"/deep/er/", b"/deep/er0"), (0, b"/q/a", b"/q/c"), (0, b"/r", b"/r/z")
+    )
+    root_admin("UserGrantRole", user="rita", role="wide")
     for key in (b"/pub/a", b"/pub/b", b"/mine", b"/deep/er/x/1"):
         root.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
     root.close()
-    answer = as_rita.get(url("keys"))
-    assert answer.status_code == 200
-    assert readable_ranges(answer) == [
+    response = as_rita.get(url("keys"))
+    assert response.status_code == 200
+    assert readable_ranges(response) == [
         (["/deep/er/"], 1),
         (["/mine"], 1),
         (["/pub/"], 2),
@@ -208,21 +210,21 @@ def test_key_browser_starts_at_the_readable_ranges(as_rita, member) -> None:
         (["/q/b"], 0),
         ([], 0),
     ]
-    assert "/r/z" in texts(answer, "#readable-ranges td.mono")[-1]
-    assert f'href="{url("keys", prefix="/pub/").replace("%2F", "/")}"' in answer.text
-    assert texts(answer, ".tree .nm")[-5:] == ["/deep/er/", "/mine", "/pub/", "/q/a", "/q/b"]
-    assert texts(answer, ".tree .cnt")[-4:] == ["1", "2", "0", "0"]
+    assert "/r/z" in texts(response, "#readable-ranges td.mono")[-1]
+    assert f'href="{url("keys", prefix="/pub/").replace("%2F", "/")}"' in response.text
+    assert texts(response, ".tree .nm")[-5:] == ["/deep/er/", "/mine", "/pub/", "/q/a", "/q/b"]
+    assert texts(response, ".tree .cnt")[-4:] == ["1", "2", "0", "0"]
     part = as_rita.get(url("keys", prefix="/deep/"))
     assert part.status_code == 403
     assert readable_ranges(part) == [(["/deep/er/"], 1)]
-    # The folder around may not be read: its count is left out, the level is shown.
+    # The parent folder is not readable: the level is shown without the parent's count.
     level = as_rita.get(url("keys", prefix="/deep/er/x/"))
     assert level.status_code == 200
     assert "/deep/er/x/1" in level.text
     assert "treeitem" in level.text
 
 
-def test_disabled_buttons_have_a_reason(as_rita, member) -> None:
+def test_write_buttons_are_disabled_with_a_reason_without_write_permission(as_rita, member) -> None:
     root = as_user(member, "root", "root's")
     for key in (b"/pub/a", b"/mine"):
         root.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=key), CALL_SECONDS_MAX)
@@ -238,14 +240,18 @@ def test_disabled_buttons_have_a_reason(as_rita, member) -> None:
     assert not select(as_rita.get(url("keys")), disabled)
 
 
-def test_user_who_may_read_everything_has_no_starting_points(admin, hands) -> None:
-    hands.enable()
-    answer = admin.get(url("keys"))
-    assert answer.status_code == 200
-    assert not readable_ranges(answer)
+def test_key_browser_lists_no_readable_ranges_for_a_user_with_full_access(
+    admin, auth_admin
+) -> None:
+    auth_admin.enable()
+    response = admin.get(url("keys"))
+    assert response.status_code == 200
+    assert not readable_ranges(response)
 
 
-def test_access_to_a_key_is_shown_as_far_as_permitted(as_rita: Browser, cluster) -> None:
+def test_key_access_page_shows_only_the_current_user_without_the_root_role(
+    as_rita: Browser, cluster
+) -> None:
     page = as_rita.get(url("key_access", key="/pub/a"))
     assert states(page) == ["may-read", "may-not-write", "needs-root"]
     viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
@@ -253,10 +259,10 @@ def test_access_to_a_key_is_shown_as_far_as_permitted(as_rita: Browser, cluster)
     assert states(page) == ["may-read", "may-write", "needs-operator"]
 
 
-def test_users_with_access_to_a_key_are_listed(admin, hands, cluster) -> None:
-    hands.role("reader", (0, b"/pub/", b"/pub0"))
-    hands.user("rita", "reader")
-    hands.enable()
+def test_users_with_access_to_a_key_are_listed(admin, auth_admin, cluster) -> None:
+    auth_admin.role("reader", (0, b"/pub/", b"/pub0"))
+    auth_admin.user("rita", "reader")
+    auth_admin.enable()
     page = admin.get(url("key_access", key="/pub/a"))
     assert "full-access" in states(page)
     assert access_of(page, "user")["rita"] == ["allowed", "denied"]
@@ -265,23 +271,23 @@ def test_users_with_access_to_a_key_are_listed(admin, hands, cluster) -> None:
     assert url("key_access", key="/pub/a") in admin.get(url("key_access", key="/pub/a")).text
 
 
-# people who sign in as themselves
+# --- personal etcd users --------------------------------------------------------------------------
 
 
 @pytest.fixture
-def own_cluster(hands: AuthAdmin, cluster: Cluster) -> Cluster:
+def personal_cluster(auth_admin: AuthAdmin, cluster: Cluster) -> Cluster:
     """A connection that requires personal credentials; its stored ones aren't used."""
-    hands.role("reader", (0, b"/pub/", b"/pub0"))
-    hands.user("rita", "reader", password="rita's own")
-    hands.enable()
+    auth_admin.role("reader", (0, b"/pub/", b"/pub0"))
+    auth_admin.user("rita", "reader", password="rita's own")
+    auth_admin.enable()
     cluster.asks_sign_in = True
     cluster.save()
     return cluster
 
 
 @pytest.fixture
-def vera(own_cluster: Cluster) -> Browser:
-    return browser_of(make_account("vera", own_cluster, Role.OPERATOR))
+def vera(personal_cluster: Cluster) -> Browser:
+    return browser_of(make_account("vera", personal_cluster, Role.OPERATOR))
 
 
 def sign_in(browser: Browser, user: str, password: str, **more: str):
@@ -290,87 +296,93 @@ def sign_in(browser: Browser, user: str, password: str, **more: str):
 
 def test_every_page_requires_a_cluster_login_first(vera: Browser) -> None:
     page = url("keys", prefix="/pub/")
-    answer = vera.get(page)
-    assert answer.status_code == 302
-    assert answer.headers["Location"] == url("etcd_sign_in", next=page)
+    response = vera.get(page)
+    assert response.status_code == 302
+    assert response.headers["Location"] == url("etcd_sign_in", next=page)
     fragment = vera.get(page, headers={"HX-Request": "true"})
     assert (fragment.status_code, fragment.headers["HX-Redirect"]) == (401, url("etcd_sign_in"))
     assert vera.get(url("etcd_sign_in")).status_code == 200
-    answer = sign_in(vera, "rita", "rita's own", next=page)
-    assert answer.headers["Location"] == page
+    response = sign_in(vera, "rita", "rita's own", next=page)
+    assert response.headers["Location"] == page
     shown = vera.get(page)
     assert shown.status_code == 200
     assert "--user=rita" in shown.text
     assert vera.get(url("keys", prefix="/other")).status_code == 403
-    own = vera.get(url("own_access"))
-    assert (fact(own, "user"), fact(own, "role")) == ("rita", "reader")
+    own_page = vera.get(url("own_access"))
+    assert (fact(own_page, "user"), fact(own_page, "role")) == ("rita", "reader")
     assert (last_row().action, last_row().target) == ("sign in to etcd", "rita")
     foreign = sign_in(vera, "rita", "rita's own", next="https://elsewhere.example/")
     assert foreign.headers["Location"] == url("keys")
 
 
 def test_failed_cluster_logins_are_counted_and_delayed(vera: Browser) -> None:
-    answer = sign_in(vera, "rita", "wrong")
-    assert answer.status_code == 401
-    assert "invalid user ID or password" in plain(answer.text)
+    response = sign_in(vera, "rita", "wrong")
+    assert response.status_code == 401
+    assert "invalid user ID or password" in plain(response.text)
     assert vera.get(url("keys")).status_code == 302
     assert last_row().outcome == "refused"
     for _ in range(12):
-        answer = sign_in(vera, "rita", "wrong")
-    assert answer.status_code == 429
+        response = sign_in(vera, "rita", "wrong")
+    assert response.status_code == 429
     assert sign_in(vera, "rita", "rita's own").status_code == 429
 
 
-def test_password_is_encrypted_and_deleted_at_sign_out(vera: Browser, own_cluster: Cluster) -> None:
+def test_personal_password_is_encrypted_and_deleted_at_sign_out(
+    vera: Browser, personal_cluster: Cluster
+) -> None:
     sign_in(vera, "rita", "rita's own")
     vera.get(url("own_access"))
     session = Session.objects.get(session_key=vera.session.session_key)
     assert "rita" not in f"{session.get_decoded()}"
-    assert recall(vera.session, own_cluster) == PersonalCredentials("rita", "rita's own")
+    assert recall(vera.session, personal_cluster) == PersonalCredentials("rita", "rita's own")
     assert "own" not in repr(PersonalCredentials("rita", "rita's own"))
     assert "rita's own" not in f"{[row.__dict__ for row in AuditRow.objects.all()]}"
-    held = [whose for whose in clients._clients if whose[1] and whose[1].user == "rita"]
+    held = [pool_key for pool_key in clients._clients if pool_key[1] and pool_key[1].user == "rita"]
     assert held
     vera.post(url("etcd_sign_out"))
-    assert recall(vera.session, own_cluster) is None
-    assert not [whose for whose in clients._clients if whose[1] and whose[1].user == "rita"]
+    assert recall(vera.session, personal_cluster) is None
+    assert not [
+        pool_key for pool_key in clients._clients if pool_key[1] and pool_key[1].user == "rita"
+    ]
     assert vera.get(url("keys")).status_code == 302
     sign_in(vera, "rita", "rita's own")
     vera.get(url("own_access"))
     key = vera.session.session_key
     vera.post(reverse("logout"))
     assert not Session.objects.filter(session_key=key).exists()
-    assert not [whose for whose in clients._clients if whose[1] and whose[1].user == "rita"]
+    assert not [
+        pool_key for pool_key in clients._clients if pool_key[1] and pool_key[1].user == "rita"
+    ]
 
 
-def test_changed_connection_requires_a_new_login(vera: Browser, own_cluster: Cluster) -> None:
-    """A password that was given to one address is not handed to another."""
+def test_changed_connection_requires_a_new_login(vera: Browser, personal_cluster: Cluster) -> None:
+    """A password that was entered for one endpoint must not be sent to another."""
     sign_in(vera, "rita", "rita's own")
     assert vera.get(url("own_access")).status_code == 200
-    own_cluster.endpoints += "\nhttp://127.0.0.1:1"
-    own_cluster.save()
+    personal_cluster.endpoints += "\nhttp://127.0.0.1:1"
+    personal_cluster.save()
     assert vera.get(url("own_access")).status_code == 302
 
 
-def test_job_continues_with_the_credentials_of_its_user(own_cluster: Cluster) -> None:
-    """Credentials stand in no row: they go along with the thread."""
-    boss = make_account("root")
-    own_cluster.credentials = PersonalCredentials("root", "root's")
-    health = Reader(own_cluster).health()
+def test_job_continues_with_the_credentials_of_its_user(personal_cluster: Cluster) -> None:
+    """The credentials are passed to the job's thread and never stored in the database."""
+    account = make_account("root")
+    personal_cluster.credentials = PersonalCredentials("root", "root's")
+    health = Reader(personal_cluster).health()
     members = [row.member for row in health.rows]
-    for own, state, step in (
+    for own_page, state, step in (
         (PersonalCredentials("root", "root's"), "done", "done"),
         (None, "stopped", ""),
     ):
-        job = create_for(own_cluster, boss, Job.Kind.DEFRAGMENT, steps_of(members))
-        execute(job.pk, credentials=own)
+        job = create_for(personal_cluster, account, Job.Kind.DEFRAGMENT, steps_of(members))
+        execute(job.pk, credentials=own_page)
         job.refresh_from_db()
         assert job.state == state, job.detail
-        assert not step or [one["state"] for one in job.steps] == [step]
+        assert not step or [job_step["state"] for job_step in job.steps] == [step]
         assert "root's" not in f"{job.__dict__}"
 
 
-def test_two_people_are_different_etcd_users(
+def test_two_accounts_use_their_own_etcd_users_on_one_connection(
     vera: Browser,
     admin: Browser,
 ) -> None:
@@ -384,7 +396,7 @@ def test_two_people_are_different_etcd_users(
     assert "--user=root" in last_row().command
 
 
-def test_sockets_use_personal_credentials_too(vera: Browser, own_cluster: Cluster) -> None:
+def test_sockets_use_personal_credentials_too(vera: Browser, personal_cluster: Cluster) -> None:
     key = vera.session.session_key
     assert admit(key, "one", Role.VIEWER) == (CLOSE_SIGN_IN, None)
     sign_in(vera, "rita", "rita's own")
@@ -395,18 +407,18 @@ def test_sockets_use_personal_credentials_too(vera: Browser, own_cluster: Cluste
     assert auth.user(Reader(found), "rita").roles == ("reader",)
 
 
-def test_own_password_change_keeps_the_session(admin, own_cluster) -> None:
+def test_changing_the_personal_etcd_password_keeps_the_session(admin, personal_cluster) -> None:
     sign_in(admin, "root", "root's")
     form = {"password": "new password", "again": "new password", "keep": "on"}
     assert admin.post(url("user_password", name="root"), form).status_code == 302
     assert admin.get(url("users")).status_code == 200
-    own_cluster.refresh_from_db()
-    assert secrets.decrypt(own_cluster.etcd_password_encrypted) == "root's"
+    personal_cluster.refresh_from_db()
+    assert secrets.decrypt(personal_cluster.etcd_password_encrypted) == "root's"
 
 
 def test_password_changed_elsewhere_requires_a_new_login(
     vera: Browser,
-    hands: AuthAdmin,
+    auth_admin: AuthAdmin,
     member: ServerProcess,
 ) -> None:
     sign_in(vera, "rita", "rita's own")
@@ -414,16 +426,16 @@ def test_password_changed_elsewhere_requires_a_new_login(
     root = as_user(member, "root", "root's")
     AuthAdmin(root)("UserChangePassword", name="rita", password="another")
     root.close()
-    answer = vera.get(url("key", key="/pub/a"))
-    assert answer.status_code == 403
-    assert url("etcd_sign_in") in links(answer)
+    response = vera.get(url("key", key="/pub/a"))
+    assert response.status_code == 403
+    assert url("etcd_sign_in") in links(response)
     assert sign_in(vera, "rita", "another").status_code == 302
     assert vera.get(url("keys", prefix="/pub/")).status_code == 200
 
 
 def test_login_succeeds_while_authentication_is_off(
     admin,
-    hands,
+    auth_admin,
     cluster: Cluster,
 ) -> None:
     cluster.asks_sign_in = True
@@ -432,5 +444,5 @@ def test_login_succeeds_while_authentication_is_off(
     assert admin.get(url("keys")).status_code == 200
 
 
-def test_connection_with_stored_credentials_has_no_login_page(admin, hands) -> None:
+def test_connection_with_stored_credentials_has_no_login_page(admin, auth_admin) -> None:
     assert admin.get(url("etcd_sign_in")).headers["Location"] == url("overview")

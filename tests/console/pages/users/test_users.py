@@ -1,5 +1,5 @@
-"""Users, roles and permissions by point and click, against real servers (spec/auth.md §3, §4),
-and what stands in the audit afterwards."""
+"""The user, role and permission pages and their audit rows, against real servers (spec/auth.md §3,
+§4)."""
 
 from __future__ import annotations
 
@@ -58,16 +58,16 @@ def role_links(page: Page, *, is_held: bool) -> set[tuple[str, str]]:
 
 
 def test_role_is_created_tested_and_used_for_a_login(
-    admin: Browser, hands: AuthAdmin, member: ServerProcess, cluster: Cluster
+    admin: Browser, auth_admin: AuthAdmin, member: ServerProcess, cluster: Cluster
 ) -> None:
-    hands.enable()
+    auth_admin.enable()
     admin.post(url("new_role"), {"name": "app"})
     assert last_row().command.endswith("--user=root role add app")
     shown = admin.get(
         url("grant_permission", name="app", kind="readwrite", shape="prefix", key="/app/")
     )
     assert "under /app/" in plain(shown.text)
-    assert auth.role(Reader(cluster), "app").permissions == ()  # a look changes nothing
+    assert auth.role(Reader(cluster), "app").permissions == ()  # the preview grants nothing
     form = {"kind": "readwrite", "key": "/app/", "range_end": "/app0"}
     assert admin.post(url("grant_permission", name="app"), form).status_code == 302
     assert last_row().command.endswith("role grant-permission --prefix app readwrite /app/")
@@ -83,35 +83,35 @@ def test_role_is_created_tested_and_used_for_a_login(
     ):
         query = {"user": "amy", "verb": verb, "shape": "key", "key": key}
         assert is_allowed(admin.get(url("permissions", **query))) == expected
-        does = put if verb == "put" else get
-        assert does(member, "amy", key.encode(), "s3cret!") == expected
+        operation = put if verb == "put" else get
+        assert operation(member, "amy", key.encode(), "s3cret!") == expected
     outcomes = AuditRow.objects.values_list("action", "outcome")
     assert ("create etcd user", "done") in outcomes
     assert not any("s3cret" in f"{row.__dict__}" for row in AuditRow.objects.all())
 
 
-def test_matrix_shows_roles_of_users_with_links(admin: Browser, hands) -> None:
-    hands.role("reader", (0, b"/a/", b"/a0"))
-    hands.role("writer", (1, b"/a/", b"/a0"))
-    hands.user("amy", "reader")
-    hands.user(HOSTILE, "reader", "writer")
-    answer = admin.get(url("users"))
-    assert answer.status_code == 200
-    said = html.unescape(answer.text)
-    assert ("amy", "reader") in role_links(answer, is_held=True)
-    assert ("amy", "writer") in role_links(answer, is_held=False)
-    assert "<script>" not in answer.text.split("<main")[1]
-    assert r"\xe2\x80\xae" in said
-    assert "auth-off" in states(answer)
+def test_matrix_shows_roles_of_users_with_links(admin: Browser, auth_admin) -> None:
+    auth_admin.role("reader", (0, b"/a/", b"/a0"))
+    auth_admin.role("writer", (1, b"/a/", b"/a0"))
+    auth_admin.user("amy", "reader")
+    auth_admin.user(HOSTILE, "reader", "writer")
+    response = admin.get(url("users"))
+    assert response.status_code == 200
+    text = html.unescape(response.text)
+    assert ("amy", "reader") in role_links(response, is_held=True)
+    assert ("amy", "writer") in role_links(response, is_held=False)
+    assert "<script>" not in response.text.split("<main")[1]
+    assert r"\xe2\x80\xae" in text
+    assert "auth-off" in states(response)
     assert not select(admin.get(url("users", q="no such")), ".matrix")
     only = admin.get(url("users", role="writ"))
     assert role_links(only, is_held=False) == {("amy", "writer")}
     assert texts(only, ".matrix thead a") == ["writer"]
 
 
-def test_many_users_are_paginated(admin: Browser, hands) -> None:
+def test_many_users_are_paginated(admin: Browser, auth_admin) -> None:
     for number in range(52):
-        hands("UserAdd", name=f"u{number:02}", password="pw")
+        auth_admin("UserAdd", name=f"u{number:02}", password="pw")
     first = admin.get(url("users"))
     assert numbers(text_of(first, ".pager")) == [1, 50, 52]
     second = admin.get(url("users", skip="50"))
@@ -119,55 +119,61 @@ def test_many_users_are_paginated(admin: Browser, hands) -> None:
     assert texts(second, ".matrix tbody th a") == ["u50", "u51"]
 
 
-def test_many_users_are_read_in_parts_with_progress(admin: Browser, hands, monkeypatch) -> None:
+def test_many_users_are_read_in_parts_with_progress(
+    admin: Browser, auth_admin, monkeypatch
+) -> None:
     """etcd returns one user or role per call: each page reads a limited number and the next one
     continues."""
     monkeypatch.setattr("console.cluster_api.directory_cache.CALLS_MAX", 5)
-    hands.role("app", (0, b"/a/", b"/a0"))
+    auth_admin.role("app", (0, b"/a/", b"/a0"))
     for number in range(11):
-        hands.user(f"u{number:02}", "app")
+        auth_admin.user(f"u{number:02}", "app")
     first = admin.get(url("roles")).text
     assert "partly-read" in states(first)
     assert counts(first) == {"users-read": 4, "users-total": 11, "roles-read": 1, "roles-total": 1}
     assert 'hx-select="#part"' in first and "u03" in first and "u04" not in first
-    # A plan doesn't say "none" before all users have been read.
+    # A confirmation page can't list the role's users until all users have been read.
     assert "holders-unknown" in states(admin.get(url("delete_role", name="app")))
     last = admin.get(url("roles"), HTTP_HX_REQUEST="true", HTTP_HX_TARGET="part").text
     assert "all-read" in states(last)
     assert counts(last) == {"users-total": 11, "roles-total": 1}
-    whole = admin.get(url("findings")).text
-    assert "partly-read" not in states(whole)
-    assert (fact(whole, "users-checked"), fact(whole, "roles-checked")) == ("11", "1")
-    hands.user("u99", "app")  # somebody changes something: it is read anew
+    findings = admin.get(url("findings")).text
+    assert "partly-read" not in states(findings)
+    assert (fact(findings, "users-checked"), fact(findings, "roles-checked")) == ("11", "1")
+    auth_admin.user("u99", "app")  # a change invalidates the cache
     again = admin.get(url("findings"))
     assert (fact(again, "users-read"), fact(again, "users-total")) == ("4", "12")
 
 
 def test_revoking_a_role_shows_the_lost_permissions(
-    admin: Browser, hands, member: ServerProcess
+    admin: Browser, auth_admin, member: ServerProcess
 ) -> None:
-    hands.role("app", (2, b"/lost/", b"/lost0"))
-    hands.user("amy", "app")
-    hands.client.write(lambda s: s.kv.Put, rpc_pb2.PutRequest(key=b"/lost/1"), CALL_SECONDS_MAX)
-    hands.enable()
-    at = url("user_role", user="amy", role="app")
-    dialog = admin.get(at, headers={"HX-Target": "dialog"}).text
+    auth_admin.role("app", (2, b"/lost/", b"/lost0"))
+    auth_admin.user("amy", "app")
+    auth_admin.client.write(
+        lambda s: s.kv.Put, rpc_pb2.PutRequest(key=b"/lost/1"), CALL_SECONDS_MAX
+    )
+    auth_admin.enable()
+    role_url = url("user_role", user="amy", role="app")
+    dialog = admin.get(role_url, headers={"HX-Target": "dialog"}).text
     assert "<html" not in dialog
     assert "/lost/" in text_of(dialog, ".points code")
     assert counts(dialog) == {"keys": 1}
     assert put(member, "amy", b"/lost/x")
-    assert admin.post(at, {"do": "revoke", "back": "matrix"}).headers["Location"] == url("users")
+    assert admin.post(role_url, {"do": "revoke", "back": "matrix"}).headers["Location"] == url(
+        "users"
+    )
     assert not put(member, "amy", b"/lost/x")
-    again = admin.post(at, {"do": "revoke"})
+    again = admin.post(role_url, {"do": "revoke"})
     assert again.status_code == 409
     assert "conflict" in states(again)
     assert [row.action for row in AuditRow.objects.all()] == ["revoke etcd role"]
 
 
-def test_new_password_is_not_stored_or_logged(admin, hands, member: ServerProcess) -> None:
-    hands.role("app", (2, b"/app/", b"/app0"))
-    hands.user("amy", "app")
-    hands.enable()
+def test_new_password_is_not_stored_or_logged(admin, auth_admin, member: ServerProcess) -> None:
+    auth_admin.role("app", (2, b"/app/", b"/app0"))
+    auth_admin.user("amy", "app")
+    auth_admin.enable()
     form = {"password": "brand-new", "again": "brand-new"}
     assert admin.post(url("user_password", name="amy"), form).status_code == 302
     assert put(member, "amy", b"/app/x", "brand-new")
@@ -185,19 +191,19 @@ def test_new_password_is_not_stored_or_logged(admin, hands, member: ServerProces
         ({"password": "x" * 73, "again": "x" * 73}, "password"),
     ],
 )
-def test_invalid_passwords_are_rejected(admin, hands, form, field: str) -> None:
-    hands.user("amy")
+def test_invalid_passwords_are_rejected(admin, auth_admin, form, field: str) -> None:
+    auth_admin.user("amy")
     for address in (url("user_password", name="amy"), url("new_user")):
-        answer = admin.post(address, {"name": "bob", **form})
-        assert answer.status_code == 422
-        assert errors(answer) == {field}
+        response = admin.post(address, {"name": "bob", **form})
+        assert response.status_code == 422
+        assert errors(response) == {field}
     assert not AuditRow.objects.exists()
 
 
-def test_changed_password_of_the_connection_is_updated(
-    admin, hands, cluster: Cluster, member: ServerProcess
+def test_connection_stores_the_new_password_of_its_etcd_user(
+    admin, auth_admin, cluster: Cluster, member: ServerProcess
 ) -> None:
-    hands.enable()
+    auth_admin.enable()
     form = {"password": "new password", "again": "new password", "keep": "on"}
     assert admin.post(url("user_password", name="root"), form).status_code == 302
     assert admin.get(url("users")).status_code == 200
@@ -207,46 +213,48 @@ def test_changed_password_of_the_connection_is_updated(
 
 
 def test_user_without_a_password_can_be_created(
-    admin, hands, cluster, member: ServerProcess
+    admin, auth_admin, cluster, member: ServerProcess
 ) -> None:
-    hands.role("app", (2, b"/app/", b"/app0"))
+    auth_admin.role("app", (2, b"/app/", b"/app0"))
     assert admin.post(url("new_user"), {"name": "certy", "with": "nothing"}).status_code == 302
     assert last_row().command.endswith("user add --no-password certy")
-    hands.enable()
+    auth_admin.enable()
     client = as_user(member, "certy", "")
     with pytest.raises(CallFailed, match="no password user"):
         client.read(lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"k"), CALL_SECONDS_MAX)
     client.close()
 
 
-def test_existing_and_invalid_names_are_rejected(admin, hands) -> None:
-    hands.role("app")
-    hands.user("amy")
+def test_existing_and_invalid_user_and_role_names_are_rejected(admin, auth_admin) -> None:
+    auth_admin.role("app")
+    auth_admin.user("amy")
     form = {"name": "amy", "with": "nothing"}
     assert "user name already exists" in plain(admin.post(url("new_user"), form).text)
     assert last_row().outcome == "refused"
-    answer = admin.post(url("new_role"), {"name": "app"})
-    assert answer.status_code == 422
-    assert "role name already exists" in plain(answer.text)
+    response = admin.post(url("new_role"), {"name": "app"})
+    assert response.status_code == 422
+    assert "role name already exists" in plain(response.text)
     for name in ("", "\\", r"\xff", "x" * 201):
         assert admin.post(url("new_role"), {"name": name}).status_code == 422
         assert admin.post(url("new_user"), {"name": name, "with": "nothing"}).status_code == 422
 
 
 @pytest.mark.parametrize("page", ["etcd_user", "delete_user", "user_password"])
-def test_missing_user_is_explained(admin, hands, page: str) -> None:
-    answer = admin.get(url(page, name="ghost"))
-    assert answer.status_code == 404
-    assert "user name not found" in plain(answer.text)
+def test_missing_user_is_explained(admin, auth_admin, page: str) -> None:
+    response = admin.get(url(page, name="ghost"))
+    assert response.status_code == 404
+    assert "user name not found" in plain(response.text)
     assert admin.get(url(page)).status_code == 400
     assert admin.get(url(page, name=r"\xff")).status_code == 400
 
 
-def test_deletion_on_production_requires_the_clusters_name(admin, hands, cluster: Cluster) -> None:
+def test_deletion_on_production_requires_the_clusters_name(
+    admin, auth_admin, cluster: Cluster
+) -> None:
     cluster.environment = "production"
     cluster.save()
-    hands.role("app", (0, b"/a/", b"/a0"))
-    hands.user("amy", "app")
+    auth_admin.role("app", (0, b"/a/", b"/a0"))
+    auth_admin.user("amy", "app")
     for page, name in (("delete_user", "amy"), ("delete_role", "app")):
         shown = admin.get(url(page, name=name)).text
         assert "autofocus>Cancel" in shown
@@ -260,12 +268,12 @@ def test_deletion_on_production_requires_the_clusters_name(admin, hands, cluster
     assert auth.user_names(Reader(cluster)) == []
 
 
-def test_error_of_the_server_is_shown_as_a_refusal(admin, hands, cluster) -> None:
-    """spec/auth.md §3 "Root protection"."""
-    hands.enable()
-    answer = admin.post(url("delete_user", name="root"))
-    assert answer.status_code == 502
-    assert "invalid auth management" in plain(answer.text)
+def test_deleting_the_root_user_shows_the_servers_error(admin, auth_admin, cluster) -> None:
+    """The server refuses to delete the root user (spec/auth.md §3 "Root protection")."""
+    auth_admin.enable()
+    response = admin.post(url("delete_user", name="root"))
+    assert response.status_code == 502
+    assert "invalid auth management" in plain(response.text)
     row = last_row()
     assert row.outcome == "refused"
     assert "root" in row.detail and "INVALID_ARGUMENT" in row.detail
@@ -273,7 +281,7 @@ def test_error_of_the_server_is_shown_as_a_refusal(admin, hands, cluster) -> Non
 
 
 @pytest.mark.parametrize(
-    ("query", "words", "wire"),
+    ("query", "description", "wire"),
     [
         ({"shape": "key", "key": "/a"}, "/a", (b"/a", b"")),
         ({"shape": "prefix", "key": "/a/"}, "under /a/", (b"/a/", b"/a0")),
@@ -283,24 +291,24 @@ def test_error_of_the_server_is_shown_as_a_refusal(admin, hands, cluster) -> Non
         ({"shape": "prefix", "key": r"\xff\x00"}, r"under \xff\x00", (b"\xff\0", b"\xff\1")),
     ],
 )
-def test_any_range_is_shown_in_words_granted_and_revoked(
-    admin, hands, cluster, query, words: str, wire
+def test_permission_of_every_range_shape_is_described_granted_and_revoked(
+    admin, auth_admin, cluster, query, description: str, wire
 ) -> None:
-    hands.role("r")
+    auth_admin.role("r")
     shown = admin.get(url("grant_permission", name="r", kind="read", **query)).text
-    assert words in plain(shown)
+    assert description in plain(shown)
     live = admin.get(url("permission_range", **query)).text
-    assert words in plain(live)
+    assert description in plain(live)
     fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)">', shown))
     fields = {name: html.unescape(value) for name, value in fields.items()}
     assert admin.post(url("grant_permission", name="r"), fields).status_code == 302
     granted = Permission("read", *wire)
     assert auth.role(Reader(cluster), "r").permissions == (granted,)
     page = admin.get(url("etcd_role", name="r"))
-    assert words in plain(page.text)
+    assert description in plain(page.text)
     [revoke] = set(re.findall(r'href="([^"]*/role/revoke[^"]*)"', page.text))
     revoke = html.unescape(revoke)
-    assert words in plain(admin.get(revoke).text)
+    assert description in plain(admin.get(revoke).text)
     assert auth.role(Reader(cluster), "r").permissions == (granted,)
     assert admin.post(revoke).status_code == 302
     assert auth.role(Reader(cluster), "r").permissions == ()
@@ -320,8 +328,8 @@ def test_any_range_is_shown_in_words_granted_and_revoked(
         {"shape": "key", "key": "a", "kind": "frob"},
     ],
 )
-def test_invalid_ranges_are_rejected(admin, hands, query) -> None:
-    hands.role("r")
+def test_permission_with_an_invalid_range_is_rejected(admin, auth_admin, query) -> None:
+    auth_admin.role("r")
     shown = admin.get(url("grant_permission", name="r", **{"kind": "read", **query}))
     assert not select(shown, "form.confirm")
     for form in ({"kind": "read", "key": ""}, {"kind": "read", "key": "b", "range_end": "a"}, {}):
@@ -329,8 +337,8 @@ def test_invalid_ranges_are_rejected(admin, hands, query) -> None:
     assert not AuditRow.objects.exists()
 
 
-def test_permission_for_the_same_range_is_replaced_with_a_note(admin, hands) -> None:
-    hands.role("r", (0, b"/app", b"/apq"))
+def test_permission_for_the_same_range_is_replaced_with_a_note(admin, auth_admin) -> None:
+    auth_admin.role("r", (0, b"/app", b"/apq"))
     query = {"name": "r", "shape": "prefix", "key": "/app"}
     shown = admin.get(url("grant_permission", kind="write", **query))
     assert states(shown) == ["no-separator", "replaces"]
@@ -339,98 +347,100 @@ def test_permission_for_the_same_range_is_replaced_with_a_note(admin, hands) -> 
     assert "unchanged" in states(admin.get(url("grant_permission", kind="read", **query)))
 
 
-def test_tester_shows_the_deciding_permission_and_missing_ones(admin, hands) -> None:
-    hands.role("one", (0, b"a", b"c"))
-    hands.role("two", (0, b"d", b"f"))
-    hands.role("gap", (0, b"c", b"d"))
-    hands.user("amy", "one", "two")
+def test_permission_tester_shows_the_deciding_and_the_missing_permissions(
+    admin, auth_admin
+) -> None:
+    auth_admin.role("one", (0, b"a", b"c"))
+    auth_admin.role("two", (0, b"d", b"f"))
+    auth_admin.role("gap", (0, b"c", b"d"))
+    auth_admin.user("amy", "one", "two")
     query = {"user": "amy", "verb": "read", "shape": "range", "key": "a", "end": "f"}
-    said = admin.get(url("permissions", **query))
-    assert not is_allowed(said)
-    assert (fact(said, "user"), fact(said, "range")) == ("amy", range_words(b"a", b"f"))
-    assert texts(said, "[data-state=nearest-missing] :is(b, code)") == [
+    result = admin.get(url("permissions", **query))
+    assert not is_allowed(result)
+    assert (fact(result, "user"), fact(result, "range")) == ("amy", range_words(b"a", b"f"))
+    assert texts(result, "[data-state=nearest-missing] :is(b, code)") == [
         "read",
         range_words(b"c", b"d"),
     ]
-    assert texts(said, "[data-state=sufficient-roles] a") == ["gap"]
-    assert "auth-off" in states(said)
-    hands("UserGrantRole", user="amy", role="gap")
-    said = admin.get(url("permissions", **query))
-    assert is_allowed(said)
-    assert texts(said, "[data-fact=role]") == ["one", "gap", "two"]
+    assert texts(result, "[data-state=sufficient-roles] a") == ["gap"]
+    assert "auth-off" in states(result)
+    auth_admin("UserGrantRole", user="amy", role="gap")
+    result = admin.get(url("permissions", **query))
+    assert is_allowed(result)
+    assert texts(result, "[data-fact=role]") == ["one", "gap", "two"]
     prev = {"user": "amy", "verb": "put", "shape": "key", "key": "a", "prev": "on"}
-    said = admin.get(url("permissions", **prev))
-    assert not is_allowed(said)
-    assert {"one", "read"} <= set(text_of(said, "[data-state=other-right]").split())
+    result = admin.get(url("permissions", **prev))
+    assert not is_allowed(result)
+    assert {"one", "read"} <= set(text_of(result, "[data-state=other-right]").split())
 
 
-def test_tester_includes_the_keys_of_a_lease(admin, hands) -> None:
-    hands.role("app", (1, b"mine", b""))
-    hands.user("amy", "app")
-    hands.client.write(
+def test_permission_tester_includes_the_keys_of_a_lease(admin, auth_admin) -> None:
+    auth_admin.role("app", (1, b"mine", b""))
+    auth_admin.user("amy", "app")
+    auth_admin.client.write(
         lambda s: s.lease.LeaseGrant, rpc_pb2.LeaseGrantRequest(ID=0xABC, TTL=900), 5
     )
-    hands.client.write(
+    auth_admin.client.write(
         lambda s: s.kv.Put, rpc_pb2.PutRequest(key=b"theirs", lease=0xABC), CALL_SECONDS_MAX
     )
     query = {"user": "amy", "verb": "attach", "shape": "key", "key": "mine", "lease": "abc"}
-    said = admin.get(url("permissions", **query))
-    assert not is_allowed(said)
-    assert texts(said, "[data-state=nearest-missing] :is(b, code)") == ["write", "theirs"]
-    hands.client.write(
+    result = admin.get(url("permissions", **query))
+    assert not is_allowed(result)
+    assert texts(result, "[data-state=nearest-missing] :is(b, code)") == ["write", "theirs"]
+    auth_admin.client.write(
         lambda s: s.lease.LeaseRevoke, rpc_pb2.LeaseRevokeRequest(ID=0xABC), CALL_SECONDS_MAX
     )
-    said = admin.get(url("permissions", **query))
-    assert is_allowed(said)
+    result = admin.get(url("permissions", **query))
+    assert is_allowed(result)
     bad = admin.get(url("permissions", **{**query, "lease": "zz"}))
     assert errors(bad) == {"lease"}
 
 
-def test_transaction_needs_the_permissions_of_both_branches(admin, hands) -> None:
-    hands.role("app", (2, b"a", b"b"))
-    hands.user("amy", "app")
-    ask = {"user": "amy", "txn": "compare a1\nput a2\ndel z"}
-    said = admin.get(url("permissions_txn", **ask))
-    assert not is_allowed(said)
-    assert numbers(text_of(said, "[data-state=missing] [data-fact=operation]")) == [3]
-    said = admin.get(url("permissions_txn", **{**ask, "txn": "put a1"}))
-    assert is_allowed(said)
-    said = admin.get(url("permissions_txn", **{**ask, "txn": "frob a1"}))
-    assert "frob" in text_of(said, "#txn-error")
+def test_transaction_needs_the_permissions_of_both_branches(admin, auth_admin) -> None:
+    auth_admin.role("app", (2, b"a", b"b"))
+    auth_admin.user("amy", "app")
+    query = {"user": "amy", "txn": "compare a1\nput a2\ndel z"}
+    result = admin.get(url("permissions_txn", **query))
+    assert not is_allowed(result)
+    assert numbers(text_of(result, "[data-state=missing] [data-fact=operation]")) == [3]
+    result = admin.get(url("permissions_txn", **{**query, "txn": "put a1"}))
+    assert is_allowed(result)
+    result = admin.get(url("permissions_txn", **{**query, "txn": "frob a1"}))
+    assert "frob" in text_of(result, "#txn-error")
 
 
-def test_question_without_a_user_is_explained(admin, hands) -> None:
-    said = admin.get(url("permissions", shape="key", key="a", verb="read"))
-    assert errors(said) == {"user"}
-    said = admin.get(url("permissions", user="ghost", shape="key", key="a", verb="read"))
-    assert said.status_code == 404
+def test_permission_tester_rejects_a_missing_or_unknown_user(admin, auth_admin) -> None:
+    result = admin.get(url("permissions", shape="key", key="a", verb="read"))
+    assert errors(result) == {"user"}
+    result = admin.get(url("permissions", user="ghost", shape="key", key="a", verb="read"))
+    assert result.status_code == 404
 
 
-def test_users_with_access_to_a_range_are_listed(admin, hands) -> None:
-    hands.role("reader", (0, b"/app/", b"/app0"))
-    hands.role("one-key", (2, b"/app/x", b""))
-    hands.user("amy", "reader")
-    hands.user("bob", "one-key")
-    hands.user("eve")
-    hands.user("root", "root")
-    said = admin.get(url("permissions_who", shape="prefix", key="/app/"))
-    assert access_of(said, "user") == {
+def test_users_with_access_to_a_range_are_listed(admin, auth_admin) -> None:
+    auth_admin.role("reader", (0, b"/app/", b"/app0"))
+    auth_admin.role("one-key", (2, b"/app/x", b""))
+    auth_admin.user("amy", "reader")
+    auth_admin.user("bob", "one-key")
+    auth_admin.user("eve")
+    auth_admin.user("root", "root")
+    result = admin.get(url("permissions_who", shape="prefix", key="/app/"))
+    assert access_of(result, "user") == {
         "amy": ["allowed", "denied"],
         "bob": ["partly-allowed", "partly-allowed"],
         "root": ["allowed", "allowed"],
     }
-    assert texts(said, "tr[data-kind=user] .grant a") == ["reader", "one-key"]
-    assert access_of(said, "role")["reader"] == ["allowed", "denied"]
-    nobody = admin.get(url("permissions_who", shape="key", key="zzz"))
-    assert access_of(nobody, "user") == {"root": ["allowed", "allowed"]}
+    assert texts(result, "tr[data-kind=user] .grant a") == ["reader", "one-key"]
+    assert access_of(result, "role")["reader"] == ["allowed", "denied"]
+    only_root = admin.get(url("permissions_who", shape="key", key="zzz"))
+    assert access_of(only_root, "user") == {"root": ["allowed", "allowed"]}
 
 
-def test_findings_with_their_remedies(admin, hands) -> None:
-    hands.role("app", (0, b"/app", b"/apq"))
-    hands.user("guest")
-    said = admin.get(url("findings"))
-    assert counts(said) == {"warn": 3, "note": 3, "users-checked": 1, "roles-checked": 1}
-    assert set(states(said)) == {
+def test_findings_page_lists_problems_of_users_and_roles(admin, auth_admin) -> None:
+    auth_admin.role("app", (0, b"/app", b"/apq"))
+    auth_admin.user("guest")
+    result = admin.get(url("findings"))
+    assert counts(result) == {"warn": 3, "note": 3, "users-checked": 1, "roles-checked": 1}
+    assert set(states(result)) == {
         "no-separator",
         "unused",
         "guest",
@@ -440,15 +450,15 @@ def test_findings_with_their_remedies(admin, hands) -> None:
     }
 
 
-def test_users_with_empty_passwords_are_found(admin, hands) -> None:
-    hands.user("wide", password="")
-    hands.user("closed", password="pw")
+def test_users_with_empty_passwords_are_found(admin, auth_admin) -> None:
+    auth_admin.user("wide", password="")
+    auth_admin.user("closed", password="pw")
     no_password = auth_pb2.UserAddOptions(no_password=True)
-    hands("UserAdd", name="certified", options=no_password)
-    hands.enable()
-    answer = admin.post(url("try_passwords"))
-    assert texts(answer, "[data-state=empty-password] .mono") == ["wide"]
-    assert texts(answer, "[data-state=certificate-only] a") == ["certified"]
-    assert "root-certificate-only" not in states(answer)
+    auth_admin("UserAdd", name="certified", options=no_password)
+    auth_admin.enable()
+    response = admin.post(url("try_passwords"))
+    assert texts(response, "[data-state=empty-password] .mono") == ["wide"]
+    assert texts(response, "[data-state=certificate-only] a") == ["certified"]
+    assert "root-certificate-only" not in states(response)
     row = last_row()
     assert (row.action, row.detail) == ("try empty passwords", "open: wide")

@@ -1,4 +1,4 @@
-"""Ranges and places of a watch, without a server."""
+"""Parsing and merging of a watch's ranges and positions, without a server."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def scope(query: str):
         ("prefix=b&prefix=a&prefix=ab", (KeyRange(b"a", b"b"), KeyRange(b"b", b"c"))),
     ],
 )
-def test_all_forms_of_ranges_are_parsed(query: str, ranges: tuple[KeyRange, ...]) -> None:
+def test_all_forms_of_watch_ranges_are_parsed(query: str, ranges: tuple[KeyRange, ...]) -> None:
     assert scope(query).ranges == ranges
     assert not scope(query).errors
 
@@ -59,33 +59,33 @@ def test_all_forms_of_ranges_are_parsed(query: str, ranges: tuple[KeyRange, ...]
 @pytest.mark.parametrize(
     "query", ["prefix=%5C", "key=c&end=a", "show=x", "rev=x", "rev=-1", "text=%5C"]
 )
-def test_invalid_range_is_reported_and_others_are_kept(query: str) -> None:
+def test_invalid_watch_parameter_is_reported_and_valid_ranges_are_kept(query: str) -> None:
     found = scope("prefix=ok&" + query)
     assert len(found.errors) == 1
     assert found.requested == (prefix_range(b"ok"),)
 
 
-def test_number_of_ranges_is_limited() -> None:
+def test_number_of_watched_ranges_is_limited() -> None:
     found = scope("&".join(f"prefix={number}" for number in range(RANGES_MAX + 1)))
     assert len(found.requested) == RANGES_MAX
     assert found.errors
 
 
 @given(st.lists(RANGES, max_size=5, unique=True))
-def test_url_of_a_scope_is_parsed_to_the_same_scope(asked: list[KeyRange]) -> None:
+def test_watch_scope_round_trips_through_its_url(requested: list[KeyRange]) -> None:
     query = QueryDict(mutable=True)
-    for keys in asked:
+    for keys in requested:
         for name, value in pairs_of(keys):
             query.appendlist(name, value)
     # prefixes are read before exact ranges: the same ranges, perhaps in another order
-    assert set(scope_of(query).requested) == set(asked)
-    assert len({label(keys) for keys in asked}) == len(asked)
+    assert set(scope_of(query).requested) == set(requested)
+    assert len({label(keys) for keys in requested}) == len(requested)
 
 
 @given(st.lists(RANGES, max_size=5), KEYS)
-def test_union_contains_the_same_keys_once(ranges: list[KeyRange], key: bytes) -> None:
+def test_union_of_ranges_covers_each_key_exactly_once(ranges: list[KeyRange], key: bytes) -> None:
     merged = union(ranges)
-    assert sum(key in one for one in merged) == any(key in one for one in ranges)
+    assert sum(key in keys for keys in merged) == any(key in keys for keys in ranges)
     assert not any(overlap(a, b) for n, a in enumerate(merged) for b in merged[:n])
 
 
@@ -94,22 +94,24 @@ def test_union_contains_the_same_keys_once(ranges: list[KeyRange], key: bytes) -
     st.lists(RANGES, min_size=1, max_size=3),
     st.lists(st.tuples(KEYS, st.integers(1, 12)), max_size=20),
 )
-def test_changed_ranges_continue_without_gaps_or_repetition(old, new, happened) -> None:
-    """A client that had `old` and continues with `new`, from a page at revision 10, is shown each
-    permitted event exactly once."""
-    held: list[Cursor] = []
+def test_watch_with_changed_ranges_continues_without_gaps_or_duplicates(old, new, events) -> None:
+    """A client that watched the ranges `old` continues with `new` from a page at revision 10. It
+    must see each event exactly once."""
+    cursors_before: list[Cursor] = []
     for keys, revision in old:
-        if not any(overlap(keys, one.keys) for one in held):
-            held.append(Cursor(keys, revision))
+        if not any(overlap(keys, cursor.keys) for cursor in cursors_before):
+            cursors_before.append(Cursor(keys, revision))
     ranges = union(new)
     page = [Cursor(keys, 10) for keys in ranges]
-    begins = {one.keys: one.revision for one in starts(ranges, held, page)}
-    assert set(begins) == set(ranges)
-    for key, revision in happened:
-        before = next((one for one in held if key in one.keys), None)
+    start_revisions = {
+        cursor.keys: cursor.revision for cursor in starts(ranges, cursors_before, page)
+    }
+    assert set(start_revisions) == set(ranges)
+    for key, revision in events:
+        before = next((cursor for cursor in cursors_before if key in cursor.keys), None)
         shown = any(
-            key in keys and revision >= start and not was_seen(key, revision, held)
-            for keys, start in begins.items()
+            key in keys and revision >= start and not was_seen(key, revision, cursors_before)
+            for keys, start in start_revisions.items()
         )
         if before and any(key in keys for keys in ranges):
             assert shown == (revision >= before.revision)
@@ -122,8 +124,8 @@ def test_changed_ranges_continue_without_gaps_or_repetition(old, new, happened) 
     st.integers(0, 2**63 - 1),
     st.tuples(*[st.integers(0, 2**53)] * 3),
 )
-def test_cursor_survives_a_round_trip(cursors, since, counted) -> None:
-    position = Position(tuple(Cursor(*one) for one in cursors), since, counted)
+def test_watch_position_survives_packing_and_unpacking(cursors, since, counted) -> None:
+    position = Position(tuple(Cursor(*cursor) for cursor in cursors), since, counted)
     assert unpack(pack(position)) == position
 
 
@@ -143,12 +145,12 @@ def test_cursor_survives_a_round_trip(cursors, since, counted) -> None:
         "[" * 10_000,
     ],
 )
-def test_invalid_cursor_is_rejected(text: object) -> None:
+def test_invalid_watch_position_is_rejected(text: object) -> None:
     with pytest.raises(InvalidPosition):
         unpack(text)
 
 
-def test_equal_states_of_all_ranges_are_one_message() -> None:
+def test_watch_ranges_with_the_same_state_share_one_status_chip() -> None:
     live = (prefix_range(b"a"), Connection("live", 3))
     back = (prefix_range(b"b"), Connection("resuming", 7, "no endpoint answers"))
     gone = (one_key(b"c"), Connection("stopped", 9, "permission denied"))

@@ -39,8 +39,8 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture(autouse=True)
-def nobody_else_watches(monkeypatch) -> None:
-    """Watches that a failed test has left open don't count in the next one."""
+def reset_open_watches(monkeypatch) -> None:
+    """Reset the count of open watches, which a failed test may have left above zero."""
     monkeypatch.setattr(consumer.WatchConsumer, "ranges_open", Counter())
 
 
@@ -51,85 +51,89 @@ def page(browser, *pairs: tuple[str, str], **query: str):
     return browser.get(url(reverse("watch", args=["one"]), [*pairs, *query.items()]))
 
 
-def place_in(text: str) -> dict:
+def position_in(text: str) -> dict:
     return json.loads(html.unescape(re.search(r'data-position="([^"]*)"', text)[1]))
 
 
 @pytest.mark.also_on_etcd
-def test_without_scripts_the_newest_events_are_there(as_viewer, store: Store, prefix) -> None:
-    made = [store.put(prefix + b"a", b"1"), store.put(prefix + b"a", b"2")]
-    made.append(store.delete(prefix + b"a"))
+def test_watch_page_shows_the_newest_events_without_scripts(
+    as_viewer, store: Store, prefix
+) -> None:
+    written = [store.put(prefix + b"a", b"1"), store.put(prefix + b"a", b"2")]
+    written.append(store.delete(prefix + b"a"))
     text = page(as_viewer, prefix=show(prefix)).text
-    assert revisions(text) == made[::-1]
-    assert revisions(page(as_viewer, prefix=show(prefix), show="puts").text) == made[1::-1]
-    assert revisions(page(as_viewer, prefix=show(prefix), show="deletes").text) == made[2:]
-    [[start, _, revision]] = place_in(page(as_viewer, prefix=show(prefix)).text)["at"]
-    assert (bytes.fromhex(start), int(revision)) == (prefix, made[-1] + 1)
+    assert revisions(text) == written[::-1]
+    assert revisions(page(as_viewer, prefix=show(prefix), show="puts").text) == written[1::-1]
+    assert revisions(page(as_viewer, prefix=show(prefix), show="deletes").text) == written[2:]
+    [[start, _, revision]] = position_in(page(as_viewer, prefix=show(prefix)).text)["at"]
+    assert (bytes.fromhex(start), int(revision)) == (prefix, written[-1] + 1)
 
 
 @pytest.mark.also_on_etcd
 def test_events_of_several_ranges_are_one_list(as_viewer, store: Store, prefix) -> None:
-    made = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"c/1", b"a/2")]
+    written = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"c/1", b"a/2")]
     ranges = [("prefix", show(prefix + part)) for part in (b"a/", b"c/", b"a/1")]
     text = page(as_viewer, *ranges).text
-    assert revisions(text) == [made[3], made[2], made[0]]
-    assert len(place_in(text)["at"]) == 2  # one range lies in another
+    assert revisions(text) == [written[3], written[2], written[0]]
+    assert len(position_in(text)["at"]) == 2  # one range lies in another
     without = re.search(r'<a href="([^"]*)" aria-label="Stop watching [^"]*/c/…"', text)[1]
-    assert revisions(as_viewer.get(html.unescape(without)).text) == [made[3], made[0]]
+    assert revisions(as_viewer.get(html.unescape(without)).text) == [written[3], written[0]]
 
 
-def test_text_filter_ignores_case(as_viewer, store, prefix) -> None:
-    made = [store.put(prefix + key, b"v") for key in (b"ORDERS/1", b"users/1", b"orders/\xff")]
+def test_watch_text_filter_ignores_case(as_viewer, store, prefix) -> None:
+    written = [store.put(prefix + key, b"v") for key in (b"ORDERS/1", b"users/1", b"orders/\xff")]
     text = page(as_viewer, prefix=show(prefix), text="orders/").text
-    assert revisions(text) == [made[2], made[0]]
-    assert revisions(page(as_viewer, prefix=show(prefix), text=r"\xff").text) == [made[2]]
+    assert revisions(text) == [written[2], written[0]]
+    assert revisions(page(as_viewer, prefix=show(prefix), text=r"\xff").text) == [written[2]]
     assert "No matches" in page(as_viewer, prefix=show(prefix), text="none").text
 
 
 @pytest.mark.also_on_etcd
-def test_start_revision_is_used_and_a_compacted_one_reported(as_viewer, store, prefix) -> None:
-    made = [store.put(prefix, b"%d" % number) for number in range(4)]
-    text = page(as_viewer, prefix=show(prefix), rev=str(made[1])).text
-    assert revisions(text) == made[:0:-1]
-    store.compact(made[2])
-    text = page(as_viewer, prefix=show(prefix), rev=str(made[1])).text
-    assert revisions(text) == [made[3]]
-    assert counts(text) == {"gap-first": made[1], "gap-last": made[2]}
-    later = page(as_viewer, prefix=show(prefix), rev=str(made[3] + 10)).text
+def test_watch_starts_at_the_given_revision_and_reports_a_compacted_one(
+    as_viewer, store, prefix
+) -> None:
+    written = [store.put(prefix, b"%d" % number) for number in range(4)]
+    text = page(as_viewer, prefix=show(prefix), rev=str(written[1])).text
+    assert revisions(text) == written[:0:-1]
+    store.compact(written[2])
+    text = page(as_viewer, prefix=show(prefix), rev=str(written[1])).text
+    assert revisions(text) == [written[3]]
+    assert counts(text) == {"gap-first": written[1], "gap-last": written[2]}
+    later = page(as_viewer, prefix=show(prefix), rev=str(written[3] + 10)).text
     assert "future" in states(later)
-    assert place_in(later)["at"][0][2] == str(made[3] + 10)
+    assert position_in(later)["at"][0][2] == str(written[3] + 10)
 
 
 @pytest.mark.also_on_etcd
-def test_limit_of_one_page_is_reported(as_viewer, store, prefix, monkeypatch) -> None:
+def test_watch_page_reports_events_beyond_its_limits(as_viewer, store, prefix, monkeypatch) -> None:
     monkeypatch.setattr(views, "ROWS_AT_FIRST", 2)
     monkeypatch.setattr(views, "PAGE_REVISIONS", 3)
-    made = [store.put(prefix, b"%d" % number) for number in range(6)]
+    written = [store.put(prefix, b"%d" % number) for number in range(6)]
     text = page(as_viewer, prefix=show(prefix)).text
-    assert revisions(text) == [made[5], made[4]]
+    assert revisions(text) == [written[5], written[4]]
     assert "1 earlier event" in words(text)
-    text = page(as_viewer, prefix=show(prefix), rev=str(made[0])).text
-    assert revisions(text) == [made[2], made[1]]
+    text = page(as_viewer, prefix=show(prefix), rev=str(written[0])).text
+    assert revisions(text) == [written[2], written[1]]
     later = re.search(r'<a href="([^"]*)">Later events', text)[1]
-    assert revisions(as_viewer.get(html.unescape(later)).text) == [made[5], made[4]]
+    assert revisions(as_viewer.get(html.unescape(later)).text) == [written[5], written[4]]
 
 
 @pytest.mark.also_on_etcd
 def test_watch_page_needs_two_calls_per_range(as_viewer, store, prefix, monkeypatch) -> None:
     calls = []
     for name in ("newest_revision", "history"):
-        asked = getattr(Reader, name)
+        original = getattr(Reader, name)
         monkeypatch.setattr(
             Reader,
             name,
-            lambda *args, asked=asked, **more: calls.append(1) or asked(*args, **more),
+            lambda *args, original=original, **more: calls.append(1) or original(*args, **more),
         )
     page(as_viewer, ("prefix", show(prefix + b"a")), ("prefix", show(prefix + b"b")))
     assert len(calls) == 4
 
 
 @pytest.mark.parametrize(("key", "value"), HOSTILE.items())
-def test_hostile_keys_and_values_are_only_text(as_viewer, store, prefix, key, value) -> None:
+def test_watch_page_escapes_hostile_keys_and_values(as_viewer, store, prefix, key, value) -> None:
     store.put(prefix + key, value)
     store.put(prefix + key, value)
     text = page(as_viewer, prefix=show(prefix)).text
@@ -141,26 +145,26 @@ def test_hostile_keys_and_values_are_only_text(as_viewer, store, prefix, key, va
 @pytest.mark.parametrize(
     "query", [{"prefix": "\\"}, {"key": "b", "end": "a"}, {"key": "b", "end": "b"}, {"show": "x"}]
 )
-def test_invalid_range_is_explained(as_viewer, query) -> None:
-    answer = page(as_viewer, **query)
-    assert answer.status_code == 400
-    assert "invalid" in states(answer)
-    assert "ws-connect" not in answer.text  # a slip does not watch every key
-    answer = page(as_viewer, ("prefix", "/t/"), *query.items())
-    assert answer.status_code == 400
-    assert "partly-invalid" in states(answer)
-    assert "ws-connect" in answer.text
+def test_watch_page_explains_an_invalid_range(as_viewer, query) -> None:
+    response = page(as_viewer, **query)
+    assert response.status_code == 400
+    assert "invalid" in states(response)
+    assert "ws-connect" not in response.text  # a typo must not watch all keys
+    response = page(as_viewer, ("prefix", "/t/"), *query.items())
+    assert response.status_code == 400
+    assert "partly-invalid" in states(response)
+    assert "ws-connect" in response.text
 
 
 def exported(browser, **query: object) -> list[dict]:
-    answer = browser.get(query_url(reverse("watch_export", args=["one"]), **query))
-    assert answer.status_code == 200
-    assert answer["Content-Disposition"].startswith("attachment")
-    return [json.loads(line) for line in answer.content.splitlines()]
+    response = browser.get(query_url(reverse("watch_export", args=["one"]), **query))
+    assert response.status_code == 200
+    assert response["Content-Disposition"].startswith("attachment")
+    return [json.loads(line) for line in response.content.splitlines()]
 
 
 @pytest.mark.also_on_etcd
-def test_exported_numbers_and_bytes_are_exact(as_viewer, store, prefix) -> None:
+def test_watch_export_has_exact_numbers_and_bytes(as_viewer, store, prefix) -> None:
     first = store.put(prefix, b"\xff\x00")
     last = store.put(prefix, b"new")
     store.put(prefix, b"later")
@@ -172,31 +176,31 @@ def test_exported_numbers_and_bytes_are_exact(as_viewer, store, prefix) -> None:
 
 
 @pytest.mark.also_on_etcd
-def test_export_marks_missing_events(as_viewer, store, prefix, monkeypatch) -> None:
+def test_watch_export_marks_missing_events(as_viewer, store, prefix, monkeypatch) -> None:
     first = store.put(prefix, b"1")
-    made = [store.put(prefix, b"%d" % number) for number in range(4)]
+    written = [store.put(prefix, b"%d" % number) for number in range(4)]
     store.compact(first)
     monkeypatch.setattr(views_export, "EXPORT_EVENTS_MAX", 2)
     lines = exported(as_viewer, prefix=show(prefix), **{"from": first - 1})
     assert lines[0] == {"gap": "compacted", "compact_revision": str(first)}
-    assert [line.get("revision") for line in lines[1:3]] == [str(made[0]), str(made[1])]
-    assert lines[3] == {"gap": "not exported", "from_revision": str(made[2])}
+    assert [line.get("revision") for line in lines[1:3]] == [str(written[0]), str(written[1])]
+    assert lines[3] == {"gap": "not exported", "from_revision": str(written[2])}
 
 
 @pytest.mark.also_on_etcd
-def test_export_of_several_ranges_is_ordered(as_viewer, store, prefix) -> None:
-    made = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"a/2", b"x/1")]
+def test_watch_export_of_several_ranges_is_ordered_by_revision(as_viewer, store, prefix) -> None:
+    written = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"a/2", b"x/1")]
     ranges = [("prefix", show(prefix + part)) for part in (b"b/", b"a/")]
-    path = url(reverse("watch_export", args=["one"]), [*ranges, ("from", str(made[0]))])
+    path = url(reverse("watch_export", args=["one"]), [*ranges, ("from", str(written[0]))])
     lines = [json.loads(line) for line in as_viewer.get(path).content.splitlines()]
-    assert [line["revision"] for line in lines] == [str(one) for one in made[:3]]
+    assert [line["revision"] for line in lines] == [str(revision) for revision in written[:3]]
 
 
 # --- the socket ---------------------------------------------------------------------------------
 
 
-class Watching:
-    """A browser's side of the socket."""
+class WatchClient:
+    """A test client for the watch WebSocket that behaves like the browser."""
 
     def __init__(self, session: str, *prefixes: bytes, **more: str) -> None:
         pairs = [("prefix", show(prefix)) for prefix in prefixes]
@@ -204,30 +208,31 @@ class Watching:
         self._ranges = [prefix_range(prefix) for prefix in prefixes]
         self.text = ""
 
-    async def open(self, start: int, had: str = "", **said: object) -> Watching:
-        """`start`: where the page was made. `had`: the place of a browser that comes back."""
+    async def open(self, start: int, had: str = "", **extra: object) -> WatchClient:
+        """Connect as a page rendered at revision `start`. `had` is the position before a
+        reconnect."""
         await self._socket.connect(timeout=SECONDS_MAX)
         page = Position(tuple(Cursor(keys, start) for keys in self._ranges), start)
-        await self.say({"page": pack(page), "had": had or None} | said)
+        await self.send({"page": pack(page), "had": had or None} | extra)
         return self
 
     @property
     def position(self) -> str:
         return html.unescape(re.search(r'data-position="([^"]*)"', self.text)[1])
 
-    async def say(self, message: dict[str, object]) -> None:
+    async def send(self, message: dict[str, object]) -> None:
         await self._socket.send_to(json.dumps(message))
 
     async def frame(self) -> str:
-        """The next frame, acknowledged as the page does."""
+        """Receive and acknowledge the next frame."""
         text = await self._socket.receive_from(timeout=SECONDS_MAX)
         self.text = text + self.text
-        await self.say({"ack": 1})
+        await self.send({"ack": 1})
         return text
 
     async def closed_with(self) -> int:
         while (message := await self._socket.receive_output(timeout=SECONDS_MAX))["type"] != CLOSE:
-            await self.say({"ack": 1})
+            await self.send({"ack": 1})
         return message["code"]
 
     async def until(self, condition) -> None:
@@ -247,31 +252,33 @@ async def start_of(store: Store) -> int:
 
 
 @pytest.mark.also_on_etcd
-async def test_events_arrive_with_their_difference(server: ServerProcess, store, prefix) -> None:
+async def test_watch_socket_sends_events_with_their_diffs(
+    server: ServerProcess, store, prefix
+) -> None:
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start)
-    await one.until(lambda w: 'data-live="on"' in w.text)
+    watch = await WatchClient(session, prefix).open(start)
+    await watch.until(lambda w: 'data-live="on"' in w.text)
     a = await sync_to_async(store.put)(prefix, b"old\n")
     b = await sync_to_async(store.put)(prefix, b"new\n")
     c = await sync_to_async(store.delete)(prefix)
-    await one.until(lambda w: len(w.revisions) == 3 and "<b>3</b> events" in w.text)
-    assert one.revisions == [c, b, a]
-    assert '<div class="add">' in one.text
-    assert json.loads(one.position)["at"][0][2] == str(c + 1)
-    assert json.loads(one.position)["counted"] == ["1", "1", "1"]
-    assert "<b>1</b> created" in one.text
-    await one.close()
+    await watch.until(lambda w: len(w.revisions) == 3 and "<b>3</b> events" in w.text)
+    assert watch.revisions == [c, b, a]
+    assert '<div class="add">' in watch.text
+    assert json.loads(watch.position)["at"][0][2] == str(c + 1)
+    assert json.loads(watch.position)["counted"] == ["1", "1", "1"]
+    assert "<b>1</b> created" in watch.text
+    await watch.close()
 
 
 @pytest.mark.also_on_etcd
-async def test_reconnected_browser_continues_where_it_was(server, store, prefix):
+async def test_watch_resumes_at_its_position_after_a_reconnect(server, store, prefix):
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start)
+    watch = await WatchClient(session, prefix).open(start)
     first = await sync_to_async(store.put)(prefix, b"1")
-    await one.until(lambda w: w.revisions == [first])
-    await one.close()
+    await watch.until(lambda w: w.revisions == [first])
+    await watch.close()
     missed = await sync_to_async(store.put)(prefix, b"2")
-    again = await Watching(session, prefix).open(start, one.position)
+    again = await WatchClient(session, prefix).open(start, watch.position)
     await again.until(lambda w: w.revisions == [missed])
     assert json.loads(again.position)["counted"] == ["1", "1", "0"]
     await again.close()
@@ -281,36 +288,38 @@ async def test_reconnected_browser_continues_where_it_was(server, store, prefix)
 async def test_connection_lost_during_a_pause_loses_no_event(server, store, prefix) -> None:
     """Events held back by a pause haven't been shown: they are sent again after a reconnect."""
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start, pause=True)
-    made = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(3)]
-    await one.until(lambda w: "paused: 3 waiting" in words("<main>" + w.text))
-    assert json.loads(one.position)["at"] == [
+    watch = await WatchClient(session, prefix).open(start, pause=True)
+    written = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(3)]
+    await watch.until(lambda w: "paused: 3 waiting" in words("<main>" + w.text))
+    assert json.loads(watch.position)["at"] == [
         [prefix.hex(), prefix_range(prefix).end.hex(), str(start)]
     ]
-    await one.close()
-    again = await Watching(session, prefix).open(start, one.position)
+    await watch.close()
+    again = await WatchClient(session, prefix).open(start, watch.position)
     await again.until(lambda w: len(w.revisions) == 3)
-    assert again.revisions == made[::-1]
+    assert again.revisions == written[::-1]
     await again.close()
 
 
 @pytest.mark.also_on_etcd
-async def test_several_ranges_share_a_socket(server, store, prefix) -> None:
-    """A range that grows neither repeats nor misses events; a new range begins where the page
-    does."""
+async def test_watch_with_changed_ranges_resumes_without_gaps_or_duplicates(
+    server, store, prefix
+) -> None:
+    """A widened range neither repeats nor misses events. A new range starts at the page's
+    revision."""
     session, start = await viewer(server), await start_of(store)
     a, b, c = (prefix + part for part in (b"a/1/", b"b/", b"a/2/"))
-    one = await Watching(session, a, b).open(start)
-    made = [await sync_to_async(store.put)(key, b"1") for key in (a, b, c)]
-    await one.until(lambda w: len(w.revisions) == 2)
-    assert sorted(one.revisions) == made[:2]
-    await one.close()
+    watch = await WatchClient(session, a, b).open(start)
+    written = [await sync_to_async(store.put)(key, b"1") for key in (a, b, c)]
+    await watch.until(lambda w: len(w.revisions) == 2)
+    assert sorted(watch.revisions) == written[:2]
+    await watch.close()
     missed = await sync_to_async(store.put)(a, b"2")
     page = await start_of(store)
-    again = await Watching(session, prefix + b"a/", prefix + b"n/").open(page, one.position)
+    again = await WatchClient(session, prefix + b"a/", prefix + b"n/").open(page, watch.position)
     fresh = await sync_to_async(store.put)(prefix + b"n/", b"v")
     await again.until(lambda w: fresh in w.revisions and missed in w.revisions)
-    assert made[0] not in again.revisions
+    assert written[0] not in again.revisions
     assert again.revisions.count(missed) == 1
     assert len(json.loads(again.position)["at"]) == 2
     await again.close()
@@ -318,25 +327,27 @@ async def test_several_ranges_share_a_socket(server, store, prefix) -> None:
 
 async def test_text_filter_applies_to_the_socket(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix, text="Wanted").open(start)
+    watch = await WatchClient(session, prefix, text="Wanted").open(start)
     await sync_to_async(store.put)(prefix + b"other", b"v")
-    made = await sync_to_async(store.put)(prefix + b"wanted", b"v")
-    await one.until(lambda w: w.revisions and "without the text" in w.text)
-    assert one.revisions == [made]
-    await one.close()
+    written = await sync_to_async(store.put)(prefix + b"wanted", b"v")
+    await watch.until(lambda w: w.revisions and "without the text" in w.text)
+    assert watch.revisions == [written]
+    await watch.close()
 
 
 @pytest.mark.parametrize(("key", "value"), HOSTILE.items())
-async def test_hostile_events_arrive_as_text(server, store, prefix, key, value) -> None:
+async def test_watch_socket_escapes_hostile_keys_and_values(
+    server, store, prefix, key, value
+) -> None:
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start)
+    watch = await WatchClient(session, prefix).open(start)
     for _ in range(2):
         await sync_to_async(store.put)(prefix + key, value)
-    await one.until(lambda w: len(w.revisions) == 2)
-    assert show(prefix + key) in html.unescape(one.text)
+    await watch.until(lambda w: len(w.revisions) == 2)
+    assert show(prefix + key) in html.unescape(watch.text)
     for bad in ("<script>alert", "<img src=x", "\u202e", "\x00"):
-        assert bad not in one.text
-    await one.close()
+        assert bad not in watch.text
+    await watch.close()
 
 
 @pytest.mark.also_on_etcd
@@ -345,65 +356,69 @@ async def test_compaction_during_a_reconnect_is_shown_as_a_gap(server, store, pr
     for _ in range(3):
         newest = await sync_to_async(store.put)(prefix, b"v")
     await sync_to_async(store.compact)(newest - 1)
-    one = await Watching(session, prefix).open(start)
-    await one.until(lambda w: w.revisions and "compacted" in counts(w.text))
-    assert one.revisions == [newest]
-    assert counts(one.text) == {"compacted": newest - 1, "gap-first": start, "gap-last": newest - 1}
-    await one.close()
+    watch = await WatchClient(session, prefix).open(start)
+    await watch.until(lambda w: w.revisions and "compacted" in counts(w.text))
+    assert watch.revisions == [newest]
+    assert counts(watch.text) == {
+        "compacted": newest - 1,
+        "gap-first": start,
+        "gap-last": newest - 1,
+    }
+    await watch.close()
 
 
-async def test_paused_list_buffers_events(server, store, prefix) -> None:
+async def test_paused_watch_buffers_events(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start, pause=True)
-    made = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(15)]
-    await one.until(lambda w: "paused: 15 waiting" in words("<main>" + w.text))
-    assert one.revisions == []
-    await one.say({"pause": False})
-    await one.until(lambda w: w.revisions)
-    assert one.revisions == made[::-1]
-    await one.close()
+    watch = await WatchClient(session, prefix).open(start, pause=True)
+    written = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(15)]
+    await watch.until(lambda w: "paused: 15 waiting" in words("<main>" + w.text))
+    assert watch.revisions == []
+    await watch.send({"pause": False})
+    await watch.until(lambda w: w.revisions)
+    assert watch.revisions == written[::-1]
+    await watch.close()
 
 
 async def test_slow_browser_receives_one_frame_at_a_time(
     server, store, prefix, monkeypatch
 ) -> None:
-    """No acknowledgement, no further frame; afterwards the newest and the count of the rest."""
+    """No frame is sent before the ack. The next one has the newest events and counts the rest."""
     feeds: list[Feed] = []
-    made_feed = Reader.feed
+    original_feed = Reader.feed
 
-    def noted(*args, **more):
-        feeds.append(made_feed(*args, **more))
+    def record_feed(*args, **more):
+        feeds.append(original_feed(*args, **more))
         return feeds[0]
 
-    monkeypatch.setattr(Reader, "feed", noted)
+    monkeypatch.setattr(Reader, "feed", record_feed)
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start)
-    await one._socket.receive_from(timeout=SECONDS_MAX)
-    made = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(50)]
+    watch = await WatchClient(session, prefix).open(start)
+    await watch._socket.receive_from(timeout=SECONDS_MAX)
+    written = [await sync_to_async(store.put)(prefix, b"%d" % number) for number in range(50)]
     arrived = sync_to_async(wait_until)
     await arrived(lambda: feeds[0].arrived == 50, SECONDS_MAX, "all of them have come in")
-    assert await one._socket.receive_nothing(timeout=0.5)
-    await one.say({"ack": 1})
-    await one.until(lambda w: made[-1] in w.revisions)
-    assert len(one.revisions) < 50
-    assert "too-fast" in states(one.text)
-    await one.close()
+    assert await watch._socket.receive_nothing(timeout=0.5)
+    await watch.send({"ack": 1})
+    await watch.until(lambda w: written[-1] in w.revisions)
+    assert len(watch.revisions) < 50
+    assert "too-fast" in states(watch.text)
+    await watch.close()
 
 
 @pytest.mark.parametrize(
-    "said",
+    "message",
     ["x", "[]", "null", '{"page": 5}', '{"page": "x"}', '{"page": "[]"}', "[" * 300, "x" * 200_000],
 )
-async def test_invalid_messages_of_a_browser_are_ignored(server, store, prefix, said) -> None:
+async def test_invalid_messages_of_a_browser_are_ignored(server, store, prefix, message) -> None:
     session, start = await viewer(server), await start_of(store)
-    one = Watching(session, prefix)
-    await one._socket.connect(timeout=SECONDS_MAX)
-    await one._socket.send_to(said)
+    watch = WatchClient(session, prefix)
+    await watch._socket.connect(timeout=SECONDS_MAX)
+    await watch._socket.send_to(message)
     page = Position((Cursor(prefix_range(prefix), start),), start)
-    await one.say({"page": pack(page)})
-    made = await sync_to_async(store.put)(prefix, b"v")
-    await one.until(lambda w: w.revisions == [made])
-    await one.close()
+    await watch.send({"page": pack(page)})
+    written = await sync_to_async(store.put)(prefix, b"v")
+    await watch.until(lambda w: w.revisions == [written])
+    await watch.close()
 
 
 async def test_invalid_range_closes_the_socket_with_its_own_code(server: ServerProcess) -> None:
@@ -417,7 +432,7 @@ async def test_watch_beyond_the_limit_of_the_console_is_closed(server, monkeypat
     assert await closed_with(socket(session, "/ws/c/one/watch")) == 4513
 
 
-def test_close_codes_are_those_an_application_may_send() -> None:
+def test_websocket_close_codes_are_in_the_application_range() -> None:
     """The WebSocket library refuses 1001 to 2999: the socket would stay open and silent."""
     named = {**vars(live), **vars(consumer)}
     codes = [code for name, code in named.items() if name.startswith("CLOSE_")]
@@ -432,22 +447,22 @@ async def test_accounts_have_separate_watch_limits(server, store, prefix) -> Non
     )()
     address = "/ws/c/one/watch?" + "&".join(f"prefix={number}" for number in range(8))
     full = [socket(session, address) for _ in range(consumer.RANGES_OPEN_MAX_ACCOUNT // 8)]
-    for each in full:
-        await each.connect(timeout=SECONDS_MAX)
+    for connection in full:
+        await connection.connect(timeout=SECONDS_MAX)
     assert await closed_with(socket(session, "/ws/c/one/watch")) == 4529
-    one = await Watching(other, prefix).open(start)
-    await one.until(lambda w: 'data-live="on"' in w.text)
-    for each in [one, *full]:
-        await (each.close() if each is one else each.disconnect())
+    watch = await WatchClient(other, prefix).open(start)
+    await watch.until(lambda w: 'data-live="on"' in w.text)
+    for connection in [watch, *full]:
+        await (connection.close() if connection is watch else connection.disconnect())
 
 
 @pytest.mark.also_on_etcd
 async def test_closing_the_socket_ends_the_watch(server: ServerProcess, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start)
-    await one.until(lambda w: 'data-live="on"' in w.text)
+    watch = await WatchClient(session, prefix).open(start)
+    await watch.until(lambda w: 'data-live="on"' in w.text)
     assert consumer.WatchConsumer.ranges_open.total() == 1
-    await one.close()
+    await watch.close()
     assert consumer.WatchConsumer.ranges_open.total() == 0
 
 
@@ -466,37 +481,37 @@ async def test_revoked_role_ends_the_watch(
 ) -> None:
     monkeypatch.setattr(live, "RECHECK_SECONDS", 0.05)
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start)
-    await one.until(lambda w: 'data-live="on"' in w.text)
+    watch = await WatchClient(session, prefix).open(start)
+    await watch.until(lambda w: 'data-live="on"' in w.text)
 
     @sync_to_async
-    def lose() -> None:
+    def revoke_access() -> None:
         if loss == "signed out":
             import_module(settings.SESSION_ENGINE).SessionStore(session).delete()
         elif loss == "role taken":
             Account.objects.get(username="vera").grants.all().delete()
         else:
-            Cluster.objects.get().save()  # the next socket asks the cluster it means now
+            Cluster.objects.get().save()  # changes the connection's `changed_at`
 
-    await lose()
+    await revoke_access()
     code = {"signed out": 4401, "role taken": 4403, "connection changed": 4512}[loss]
-    assert await one.closed_with() == code
-    await one.close()
+    assert await watch.closed_with() == code
+    await watch.close()
     assert consumer.WatchConsumer.ranges_open.total() == 0
 
 
-async def test_frame_size_is_limited(server, store, prefix) -> None:
+async def test_watch_frame_size_is_limited_for_large_keys_and_values(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
-    one = await Watching(session, prefix).open(start)
+    watch = await WatchClient(session, prefix).open(start)
     for number in range(4):
         await sync_to_async(store.put)(prefix + b"%d" % number + b"\xff" * 100_000, b"x" * 500_000)
-    await one.until(lambda w: len(w.revisions) == 4)
-    assert len(one.text) < 150_000
-    assert texts(one.text, "[data-fact=key-size]") == ["97.7 KiB"] * 4
-    await one.close()
+    await watch.until(lambda w: len(w.revisions) == 4)
+    assert len(watch.text) < 150_000
+    assert texts(watch.text, "[data-fact=key-size]") == ["97.7 KiB"] * 4
+    await watch.close()
 
 
-# --- the feed's bounds, alone -------------------------------------------------------------------
+# --- limits of the feed, without a server ---------------------------------------------------------
 
 
 def event(revision: int, size: int = 1) -> kv_pb2.Event:
@@ -506,18 +521,18 @@ def event(revision: int, size: int = 1) -> kv_pb2.Event:
     return kv_pb2.Event(kv=value)
 
 
-def feed_with(*events: kv_pb2.Event, **wanted) -> Feed:
-    """A feed of one range that the events came in for."""
+def feed_with(*events: kv_pb2.Event, **options) -> Feed:
+    """Return a feed of one range that has received `events`."""
     feed = feed_of(
-        None, [(KeyRange(b"k", b"l"), 1)], puts=True, deletes=True, **{"kept_max": 10, **wanted}
+        None, [(KeyRange(b"k", b"l"), 1)], puts=True, deletes=True, **{"kept_max": 10, **options}
     )
     [part] = feed.parts
     for first in range(0, len(events), 100):
-        come_in(part, *events[first : first + 100])
+        deliver(part, *events[first : first + 100])
     return feed
 
 
-def come_in(part: Part, *events: kv_pb2.Event) -> None:
+def deliver(part: Part, *events: kv_pb2.Event) -> None:
     part.follow.next_revision = events[-1].kv.mod_revision + 1
     part.note(Events(list(events)))
 
@@ -525,35 +540,36 @@ def come_in(part: Part, *events: kv_pb2.Event) -> None:
 def test_feed_keeps_the_newest_events_and_counts_others() -> None:
     feed = feed_with(*(event(revision) for revision in range(2, 10_002)))
     assert feed.waiting == 10_000
-    taken = feed.take()
-    assert [one.revision for one in taken.events] == list(range(9_992, 10_002))
-    assert taken.left_out == EventCounts(puts=9_990, first=2, last=9_991)
-    assert taken.total.events == 10_000
-    assert taken.reached == ((KeyRange(b"k", b"l"), 10_002),)
+    batch = feed.take()
+    assert [kept.revision for kept in batch.events] == list(range(9_992, 10_002))
+    assert batch.left_out == EventCounts(puts=9_990, first=2, last=9_991)
+    assert batch.total.events == 10_000
+    assert batch.reached == ((KeyRange(b"k", b"l"), 10_002),)
     assert not feed.take().has_rows
 
 
 def test_feed_is_limited_in_bytes(monkeypatch) -> None:
     monkeypatch.setattr("console.cluster_api.feed.KEPT_BYTES_MAX", 2000)
-    taken = feed_with(*(event(revision, 400) for revision in range(2, 7))).take()
-    assert [one.revision for one in taken.events] == [5, 6]
-    assert taken.left_out.events == 3
+    batch = feed_with(*(event(revision, 400) for revision in range(2, 7))).take()
+    assert [kept.revision for kept in batch.events] == [5, 6]
+    assert batch.left_out.events == 3
 
 
-def test_reached_revisions_match_the_taken_events() -> None:
-    """An event that comes in behind a taking is behind its place too: no hole, nothing twice."""
+def test_feed_batch_position_excludes_events_that_arrive_later() -> None:
+    """An event that arrives after `take()` belongs to the next batch, so none is lost or
+    repeated."""
     feed = feed_with(event(2))
     first = feed.take()
-    come_in(feed.parts[0], event(3))
+    deliver(feed.parts[0], event(3))
     assert first.reached[0][1] == 3
-    assert [one.revision for one in feed.take().events] == [3]
+    assert [kept.revision for kept in feed.take().events] == [3]
 
 
-def test_old_and_filtered_events_are_not_kept() -> None:
+def test_feed_drops_already_seen_and_filtered_events() -> None:
     feed = feed_with(
         event(2), event(3), is_new=lambda key, revision: revision > 2, wants=lambda key: True
     )
-    assert [one.revision for one in feed.take().events] == [3]
+    assert [kept.revision for kept in feed.take().events] == [3]
     feed = feed_with(event(2), event(3), wants=lambda key: False)
     assert feed.take().total.events == 0
     assert feed.filtered_out == 2
