@@ -38,7 +38,8 @@ class KeydeckError(Exception):
 
 
 class FatalError(KeydeckError):
-    """The member cannot go on: `what` happened and what the operator should do."""
+    """An error that stops the member. Its message says what happened and what the operator should
+    do."""
 
 
 class RequestError(KeydeckError):
@@ -180,8 +181,8 @@ class RequestTooLarge(RequestError):
     message = "etcdserver: request is too large"
 
 
-class RequestTooManyRequests(RequestError):
-    code = Code.UNKNOWN  # etcd's catalogue says otherwise, its handlers say this (wire-api.md §5.2)
+class RequestTooManyRequests(RequestError):  # spec/wire-api.md §5.2
+    code = Code.UNKNOWN  # etcd's error list has another code, but its handlers return this one
     message = "etcdserver: too many requests"
 
 

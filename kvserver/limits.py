@@ -10,15 +10,15 @@ from typing import Final
 
 # Requests (spec/kv.md §12, spec/wire-api.md §3.2)
 REQUEST_BYTES_MAX: Final = 1_572_864
-"""A proposal's serialised size; `--max-request-bytes`."""
+"""Maximum serialized size of a proposal; `--max-request-bytes`."""
 GRPC_OVERHEAD_BYTES: Final = 524_288
-"""The size of a gRPC message around a request; the receive limit is the sum of both."""
+"""Allowance for the gRPC message around a request. The receive limit is the sum of both sizes."""
 TXN_OPS_MAX: Final = 128
 SHUTDOWN_GRACE_SECONDS_MIN: Final = 0.1
 """Time for open requests when a member stops, even if the leadership transfer took the whole grace
 period."""
 REQUEST_TIMEOUT_BASE_SECONDS: Final = 5.0
-"""Plus two election timeouts (spec/kv.md E1)."""
+"""The request timeout is this plus two election timeouts (spec/kv.md E1)."""
 UNAPPLIED_ENTRIES_MAX: Final = 5000
 """Committed entries that may wait for apply before proposals are refused (spec/kv.md L3)."""
 
@@ -26,7 +26,8 @@ UNAPPLIED_ENTRIES_MAX: Final = 5000
 QUOTA_BYTES_DEFAULT: Final = 2 * 1024**3
 QUOTA_BYTES_WARN: Final = 8 * 1024**3
 BACKEND_HEADROOM_BYTES: Final = 1024**3
-"""Address space beyond twice the quota: a full map would be fatal, address space is free."""
+"""Address space that is mapped beyond twice the quota. It costs nothing, and a full map is
+fatal."""
 BACKEND_MAP_BYTES_MIN: Final = 16 * 1024**3
 PUT_COST_BYTES: Final = 256
 LEASE_COST_BYTES: Final = 64
@@ -35,16 +36,16 @@ FLUSH_RECORDS_MAX: Final = 10_000
 FLUSH_BYTES_MAX: Final = 16 * 1024 * 1024
 """A flush starts early when the changed records have this size."""
 UNFLUSHED_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Applied bytes that LMDB does not have yet; beyond it new proposals wait (a slow disk, or a
-defragmentation under heavy load, must not grow memory without bound)."""
+"""Applied bytes not yet in LMDB at which new proposals wait. Bounds the memory with a slow disk, or
+during a defragmentation under heavy load."""
 FLUSH_SLICE_RECORDS: Final = 1000
 """Records the flush thread writes per pause of the event loop (about 0.3 ms)."""
 FLUSH_SLICE_REMOVALS: Final = 200
-"""The same for compacted records: each may copy a page that nothing else touches (5 us)."""
+"""Compacted records removed per pause. Each may copy a page that nothing else touches (5 us)."""
 FLUSH_SLICE_TOMBSTONES: Final = 250
-"""The same for the tombstones of a long deletion, which are encoded during the slice."""
+"""Tombstones of a long deletion written per pause. They are encoded during the pause."""
 FLUSH_SLICE_BYTES: Final = 1024 * 1024
-"""The same for large values: a slice ends with the record that reaches this."""
+"""Bytes written per pause. A slice ends with the record that reaches this size."""
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
 """Maximum time for which the event loop pauses for the flush thread."""
 COMPACTION_FLUSH_BYTES: Final = 1024 * 1024
@@ -54,7 +55,7 @@ COMPACTION_BATCH_REVISIONS: Final = 1000
 
 # Loop
 GIL_SWITCH_SECONDS: Final = 0.0005
-"""A busy event loop gives the GIL to the WAL's thread after this time. A write needs it several
+"""Time after which a busy event loop gives the GIL to the WAL thread. A write needs the GIL several
 times, and Python's default is ten times as long."""
 GIL_YIELD_SECONDS: Final = 0.0001
 """How long an overloaded loop pauses for the WAL's thread: a little more than a thread needs to
@@ -74,8 +75,8 @@ WATCH_PROGRESS_INTERVAL_SECONDS: Final = 600.0
 WATCH_PROGRESS_INTERVAL_SECONDS_MIN: Final = 0.1
 
 MISSED_TICKS_MAX: Final = 3
-"""A leader that was paused for longer confirms its leadership before it renews a lease
-(spec/lease.md K7)."""
+"""A leader that was paused for more ticks than this confirms its leadership before it renews a
+lease (spec/lease.md K7)."""
 
 # Auth (spec/auth.md)
 HASHES_PENDING_MAX: Final = 256
@@ -95,23 +96,24 @@ SNAPSHOT_CATCH_UP_ENTRIES: Final = 5000
 
 # Between members (spec/peer.md §3)
 PEER_FRAME_BYTES_MAX: Final = 512 * 1024 * 1024
-"""One message on a stream, as etcd bounds it."""
+"""Maximum size of one message on a stream, as in etcd."""
 PEER_STREAM_MESSAGES_MAX: Final = 4096
 """Messages that wait for one stream; more are dropped and reported to raft."""
 PEER_STREAM_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The same in bytes. Without it, a member that doesn't read could be sent sixteen times as much
-before its connection counts as broken."""
+"""Bytes that may wait for one stream. Without this limit, sixteen times as much could be queued for
+a member that doesn't read before its connection counts as broken."""
 COMMIT_DELAY_SECONDS: Final = 0.002
 """Delay of a message that only contains the commit index, so that entries can be sent with it."""
 COMMIT_EAGER_SECONDS: Final = 1.0
-"""It does not wait for a member that has passed on a write or a read of its clients since."""
+"""How long commits are sent without delay to a member after it has forwarded a write or a read."""
 PEER_PIPELINE_MESSAGES_MAX: Final = 64
 PEER_PIPELINE_WORKERS: Final = 4
 PEER_IO_SECONDS_MIN: Final = 5.0
 """`--raft-read-timeout` and `--raft-write-timeout` are raised to this value if they are lower."""
 PEER_HEARTBEAT_SECONDS: Final = PEER_IO_SECONDS_MIN / 3
 PEER_DIAL_SECONDS_BASE: Final = 1.0
-"""For a connection to another member; plus the election timeout, which grows with the distance."""
+"""Timeout for connecting to another member. The election timeout, which grows with the distance, is
+added to it."""
 PEER_REDIAL_SECONDS: Final = 0.1
 PEER_STABLE_SECONDS: Final = 5.0
 """A link must have been up this long to count in strict reconfiguration checks."""
@@ -122,31 +124,32 @@ JOIN_SECONDS_MAX: Final = 10.0
 PRESENCE_SECONDS_MAX: Final = 1.0
 VERSION_POLL_SECONDS: Final = 4.0
 LEADER_ASK_SECONDS: Final = 0.05
-"""Between two attempts to ask the leader something by HTTP."""
+"""Interval between two attempts to send an HTTP request to the leader."""
 PROMOTE_ANSWER_SECONDS: Final = 7.0
 SNAPSHOT_ENVELOPE_BYTES_MAX: Final = 64 * 1024 * 1024
 PEER_SNAPSHOTS_MAX: Final = 16
-"""Whole databases on their way to members that lag."""
+"""Maximum number of concurrent database transfers to members that lag."""
 SNAPSHOT_RESPONSE_SECONDS: Final = 300.0
-"""After the last byte of a database: the other side makes a backend of it before it answers."""
+"""Timeout for the response after the last byte of a database. The receiver builds a backend from it
+first."""
 SNAPSHOT_STALL_SECONDS: Final = 30.0
 """A database transfer without progress for this long is ended. A network that drops packets would
 otherwise block the sender for 15 minutes. The same applies to the receiver, which accepts one
 database at a time."""
 SNAPSHOT_LOG_HOLD_SECONDS: Final = 30.0
-"""The log is not compacted for so long after a database was sent: its receiver goes on from it."""
+"""How long the log is kept after a database was sent, so that the receiver can catch up from it."""
 PEER_IDLE_SECONDS_MAX: Final = 4.0
 PEER_IDLE_PER_URL_MAX: Final = 8
-"""Idle connections for short questions to other members, such as renewals of leases."""
+"""Idle connections kept for short requests to other members, such as lease renewals."""
 PEER_PROBE_SECONDS: Final = 4.0
 PEER_PROBE_REPORT_SECONDS: Final = 30.0
 CLOCK_DRIFT_SECONDS_WARN: Final = 1.0
 PEER_HASH_SECONDS: Final = 60.0
-"""For another member's HashKV, which walks over its whole database in slices."""
+"""Timeout for another member's HashKV, which scans its whole database in slices."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 LOG_HELD_ENTRIES_MAX: Final = 200_000
-"""Beyond either limit the log is compacted although a receiver still needs it: the receiver has to
-start again, but the leader's memory stays bounded."""
+"""Limits, in bytes and entries, of the log that is kept for a snapshot receiver. Beyond either, the
+log is compacted and the receiver has to start again, so the leader's memory stays bounded."""
 PEER_APPLIED_WAIT_SECONDS: Final = 1.0
 """How long a lease request of another member waits until this member has applied what is
 committed."""
@@ -166,9 +169,9 @@ PURGE_INTERVAL_SECONDS: Final = 30.0
 # Backups (spec/maintenance.md §6)
 SNAPSHOT_CHUNK_BYTES: Final = 32_768
 SNAPSHOT_READ_BYTES: Final = 1024 * 1024
-"""Pages handed to the thread that writes them, and read back at a time."""
+"""Size of the pieces in which a thread writes and reads a database image."""
 SNAPSHOT_STREAMS_MAX: Final = 4
-"""Backups at a time: each has the whole database on disk a second time."""
+"""Maximum number of concurrent backups. Each needs a copy of the whole database on disk."""
 SNAPSHOT_DISK_RESERVE_BYTES: Final = 32 * 1024 * 1024
 """Space that a backup leaves free on the disk, because the log needs it."""
 IMAGE_PAGE_RUN_BYTES_MAX: Final = 1024**3
@@ -177,10 +180,11 @@ and bounds the memory for a damaged file."""
 
 # Requests (wire/decoding.py)
 TXN_DEPTH_MAX: Final = 200
-"""Levels of a client's transaction, however high `--max-txn-ops` is; its default allows 129.
-Entries of other members have no such limit."""
+"""Maximum nesting depth of a client's transaction, however high `--max-txn-ops` is (its default
+allows 129). Entries of other members have no such limit."""
 UNUSUAL_REQUEST_FIELDS_MAX: Final = 65_536
-"""Fields of a request that is read in Python, one at a time: a very deep or malformed one."""
+"""Maximum number of fields in a very deep or malformed request, which Python parses field by
+field."""
 
 # Auth
 AUTH_NAME_BYTES_MAX: Final = 32_768
@@ -193,9 +197,10 @@ PROFILE_SECONDS_DEFAULT: Final = 30
 PROFILE_SECONDS_MAX: Final = 60
 PROFILE_DEPTH_MAX: Final = 128
 PROFILE_STACKS_MAX: Final = 20_000
-"""Different stacks of one profile; what comes later is charged to its outermost function."""
+"""Maximum number of distinct stacks in a profile. Further ones are attributed to their outermost
+function."""
 PROFILE_TASKS_MAX: Final = 1000
-"""Tasks that are listed; each connection may have one."""
+"""Maximum number of asyncio tasks that are listed. Each connection may have one."""
 
 assert TXN_OPS_MAX > 0
 assert LEASE_COST_BYTES < PUT_COST_BYTES < REQUEST_BYTES_MAX

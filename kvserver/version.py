@@ -27,7 +27,7 @@ _SEMVER = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})\.[0-9]+(?:[-+].*)?")
 
 
 def minor_version(text: str) -> tuple[int, int] | None:
-    """(major, minor) of a semantic version, or None for another text."""
+    """Return (major, minor) of a semantic version, or None if the text isn't one."""
     match = _SEMVER.fullmatch(text)
     return (int(match[1]), int(match[2])) if match else None
 

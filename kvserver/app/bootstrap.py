@@ -56,13 +56,13 @@ class NewCluster:
     token: str
     cluster: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     join: Callable[[], JoinedCluster] | None = None
-    """Set for `--initial-cluster-state existing`: asks the others."""
+    """Fetches the cluster from the other members. Set for `--initial-cluster-state existing`."""
     check: Callable[[int], None] | None = None
-    """Rejects a member that has already been created elsewhere; called with its ID."""
+    """Raises an error if the member with the given ID has already been bootstrapped."""
     validate: Callable[[], None] = lambda: None
-    """Refuses flags that contradict each other; a member with data ignores them all (§2)."""
+    """Raises an error for contradictory flags. Not called for a member with data (§2)."""
     is_forced: bool = False
-    """With --force-new-cluster, the member continues alone with the data on its disk."""
+    """Whether --force-new-cluster is set: the member continues alone with its data."""
 
     def members(self) -> list[Member]:
         """The initial members, in ascending id order."""
@@ -75,7 +75,7 @@ class NewCluster:
 
 @dataclass(slots=True)
 class Recovered:
-    """Everything that the disk holds of this member."""
+    """The state of a member, as recovered from its data directory."""
 
     member_id: int
     cluster_id: int
@@ -99,14 +99,14 @@ def recover(
     open_backend: Callable[[str, int], FileBackend] = LmdbBackend,
     segment_bytes: int = WAL_SEGMENT_BYTES,
 ) -> Recovered:
-    """Open the data directory, or create a new cluster if it is empty. Only the simulator changes
-    `open_backend(path, bytes of address space)` and `segment_bytes`."""
+    """Open the data directory, or create a new cluster if it is empty. `open_backend(path,
+    map_bytes)` and `segment_bytes` are parameters for the simulator."""
     snapshotter = Snapshotter(fs, snap_dir, log)
     backend_path = os.path.join(snap_dir, "db")
     is_new = not has_segments(fs, wal_dir)
     if is_new and fs.exists(backend_path):
-        # A crash between making the backend and the log leaves an empty backend; one with
-        # applied entries and no log is a lost WAL directory.
+        # A crash between creating the backend and the log leaves an empty backend. A backend with
+        # applied entries and no log means that the WAL directory is lost.
         log.warn("found a backend without a write-ahead log", path=backend_path)
     backend = open_backend(backend_path, map_bytes(quota_bytes))
     for path in backend.removed_temporaries:
@@ -152,12 +152,14 @@ def defragment_above_threshold(backend: FileBackend, threshold_bytes: int, log: 
 
 
 def map_bytes(quota_bytes: int) -> int:
-    """Address space for the backend: twice the quota, so that a flush never runs out of it."""
+    """Return the size of the backend's memory map: twice the quota plus headroom, so that a flush
+    never fills it."""
     return max(BACKEND_MAP_BYTES_MIN, 2 * max(quota_bytes, 0) + BACKEND_HEADROOM_BYTES)
 
 
 def _choose_ids(new_cluster: NewCluster) -> tuple[int, int, tuple[Member, ...]]:
-    """The IDs of a member without data and of its cluster, and the members that it joins."""
+    """Return the member ID and cluster ID for a member without data, and the members that it
+    joins."""
     new_cluster.validate()
     if new_cluster.join is not None:
         joined = new_cluster.join()
@@ -248,8 +250,9 @@ def _reopen(
 def _finish_bootstrap(
     point: StartingPoint, number: int, new_cluster: NewCluster
 ) -> tuple[Member, ...]:
-    """A crash during the creation of a cluster, or before the leader has sent anything to a new
-    member, can leave a log with only its metadata. Returns the members of the cluster to join."""
+    """Complete a bootstrap whose log has only its metadata, and return the members of the cluster
+    to join. A crash leaves such a log during the creation of a cluster, or before the leader has
+    sent anything to a new member."""
     contents = point.contents
     if point.snapshot or contents.entries:
         return ()
@@ -269,7 +272,7 @@ def _finish_bootstrap(
 
 
 def _conf_state(backend: FileBackend, snapshot: Snapshot | None) -> ConfState:
-    """The configuration at the applied index."""
+    """Return the raft configuration at the applied index."""
     if backend.applied_position.conf_state:
         return ConfState(**decode_conf_state(backend.applied_position.conf_state))
     return snapshot.conf_state if snapshot else ConfState()
@@ -278,7 +281,7 @@ def _conf_state(backend: FileBackend, snapshot: Snapshot | None) -> ConfState:
 def make_state(
     backend: FileBackend, membership: Membership, auth: AuthStore, config: Config
 ) -> StateMachines:
-    """The state machines, without their contents."""
+    """Create empty state machines."""
     lessor = Lessor(
         ttl_min=ttl_seconds_min(config.election_ticks, config.heartbeat_seconds),
         checkpoints=config.has_feature("LeaseCheckpoint"),

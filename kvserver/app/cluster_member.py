@@ -1,5 +1,5 @@
-"""This member as part of its cluster: it publishes its name and URLs, follows the versions of the
-others while it leads, and transfers its leadership when it stops."""
+"""The cluster duties of a member: it publishes its name and URLs, monitors the other members'
+versions while it leads, and transfers its leadership when it stops."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NO_V2_API_SINCE = (3, 6)
 
 
 class ClusterMember:
-    """Owner: the event loop."""
+    """Runs the background tasks for a member's cluster duties. Owner: the event loop."""
 
     def __init__(self, runtime: Runtime, member: MemberLoop, network: PeerNetwork) -> None:
         self.published: asyncio.Future[None] = runtime.loop.create_future()
@@ -78,8 +78,8 @@ class ClusterMember:
             task.result()  # an error stops the member
 
     async def _fast_forward(self) -> None:
-        """If two peers are connected soon after the start, the first election doesn't wait for a
-        whole timeout (spec/peer.md §6)."""
+        """Shorten the first election timeout if two peers connect soon after the start
+        (spec/peer.md §6)."""
         if self._config.initial_election_tick_advance:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FAST_FORWARD_SECONDS_MAX):
@@ -121,9 +121,9 @@ class ClusterMember:
 
     def _update_version(self, versions: Versions) -> None:
         self._forms.servers = versions
-        wanted = self._versions.desired_version(versions.values())
-        if wanted is not None:
-            request = membership_pb2.ClusterVersionSetRequest(ver=wanted)
+        desired = self._versions.desired_version(versions.values())
+        if desired is not None:
+            request = membership_pb2.ClusterVersionSetRequest(ver=desired)
             self._propose(Kind.CLUSTER_VERSION_SET, request)
 
     def _end_downgrade(self) -> None:
@@ -155,7 +155,7 @@ class ClusterMember:
             except errors.LeaderChanged:
                 continue
             except errors.RequestError:
-                # Not at once: a leader that has been removed rejects every proposal until it ends.
+                # Wait first: a removed leader rejects every proposal until it stops.
                 await asyncio.sleep(PROPOSE_RETRY_SECONDS)
         self._log.info(
             "published local member to cluster through raft",
@@ -164,8 +164,8 @@ class ClusterMember:
         self.published.set_result(None)
 
     async def _learn_versions(self) -> None:
-        """Ask the members for their versions, unless the cluster version decides all forms. Those
-        of a new cluster get some time to start."""
+        """Fetch the members' versions, unless the cluster version alone determines the form of all
+        entries. The members of a new cluster get some time to start."""
         forms = self._forms
         if forms.cluster_version >= NEW_FORMS_SINCE and len(self._membership.members()) > 1:
             forms.servers = {}
@@ -204,7 +204,8 @@ class ClusterMember:
             refuse_v2_keys(self._membership)
 
     async def _warn_of_v2_keys(self) -> None:
-        """A running member continues, or else one v2 request could cost the cluster its quorum."""
+        """Log warnings about v2 keys. The member keeps running, because otherwise one v2 request
+        could cost the cluster its quorum."""
         while self._forms.cluster_version < NO_V2_API_SINCE and not self._config.drops_v2_keys:
             try:
                 refuse_v2_keys(self._membership)

@@ -1,6 +1,5 @@
-"""The command `kvserver`: flags in, one member served until a signal, an exit code out
-(spec/config.md §1, §7).
-"""
+"""The `kvserver` command: parses the flags and runs one member until it gets a signal
+(spec/config.md §1, §7)."""
 
 from __future__ import annotations
 
@@ -33,11 +32,11 @@ IGNORED_SIGNALS = (
     signal.SIGPWR,
     signal.SIGXCPU,
 )
-"""Go programs ignore them, so log rotation and other scripts may send them to etcd."""
+"""Signals that Go programs ignore, so log rotation and other scripts may send them to etcd."""
 
 
 def main() -> None:
-    """Entry point. Exit codes: 1 on failure, 2 for flags that do not parse; see also `leave`."""
+    """Run the command. Exits with 1 on failure and 2 for invalid flags; see also `exit_process`."""
     for number in IGNORED_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     if not __debug__:
@@ -46,17 +45,17 @@ def main() -> None:
     keep_freed_memory()
     sys.setswitchinterval(GIL_SWITCH_SECONDS)
     try:
-        config = discovered(config, log)
+        config = with_discovered_members(config, log)
     except (KeydeckError, OSError) as error:
         log.fatal("discovery failed", error=str(error))
         sys.exit(EXIT_FAILED)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         code = runner.run(serve(config, log))
     log.close()
-    leave(code)
+    exit_process(code)
 
 
-def leave(code: int) -> NoReturn:
+def exit_process(code: int) -> NoReturn:
     """End the process with an exit code or, if it is negative, by the signal of that number, so
     that a shell and systemd see the reason. PID 1 can't end by a signal and exits with 0."""
     if code < 0 and os.getpid() != 1:
@@ -65,23 +64,22 @@ def leave(code: int) -> NoReturn:
     sys.exit(max(code, 0))
 
 
-def discovered(config: Config, log: Logger) -> Config:
-    """The configuration with the founding members that DNS or another cluster lists, unless this
-    member already has data (spec/cluster.md §8)."""
+def with_discovered_members(config: Config, log: Logger) -> Config:
+    """Return the configuration with the initial members found by DNS or a discovery cluster. A
+    member that has data skips discovery (spec/cluster.md §8)."""
     if not (config.discovery_srv or config.discovery_endpoints):
         return config
     if has_segments(RealFileSystem(), DataDir.at(config.data_dir, config.wal_dir).wal):
         log.info("the member has been founded already; discovery is not asked")
         return config
-    # Brings a gRPC client and a DNS client along, which no other member needs.
+    # Imported late: it loads a gRPC client and a DNS client that only discovery needs.
     from kvserver.discovery import discover
 
     return discover(config, log)
 
 
 async def serve(config: Config, log: Logger) -> int:
-    """Run one member until SIGTERM or SIGINT, or until it cannot go on. Returns what `leave`
-    takes."""
+    """Run one member until SIGTERM, SIGINT or a fatal error. Return the code for `exit_process`."""
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     received: list[int] = []
@@ -107,7 +105,7 @@ async def serve(config: Config, log: Logger) -> int:
 
 
 async def _until_stopped(server: MemberServer, stopping: asyncio.Event) -> None:
-    """Returns on a signal; raises what ended the member."""
+    """Run the server until a signal arrives. Raises the error that stopped the member, if any."""
     running = asyncio.ensure_future(_run(server))
     signalled = asyncio.ensure_future(stopping.wait())
     await asyncio.wait((running, signalled), return_when=asyncio.FIRST_COMPLETED)

@@ -1,4 +1,4 @@
-"""A member's data directory from etcd's database to Keydeck's, and back.
+"""Converts a member's data directory from etcd's database format to Keydeck's, and back.
 
 Both programs use the same formats for the write-ahead log and the snapshot files, so only the
 database `snap/db` is converted: bbolt to LMDB or the reverse. Identity, membership, applied index
@@ -60,7 +60,8 @@ from kvserver.storage.wal.errors import RECOVERY_ADVICE
 PROGRESS_SECONDS = 5.0
 WRITE_BYTES = 1 << 20
 QUOTA_SHARE_MAX = 0.95
-"""The first writes need some room too."""
+"""The largest share of the quota that a converted database may use, so that the first writes
+fit."""
 INDEX_MAX = 2**64
 
 
@@ -79,7 +80,8 @@ def from_etcd(
     monotonic: Callable[[], float],
     log: Logger = NULL_LOGGER,
 ) -> None:
-    """Convert a directory of etcd 3.4 to 3.7 for Keydeck. The caller has its `DataDirLock`.
+    """Convert a data directory of etcd 3.4 to 3.7 to Keydeck's format. The caller must hold its
+    `DataDirLock`.
 
     Raises `FatalError`, or `ImageError` for a damaged database.
     """
@@ -101,9 +103,11 @@ def from_etcd(
 
 
 def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_LOGGER) -> str:
-    """Convert a directory of Keydeck for etcd. The caller has its `DataDirLock`. An etcd of the
-    cluster's version, which is returned, starts on it as the same member. It is "" if the cluster
-    has none yet."""
+    """Convert a Keydeck data directory to etcd's format. The caller must hold its `DataDirLock`.
+
+    Returns the cluster version, or "" if there is none yet. An etcd of that version starts on the
+    directory as the same member.
+    """
     with _conversion(fs, layout, log) as (point, new):
         with _open_backend(fs, layout.database) as backend:
             index = backend.applied_position.consistent_index
@@ -126,7 +130,7 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
 def _conversion(
     fs: FileSystem, layout: DataDir, log: Logger
 ) -> Iterator[tuple[StartingPoint, str]]:
-    """Yields the log, which is locked, and the path for the converted database."""
+    """Lock the WAL, and yield it with the path for the converted database."""
     if not has_segments(fs, layout.wal):
         raise FatalError(
             f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {RECOVERY_ADVICE}"
@@ -145,7 +149,8 @@ def _conversion(
 
 
 def _space_advice(fs: FileSystem, layout: DataDir, error: Exception) -> str:
-    """LMDB reports a full disk as an I/O error."""
+    """Return advice about disk space for an error message. LMDB reports a full disk as an I/O
+    error."""
     if not isinstance(error, OSError) and "disk" not in str(error):
         return ""
     needed = 2 * _size_bytes(fs, layout.database)
@@ -153,8 +158,8 @@ def _space_advice(fs: FileSystem, layout: DataDir, error: Exception) -> str:
 
 
 def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int) -> str:
-    """The database to convert: the member's own, or one that the leader had sent and that the
-    member hasn't installed yet."""
+    """Return the path of the database to convert: the member's own, or one received from the leader
+    and not installed yet."""
     snapshot_index = point.snapshot.index if point.snapshot else 0
     entries = point.contents.entries
     last = entries[-1].index if entries else snapshot_index
@@ -271,13 +276,13 @@ def _apply(entry: Entry, membership: Membership) -> None:
     elif kind is Kind.CLUSTER_VERSION_SET:
         membership.set_version(request.ver)
     elif kind is Kind.CLUSTER_MEMBER_ATTR_SET:
-        shown = request.member_attributes
-        membership.set_attributes(request.member_ID, shown.name, shown.client_urls)
+        attributes = request.member_attributes
+        membership.set_attributes(request.member_ID, attributes.name, attributes.client_urls)
 
 
 def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -> None:
-    """A member above its quota stops the writes of the whole cluster. LMDB needs more room than
-    bbolt for values of one to a few pages."""
+    """Refuse a database that is too large for the quota, because it would stop the writes of the
+    whole cluster. LMDB needs more space than bbolt for values of one to a few pages."""
     applied = backend.applied_position.consistent_index
     unapplied = sum(len(entry.data) for entry in point.contents.entries if entry.index > applied)
     size = backend.size_bytes + unapplied
@@ -296,8 +301,8 @@ def _term_at(point: StartingPoint, index: int) -> int:
 
 
 def _conf_state(membership: Membership, point: StartingPoint) -> ConfState:
-    """After `member update`, etcd 3.5.16 lists a learner as a voter. For raft it stays a learner,
-    and it can't be promoted any more."""
+    """Return the raft configuration for the converted database. After `member update`, etcd 3.5.16
+    lists a learner as a voter; for raft it stays a learner and can't be promoted any more."""
     ids = {member.id for member in membership.members()}
     learners = {member.id for member in membership.members() if member.is_learner}
     if point.snapshot is not None and point.snapshot.data:

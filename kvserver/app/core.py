@@ -59,9 +59,9 @@ class Dependencies(NamedTuple):
     make_network: Callable[[Identity, Membership, RaftInbox, MemberStorage], PeerNetwork]
     clients: Traffic
     random: Callable[[int, int], int]
-    """An integer between both bounds, including them."""
+    """Returns a random integer between two bounds, inclusive."""
     hash_password: Callable[[str, int], bytes]
-    """(password, bcrypt's cost)."""
+    """Hashes a password with the given bcrypt cost."""
     log: Logger
     raft_limits: RaftLimits = RaftLimits()
     authors: AuthorLog = DISABLED

@@ -15,12 +15,13 @@ from kvserver.raft import ConfChange, ConfChangeType, ConfState, Entry, EntryTyp
 from kvserver.raft.codec import decode_conf_change, encode_conf_change
 
 OWN_URL = "http://localhost:2380"
-"""For a member that its own log does not name; the operator corrects it by MemberUpdate."""
+"""The peer URL for a member that is missing from its own log. The operator corrects it with
+MemberUpdate."""
 
 
 def committed_members(conf_state: ConfState, entries: Iterable[Entry]) -> tuple[set[int], set[int]]:
-    """Voters and learners after the conf changes among `entries` have been applied to `conf_state`.
-    There may be too many, because a change may turn out to be invalid."""
+    """Return the voters and learners after applying the conf changes in `entries` to `conf_state`.
+    The sets may be too large, because a change may turn out to be invalid."""
     voters = set(conf_state.voters) | set(conf_state.voters_outgoing)
     learners = set(conf_state.learners) | set(conf_state.learners_next)
     for entry in entries:
@@ -45,7 +46,7 @@ def rewrite_for_new_cluster(
     conf_state: ConfState,
     applied_index: int,
 ) -> tuple[HardState, list[Entry], list[Entry]]:
-    """The hard state and the log of the member alone, and which of its entries are new.
+    """Return the hard state, the log and the added entries for a cluster of only this member.
 
     `conf_state` is the configuration at `applied_index`.
     """
@@ -54,7 +55,7 @@ def rewrite_for_new_cluster(
     voters, learners = committed_members(conf_state, unapplied)
     changes = []
     if member_id not in voters:
-        # Before the others go: a configuration without any voter is none.
+        # Add this member before the others are removed: a configuration needs a voter.
         is_learner = member_id in learners
         urls = () if is_learner else (OWN_URL,)
         context = encode_conf_context(
@@ -69,5 +70,5 @@ def rewrite_for_new_cluster(
         Entry(index, hard_state.term, EntryType.CONF_CHANGE, encode_conf_change(change))
         for index, change in enumerate(changes, hard_state.commit + 1)
     ]
-    alone = HardState(hard_state.term, hard_state.vote, hard_state.commit + len(new))
-    return alone, kept + new, new
+    new_hard_state = HardState(hard_state.term, hard_state.vote, hard_state.commit + len(new))
+    return new_hard_state, kept + new, new

@@ -22,11 +22,11 @@ SECURE_SCHEMES = ("https", "unixs")
 
 
 class Listeners:
-    """The part of the configuration about listening and connecting. Owner: the event loop."""
+    """Opens the listeners of a member and holds its TLS settings. Owner: the event loop."""
 
     def __init__(self, config: Config, clock: Clock, log: Logger) -> None:
-        """Makes the certificates of auto-TLS, and reads all others once: `FatalError` for files
-        that cannot be used."""
+        """Create the auto-TLS certificates and load all others. Raises `FatalError` for unusable
+        files."""
         self._config = config
         self._clock = clock
         self._log = log
@@ -34,12 +34,12 @@ class Listeners:
         peers = self._peer_settings()
         self._peers = self._server_tls(peers, is_peer=True)
         # An attacker who answers DNS queries could name their own host, with a certificate that
-        # anybody can get. So members must have a certificate for the domain (spec/cluster.md §8.1).
+        # anyone can get. So members must have a certificate for the domain (spec/cluster.md §8.1).
         # A private authority only signs certificates for members; then the host name is sufficient,
         # as in etcd.
         name = "" if config.peer_trusted_ca_file else config.discovery_srv
         self.peer_client = ClientTls(peers, log.warn, name)
-        """How this member connects to others."""
+        """The TLS settings for connections to other members."""
 
     # -- listening
 
@@ -47,8 +47,9 @@ class Listeners:
         await self._listen(transport, self._config.listen_peer_urls, self._peers, "peer")
 
     async def listen_to_clients(self, transport: Transport, monitoring: Transport) -> None:
-        """Serves gRPC and HTTP on the client URLs, unless HTTP has its own URLs, and `monitoring`
-        on the metrics URLs, with the same TLS settings."""
+        """Listen on the client URLs with `transport`, and on the metrics URLs with `monitoring`,
+        using the same TLS settings. The client URLs serve gRPC, and also HTTP unless it has
+        separate URLs."""
         config, tls = self._config, self._clients
         http_urls = config.listen_client_http_urls
         await self._listen(
@@ -67,19 +68,19 @@ class Listeners:
         serve_grpc: bool = True,
         serve_http: bool = True,
     ) -> None:
-        """URLs of the same address share a socket, also those with and without TLS."""
-        for place, sharing in (await _by_address(urls)).items():
-            secure = [url for url in sharing if urlsplit(url).scheme in SECURE_SCHEMES]
-            accept_plain = len(secure) < len(sharing)
+        """Listen on the URLs. Those with the same address share a socket, with or without TLS."""
+        for socket_address, socket_urls in (await _by_address(urls)).items():
+            secure = [url for url in socket_urls if urlsplit(url).scheme in SECURE_SCHEMES]
+            accept_plain = len(secure) < len(socket_urls)
             source = tls if secure else None
             try:
-                if isinstance(place, str):
+                if isinstance(socket_address, str):
                     address = await transport.listen_unix(
-                        place, source, serve_grpc, serve_http, accept_plain=accept_plain
+                        socket_address, source, serve_grpc, serve_http, accept_plain=accept_plain
                     )
                 else:
                     bound = await transport.listen_tcp(
-                        *place,
+                        *socket_address,
                         source,
                         serve_grpc,
                         serve_http,
@@ -88,8 +89,8 @@ class Listeners:
                     )
                     address = host_and_port(*bound)
             except OSError as error:
-                raise _cannot_listen(sharing[0], error) from None
-            for url in sharing:
+                raise _cannot_listen(socket_urls[0], error) from None
+            for url in socket_urls:
                 self._log_listener(kind, url, address, is_secure=url in secure)
 
     def _log_listener(self, kind: str, url: str, address: str, *, is_secure: bool) -> None:
@@ -108,8 +109,8 @@ class Listeners:
     # -- TLS
 
     def _server_tls(self, settings: TlsSettings, *, is_peer: bool) -> ServerTls | None:
-        """None without a certificate. `config/validate.py` ensures that there are no https URLs
-        then."""
+        """Return the TLS settings for a listener, or None if there is no certificate.
+        `config/validate.py` ensures that there are no https URLs in that case."""
         if settings.is_empty:
             return None
         self._log.info(
@@ -127,7 +128,7 @@ class Listeners:
         config = self._config
         urls = (*config.listen_client_urls, *config.listen_client_http_urls)
         cert, key, is_self_signed = self._key_pair(
-            "client", config.cert_file, config.key_file, urls, wanted=config.auto_tls
+            "client", config.cert_file, config.key_file, urls, is_auto_tls=config.auto_tls
         )
         return TlsSettings(
             cert_file=cert,
@@ -152,7 +153,7 @@ class Listeners:
             config.peer_cert_file,
             config.peer_key_file,
             config.listen_peer_urls,
-            wanted=config.peer_auto_tls,
+            is_auto_tls=config.peer_auto_tls,
         )
         return TlsSettings(
             cert_file=cert,
@@ -171,10 +172,10 @@ class Listeners:
         )
 
     def _key_pair(
-        self, kind: str, cert: str, key: str, urls: tuple[str, ...], *, wanted: bool
+        self, kind: str, cert: str, key: str, urls: tuple[str, ...], *, is_auto_tls: bool
     ) -> tuple[str, str, bool]:
-        """Certificate, key, and whether this member has created them (auto-TLS)."""
-        if not wanted:
+        """Return the certificate, the key, and whether this member created them (auto-TLS)."""
+        if not is_auto_tls:
             return cert, key, False
         if cert or key:
             self._log.warn(f"ignoring {kind} auto TLS since certs given")
@@ -182,30 +183,30 @@ class Listeners:
         secure = [urlsplit(url) for url in urls if urlsplit(url).scheme in SECURE_SCHEMES]
         if not secure:
             return cert, key, False
-        from kvserver.tls.self_signed import self_signed_pair  # takes a while, and few need it
+        from kvserver.tls.self_signed import self_signed_pair  # slow to import, and rarely needed
 
-        made = self_signed_pair(
+        key_pair = self_signed_pair(
             os.path.join(self._config.data_dir, "fixtures", kind),
             [parts.hostname or "localhost" for parts in secure],
             self._config.self_signed_cert_validity,
             self._clock.wall(),
             is_for_clients_too=kind == "peer",
         )
-        return *made, True
+        return *key_pair, True
 
 
 async def _by_address(urls: Iterable[str]) -> dict[str | tuple[str, int], list[str]]:
-    """The different URLs by the socket file, or the address and port, that they name."""
+    """Group the distinct URLs by their socket file, or by their address and port."""
     found: dict[str | tuple[str, int], list[str]] = {}
     for url in dict.fromkeys(urls):
         parts = urlsplit(url)
-        place: str | tuple[str, int] = parts.netloc + parts.path
+        socket_address: str | tuple[str, int] = parts.netloc + parts.path
         if not parts.scheme.startswith("unix"):
             try:
-                place = await address_to_listen_at(parts.hostname or ""), parts.port or 0
+                socket_address = await address_to_listen_at(parts.hostname or ""), parts.port or 0
             except OSError as error:
                 raise _cannot_listen(url, error) from None
-        found.setdefault(place, []).append(url)
+        found.setdefault(socket_address, []).append(url)
     return found
 
 

@@ -13,8 +13,8 @@ from kvserver.tls import ClientTls
 
 
 def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
-    """What the flags say about it. Other members are only contacted after the disk has been
-    checked."""
+    """Return the settings for a new cluster from the flags. Other members are only contacted after
+    the disk has been checked."""
     cluster = {name: tuple(urls) for name, urls in config.initial_cluster.items()}
     urls = tuple(config.initial_cluster.get(config.name, config.initial_advertise_peer_urls))
     others = [url for name, known in cluster.items() if name != config.name for url in known]
@@ -39,7 +39,8 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
 
 
 def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> None:
-    """This member and its peer URLs must be in the initial cluster (spec/cluster.md §2.1)."""
+    """Raise `FatalError` unless this member and its peer URLs are in the initial cluster
+    (spec/cluster.md §2.1)."""
     cluster = config.initial_cluster
     if config.name not in cluster:
         raise FatalError(
@@ -47,8 +48,8 @@ def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> No
         )
     all_urls = [url for urls in cluster.values() for url in urls]
     if len(set(all_urls)) != len(all_urls):
-        shown = ",".join(f"{name}={url}" for name in sorted(cluster) for url in cluster[name])
-        raise FatalError(f"initial cluster {shown} has duplicate url")
+        flag_value = ",".join(f"{name}={url}" for name in sorted(cluster) for url in cluster[name])
+        raise FatalError(f"initial cluster {flag_value} has duplicate url")
     _match(config.name, cluster[config.name], config.initial_advertise_peer_urls, resolve)
 
 
@@ -69,9 +70,9 @@ def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve:
             f"({_difference(own_urls, listed_urls, resolved_own, resolved)})"
         )
     more = ",".join(url for url in own_urls if url not in listed_urls)
-    shown = ",".join(f"{name}={url}" for url in listed_urls)
+    flag_value = ",".join(f"{name}={url}" for url in listed_urls)
     raise FatalError(
-        f"--initial-advertise-peer-urls has {more} but missing from --initial-cluster={shown}"
+        f"--initial-advertise-peer-urls has {more} but missing from --initial-cluster={flag_value}"
     )
 
 

@@ -98,8 +98,8 @@ class MemberServer:
 
     def _build(self) -> None:
         loop = self._loop
-        self._wal_thread = WorkerThread("append", loop, self._clock, self._die)
-        self._flush_thread = FlushThread(loop, self._clock, self._die)
+        self._wal_thread = WorkerThread("append", loop, self._clock, self._set_fatal_error)
+        self._flush_thread = FlushThread(loop, self._clock, self._set_fatal_error)
         self._scheduler = Scheduler(loop, self._clock.monotonic, self._wal_thread.yield_gil)
         clients = client_traffic(self._config, loop, self._clock, self._log)
         deps = Dependencies(
@@ -154,8 +154,8 @@ class MemberServer:
         )
 
     def _local_host(self) -> str:
-        """With the feature SetMemberLocalAddr this member connects to others from its advertised
-        address (spec/config.md §2.8)."""
+        """Return the source address for connections to peers: the advertised one if the feature
+        gate SetMemberLocalAddr is on (spec/config.md §2.8)."""
         if not self._config.has_feature("SetMemberLocalAddr"):
             return ""
         urls = self._config.initial_advertise_peer_urls
@@ -172,7 +172,8 @@ class MemberServer:
     # -- running
 
     async def start(self) -> None:
-        """Returns when clients are served. Raises `FatalError` if the member can't start."""
+        """Start the member and return once it serves clients. Raises `FatalError` if it can't
+        start."""
         self._log.info(
             "starting an etcd server",
             etcd_version=SERVER_VERSION,
@@ -206,7 +207,7 @@ class MemberServer:
         notify_ready(os.environ, self._log)
 
     async def _serve_failpoints(self) -> None:
-        """Tests only: `GOFAIL_HTTP=host:port` opens the failpoint endpoint."""
+        """Open the failpoint endpoint if `GOFAIL_HTTP=host:port` is set. For tests only."""
         address = os.environ.get("GOFAIL_HTTP", "")
         failpoints.arm_from_variable(os.environ.get("GOFAIL_FAILPOINTS", ""))
         if address:
@@ -215,7 +216,8 @@ class MemberServer:
             await self._failpoints.listen_tcp(host or "127.0.0.1", int(port), serve_grpc=False)
 
     async def wait(self, *others: asyncio.Future[None]) -> None:
-        """Wait until this member is removed or one of `others` is done. Raises a fatal error."""
+        """Wait until this member is removed or one of `others` is done. Raises the member's fatal
+        error, if it has one."""
         futures = (self._fatal, self._removed, *others)
         await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         if self._fatal.done():
@@ -224,8 +226,9 @@ class MemberServer:
     async def stop(self, grace_seconds: float = 1.0) -> None:
         """Reject new requests, answer open ones, write everything to disk and close the files.
 
-        The grace is for the leadership transfer and open requests together, because supervisors
-        count from their signal."""
+        `grace_seconds` covers both the leadership transfer and the open requests, because
+        supervisors start their timeout when they send the signal.
+        """
         ends_at = self._clock.monotonic() + grace_seconds
         services = self._services
         place = {"name": self._config.name, "data_dir": self._config.data_dir}
@@ -253,15 +256,17 @@ class MemberServer:
         self._lock.release()
         self._log.info("closed etcd server", **place)
 
-    def _die(self, error: BaseException) -> None:
+    def _set_fatal_error(self, error: BaseException) -> None:
         if not self._fatal.done():
             self._core.member.stop()
             self._fatal.set_exception(error)
 
     def _callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """A callback of the loop raised, or the error of a future was never read. An error of a
-        socket concerns only that socket, and an expected one in a future only its cancelled waiter.
-        Any other may have left state half changed, so the member stops."""
+        """Handle an exception from a callback, or from a future whose result was never read.
+
+        Socket errors and expected errors of cancelled waiters are harmless. Any other may have left
+        the state partly changed, so the member stops.
+        """
         error = context.get("exception")
         is_expected = isinstance(error, KeydeckError) and not isinstance(error, FatalError)
         if (
@@ -272,12 +277,12 @@ class MemberServer:
         ):
             self._log.warn(str(context.get("message", "event loop")), error=repr(error))
             return
-        self._die(error)
+        self._set_fatal_error(error)
 
 
 def freeze_gc() -> None:
-    """Exclude everything built at the start from garbage collection: it stays, and a full
-    collection would take long with a million index entries."""
+    """Exclude all objects created at startup from garbage collection. They are long-lived, and a
+    full collection of a million index entries would take long."""
     gc.enable()
     gc.collect()
     gc.freeze()

@@ -77,7 +77,7 @@ SENDING_THREADS_MAX = 4
 def client_traffic(
     config: Config, loop: asyncio.AbstractEventLoop, clock: Clock, log: Logger
 ) -> Traffic:
-    """The shared state of the client port, which reports calls that took long."""
+    """Create the shared state of the client port, which also reports slow calls."""
     slow_seconds = config.warning_unary_request_duration
     recent: deque[SlowCall] = deque(maxlen=SLOW_CALLS_KEPT)
     threshold_seconds = min(slow_seconds or TRACE_SECONDS, TRACE_SECONDS)
@@ -87,8 +87,8 @@ def client_traffic(
 def call_reporter(
     config: Config, clock: Clock, log: Logger, recent: deque[SlowCall]
 ) -> CallReporter:
-    """Logs completed calls: those that took long, or all with `--log-level=debug`. The slow ones
-    also go to `recent`."""
+    """Return a callback that logs slow calls, or all calls with `--log-level=debug`. It also adds
+    slow calls to `recent`."""
     slow_seconds = config.warning_unary_request_duration
     stats = RequestStats(clock, log, slow_seconds, recent, logs_all=config.log_level == "debug")
     traces = RequestTraces(clock, log)
@@ -195,7 +195,7 @@ class Services:
     def _client_transport(
         self, methods: list[Method], access: Access, app: MonitoringApp, limits: TransportLimits
     ) -> Transport:
-        """Adds the reflection service to `methods`."""
+        """Create a transport for clients that serves `methods` and the reflection service."""
         config = self._config
         names = {method.path[1:].rpartition("/")[0] for method in methods}
         methods += ReflectionService(sorted(names)).methods()
@@ -297,7 +297,7 @@ class Services:
         yield from health.methods()
 
     def start(self) -> None:
-        """Start what runs periodically for clients and other members."""
+        """Start the periodic tasks of the client and peer services."""
         config = self._config
         is_comparing = config.has_feature("CompactHashCheck")
         self.corruption.start(
@@ -311,7 +311,7 @@ class Services:
         self._network.stop()
 
     def stop(self) -> None:
-        """Stop what works for clients."""
+        """Stop the background tasks of the client services."""
         self.rules.stop()
         self._password_hasher.stop()
         self._snapshots.stop()

@@ -13,7 +13,7 @@ READY = b"READY=1"
 
 
 def notify_ready(environment: Mapping[str, str], log: Logger) -> None:
-    """A unit with Type=notify counts as started after this message (spec/config.md §7)."""
+    """Send the readiness message that a unit with Type=notify waits for (spec/config.md §7)."""
     address = environment.get(VARIABLE, "")
     if not address:
         return

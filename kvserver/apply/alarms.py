@@ -9,8 +9,8 @@ NONE, NOSPACE, CORRUPT = 0, 1, 2
 
 
 def alarm_name(kind: int) -> str:
-    """The name of an alarm type, as etcd writes it: the number if this release has no name for it.
-    Newer members and any client may activate such an alarm."""
+    """Return etcd's name for an alarm type, or its number if the type is unknown. Newer members and
+    any client may activate an unknown type."""
     known = rpc_pb2.AlarmType.DESCRIPTOR.values_by_number.get(kind)
     return str(kind) if known is None else str(known.name)
 
@@ -32,11 +32,12 @@ class Alarms:
         self._refresh()
 
     def pairs(self, kind: int = NONE) -> list[tuple[int, int]]:
-        """All pairs, or those of one type (A2)."""
+        """Return the active (member, type) pairs, optionally of one type only (A2)."""
         return [pair for pair in self._pairs if kind in (NONE, pair[1])]
 
     def activate(self, member: int, kind: int) -> list[tuple[int, int]]:
-        """Add a pair. An existing pair gets the same response, and NONE is ignored (A3)."""
+        """Activate an alarm for a member. Repeating it gives the same response, and the type NONE
+        is ignored (A3)."""
         if kind == NONE:
             return []
         pair = (member, kind)
@@ -47,7 +48,7 @@ class Alarms:
         return [pair]
 
     def deactivate(self, member: int, kind: int) -> list[tuple[int, int]]:
-        """Remove exactly this pair; no wildcards (A4)."""
+        """Deactivate the alarm with exactly this member and type; there are no wildcards (A4)."""
         pair = (member, kind)
         if pair not in self._pairs:
             return []

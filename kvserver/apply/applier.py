@@ -68,7 +68,7 @@ class Applier:
         self._auth_store = auth.store
         self.quota_bytes = quota_bytes
         self.is_over_quota = False
-        """Set when a write was applied although the backend is full; the member then activates the
+        """Whether a write was applied although the backend is full. The member then activates the
         NOSPACE alarm."""
         self._backend = store.backend
         self.is_near_quota = True
@@ -85,8 +85,8 @@ class Applier:
             Kind.CLUSTER_VERSION_SET: self._cluster_version_set,
             Kind.CLUSTER_MEMBER_ATTR_SET: self._cluster_member_attr_set,
             Kind.DOWNGRADE_INFO_SET: self._downgrade_info_set,
-            Kind.DOWNGRADE_VERSION_TEST: self._nothing,
-            Kind.RANGE: self._nothing,
+            Kind.DOWNGRADE_VERSION_TEST: self._no_op,
+            Kind.RANGE: self._no_op,
             Kind.LEGACY: self._legacy,
         }
 
@@ -108,8 +108,8 @@ class Applier:
         return handler(request, now)
 
     def check_allowed(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """Raise the error for a missing permission. Those for alarms come first (spec/kv.md §4
-        step 9)."""
+        """Raise an error if `identity` lacks the permission. Errors for active alarms take
+        precedence (spec/kv.md §4 step 9)."""
         if self.alarms.has_corrupt and kind in REJECTED_WHEN_CORRUPT:
             raise errors.Corrupt
         if not self._auth_store.is_enabled:
@@ -238,8 +238,8 @@ class Applier:
         apply_legacy(request, self.membership)
         return self.store.revision, b""
 
-    def _nothing(self, request: Any, now: float) -> Result:
-        """Operations that change nothing here (spec/raft-wire.md W3)."""
+    def _no_op(self, request: Any, now: float) -> Result:
+        """Apply an operation that has no effect (spec/raft-wire.md W3)."""
         return self.store.revision, b""
 
 

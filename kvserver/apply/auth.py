@@ -42,7 +42,7 @@ BASE64: Final = re.compile("[A-Za-z0-9+/]*={0,2}")
 
 
 class AuthApplier:
-    """Applies to the auth store. Owner: the loop."""
+    """Applies auth operations to the auth store. Owner: the loop."""
 
     def __init__(self, store: AuthStore, checker: Checker) -> None:
         self.store = store
@@ -79,8 +79,8 @@ class AuthApplier:
             self.checker.permit_role_get(identity, request.role)
 
     def apply(self, kind: Kind, request: Any, index: int) -> bytes:
-        """Returns the response's body. `index` is the index of the entry, which simple tokens
-        contain."""
+        """Apply an auth operation and return the response body. `index` is the entry's index, which
+        simple tokens contain."""
         if kind is Kind.AUTHENTICATE:
             return self._authenticate(request, index)
         return self._handlers[kind](request)
@@ -142,8 +142,8 @@ class AuthApplier:
         return b""
 
     def _hash(self, password: str, hashed: str) -> bytes | None:
-        """The password hash in the entry; None if it is invalid. Entries of etcd 3.4 contain the
-        password instead, which may be empty and is hashed here (§1)."""
+        """Return the password hash in the entry, or None if it is invalid. Entries of etcd 3.4
+        contain the password instead, which may be empty and is hashed here (§1)."""
         if not hashed and (password or self.store.rules_version() < (3, 5)):
             try:
                 return self.store.hash_password(password)
@@ -170,8 +170,8 @@ class AuthApplier:
         return names_response(self.store.role_names())
 
     def _role_grant_permission(self, request: rpc_pb2.AuthRoleGrantPermissionRequest) -> bytes:
-        given = request.perm if request.HasField("perm") else None
-        self.store.grant_permission(request.name, given)
+        permission = request.perm if request.HasField("perm") else None
+        self.store.grant_permission(request.name, permission)
         return b""
 
     def _role_revoke_permission(self, request: rpc_pb2.AuthRoleRevokePermissionRequest) -> bytes:

@@ -1,4 +1,4 @@
-"""The command envelope: what a normal log entry carries (spec/raft-wire.md §3).
+"""Encodes and decodes commands, the payload of normal log entries (spec/raft-wire.md §3).
 
 A request is encoded again for the log, so that every member decodes it alike; only plain ones,
 whose bytes are canonical, are copied. The member that proposed an entry applies the request it has
@@ -62,15 +62,15 @@ class Kind(IntEnum):
 
 
 OPERATIONS: Final = {kind: "".join(map(str.capitalize, kind.name.split("_"))) for kind in Kind}
-"""etcd's names of the operations, as its metrics have them."""
+"""The operation names that etcd uses in its metrics."""
 _PUT: Final = int(Kind.PUT)
 _TXN: Final = int(Kind.TXN)
 _USERNAME: Final = "etcdserverpb.RequestHeader.username"
 
 
 def encode_command(kind: Kind, request: Any, header: bytes) -> bytes:
-    """One operation and its header, in field order. A client's request must come from
-    `decode_request`, or be plain."""
+    """Encode an operation and its header, in field order. A client's request must come from
+    `decode_request`, or be a `PlainPut` or `PlainTxn`."""
     body: bytes
     if isinstance(request, PlainPut) or isinstance(request, PlainTxn):  # noqa: SIM101 (compiled)
         body = request.encoded
@@ -80,7 +80,7 @@ def encode_command(kind: Kind, request: Any, header: bytes) -> bytes:
 
 
 def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
-    """The operation, its request, and in whose name it was proposed.
+    """Decode an entry's data into its kind, its request and the proposer's identity.
 
     An operation we do not know is fatal: skipping it would let this member's state differ from the
     others' (spec/raft-wire.md W2).
@@ -122,7 +122,7 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
 
 
 def _with_strings(request: Any, strings: dict[str, str]) -> SimpleNamespace:
-    """Takes the place of a request about users or roles whose names aren't UTF-8."""
+    """Return a substitute for a user or role request whose names aren't valid UTF-8."""
     fields = {
         field.name: strings.get(field.full_name, getattr(request, field.name))
         for field in request.DESCRIPTOR.fields

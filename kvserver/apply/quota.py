@@ -17,7 +17,7 @@ def txn_cost(request: rpc_pb2.TxnRequest | PlainTxn) -> int:
         return 0 if request.put is None else put_cost(request.put)
     txns = [request]
     branches: list[tuple[int, list[int]]] = []  # the cost of its puts, and its nested transactions
-    for txn in txns:  # grows: etcd proposes deeper transactions than Python's stack holds
+    for txn in txns:  # the list grows; recursion would overflow on the deepest transactions
         for ops in (txn.success, txn.failure):
             cost, nested = 0, []
             for op in ops:

@@ -1,6 +1,5 @@
-"""Requests as text for the log, without what must never be there: values become their sizes,
-passwords and everything else of users and roles stay out (spec/observability.md §6).
-"""
+"""Formats requests for the log. Values are replaced by their sizes, and passwords and all other
+details of users and roles are omitted (spec/observability.md §6)."""
 
 from __future__ import annotations
 
@@ -21,8 +20,8 @@ They are not logged."""
 
 
 def redacted(request: object) -> str:
-    """One line of text. The rest of a long request isn't even converted: a request may contain
-    100,000 others."""
+    """Format a request as one line without secrets. Formatting stops at the length limit, because a
+    request may contain 100,000 others."""
     if isinstance(request, PlainPut | PlainTxn):
         request = request.message()
     if not isinstance(request, Message) or type(request).__name__.startswith(SECRET_TYPES):

@@ -15,7 +15,8 @@ from kvserver.proto import rpc_pb2
 
 
 class Checker:
-    """Everything is allowed while authentication is disabled. Owner: the loop."""
+    """Checks permissions. Everything is allowed while authentication is disabled. Owner: the
+    loop."""
 
     def __init__(self, store: AuthStore, lease_keys: LeaseKeys) -> None:
         self.store = store
@@ -53,7 +54,8 @@ class Checker:
                 raise errors.PermissionDenied
 
     def _keys_to_check(self, identity: Identity, lease_id: int) -> Sequence[bytes]:
-        """At most two keys of a lease. A user who may read or write them may do so with all."""
+        """Return at most two keys of a lease that stand for all: a user who may read or write these
+        may read or write every key of the lease."""
         keys = self._lease_keys(lease_id)
         if len(keys) <= 2:
             return keys
@@ -64,7 +66,8 @@ class Checker:
         ]
 
     def permit_keys(self, identity: Identity, is_write: bool, keys: Sequence[bytes]) -> None:
-        """Raise unless the identity is a user that may read or write all these ascending keys."""
+        """Raise unless the user may read, or if `is_write` write, all `keys`, which must be
+        sorted."""
         if not self.store.is_enabled:
             return
         permissions = self.store.user_permissions(identity)
@@ -90,8 +93,8 @@ class Checker:
             raise errors.PermissionDenied
 
     def permit_user_get(self, identity: Identity, name: str) -> None:
-        """Raise unless the identity is an admin or the user itself. Others aren't told which users
-        exist (trap 8)."""
+        """Raise unless the identity is an admin or the user `name`. The error doesn't reveal
+        whether that user exists (spec/auth.md §9)."""
         if not identity.username or name != identity.username:
             self.permit_admin(identity)
 

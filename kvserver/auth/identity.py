@@ -13,7 +13,7 @@ class Identity(NamedTuple):
 
 
 NOBODY: Final = Identity("", 0)
-"""No credentials."""
+"""The identity of a request without credentials."""
 
 ROOT = "root"
-"""The user and the role of this name have all permissions (spec/auth.md trap 12)."""
+"""The name of the user and of the role that have all permissions (spec/auth.md §9)."""

@@ -10,18 +10,18 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 
 OPEN_END = b"\x00"
-"""As a range end: all keys from the first one on. It can't be the end of any other range."""
+"""The range end that means "all keys from the first one on". No other range can end with it."""
 
 
 class Intervals:
-    """Immutable. `_ends[i]` belongs to `_firsts[i]`; an interval with an open end is stored
-    separately."""
+    """An immutable set of keys. `_ends[i]` belongs to `_firsts[i]`; an interval with an open end is
+    stored separately."""
 
     __slots__ = ("_ends", "_firsts", "_open_from")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
-        """From (key, range_end) pairs. Old releases stored grants without a key, and with an end
-        before their key; they contain nothing."""
+        """Build the set from (key, range_end) pairs. A pair without a key or with an end before its
+        key, which old releases stored, adds nothing."""
         self._firsts: list[bytes] = []
         self._ends: list[bytes] = []
         self._open_from: bytes | None = None
@@ -41,7 +41,7 @@ class Intervals:
             self._open_from = first
 
     def _add(self, first: bytes, end: bytes) -> None:
-        """Called in ascending order of the first keys."""
+        """Add an interval. Intervals must be added in ascending order of their first keys."""
         if end <= first or self._open_from is not None:
             return
         if self._ends and self._ends[-1] >= first:

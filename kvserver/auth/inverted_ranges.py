@@ -1,6 +1,7 @@
-"""etcd's verdict on a range whose end isn't after its first key (spec/auth.md §4).
+"""Reproduces etcd's permission check for a range whose end isn't after its first key (spec/auth.md
+§4).
 
-Such a range has no keys, but the verdict decides whether the rest of a transaction is applied. etcd
+Such a range has no keys, but the check decides whether the rest of a transaction is applied. etcd
 searches a red-black tree of the grants for one that contains the first key, and its search stops
 early at some other grants. So the result depends on the shape of the tree, which is rebuilt here.
 """
@@ -14,7 +15,7 @@ from typing import Final
 from kvserver.auth.intervals import OPEN_END
 
 Bound = tuple[bool, bytes]
-"""Whether it comes after all keys, as an open end and an empty key do; and its key."""
+"""An interval's bound as (is_infinite, key). An open end and an empty key sort after all keys."""
 LEFT: Final = 0
 RIGHT: Final = 1
 
@@ -28,11 +29,11 @@ class _Node:
 
 
 class GrantTree:
-    """Immutable."""
+    """An immutable red-black tree of grants with the same shape as etcd's."""
 
     def __init__(self, grants: Iterable[tuple[bytes, bytes]], *, orders_by_end: bool) -> None:
-        """`grants` are (key, range_end), role after role. Since 3.7 etcd `orders_by_end` those with
-        the same key; before, the later one came last."""
+        """Build the tree from (key, range_end) pairs in the order of the roles. Since 3.7, etcd
+        orders grants with the same key by their end (`orders_by_end`); before, by insertion."""
         self._orders_by_end = orders_by_end
         self._root: _Node | None = None
         for key, range_end in grants:
@@ -56,7 +57,7 @@ class GrantTree:
         return False
 
     def _insert(self, node: _Node | None, new: _Node) -> _Node:
-        """Returns the new root of this subtree."""
+        """Insert `new` into the subtree at `node` and return the subtree's new root."""
         if node is None:
             return new
         is_tie = self._orders_by_end and new.first == node.first
@@ -81,7 +82,7 @@ def _is_red(node: _Node | None) -> bool:
 
 
 def _raise_child(node: _Node, side: int) -> _Node:
-    """A rotation. Returns the child, which takes the node's place."""
+    """Rotate the child on `side` into the node's position and return it."""
     child = node.children[side]
     assert child is not None
     node.children[side], child.children[1 - side] = child.children[1 - side], node

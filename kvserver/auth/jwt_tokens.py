@@ -28,8 +28,8 @@ METHODS = frozenset(
 _SIGNATURE_ONLY: Any = {
     f"verify_{claim}": False for claim in ("exp", "iat", "nbf", "aud", "iss", "sub", "jti")
 }
-"""PyJWT verifies only the signature. The claims are checked here, because PyJWT would use its own
-clock."""
+"""Options that make PyJWT verify only the signature. The claims are checked here, because PyJWT
+would use the system clock."""
 
 
 class VerifyOnly(errors.RequestError):
@@ -37,7 +37,8 @@ class VerifyOnly(errors.RequestError):
 
 
 class JwtTokens:
-    """`sign_key` is None on a member that can only verify. `wall` gives unix seconds."""
+    """Signs and verifies JWTs. `sign_key` is None on a member that can only verify, and `wall`
+    returns Unix time in seconds."""
 
     def __init__(
         self,
@@ -97,7 +98,7 @@ class JwtTokens:
         return Identity(username, int(revision)), float(expires)
 
     def drop_user(self, username: str) -> None:
-        """Nothing to do: the new auth revision already invalidates the user's tokens."""
+        """Do nothing: the new auth revision already invalidates the user's tokens."""
 
     def clear(self) -> None: ...
 
@@ -110,7 +111,7 @@ def _number(claims: Any, name: str) -> float:
 
 
 def load_keys(method: str, private: bytes, public: bytes) -> tuple[Any, Any]:
-    """(sign key or None, verify key) from the contents of the files. Raises `FatalError`."""
+    """Parse the key files' contents into (sign key or None, verify key). Raises `FatalError`."""
     is_secret = method.startswith("HS")
     if not private and (is_secret or not public):
         raise errors.FatalError("auth: missing key data")
@@ -123,7 +124,7 @@ def load_keys(method: str, private: bytes, public: bytes) -> tuple[Any, Any]:
         verify_key: Any = _public_key(public) if public else sign_key.public_key()
         if sign_key is None:
             algorithm.prepare_key(verify_key)
-        else:  # whatever is wrong with the key shows now, not at the first login
+        else:  # detect a bad key now, not at the first login
             jwt.encode({}, sign_key, algorithm=method)
     except (ValueError, TypeError, jwt.PyJWTError) as error:
         raise errors.FatalError(f"auth: the keys do not serve {method}: {error}") from None

@@ -20,7 +20,7 @@ class PasswordTooLong(RequestError):
 
 
 def hash_password(password: str, cost: int) -> bytes:
-    """Raises `PasswordTooLong`."""
+    """Return the bcrypt hash of a password. Raises `PasswordTooLong`."""
     encoded = password.encode("utf-8", "surrogateescape")
     if len(encoded) > PASSWORD_BYTES_MAX:
         raise PasswordTooLong
@@ -28,8 +28,8 @@ def hash_password(password: str, cost: int) -> bytes:
 
 
 def password_matches(password: str, password_hash: bytes) -> bool:
-    """False also for a password that is too long, and for an invalid hash, which a password changed
-    to an empty one leaves."""
+    """Whether the password matches the hash. False if the password is too long or the hash is
+    invalid, as it is after a change to the empty password."""
     encoded = password.encode()
     if len(encoded) > PASSWORD_BYTES_MAX:
         return False

@@ -12,12 +12,13 @@ from typing import Final
 from kvserver.proto.auth_pb2 import Permission
 
 UNSTABLE_LENGTHS: Final = range(13, 50)
-"""Shorter lists are sorted by insertion. Longer ones too, if only their last item is misplaced."""
+"""List lengths for which Go's sort isn't stable. It uses insertion sort for shorter lists, and for
+longer ones in which only the last item is misplaced."""
 UINT64_MAX: Final = 2**64 - 1
 
 
 def with_permission(granted: list[Permission], new: Permission) -> list[Permission]:
-    """`granted` is sorted by key."""
+    """Return `granted`, which must be sorted by key, with `new` added in etcd's order."""
     items = [*granted, new]
     if len(items) in UNSTABLE_LENGTHS:
         _quicksort(items, 0, len(items))
@@ -25,8 +26,8 @@ def with_permission(granted: list[Permission], new: Permission) -> list[Permissi
 
 
 def _quicksort(items: list[Permission], low: int, high: int) -> None:
-    """Partition `items[low:high]` until only stable steps are left. Go's last resort, heapsort,
-    takes more unbalanced partitions than a nearly sorted list of this length gives."""
+    """Partition `items[low:high]` as Go does, until only stable steps remain. Go's fallback to
+    heapsort is omitted: a nearly sorted list of this length never triggers it."""
     was_balanced = was_partitioned = True
     while high - low in UNSTABLE_LENGTHS:
         if not was_balanced:
@@ -55,19 +56,19 @@ def _quicksort(items: list[Permission], low: int, high: int) -> None:
 def _partition(
     items: list[Permission], low: int, high: int, *, takes_equal: bool
 ) -> tuple[int, bool]:
-    """Move keys below that of `items[low]` to the front, by exchanging misplaced items from both
-    ends. Returns where the front ends, and whether no item was misplaced."""
+    """Move the items with keys below that of `items[low]` to the front, by swapping misplaced items
+    from both ends. Return the end of the front part, and whether no item was misplaced."""
     bound = items[low].key + b"\0" * takes_equal
     front = {at for at in range(low + 1, high) if items[at].key < bound}
     end = low + 1 + len(front)
-    too_early = [at for at in range(low + 1, end) if at not in front]
-    for left, right in zip(too_early, sorted(front, reverse=True), strict=False):
+    misplaced = [at for at in range(low + 1, end) if at not in front]
+    for left, right in zip(misplaced, sorted(front, reverse=True), strict=False):
         items[left], items[right] = items[right], items[left]
-    return end, not too_early
+    return end, not misplaced
 
 
 def _shuffle_middle(items: list[Permission], low: int, high: int) -> None:
-    """Exchange three items with places that a xorshift generator picks; its seed is the length."""
+    """Swap three items with positions from a xorshift generator that is seeded with the length."""
     length = state = high - low
     middle = low + length // 4 * 2
     for at in (middle - 1, middle, middle + 1):

@@ -1,7 +1,7 @@
 """The permissions that a request requires, as one function for all requests that access keys.
 
 Every access to a key uses it, so a nested put, a `prev_kv` or a lease with keys of other users
-can't be forgotten (spec/auth.md §3, traps 1-3, 11).
+can't be forgotten (spec/auth.md §3, §9).
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 READ, WRITE = False, True
 RequiredPermission = tuple[bool, bytes, bytes]
-"""(is a write, key, range_end)."""
+"""A permission that a request requires: (is_write, key, range_end)."""
 LeaseKeys = Callable[[int], Sequence[bytes]]
-"""The keys attached to a lease, ascending; none of an unknown one."""
+"""Returns the keys of a lease in ascending order, or no keys if the lease is unknown."""
 
 
 def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[RequiredPermission]:
-    """All permissions on single ranges that a request requires."""
+    """Yield each permission that a request requires."""
     if isinstance(request, PlainTxn):
         request = request.message()
     kind = type(request)
@@ -40,7 +40,7 @@ def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[Requir
             yield READ, request.key, request.range_end
     elif kind is rpc_pb2.TxnRequest:
         txns = [request]
-        for txn in txns:  # grows: etcd proposes deeper transactions than Python's stack holds
+        for txn in txns:  # the list grows; recursion would overflow on the deepest transactions
             for compare in txn.compare:
                 yield READ, compare.key, compare.range_end
             for op in (*txn.success, *txn.failure):  # both, whichever will run

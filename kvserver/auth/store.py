@@ -49,7 +49,8 @@ class Tables(Protocol):
 
 
 class AuthStore:
-    """`is_enabled` is a plain attribute, because every put reads it."""
+    """Holds users, roles and the auth revision. `is_enabled` is a plain attribute, because every
+    put reads it."""
 
     def __init__(
         self,
@@ -64,7 +65,7 @@ class AuthStore:
         self.revision = FIRST_REVISION
         self.tokens = tokens
         self.hash_password = hash_password
-        """Only used for entries of old releases, which contain passwords."""
+        """Hashes a password. Only used for entries of old releases, which contain passwords."""
         self._tables = tables
         self._users: dict[str, auth_pb2.User] = {}
         self._roles: dict[str, auth_pb2.Role] = {}
@@ -95,7 +96,7 @@ class AuthStore:
 
     @property
     def internal_root(self) -> Identity:
-        """The identity of what the server does by itself, such as revoking expired leases."""
+        """The identity for the server's own requests, such as revoking expired leases."""
         return Identity(ROOT, self.revision) if self.is_enabled else NOBODY
 
     def has_user(self, name: str) -> bool:
@@ -119,7 +120,8 @@ class AuthStore:
             raise errors.AuthOldRevision
 
     def user_permissions(self, identity: Identity) -> UserPermissions:
-        """The permissions of a user whose credentials are not outdated."""
+        """Return a user's permissions. Raises `RequestError` if the credentials are missing or
+        outdated."""
         self.check_revision(identity)
         found = self._permissions.get(identity.username)
         if found is None:
@@ -137,7 +139,7 @@ class AuthStore:
     # -- on and off
 
     def enable(self) -> None:
-        """Doesn't change the auth revision (spec/auth.md §2)."""
+        """Enable authentication. This doesn't change the auth revision (spec/auth.md §2)."""
         if self.is_enabled:
             return
         if ROOT not in self._users:
@@ -157,8 +159,8 @@ class AuthStore:
         self._increment_revision()
 
     def authenticate(self, name: str, prefix: str, index: int) -> str:
-        """The token of a user whose password the proposing member has checked. It ends with the
-        index before the entry's, or in etcd 3.4 with that of the entry (§7.1)."""
+        """Issue a token for a user whose password the proposing member has checked. A simple token
+        ends with `index - 1`, or in etcd 3.4 with `index` (§7.1)."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)
@@ -169,7 +171,7 @@ class AuthStore:
     # -- users
 
     def add_user(self, name: str, password_hash: bytes | None, no_password: bool) -> None:
-        """`password_hash` is None if the entry has an invalid one."""
+        """Add a user. `password_hash` is None if the hash in the entry is invalid."""
         if not name:
             raise errors.UserEmpty
         if name in self._users:
@@ -241,10 +243,10 @@ class AuthStore:
         self._existing_role(name)
         del self._roles[name]
         self._tables.delete(ROLES, _bytes(name))
-        for holder, user in self._users.items():
+        for username, user in self._users.items():
             if _bytes(name) in user.roles:
                 user.roles.remove(_bytes(name))
-                self._save_user(holder, user)
+                self._save_user(username, user)
         self._increment_revision()
 
     def grant_permission(self, name: str, permission: auth_pb2.Permission | None) -> None:
@@ -271,7 +273,7 @@ class AuthStore:
         self._increment_revision()
 
     def permissions_of(self, name: str) -> list[auth_pb2.Permission]:
-        """The role root is reported to have all permissions, whatever was granted to it."""
+        """Return a role's permissions. The role root always reports all permissions."""
         role = self._existing_role(name)
         if name == ROOT:
             return [auth_pb2.Permission(permType=READWRITE, range_end=OPEN_END)]  # type: ignore[arg-type]
@@ -312,7 +314,7 @@ class AuthStore:
 
 
 def checked_permission(permission: auth_pb2.Permission | None) -> auth_pb2.Permission:
-    """A permission that may be granted, without unknown fields."""
+    """Validate a permission for granting, and return it without unknown fields."""
     if permission is None:
         raise errors.PermissionNotGiven
     key, range_end = _range_of(permission)
@@ -340,8 +342,8 @@ def _range_of(permission: auth_pb2.Permission) -> tuple[bytes, bytes]:
 
 
 def _text(name: bytes) -> str:
-    """A name as text. Releases before 3.7 accepted names that are not valid UTF-8, which must
-    survive a restart."""
+    """Decode a stored name without loss. Releases before 3.7 accepted names that are not valid
+    UTF-8, and these must survive a restart."""
     return name.decode("utf-8", "surrogateescape")
 
 

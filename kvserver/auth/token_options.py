@@ -53,7 +53,7 @@ def _jwt(
     read_file: Callable[[str], bytes],
     wall: Callable[[], float],
 ) -> Tokens:
-    from kvserver.auth import jwt_tokens  # only who asks for it pays for the import
+    from kvserver.auth import jwt_tokens  # slow to import, and only needed for JWTs
 
     method = options.get("sign-method", "")
     if method not in jwt_tokens.METHODS:

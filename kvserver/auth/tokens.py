@@ -28,15 +28,16 @@ class Tokens(Protocol):
     """A token provider."""
 
     def assign(self, username: str, prefix: str, index: int) -> str:
-        """Called when the entry is applied. Returns the token that the entry creates, or an empty
-        text if `sign` creates the tokens."""
+        """Return the token that an applied Authenticate entry creates, or "" if `sign` creates the
+        tokens."""
 
     def sign(self, username: str, revision: int) -> str | None:
-        """Called on the member that serves the login, outside the event loop. Returns the token, or
-        None if `assign` creates the tokens."""
+        """Return a signed token, or None if `assign` creates the tokens. Called on the member that
+        serves the login, outside the event loop."""
 
     def resolve(self, token: str, revision: int, applied_index: int) -> Identity:
-        """Raises `InvalidAuthToken`. `revision` is the auth store's."""
+        """Return the identity for a token, or raise `InvalidAuthToken`. `revision` is the current
+        auth revision."""
 
     def drop_user(self, username: str) -> None: ...
 
@@ -44,7 +45,8 @@ class Tokens(Protocol):
 
 
 class NoTokens:
-    """`--auth-token=`: no logins; only certificates identify users."""
+    """The provider for an empty `--auth-token`. Logins fail, and only certificates identify
+    users."""
 
     def assign(self, username: str, prefix: str, index: int) -> str:
         raise errors.AuthFailed
@@ -61,11 +63,11 @@ class NoTokens:
 
 
 class SimpleTokens:
-    """Random letters, a dot and a log index: that of the entry that made the token, or the one
-    before it. In memory only.
+    """The provider of etcd's simple tokens, which exist only in memory. A token consists of random
+    letters, a dot and a log index: that of the entry that created it, or the one before.
 
-    The lifetime slides with each use on this member (§7.1). Use moves a token to the end of the
-    table, so those that have expired are always at its beginning: no timer is needed.
+    Each use on this member renews the token's lifetime (§7.1) and moves it to the end of the table.
+    So expired tokens are always at the beginning, and no timer is needed.
     """
 
     def __init__(self, ttl_seconds: float, monotonic: Callable[[], float]) -> None:

@@ -12,7 +12,7 @@ READ, WRITE, READWRITE = 0, 1, 2
 
 
 class UserPermissions:
-    """Derived from the auth store at one revision. WRITE never implies READ."""
+    """The keys that a user may read and write at one auth revision. WRITE never implies READ."""
 
     __slots__ = ("_grants", "_rules_version", "_trees", "is_root", "read", "write")
 

@@ -10,7 +10,7 @@ from kvserver.lease.lease import Lease
 
 INTERVAL_SECONDS = 300.0
 PER_ENTRY_MAX = 1000
-"""Leases in one log entry (C1)."""
+"""Maximum number of leases in one checkpoint entry (C1)."""
 
 
 class Checkpoints:
@@ -28,7 +28,7 @@ class Checkpoints:
         self._times = {}
 
     def schedule(self, lease_id: int, lease: Lease, now: float) -> None:
-        """Set the next time of a lease that is long enough to have one."""
+        """Schedule the next checkpoint of a lease, if the lease is long enough to need one."""
         if lease.seconds_after_promotion() <= INTERVAL_SECONDS:
             self._times.pop(lease_id, None)
             return
@@ -46,7 +46,8 @@ class Checkpoints:
         heapify(self._heap)
 
     def due(self, now: float, count_max: int) -> list[tuple[int, int]]:
-        """Ids and remaining seconds, rounded up. Each is due again an interval later."""
+        """Return the ID and remaining seconds (rounded up) of each lease that is due for a
+        checkpoint, and schedule its next one."""
         found: list[tuple[int, int]] = []
         while self._heap and self._heap[0][0] <= now and len(found) < count_max:
             when, lease_id = heappop(self._heap)

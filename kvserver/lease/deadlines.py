@@ -20,7 +20,8 @@ OUTDATED_ENTRIES_MIN: Final = 1024
 
 
 class Deadlines:
-    """Leases by the time at which they must be looked at. Owner: the loop, through the Lessor."""
+    """A heap of leases, ordered by when their expiry is checked next. Owner: the loop, through the
+    Lessor."""
 
     __slots__ = ("_heap", "_leases")
 
@@ -35,7 +36,7 @@ class Deadlines:
         self._heap = []
 
     def queue(self, lease_id: int, lease: Lease, when: float) -> None:
-        """Look at the lease at `when`, and not at the time it was queued for before."""
+        """Schedule the lease's expiry check for `when`, replacing any earlier schedule."""
         lease.queued_at = when
         heappush(self._heap, (when, lease_id))
         if len(self._heap) > OUTDATED_ENTRIES_MIN and len(self._heap) > 2 * len(self._leases):
@@ -51,7 +52,8 @@ class Deadlines:
         heapify(self._heap)
 
     def due(self, now: float, count_max: int, retry_seconds: float) -> list[int]:
-        """Expired leases, soonest first; each is looked at again after `retry_seconds` (E1, E2)."""
+        """Return the expired leases, earliest first. Each is returned again after `retry_seconds`
+        (E1, E2)."""
         heap = self._heap
         found: list[int] = []
         while heap and heap[0][0] <= now and len(found) < count_max:
@@ -69,7 +71,7 @@ class Deadlines:
 
 
 def spread(times: list[tuple[float, int]], per_second: int) -> list[tuple[float, int]]:
-    """Push times later so that about `per_second` fall into a second (spec/lease.md P2).
+    """Postpone times so that about `per_second` of them fall into each second (spec/lease.md P2).
 
     `times` ascend. In each window the first `per_second` times stay, and the n-th time is at least
     n / per_second after the beginning of the window. A window lasts a second, or until its last

@@ -4,7 +4,8 @@ from kvserver.errors import Code, RequestError
 
 
 class NotPrimary(RequestError):
-    """Asked for a lease's deadline on a member that has none (spec/wire-api.md §5.3)."""
+    """A lease's deadline was requested from a member that isn't the primary (spec/wire-api.md
+    §5.3)."""
 
     code = Code.UNKNOWN
     message = "not a primary lessor"

@@ -9,10 +9,10 @@ from sortedcontainers import SortedList
 
 
 class Lease:
-    """Owner: the loop, through the `Lessor`.
+    """A lease and its keys. Owner: the loop, through the `Lessor`.
 
     `deadline` is a monotonic time, infinite on a member that is not primary. `queued_at` is the
-    time under which the lease stands in the queue of deadlines; the deadline may be later by then.
+    time of its entry in the queue of deadlines; the deadline may be later by then.
     `remaining_seconds` is the last checkpoint, 0 if there is none.
     """
 
@@ -51,6 +51,6 @@ class Lease:
         return [self._keys] if isinstance(self._keys, bytes) else self._keys
 
     def seconds_after_promotion(self) -> int:
-        """Its remaining time under a new primary: from the checkpoint if there is one, else the
-        whole TTL (P1)."""
+        """The lease's remaining time under a new primary: the checkpoint if there is one, otherwise
+        the full TTL (P1)."""
         return self.remaining_seconds or self.ttl_seconds

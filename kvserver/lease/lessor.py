@@ -24,15 +24,16 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.proto import lease_pb2
 
 RETRY_SECONDS: Final = REQUEST_TIMEOUT_BASE_SECONDS + 2 * ELECTION_SECONDS
-"""After this a due lease whose revoke has not taken effect is due again (E2): by then the first
+"""Time after which the revocation of an expired lease is proposed again (E2). By then the first
 proposal has timed out."""
 SPREAD_LEASES_MIN: Final = 1000
 SPREAD_PER_SECOND: Final = 750
-"""P2: three quarters of the 1000 revokes a second that E1 allows."""
+"""Expiries per second after a promotion (P2): three quarters of the 1000 revocations that E1
+allows."""
 
 
 def ttl_seconds_min(election_ticks: int, heartbeat_seconds: float) -> int:
-    """The least TTL that survives an election (G4)."""
+    """Return the shortest TTL that outlasts an election (G4)."""
     beats = 3 * election_ticks // 2
     return ceil(round(beats * heartbeat_seconds, 6))  # 30 beats of 0.1 s are 3 s, not a bit more
 
@@ -68,7 +69,7 @@ class Lessor:
     # -- through the log
 
     def grant(self, lease_id: int, ttl_seconds: int, now: float) -> int:
-        """Make a lease; returns the granted TTL (G3, G4)."""
+        """Create a lease and return the granted TTL (G3, G4)."""
         if ttl_seconds > LEASE_TTL_SECONDS_MAX:
             raise LeaseTTLTooLarge
         if lease_id in self._leases:
@@ -85,7 +86,8 @@ class Lessor:
         return lease.ttl_seconds
 
     def revoke(self, lease_id: int) -> list[bytes]:
-        """Forget a lease; returns its keys in ascending order, for the store to delete (V1, V2)."""
+        """Remove a lease and return its keys in ascending order, for the store to delete (V1,
+        V2)."""
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             raise LeaseNotFound
@@ -105,7 +107,7 @@ class Lessor:
         return True
 
     def record(self, lease_id: int) -> bytes:
-        """The lease as it is stored in table `lease`."""
+        """Serialize a lease for the table `lease`."""
         lease = self._leases[lease_id]
         return lease_pb2.Lease(
             ID=lease_id, TTL=lease.ttl_seconds, RemainingTTL=lease.remaining_seconds
@@ -140,19 +142,20 @@ class Lessor:
             lease.detach(key)
 
     def keys(self, lease_id: int) -> Sequence[bytes]:
-        """The keys of a lease, in ascending order; none of an unknown one. Those of a long deletion
-        may not be detached yet: requests use `StateMachines.lease_keys`."""
+        """Return the keys of a lease in ascending order, or no keys if it is unknown. Keys of a
+        long deletion may still be included, so requests use `StateMachines.lease_keys`."""
         lease = self._leases.get(lease_id)
         return [] if lease is None else lease.keys()
 
     # -- the primary's side
 
     def renew(self, lease_id: int, now: float) -> int | None:
-        """Give a lease its full TTL again and return that; 0 when there is no such lease (K2, K3).
+        """Reset a lease to its full TTL and return the TTL, or 0 if there is no such lease (K2,
+        K3).
 
-        None when it cannot be renewed now: it is past its deadline, so that the caller waits by
-        `when_ended` (K4), or it has a checkpoint that must be cleared through the log first (K10).
-        Hot path: no heap operation unless the deadline comes nearer, as it may after a promotion.
+        Returns None if it can't be renewed now: it has expired, and the caller waits with
+        `when_ended` (K4), or its checkpoint must first be cleared through the log (K10). Hot path:
+        no heap operation unless the deadline moves earlier, as it may after a promotion.
         """
         if not self.is_primary:
             raise NotPrimary
@@ -173,21 +176,23 @@ class Lessor:
         return lease is not None and lease.deadline <= now
 
     def when_ended(self, lease_id: int, callback: Callable[[], None]) -> None:
-        """Call once when the lease is revoked or this lessor stops being primary; maybe now."""
+        """Call `callback` once, when the lease is revoked or this lessor stops being primary. If
+        that has happened already, call it at once."""
         if self.is_primary and lease_id in self._leases:
             self._waiting.setdefault(lease_id, []).append(callback)
         else:
             callback()
 
     def when_primary(self, callback: Callable[[], None]) -> None:
-        """Call once when this lessor is primary; maybe now."""
+        """Call `callback` once this lessor is primary, or at once if it already is."""
         if self.is_primary:
             callback()
         else:
             self._waiting_for_promotion.append(callback)
 
     def time_to_live(self, lease_id: int, now: float) -> tuple[int, int]:
-        """Whole seconds left and the granted TTL; (-1, 0) when unknown (T1, T2)."""
+        """Return the remaining whole seconds and the granted TTL, or (-1, 0) for an unknown lease
+        (T1, T2)."""
         if not self.is_primary:
             raise NotPrimary
         lease = self._leases.get(lease_id)
@@ -196,13 +201,14 @@ class Lessor:
         return int(lease.deadline - now), lease.ttl_seconds
 
     def leases(self) -> list[int]:
-        """Ids; on the primary those with the least time left come first (L1)."""
+        """Return all lease IDs. On the primary, those that expire soonest come first (L1)."""
         if not self.is_primary:
             return list(self._leases)
         return sorted(self._leases, key=lambda lease_id: self._leases[lease_id].deadline)
 
     def due(self, now: float, count_max: int) -> list[int]:
-        """Leases whose revoke is to be proposed, soonest first (E1, E2)."""
+        """Return the expired leases whose revocation should be proposed, earliest first (E1,
+        E2)."""
         if not self.is_primary:
             return []
         return self._deadlines.due(now, count_max, self._retry_seconds)

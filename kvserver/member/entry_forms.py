@@ -20,23 +20,24 @@ from kvserver.version import OWN_MINOR, minor_version
 Version = tuple[int, int]
 
 UNDECIDED = (3, 0)
-"""The cluster version until the leader has reached all members once."""
+"""The cluster version that is assumed until the leader has reached all members once."""
 NEW_FORMS_SINCE = (3, 5)
-"""Attributes and the cluster version have operations, and passwords are proposed as hashes."""
+"""The first version that has log operations for member attributes and the cluster version, and that
+proposes passwords as hashes."""
 SEVERAL_LEARNERS_SINCE = (3, 6)
 UNKNOWN_ALARMS_SINCE = (3, 6)
-"""Older members stop when an alarm of an unknown type is activated."""
+"""The first version that survives the activation of an alarm of unknown type."""
 SINCE = {
     Kind.LEASE_CHECKPOINT: (3, 4),
     Kind.AUTH_STATUS: (3, 5),
     Kind.DOWNGRADE_INFO_SET: (3, 5),
     Kind.DOWNGRADE_VERSION_TEST: (3, 6),
 }
-"""Operations that have no older form."""
+"""The first version of each operation that has no older form."""
 
 
 class EntryForms:
-    """Owner: the event loop."""
+    """Adapts operations to the oldest release in the cluster. Owner: the event loop."""
 
     def __init__(self, membership: Membership) -> None:
         self.servers: Mapping[int, str | None] | None = None
@@ -49,8 +50,8 @@ class EntryForms:
         return minor_version(self._membership.version or "") or UNDECIDED
 
     def fit(self, kind: Kind, request: Any) -> tuple[Kind, Any]:
-        """The operation in a form that all members apply alike. Raises `NotCapable` if there is
-        none, or while the version is unknown."""
+        """Return the operation in a form that all members apply identically. Raises `NotCapable` if
+        there is no such form, or while the version is unknown."""
         if kind in SINCE and self._guaranteed() < SINCE[kind]:
             raise errors.NotCapable
         if (
@@ -63,8 +64,10 @@ class EntryForms:
         if kind is Kind.CLUSTER_VERSION_SET and self._running() < NEW_FORMS_SINCE:
             return Kind.LEGACY, put_version(request.ver)
         if kind is Kind.CLUSTER_MEMBER_ATTR_SET and self._running() < NEW_FORMS_SINCE:
-            shown = request.member_attributes
-            return Kind.LEGACY, put_attributes(request.member_ID, shown.name, shown.client_urls)
+            attributes = request.member_attributes
+            return Kind.LEGACY, put_attributes(
+                request.member_ID, attributes.name, attributes.client_urls
+            )
         if kind in (Kind.AUTH_USER_ADD, Kind.AUTH_USER_CHANGE_PASSWORD):
             # 3.4 ignores the hash and hashes `password`, even an empty one. Later releases use the
             # hash, and an empty hash locks the user out.
@@ -75,7 +78,8 @@ class EntryForms:
         return kind, request
 
     def check_conf_change(self, kind: ConfChangeType) -> None:
-        """Raise `TooManyLearners` for a second learner that older members would not add."""
+        """Raise `TooManyLearners` if the change adds a second learner and older members would
+        reject it."""
         if (
             kind is ConfChangeType.ADD_LEARNER_NODE
             and any(member.is_learner for member in self._membership.members())
@@ -84,21 +88,22 @@ class EntryForms:
             raise errors.TooManyLearners
 
     def _running(self) -> Version:
-        """The oldest release among the members, for a caller that has just updated `servers`. It
-        may be newer than the cluster version, and 3.7 fails at the legacy form.
+        """Return the oldest release among the members. The caller must have just updated `servers`.
+        The result may be newer than the cluster version, which matters because 3.7 fails on the
+        legacy form.
 
-        A member that doesn't respond counts as one of the cluster version. If that is undecided,
-        it is ignored, because a new cluster must serve without a member that never starts.
+        A member that doesn't respond is assumed to run the cluster version. If that is undecided,
+        the member is ignored, because a new cluster must serve even if one member never starts.
         """
         if self.servers is None:
             raise errors.NotCapable
-        decided = self.cluster_version
-        silent = OWN_MINOR if decided == UNDECIDED else decided
+        version = self.cluster_version
+        assumed = OWN_MINOR if version == UNDECIDED else version
         reported = [self.servers.get(member.id) for member in self._membership.members()]
-        oldest = min((minor_version(text or "") or silent for text in reported), default=silent)
-        return max(oldest, decided)
+        oldest = min((minor_version(text or "") or assumed for text in reported), default=assumed)
+        return max(oldest, version)
 
     def _guaranteed(self) -> Version:
-        """The oldest release that may be among the members, however old `servers` is."""
-        running, decided = self._running(), self.cluster_version
-        return running if decided == UNDECIDED else decided
+        """Return the oldest release that any member may run, even if `servers` is outdated."""
+        running, version = self._running(), self.cluster_version
+        return running if version == UNDECIDED else version

@@ -9,7 +9,7 @@ from kvserver.platform import failpoints
 
 
 class FailpointDelay:
-    """An armed failpoint that is passed once before each step of some work.
+    """Delays each step of some work by the sleep of an armed failpoint.
 
     To be used only while the failpoint is armed (`failpoints.is_armed`). Owner: the event loop.
     """
@@ -21,12 +21,12 @@ class FailpointDelay:
         self._loop = runtime.loop
         self._wakeup = runtime.wakeup
         self.is_active = False
-        """Whether a step waits now."""
+        """Whether a step is being delayed."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_over = False
 
     def holds_next_step(self) -> bool:
-        """Whether the next step has to wait. The loop is woken when it may be done."""
+        """Whether the next step has to wait. The loop is woken when the delay ends."""
         if self._is_over:
             self._is_over = False
             return False
@@ -36,8 +36,8 @@ class FailpointDelay:
         return self.is_active
 
     def block(self) -> None:
-        """Pass the failpoint before a step that can't wait: a sleep blocks the event loop. A delay
-        that has begun for this step ends."""
+        """Trigger the failpoint synchronously, for a step that can't be postponed: a sleep blocks
+        the event loop. Ends a delay that has already begun for this step."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -54,11 +54,11 @@ from kvserver.watch import WatchHub
 from kvserver.wire.response_header import ResponseHeaderEncoder
 
 Plan = Callable[[Ready], Iterable[Step]]
-"""`plan_ready`, or that of the simulator, which may end the member between any two steps."""
+"""The type of `plan_ready`. The simulator's replacement may crash the member between two steps."""
 
 
 class MemberLoop:
-    """A running member."""
+    """Drives raft, storage and the state machines of one member."""
 
     def __init__(
         self,
@@ -134,8 +134,8 @@ class MemberLoop:
         self._slow_disk = SlowDiskTransfer(runtime, node)
         self._timeouts = TimeoutErrors(network, state.membership, runtime.election_seconds)
         self._ready_delay = FailpointDelay("raftBeforeSave", runtime)
-        """While it is active, this member neither ticks nor steps messages, like etcd's raft loop;
-        it still reads and applies."""
+        """Delays the handling of a Ready. Meanwhile this member neither ticks nor steps messages,
+        like etcd's raft loop, but still reads and applies."""
         self._installer = SnapshotInstaller(
             runtime, state, storage, self.sliced_reads, self.compactions
         )
@@ -150,9 +150,10 @@ class MemberLoop:
         self._election_seconds = runtime.election_seconds
         self._stall_seconds = MISSED_TICKS_MAX * config.heartbeat_seconds
         self._is_conf_change_committed = False
-        """Whether this follower has to apply before it responds to the leader."""
+        """Whether this follower must apply a conf change before it responds to the leader."""
         self._unsynced_hard_state: HardState | None = None
-        """Can be written together with the next entries, because it may be lost in a crash."""
+        """A hard state that may be lost in a crash, so it is written later with the next
+        entries."""
         self._started_term = 0
         """The last term in which this member was leader and had applied its first entry."""
         self._leadership_changed = asyncio.Event()
@@ -178,7 +179,7 @@ class MemberLoop:
         if self.proposals.new:
             self.proposals.give_to_raft(self._storage.may_append)
         if self.reads.waiting and self.leader:
-            self.reads.ask(self.proposals.now)
+            self.reads.start_round(self.proposals.now)
         self.run_ready()
 
     def step_peer_messages(self) -> None:
@@ -187,7 +188,7 @@ class MemberLoop:
             self._iterate()
 
     def run_ready(self) -> None:
-        """Carry out everything that raft requires now, then apply."""
+        """Process raft's pending Readys, then apply committed entries."""
         while self.node.has_ready():
             if failpoints.is_armed("raftBeforeSave") and self._ready_delay.holds_next_step():
                 self.reads.is_immediate = False
@@ -248,8 +249,8 @@ class MemberLoop:
             self._applying.wake()
 
     def _send_after_persist(self, step: SendAfterPersist) -> None:
-        """A conf change takes effect before this member confirms the entries after it
-        (spec/raft.md §2)."""
+        """Queue messages until the disk write is done. A committed conf change is applied first,
+        before this member confirms the entries after it (spec/raft.md §2)."""
         if self._is_conf_change_committed:
             self._is_conf_change_committed = False
             while self.apply_loop.queue:
@@ -287,7 +288,8 @@ class MemberLoop:
         return bool(queue) and not self.apply_loop.delay.is_active
 
     def _apply_slice(self, *, may_wait: bool = True) -> bool:
-        """Whether the slice ended early, and the next one is to follow at once."""
+        """Apply one slice of entries. Return whether it ended early and the next should follow at
+        once."""
         boundary = self.apply_loop.run(may_wait=may_wait)
         if self.hub.has_work:
             self.schedule_hub()
@@ -313,7 +315,7 @@ class MemberLoop:
         self.wake()
 
     def _follow_membership(self) -> None:
-        """Raft's configuration and the membership have changed."""
+        """Adapt to a change of raft's configuration and the membership."""
         self.reads.is_immediate = False  # until the next iteration
         self.is_learner = self.member_id in self.node.conf_state.learners
         self._network.reconcile()
@@ -323,7 +325,7 @@ class MemberLoop:
 
     @property
     def applied_index(self) -> int:
-        """The last entry whose effects are in the state machines."""
+        """The index of the last entry applied to the state machines."""
         return self.apply_loop.applied_index
 
     # -- leadership
@@ -349,8 +351,8 @@ class MemberLoop:
         self._notify_leadership()
 
     def _term_started(self) -> None:
-        """A leader's first entry is applied. If it is this member's, its leases get their deadlines
-        (spec/lease.md P1).
+        """Handle the first applied entry of a term. If this member is the leader, start the lease
+        deadlines (spec/lease.md P1).
 
         Only once in a term: a rejected conf change is an empty entry too, and new deadlines would
         extend leases that are being revoked.
@@ -390,8 +392,9 @@ class MemberLoop:
             ) from None
 
     def is_active_leader(self, now: float) -> bool:
-        """Whether this leader hasn't been paused for more than a few ticks since it last knew that
-        it leads: no other member can have been elected meanwhile (spec/lease.md K7)."""
+        """Whether this member leads and hasn't been paused for more than a few ticks since its
+        leadership was last certain. If so, no other member can have been elected (spec/lease.md
+        K7)."""
         return not self._has_stalled and now - self.proposals.now <= self._stall_seconds
 
     def is_blocked(self, now: float) -> bool:
@@ -403,7 +406,7 @@ class MemberLoop:
         )
 
     async def responsive(self) -> None:
-        """Wait until a linearizable read may run and the disk has finished the appends under way:
+        """Wait until a linearizable read may run and the WAL appends in progress have finished.
         etcd answers no such read while its disk stalls. Raises `RequestError`."""
         await self.reads.readable()
         written = asyncio.Event()
@@ -415,8 +418,8 @@ class MemberLoop:
             raise errors.Timeout from None
 
     async def confirm_leadership(self) -> None:
-        """Ask a quorum whether this member still leads. Raises `RequestError`, or returns:
-        `is_leader` is up to date then."""
+        """Check with a quorum whether this member still leads, so that `is_leader` is up to date.
+        Raises `RequestError`."""
         now = self.clock.monotonic()
         self._has_stalled = not self.is_active_leader(now)
         self.proposals.now = now
@@ -429,13 +432,12 @@ class MemberLoop:
     # -- time
 
     def start(self) -> None:
-        """Apply what is committed already; the only voter campaigns at once."""
+        """Apply the committed entries, and campaign at once if this member is the only voter."""
         self.run_ready()
         self._campaign_alone()
 
     def _campaign_alone(self) -> None:
-        """The only voter campaigns at once, because no other member can lead (spec/cluster.md
-        §4)."""
+        """Campaign at once if this member is the only voter (spec/cluster.md §4)."""
         is_sole_voter = self.node.conf_state.voters == (self.member_id,)
         if is_sole_voter and not self.leader and not self._storage.appends_under_way:
             self.node.campaign()
@@ -446,13 +448,13 @@ class MemberLoop:
 
         A campaign needs that disk for the new term and the vote. One that starts before the
         previous vote is written makes the vote worthless, and a disk slower than the ticks would
-        never elect a leader. A leader sends heartbeats whatever its disk does.
+        never elect a leader. A leader sends heartbeats even while its disk is writing.
         """
         if self.node.is_leader or not self._storage.appends_under_way:
             self.node.tick()
 
     def fast_forward(self, ticks: int) -> None:
-        """Spend most of the first election timeout at once: an existing leader would have sent a
+        """Skip most of the first election timeout, because an existing leader would have sent a
         heartbeat by now (spec/cluster.md §4)."""
         if not self.leader and not self.is_stopped:
             for _ in range(ticks):
@@ -460,7 +462,7 @@ class MemberLoop:
             self.wake()
 
     def tick(self, now: float) -> None:
-        """One heartbeat interval has passed."""
+        """Advance raft and the timeouts by one heartbeat interval."""
         before = now - self.request_timeout_seconds
         timeout_error = partial(self._timeouts.choose, self.leader)
         self.proposals.expire(before, now - self._election_seconds, timeout_error)
@@ -478,7 +480,7 @@ class MemberLoop:
         if self.node.is_leader:
             self.messages.release_held()  # after a leadership transfer that failed
         if self.leader:
-            self.reads.ask_again(now)
+            self.reads.retry_rounds(now)
         self.wake()
 
     def stop(self) -> None:

@@ -26,7 +26,7 @@ class PasswordHasher:
         self._pending = 0
 
     async def run(self, work: Callable[..., T], *arguments: object) -> T:
-        """`work(*arguments)`, off the loop. Raises what it raises."""
+        """Run `work(*arguments)` in a thread and return its result."""
         if self._pending >= HASHES_PENDING_MAX:
             raise errors.RequestTooManyRequests
         self._pending += 1

@@ -29,10 +29,10 @@ from kvserver.proto import internal_pb2, rpc_pb2
 
 PROBE_SECONDS = 0.01
 IDLE_PROBES = 8
-"""The delay of an idle event loop is measured this many times less often, because each wake-up
-costs processor time."""
+"""Factor by which the lag of an idle event loop is probed less often, because each wake-up costs
+CPU time."""
 IDLE_SECONDS = 0.0005
-"""A loop that calls back within this time has little to do."""
+"""The lag below which the event loop counts as idle."""
 WINDOW_SECONDS = 60.0
 
 
@@ -52,12 +52,12 @@ class LagProbe:
         self._probe_seconds = probe_seconds
         self._handle: asyncio.TimerHandle | None = None
         self._due = 0.0
-        self._worst = self._worst_before = 0.0
+        self._window_max = self._previous_window_max = 0.0
         self._window_end = 0.0
 
     @property
     def max_seconds(self) -> float:
-        return max(self._worst, self._worst_before)
+        return max(self._window_max, self._previous_window_max)
 
     def start(self) -> None:
         self._window_end = self._clock.monotonic() + WINDOW_SECONDS
@@ -77,13 +77,13 @@ class LagProbe:
         self.histogram.observe(late)
         if now > self._window_end:
             self._window_end = now + WINDOW_SECONDS
-            self._worst_before, self._worst = self._worst, 0.0
-        self._worst = max(self._worst, late)
+            self._previous_window_max, self._window_max = self._window_max, 0.0
+        self._window_max = max(self._window_max, late)
         self._arm(self._probe_seconds * (IDLE_PROBES if late < IDLE_SECONDS else 1))
 
 
 class PeriodicTasks:
-    """Owner: the event loop."""
+    """Runs the periodic tasks on timers. Owner: the event loop."""
 
     def __init__(
         self,
@@ -177,7 +177,7 @@ class PeriodicTasks:
         try:
             member.proposals.propose_as_leader(Kind.LEASE_CHECKPOINT, request, None, NOBODY)
         except errors.RequestError:
-            return  # the next one replaces it
+            return  # the next checkpoint replaces it
 
     # -- auto-compaction (spec/kv.md §10)
 

@@ -25,7 +25,8 @@ from kvserver.raft.errors import DropReason
 from kvserver.wire.internal_request import RequestHeaderEncoder
 
 LAST_UNVERSIONED: Final = int(Kind.LEASE_REVOKE)
-"""All releases know the operations up to this one, with all their fields."""
+"""The last operation that all etcd releases know with all its fields. They know all earlier ones
+too."""
 
 
 class Waiter(Protocol):
@@ -37,7 +38,7 @@ class Waiter(Protocol):
 
 
 class CallbackWaiter:
-    """A waiter for the server's own proposals: one callback with the error, or None."""
+    """A waiter for the server's own proposals. Calls one callback with the error, or with None."""
 
     __slots__ = ("_callback",)
 
@@ -52,7 +53,7 @@ class CallbackWaiter:
 
 
 class Proposal:
-    """One command until it is applied."""
+    """A proposed command that hasn't been applied yet."""
 
     __slots__ = (
         "data",
@@ -97,17 +98,17 @@ class ProposalQueue:
     ) -> None:
         self.forms = forms
         self.refusal: type[errors.RequestError] | None = None
-        """The error for every new proposal at the moment."""
+        """The error with which new proposals are currently rejected, if any."""
         self.now = runtime.clock.monotonic()
         """The time of the last tick."""
         self.new: list[Proposal] = []
-        """Not given to raft yet."""
+        """Proposals that haven't been passed to raft yet."""
         self.appended: dict[int, Proposal] = {}
-        """In this member's log and not applied yet, by entry index."""
+        """Proposals that are in this member's log and not applied yet, by entry index."""
         self.forwarded: dict[bytes, Proposal] = {}
-        """Sent to the leader and not applied yet, by the entry's data."""
+        """Proposals that were sent to the leader and not applied yet, by entry data."""
         self._new_leader: tuple[int, float] | None = None
-        """The term in which a leader committed its first entry last, and when."""
+        """The term and time of the most recent commit of a leader's first entry."""
         self._conf_waiters: dict[int, tuple[Waiter, float]] = {}
         self._node = node
         self._request_ids = request_ids
@@ -162,12 +163,11 @@ class ProposalQueue:
     def propose_as_leader(
         self, kind: Kind, request: Any, waiter: Waiter | None, identity: Identity
     ) -> None:
-        """Put a command into the log that only the leader of this term may propose. Raises
-        `NotLeader`.
+        """Propose a command that only the leader of this term may propose. Raises `NotLeader`.
 
-        It is never forwarded: a leader that doesn't know of its successor would have it revoke
-        leases that were renewed there (spec/lease.md E1). So it fails during a leadership transfer
-        instead of waiting for the end.
+        It is never forwarded: a deposed leader could otherwise make its successor revoke leases
+        that were renewed there (spec/lease.md E1). So it fails during a leadership transfer instead
+        of waiting.
         """
         if not self._node.is_leader:
             raise errors.NotLeader
@@ -214,8 +214,8 @@ class ProposalQueue:
             self._forward()
 
     def _append(self, proposals: list[Proposal]) -> bool:
-        """False during a leadership transfer: none was taken, and they may wait for the next
-        leader. etcd returns an error to the clients instead (spec/kv.md E6)."""
+        """Append proposals to the leader's log. Return False during a leadership transfer: they
+        then wait for the next leader, whereas etcd returns an error (spec/kv.md E6)."""
         index = self._node.last_index
         try:
             self._node.propose([proposal.data for proposal in proposals])
@@ -248,7 +248,7 @@ class ProposalQueue:
     # -- outcomes
 
     def take(self, index: int, term: int, data: bytes) -> Proposal | None:
-        """The proposal of this member that has become this committed entry, if any."""
+        """Remove and return this member's proposal for a committed entry, if there is one."""
         proposal = self.appended.pop(index, None)
         if proposal is not None:
             if proposal.term == term:
@@ -262,12 +262,12 @@ class ProposalQueue:
         return self.forwarded.pop(data, None) if self.forwarded else None
 
     def take_conf_waiter(self, request_id: int) -> Waiter | None:
-        """The waiter of the conf change that is being applied."""
+        """Remove and return the waiter of the conf change that is being applied."""
         found = self._conf_waiters.pop(request_id, None)
         return None if found is None else found[0]
 
     def leader_committed(self, term: int, now: float) -> None:
-        """A leader of `term` has committed its first entry.
+        """Record that the leader of `term` has committed its first entry.
 
         Earlier proposals in this member's log are lost or in another leader's log: their outcome is
         unknown. Forwarded ones may still arrive, because a leader that transfers its leadership
@@ -282,8 +282,8 @@ class ProposalQueue:
         succeeded_before: float,
         timeout_of: Callable[[float], errors.RequestError],
     ) -> None:
-        """Fail proposals that started before `before`, and those forwarded to a leader whose
-        successor committed its first entry before `succeeded_before`.
+        """Fail proposals that started before `before`. Also fail those forwarded to a former
+        leader, if its successor committed its first entry before `succeeded_before`.
 
         `timeout_of(started_at)` is the error for a proposal of unknown outcome (spec/kv.md E5).
         """

@@ -1,9 +1,9 @@
 """Linearizable reads of one member (spec/kv.md E2).
 
 The only voter may read at once: it has applied everything it ever acknowledged. Otherwise all reads
-that arrive together share one ReadIndex round. A round has its own context. It moves from *asked*
-(waiting for the quorum to confirm) to *confirmed at an index*, and its readers run once that index
-is applied here.
+that arrive together share one ReadIndex round. A round has its own context. It moves from
+*requested* (waiting for the quorum to confirm) to *confirmed at an index*, and its readers run once
+that index is applied here.
 
 A repeated request keeps the context: a response to any of them confirms the round, since all were
 sent after its readers had arrived. With a new context per request, no round would ever be confirmed
@@ -22,18 +22,18 @@ from kvserver.membership.ids import RequestIds
 from kvserver.raft import RawNode
 
 Reader = Callable[[errors.RequestError | None], None]
-"""Called once: with None when the read may run, or with the error that prevents it."""
+"""A callback that is called once: with None when the read may run, or with an error."""
 
 
 class ReadRound:
-    """Readers that share one context."""
+    """One ReadIndex request and the readers that wait for it."""
 
-    __slots__ = ("asked_at", "context", "index", "readers", "started_at")
+    __slots__ = ("context", "index", "readers", "requested_at", "started_at")
 
     def __init__(
-        self, context: bytes, readers: list[Reader], started_at: float, asked_at: float
+        self, context: bytes, readers: list[Reader], started_at: float, requested_at: float
     ) -> None:
-        self.asked_at = asked_at
+        self.requested_at = requested_at
         self.context = context
         self.readers = readers
         self.started_at = started_at
@@ -46,15 +46,15 @@ class ReadRound:
 
 
 class ReadIndexQueue:
-    """Readers that wait, and the rounds requested from raft. Owner: the event loop."""
+    """Batches linearizable reads into ReadIndex rounds. Owner: the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode, request_ids: RequestIds) -> None:
         self.is_immediate = False
         """Whether a linearizable read may run at once, as of the last iteration of the loop."""
         self.waiting: list[Reader] = []
-        """Not in a round yet."""
+        """Readers that are not in a round yet."""
         self.rounds: dict[bytes, ReadRound] = {}
-        """By context."""
+        """The rounds in progress, by context."""
         self._waiting_since = 0.0
         self._loop = runtime.loop
         self._clock = runtime.clock
@@ -68,19 +68,19 @@ class ReadIndexQueue:
     # -- for services
 
     def read(self, call: Any, answer: Callable[[], bytes | None]) -> bytes | None:
-        """The answer, if a linearizable read may run at once. Otherwise None, and `call` gets the
-        answer later."""
+        """Run a linearizable read. Return `answer()` if it may run at once; otherwise return None
+        and reply to `call` later."""
         if self.is_immediate:
             return answer()
 
-        self._add(_answers(call, answer))
+        self._add(_call_reader(call, answer))
         return None
 
     async def readable(self) -> None:
         """Wait until a linearizable read may run here. Raises `RequestError`."""
         if not self.is_immediate:
             future = self._loop.create_future()
-            self._add(_settles(future))
+            self._add(_future_reader(future))
             await future
 
     async def caught_up(self) -> None:
@@ -91,7 +91,7 @@ class ReadIndexQueue:
         if index > self._node.applied_index:
             future = self._loop.create_future()
             now, context = self._clock.monotonic(), self._context()
-            self.rounds[context] = ReadRound(context, [_settles(future)], now, now)
+            self.rounds[context] = ReadRound(context, [_future_reader(future)], now, now)
             self.confirm(context, index)
             await future
 
@@ -103,9 +103,8 @@ class ReadIndexQueue:
 
     # -- rounds
 
-    def ask(self, now: float) -> None:
-        """Start a round for all readers that wait, unless one is under way: then they share the
-        next one."""
+    def start_round(self, now: float) -> None:
+        """Start a round for the waiting readers. If one is in progress, they wait for the next."""
         if any(found.index is None for found in self.rounds.values()):
             return
         context = self._context()
@@ -113,11 +112,11 @@ class ReadIndexQueue:
         self.waiting = []
         self._node.read_index(context)
 
-    def ask_again(self, now: float) -> None:
+    def retry_rounds(self, now: float) -> None:
         """Repeat requests whose response is late or lost."""
         for found in self.rounds.values():
-            if found.index is None and found.asked_at < now - READ_RETRY_SECONDS:
-                found.asked_at = now
+            if found.index is None and found.requested_at < now - READ_RETRY_SECONDS:
+                found.requested_at = now
                 self._log.warn(
                     "waiting for ReadIndex response took too long, retrying",
                     sent_request_id=int.from_bytes(found.context, "big"),
@@ -126,9 +125,9 @@ class ReadIndexQueue:
                 self._node.read_index(found.context)
 
     def confirm(self, context: bytes, index: int) -> None:
-        """Raft has confirmed this context. Only the first response counts: those to repeated
-        requests would delay the readers until a higher index is applied. An unknown context belongs
-        to a round that has ended."""
+        """Record the read index that raft has confirmed for `context`. Only the first response
+        counts, because later ones would delay the readers until a higher index is applied. An
+        unknown context belongs to a round that has ended."""
         found = self.rounds.get(context)
         if found is not None and found.index is None:
             found.index = index
@@ -146,15 +145,15 @@ class ReadIndexQueue:
     # -- failures
 
     def fail_unconfirmed(self, error: errors.RequestError) -> None:
-        """End the rounds that the previous leader was asked for (spec/kv.md E3)."""
+        """Fail the rounds that the previous leader hasn't confirmed (spec/kv.md E3)."""
         contexts = [context for context, found in self.rounds.items() if found.index is None]
         self._counters.read_indexes_failed += len(contexts)
         for context in contexts:
             self.rounds.pop(context).finish(error)
 
     def expire(self, now: float) -> None:
-        """Fail readers that have waited for the request timeout (spec/kv.md E3). Those that were in
-        no round yet count as one."""
+        """Fail readers that have waited for the request timeout (spec/kv.md E3). Those that are not
+        in a round yet count as one round."""
         before = now - self._timeout_seconds
         ended = 0
         if self.waiting and self._waiting_since < before:
@@ -196,7 +195,7 @@ def answer_late(call: Any, answer: Callable[[], bytes | None]) -> None:
             call.reply(reply)
 
 
-def _answers(call: Any, answer: Callable[[], bytes | None]) -> Reader:
+def _call_reader(call: Any, answer: Callable[[], bytes | None]) -> Reader:
     def run(error: errors.RequestError | None) -> None:
         if error is None:
             answer_late(call, answer)
@@ -206,7 +205,7 @@ def _answers(call: Any, answer: Callable[[], bytes | None]) -> Reader:
     return run
 
 
-def _settles(future: Any) -> Reader:
+def _future_reader(future: Any) -> Reader:
     def run(error: errors.RequestError | None) -> None:
         if future.done():
             return

@@ -30,7 +30,7 @@ class Counters:
 class Wakeup:
     """Requests an iteration of the member's loop, from any part of the member.
 
-    All requests before an iteration begins are one. Owner: the event loop.
+    Requests made before an iteration begins are merged. Owner: the event loop.
     """
 
     __slots__ = ("_loop", "_requested")
@@ -52,7 +52,7 @@ class Wakeup:
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """Passed to the constructor of each part."""
+    """The loop, clock, configuration and log that all parts of a member share."""
 
     loop: asyncio.AbstractEventLoop
     clock: Clock

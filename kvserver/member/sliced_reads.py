@@ -28,7 +28,7 @@ class Cursor(Protocol):
         """Read more. Return whether the read is complete."""
 
     def upcoming(self) -> Upcoming | None:
-        """Records that the next step reads, as far as they may have to come from the disk."""
+        """Return the records that the next step reads and that may not be in memory."""
 
 
 class Caller(Waiter, Protocol):
@@ -58,12 +58,13 @@ class _Read:
 
 
 class SlicedReads:
-    """Owner: the event loop."""
+    """Runs reads step by step and limits the number of long ones. Owner: the event loop."""
 
     def __init__(self, queue: WorkQueue, read_ahead: ReadAhead) -> None:
         self.read_ahead = read_ahead
         self.store_generation = 0
-        """Incremented when a snapshot replaces the store, which ends all reads of the old one."""
+        """A counter that is incremented when a snapshot replaces the store, which ends all reads of
+        the old one."""
         self.hash_seconds = Histogram(exponential(0.01, 2, 15))
         self.hash_rev_seconds = Histogram(exponential(0.01, 2, 15))
         self.backup_seconds = Histogram(exponential(0.01, 2, 17))
@@ -83,19 +84,20 @@ class SlicedReads:
         is_long: bool = True,
         is_write: bool = False,
     ) -> None:
-        """Step `cursor` to its end, then answer `call` with `reply()`, unless that has done so
-        itself and returns None. If the read is abandoned, `close` releases what it has pinned.
+        """Step `cursor` to its end, then answer `call` with the result of `reply()`. A `reply` that
+        answers by itself returns None. If the read is abandoned, `close` releases its resources.
 
-        Only long reads count for `is_full`. `is_write`: the call has changed something already, so
-        its client must not get an error that invites a retry.
+        Only long reads count for `is_full`. `is_write` means that the call has already changed
+        data, so its client must not get an error that invites a retry.
         """
         self._long_reads += is_long
         self._resume(_Read(cursor, call, reply, close, is_long, is_write, self.store_generation))
 
     @property
     def is_full(self) -> bool:
-        """Whether a further long read must wait for `when_free`: each holds references to all its
-        records, and the garbage collector follows them. No read overtakes one that waits."""
+        """Whether a new long read must wait for `when_free`. Their number is limited because the
+        garbage collector traverses all records that they hold. A new read never overtakes a waiting
+        one."""
         has_queue = bool(self._waiting) and not self._is_admitting
         return has_queue or self._long_reads >= LONG_READS_MAX
 

@@ -16,7 +16,7 @@ from kvserver.storage.mvcc.store import Store
 
 
 class StateMachines(NamedTuple):
-    """All of them use one backend. Owner: the event loop."""
+    """The state machines of a member, which share one backend. Owner: the event loop."""
 
     store: Store
     lessor: Lessor
@@ -25,8 +25,8 @@ class StateMachines(NamedTuple):
     auth: AuthStore
 
     def restore(self, backend: Backend, index: IndexBuilder | None = None) -> CompactionJob | None:
-        """Read everything from the backend; `index` is that of its keys, if it has been built
-        already. Returns the compaction that was interrupted, if any."""
+        """Load all state from the backend, and return the interrupted compaction, if any. `index`
+        is the key index, if it has already been built."""
         self.lessor.restore(backend.items("lease"))
         interrupted = self.store.restore(index)
         self.alarms.restore()
@@ -35,8 +35,9 @@ class StateMachines(NamedTuple):
         return interrupted
 
     def lease_keys(self, lease_id: int) -> Sequence[bytes]:
-        """The keys of a lease, in ascending order; none of an unknown one. Valid until the next
-        entry is applied: permission checks of every put can't afford a copy."""
+        """Return the keys of a lease in ascending order, or no keys if it is unknown. The result is
+        only valid until the next entry is applied, because a copy for every put's permission check
+        would be too slow."""
         keys = self.lessor.keys(lease_id)
         if keys and self.store.index.pending_count(keys[0], keys[-1] + b"\0"):
             return self.store.still_attached(list(keys))

@@ -17,17 +17,17 @@ from collections.abc import Callable
 from typing import Final
 
 SLICE_SECONDS_MAX: Final = 0.004
-"""The time for which one kind of work may occupy the event loop."""
+"""The longest time for which one kind of work may occupy the event loop."""
 STEP_SECONDS: Final = SLICE_SECONDS_MAX / 2
 """The assumed time of a coroutine's step, which runs outside the turn and can't be measured."""
 
 
 def do_nothing() -> None:
-    """The default of optional callbacks."""
+    """Do nothing. This is the default of optional callbacks."""
 
 
 class Scheduler:
-    """The queues of one event loop. Each server adds those of its connections."""
+    """The work queues of one event loop. Each server creates further queues for its connections."""
 
     def __init__(
         self,
@@ -35,21 +35,22 @@ class Scheduler:
         clock: Callable[[], float],
         yield_gil: Callable[[], None] = do_nothing,
     ) -> None:
-        """`yield_gil` is called before each turn. It lets the WAL thread run, which a loop that
-        never waits for input would starve."""
+        # `yield_gil` is called before each turn. It lets the WAL thread run, which a loop that
+        # never waits for input would starve.
         self.loop = loop
         self.clock = clock
         self.yield_gil = yield_gil
         self.is_stopped = False
         self.applying = WorkQueue(self, SLICE_SECONDS_MAX)
-        """Committed entries that didn't fit into the slice in which they arrived."""
+        """The queue for committed entries that didn't fit into the slice in which they arrived."""
         self.maintenance = WorkQueue(self, SLICE_SECONDS_MAX)
-        """A few jobs that must keep up with writes, such as compaction and unsynced watchers."""
+        """The queue for the few jobs that must keep up with writes, such as compaction and unsynced
+        watchers."""
         self.requests = WorkQueue(self, SLICE_SECONDS_MAX)
-        """Long requests of clients, of which there may be any number."""
+        """The queue for long client requests, of which there may be any number."""
 
     def slice_end(self, now: float) -> float:
-        """The time at which work that begins `now` must stop, if it checks the clock itself."""
+        """Return the deadline for work that begins at `now` and checks the clock itself."""
         return now + SLICE_SECONDS_MAX
 
     def stop(self) -> None:
@@ -69,7 +70,7 @@ class WorkQueue:
         budget_seconds: float,
         before_turn: Callable[[], None] = do_nothing,
     ) -> None:
-        """`before_turn` does work that has priority over the queue's."""
+        # `before_turn` does work that has priority over the queue's.
         self.scheduler = scheduler
         self.clock = scheduler.clock
         self.is_over = False
@@ -115,7 +116,7 @@ class WorkQueue:
         return self.is_over
 
     def charge(self, seconds: float) -> None:
-        """Deduct the time of work that a task does later from the budget."""
+        """Deduct `seconds` from the budget, for work that a task will do later."""
         if self._end is None:
             self.check_clock()
         if self._end is not None:
@@ -147,7 +148,7 @@ class WorkQueue:
 
 
 class Job:
-    """Calls `step` for as long as that returns True, which means that it has more work.
+    """Calls `step` repeatedly until it returns False, which means that no work is left.
 
     A job gets at most one step per turn: a write takes several iterations of the loop, and each of
     them should be short.

@@ -12,7 +12,7 @@ from kvserver.storage.mvcc.backend_hash import BackendHash
 from tests.support.in_process import running
 
 REQUESTS = 300
-"""LMDB has 126 slots."""
+"""More requests than LMDB's 126 reader slots."""
 
 
 async def test_more_hashes_than_reader_slots_all_succeed(

@@ -26,8 +26,8 @@ from tests.support.missing import require_root
 SERVICE_USER = (4711, 4712)
 
 
-async def written(directory: Path) -> int:
-    """A member's data directory with some revisions; returns their HashKV."""
+async def create_data_dir(directory: Path) -> int:
+    """Create a data directory with some revisions and return their HashKV."""
     async with running(directory) as member:
         for number in range(20):
             await member.kv.Put(rpc_pb2.PutRequest(key=b"k%d" % number, value=b"v"))
@@ -41,7 +41,7 @@ async def hash_kv(member: object) -> int:
 
 
 class FailingDisk(RealFileSystem):
-    """Calls `fail` before its nth change of a file."""
+    """A file system that calls `fail` before its nth change to a file."""
 
     def __init__(self, number: int, fail: Callable[[], None]) -> None:
         super().__init__(syncs=False)
@@ -69,7 +69,7 @@ class FailingDisk(RealFileSystem):
 
 
 def run_conversion(directory: Path, fs: RealFileSystem, limits: Limits = Limits()) -> None:
-    """Convert the directory for the other program."""
+    """Convert the directory from etcd's format to Keydeck's, or the reverse."""
     layout = DataDir.at(str(directory))
     lock = prepare(fs, layout)
     try:
@@ -81,7 +81,7 @@ def run_conversion(directory: Path, fs: RealFileSystem, limits: Limits = Limits(
         lock.release()
 
 
-def is_etcds(directory: Path) -> bool:
+def is_in_etcd_format(directory: Path) -> bool:
     return holds_etcd_database(RealFileSystem(), DataDir.at(str(directory)))
 
 
@@ -90,9 +90,9 @@ def files(directory: Path) -> set[Path]:
 
 
 async def test_member_starts_on_a_directory_in_etcds_format(tmp_path: Path) -> None:
-    before = await written(tmp_path)
+    before = await create_data_dir(tmp_path)
     run_conversion(tmp_path, RealFileSystem())
-    assert is_etcds(tmp_path)
+    assert is_in_etcd_format(tmp_path)
     assert not [path for path in files(tmp_path) if "keydeck" in path.name or "lock" in path.name]
     async with running(tmp_path) as member:
         assert await hash_kv(member) == before
@@ -104,7 +104,7 @@ async def test_member_starts_after_a_kill_at_any_step_of_a_conversion(
     is_from_etcd: bool, tmp_path: Path
 ) -> None:
     original, killed = tmp_path / "original", tmp_path / "killed"
-    before = await written(original)
+    before = await create_data_dir(original)
     if is_from_etcd:
         run_conversion(original, RealFileSystem())
     for segment in original.glob("member/wal/*.wal"):
@@ -129,20 +129,20 @@ async def test_conversion_on_a_full_disk_leaves_the_directory_as_it_was(
     def fail(*arguments: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    await written(tmp_path)
+    await create_data_dir(tmp_path)
     run_conversion(tmp_path, RealFileSystem())
     before = files(tmp_path)
     monkeypatch.setattr(Importer, "flush", fail)
     with pytest.raises(FatalError, match=r"not converted.*No space.*bytes of free space"):
         run_conversion(tmp_path, RealFileSystem())
-    assert is_etcds(tmp_path)
+    assert is_in_etcd_format(tmp_path)
     assert files(tmp_path) == before
 
 
 async def test_conversion_with_the_wrong_log_directory_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await written(tmp_path)
+    await create_data_dir(tmp_path)
     (tmp_path / "member/wal").rename(tmp_path / "elsewhere")
     assert kvutl(["migrate", "--to=etcd", f"--data-dir={tmp_path}"]) == 1
     assert "--wal-dir" in capsys.readouterr().err
@@ -150,12 +150,12 @@ async def test_conversion_with_the_wrong_log_directory_is_refused(
     assert "--wal-dir" in capsys.readouterr().err
     assert kvutl(["check", str(tmp_path), f"--wal-dir={tmp_path}/elsewhere"]) == 0
     with pytest.raises(FatalError, match="--wal-dir"):
-        await written(tmp_path)
+        await create_data_dir(tmp_path)
 
 
-async def test_commands_of_root_keep_the_owner_of_the_files(tmp_path: Path) -> None:
+async def test_commands_run_as_root_keep_the_owner_of_the_files(tmp_path: Path) -> None:
     require_root("files of another user")
-    await written(tmp_path)
+    await create_data_dir(tmp_path)
     database = tmp_path / "member/snap/db"
     database.chmod(0o640)
     for path in files(tmp_path):
@@ -167,7 +167,7 @@ async def test_commands_of_root_keep_the_owner_of_the_files(tmp_path: Path) -> N
         assert database.stat().st_mode & 0o777 == 0o640
 
 
-async def test_what_root_creates_in_the_directory_of_another_user_becomes_that_users(
+async def test_files_created_by_root_belong_to_the_owner_of_the_data_directory(
     tmp_path: Path,
 ) -> None:
     require_root("files of another user")
@@ -175,18 +175,18 @@ async def test_what_root_creates_in_the_directory_of_another_user_becomes_that_u
     for directory in (served, restored):
         directory.mkdir()
         os.chown(directory, *SERVICE_USER)
-    await written(served)
+    await create_data_dir(served)
     restore = ["snapshot", "restore", f"{served}/member/snap/db", "--skip-hash-check"]
     assert kvutl([*restore, f"--data-dir={restored}"]) == 0
     assert not [path for path in files(tmp_path) if path.stat().st_uid == 0]
 
 
-async def test_link_in_the_directory_does_not_make_root_give_away_other_files(
+async def test_root_does_not_change_the_owner_of_files_behind_a_symlink(
     tmp_path: Path,
 ) -> None:
     require_root("files of another user")
     data, secret = tmp_path / "data", tmp_path / "etc/shadow"
-    await written(data)
+    await create_data_dir(data)
     secret.parent.mkdir()
     secret.touch()
     shutil.rmtree(data / "member/wal")

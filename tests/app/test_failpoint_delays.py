@@ -1,4 +1,4 @@
-"""A failpoint's `sleep` delays what passes it, and not the rest of the member."""
+"""A failpoint's `sleep` delays only the operation that triggers it, not the rest of the member."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvserver.proto import rpc_pb2
 from tests.support.in_process import running
 
 WAIT_SECONDS_MAX = 60
-"""Only ends a test that hangs."""
+"""A timeout that only ends a test that hangs."""
 
 
 @pytest.fixture(autouse=True)
@@ -53,16 +53,16 @@ async def test_delayed_write_is_applied_after_the_delay(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["walBeforeSync", "raftBeforeSave"])
-async def test_single_member_on_disk_slower_than_its_ticks_serves(
+async def test_single_member_serves_although_its_disk_is_slower_than_the_election_timeout(
     tmp_path: Path, name: str
 ) -> None:
-    """It waits for its vote to be on disk before it campaigns again."""
+    """The member waits for its vote to be on disk before it campaigns again."""
     failpoints.arm(name, 'sleep("100ms")')
     async with running(tmp_path, heartbeat_interval=10, election_timeout=100) as member:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"), timeout=WAIT_SECONDS_MAX)
 
 
-async def test_delayed_watch_response_delays_one_stream(tmp_path: Path) -> None:
+async def test_delayed_watch_response_does_not_delay_other_streams(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         create = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"k"))
         streams = [member.watch.Watch() for _ in range(2)]

@@ -1,4 +1,4 @@
-"""File descriptors: raised, and some kept from the clients (spec/config.md §4)."""
+"""The file descriptor limit is raised, and some descriptors are reserved (spec/config.md §4)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_some_file_descriptors_are_reserved_for_the_server() -> None:
         connections_max(RESERVED)
 
 
-def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
+def test_soft_file_descriptor_limit_is_raised_to_the_hard_limit() -> None:
     soft, hard = before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 512), hard))
     try:

@@ -1,4 +1,4 @@
-"""--force-new-cluster on what a disk holds (spec/cluster.md §2.4)."""
+"""How --force-new-cluster rewrites a member's log (spec/cluster.md §2.4)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def normal(index: int) -> Entry:
     return Entry(index, 2, EntryType.NORMAL, b"x")
 
 
-def decided(new: list[Entry]) -> list[tuple[ConfChangeType, int]]:
+def conf_changes(new: list[Entry]) -> list[tuple[ConfChangeType, int]]:
     found = []
     for entry in new:
         decoded = decode_conf_change(entry)
@@ -44,13 +44,13 @@ def test_force_new_cluster_drops_uncommitted_entries_and_removes_other_members()
         OWN, HardState(4, SECOND, 8), log, ConfState((OWN, SECOND, THIRD)), 6
     )
     assert [entry.index for entry in entries] == [5, 6, 7, 8, 9, 10]
-    assert decided(new) == [(REMOVE, SECOND), (REMOVE, THIRD)]
+    assert conf_changes(new) == [(REMOVE, SECOND), (REMOVE, THIRD)]
     assert entries[4:] == new
     assert [entry.term for entry in new] == [4, 4]
     assert hard_state == HardState(4, SECOND, 10)
 
 
-def test_members_of_changes_that_are_committed_but_not_applied_count() -> None:
+def test_force_new_cluster_considers_committed_but_unapplied_member_changes() -> None:
     log = [
         change(1, ADD, OWN),
         change(2, ADD, SECOND),
@@ -59,7 +59,7 @@ def test_members_of_changes_that_are_committed_but_not_applied_count() -> None:
         change(5, ADD, 4),  # not committed
     ]
     _, entries, new = rewrite_for_new_cluster(OWN, HardState(1, 0, 4), log, ConfState(), 0)
-    assert decided(new) == [(REMOVE, THIRD)]
+    assert conf_changes(new) == [(REMOVE, THIRD)]
     assert entries[:4] == log[:4]
 
 
@@ -67,21 +67,21 @@ def test_learner_is_promoted_before_the_other_members_are_removed() -> None:
     _, _, new = rewrite_for_new_cluster(
         OWN, HardState(2, 0, 5), [], ConfState((SECOND, THIRD), (OWN,)), 5
     )
-    assert decided(new) == [(ADD, OWN), (REMOVE, SECOND), (REMOVE, THIRD)]
+    assert conf_changes(new) == [(ADD, OWN), (REMOVE, SECOND), (REMOVE, THIRD)]
     promotion = decode_conf_change(new[0])
     assert isinstance(promotion, ConfChange)
     assert decode_conf_context(promotion.context) == (Member(OWN, ()), True)
 
 
-def test_member_missing_in_its_log_adds_itself() -> None:
+def test_force_new_cluster_adds_a_member_that_is_missing_from_its_own_log() -> None:
     _, _, new = rewrite_for_new_cluster(OWN, HardState(2, 0, 5), [], ConfState((SECOND,)), 5)
-    assert decided(new) == [(ADD, OWN), (REMOVE, SECOND)]
+    assert conf_changes(new) == [(ADD, OWN), (REMOVE, SECOND)]
     addition = decode_conf_change(new[0])
     assert isinstance(addition, ConfChange)
     assert decode_conf_context(addition.context) == (Member(OWN, (OWN_URL,)), False)
 
 
-def test_sole_member_is_unchanged() -> None:
+def test_force_new_cluster_leaves_a_single_member_cluster_unchanged() -> None:
     hard_state, entries, new = rewrite_for_new_cluster(
         OWN, HardState(2, OWN, 5), [], ConfState((OWN,)), 5
     )

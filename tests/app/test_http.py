@@ -24,7 +24,8 @@ async def raise_alarm(member: Member, kind: "rpc_pb2.AlarmType") -> None:
 
 
 async def test_health_reports_alarms(tmp_path: Path) -> None:
-    """Cases 1 and 2: the value is a string; an alarm makes it false unless excluded."""
+    """The health value is a string, and an alarm makes it "false" unless it is excluded (cases 1,
+    2)."""
     async with running(tmp_path) as member:
         assert await member.get("/health") == (200, '{"health":"true","reason":""}')
         status, body = await member.get("/health", "POST")
@@ -40,12 +41,12 @@ async def test_health_reports_alarms(tmp_path: Path) -> None:
         assert wrong_method["status-code"] == 405
         assert [line["status-code"] for line in refused] == [503, 503]
         assert json.loads(refused[1]["output"])["reason"] == "ALARM CORRUPT"
-        told = member.log.find("serving /health false due to an alarm")
-        assert [line["alarm"] for line in told] == ["NOSPACE", "CORRUPT"]
+        warnings = member.log.find("serving /health false due to an alarm")
+        assert [line["alarm"] for line in warnings] == ["NOSPACE", "CORRUPT"]
 
 
-async def test_livez_and_readyz(tmp_path: Path) -> None:
-    """Case 4, and the corruption check."""
+async def test_livez_and_readyz_report_their_checks(tmp_path: Path) -> None:
+    # Case 4, and the corruption check.
     async with running(tmp_path) as member:
         assert await member.get("/livez") == (200, "ok\n")
         status, body = await member.get("/readyz?verbose")
@@ -89,8 +90,8 @@ async def test_blocked_raft_loop_or_disk_is_live_but_not_ready(
     assert [status for status, _ in others] == [200, 200]
 
 
-async def test_version_and_unknown_paths(tmp_path: Path) -> None:
-    """Version and error responses (spec/observability.md case 6)."""
+async def test_version_debug_vars_and_unknown_paths_respond_as_in_etcd(tmp_path: Path) -> None:
+    # spec/observability.md case 6
     async with running(tmp_path) as member:
         status, body = await member.get("/version")
         assert status == 200
@@ -103,25 +104,25 @@ async def test_version_and_unknown_paths(tmp_path: Path) -> None:
         }
         assert await member.get("/nothing") == (404, "404 page not found\n")
         status, body = await member.get("/debug/vars")
-        told = json.loads(body)
+        variables = json.loads(body)
         assert status == 200
-        assert set(told) == {"cmdline", "memstats", "file_descriptor_limit", "raft.status"}
-        own = told["raft.status"]["id"]
-        assert told["raft.status"] | {"commit": 0, "applied": 0} == {
-            "id": own,
+        assert set(variables) == {"cmdline", "memstats", "file_descriptor_limit", "raft.status"}
+        member_id = variables["raft.status"]["id"]
+        assert variables["raft.status"] | {"commit": 0, "applied": 0} == {
+            "id": member_id,
             "term": 2,
-            "vote": own,
+            "vote": member_id,
             "commit": 0,
-            "lead": own,
+            "lead": member_id,
             "raftState": "StateLeader",
             "applied": 0,
             "leadtransferee": "0",
         }
-        assert told["memstats"]["Sys"] > 1_000_000
+        assert variables["memstats"]["Sys"] > 1_000_000
 
 
 async def test_only_get_requests_are_allowed(tmp_path: Path) -> None:
-    """etcd's own answers to other methods; the page of metrics alone has a head."""
+    """Other methods get the same responses as from etcd. Only /metrics supports HEAD."""
     async with running(tmp_path) as member:
         for path in ("/version", "/health", "/livez", "/readyz", "/debug/vars"):
             for method in ("HEAD", "POST", "PUT"):
@@ -157,17 +158,16 @@ def started(method: str, service: str = "KV", kind: str = "unary") -> tuple[str,
 
 
 async def test_metrics_count_open_watches(tmp_path: Path) -> None:
-    """Case 11: dashboards compute the number of open streams from the started and the handled
-    ones."""
+    """Dashboards compute the open streams as started minus handled calls (case 11)."""
 
-    def streams(figures: dict[tuple[str, tuple], float]) -> tuple[float, float]:
+    def streams(samples: dict[tuple[str, tuple], float]) -> tuple[float, float]:
         name, labels = started("Watch", "Watch", "bidi_stream")
         ended = sum(
             value
-            for (found, its), value in figures.items()
-            if found == "grpc_server_handled_total" and set(labels) <= set(its)
+            for (found, sample_labels), value in samples.items()
+            if found == "grpc_server_handled_total" and set(labels) <= set(sample_labels)
         )
-        return figures[name, labels] - ended, figures["etcd_debugging_mvcc_watcher_total", ()]
+        return samples[name, labels] - ended, samples["etcd_debugging_mvcc_watcher_total", ()]
 
     async with running(tmp_path) as member:
         create = rpc_pb2.WatchCreateRequest(key=b"k")
@@ -192,11 +192,11 @@ async def test_metrics_contain_store_sizes(tmp_path: Path) -> None:
         assert "\netcd_server_quota_backend_bytes 1048576000\n" in (await member.get("/metrics"))[1]
         for number in range(100):
             await member.kv.Put(rpc_pb2.PutRequest(key=b"%d" % number, value=bytes(8000)))
-        gone = await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"0", range_end=b"9~"))
+        deleted = await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"0", range_end=b"9~"))
         async with asyncio.timeout(60):  # until all of it has reached the file
             while (full := await sizes(member))[1] < 800_000:
                 pass
-        revision = gone.header.revision
+        revision = deleted.header.revision
         await member.kv.Compact(rpc_pb2.CompactionRequest(revision=revision, physical=True))
         async with asyncio.timeout(60):  # free pages are seen by the flush after that
             while (compacted := await sizes(member))[1] > full[1] / 4:
@@ -204,7 +204,7 @@ async def test_metrics_contain_store_sizes(tmp_path: Path) -> None:
         assert compacted[0] >= full[0]
         answer = await member.maintenance.Defragment(rpc_pb2.DefragmentRequest())
         assert not answer.HasField("header")
-        async with asyncio.timeout(60):  # a flush in between makes two looks differ
+        async with asyncio.timeout(60):  # a flush in between makes two readings differ
             while True:
                 defragmented = await sizes(member)
                 status = await member.maintenance.Status(rpc_pb2.StatusRequest())
@@ -215,7 +215,7 @@ async def test_metrics_contain_store_sizes(tmp_path: Path) -> None:
 
 
 async def test_slow_requests_are_logged_without_values_and_counted(tmp_path: Path) -> None:
-    """Case 19. With a limit of a nanosecond every request is slow."""
+    """With a threshold of one nanosecond, every request is logged as slow (case 19)."""
     async with running(tmp_path, warning_apply_duration=1e-9) as member:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"slow", value=b"sesame"))
         before = (await metrics(member))["etcd_server_slow_apply_total", ()]
@@ -266,7 +266,7 @@ async def test_metrics_count_requests_and_elections(tmp_path: Path) -> None:
 
 
 async def test_metrics_listeners_only_serve_metrics_and_health(tmp_path: Path) -> None:
-    """Metrics listeners only serve metrics and health (spec/observability.md case 23)."""
+    # spec/observability.md case 23
     async with running(tmp_path, listen_metrics_urls=("http://127.0.0.1:0",)) as member:
         address = member.addresses[1]
         assert (await member.get("/metrics", address=address))[0] == 200
@@ -275,7 +275,7 @@ async def test_metrics_listeners_only_serve_metrics_and_health(tmp_path: Path) -
 
 
 async def test_the_peer_port_lists_the_members(tmp_path: Path) -> None:
-    """The peer port lists the members (spec/wire-api.md §6.4)."""
+    # spec/wire-api.md §6.4
     async with running(tmp_path) as member:
         peer = member.log.find("serving peer traffic")[0]["address"]
         status, body = await member.get("/members", address=peer)
@@ -287,7 +287,7 @@ async def test_the_peer_port_lists_the_members(tmp_path: Path) -> None:
 
 
 async def test_extensive_metrics_time_every_call(tmp_path: Path) -> None:
-    """Case 13: basic metrics have no such histogram."""
+    """Only extensive metrics have a histogram of call durations (case 13)."""
     put = ("grpc_method", "Put"), ("grpc_service", "etcdserverpb.KV"), ("grpc_type", "unary")
     name = "grpc_server_handling_seconds_count"
     async with running(tmp_path / "basic") as member:

@@ -12,7 +12,9 @@ from tests.transport.running import H2Client, message
 TTLS = {1: 600, 2**63 - 1: 700, -5: 800}
 
 
-async def test_batch_is_answered_in_order_up_to_an_invalid_request(tmp_path: Path) -> None:
+async def test_keep_alive_batch_is_answered_in_order_up_to_an_invalid_request(
+    tmp_path: Path,
+) -> None:
     leases = [*[1, 2**63 - 1] * 100, 404, 1, -5, 0, *[1] * 200]
     bodies = [rpc_pb2.LeaseKeepAliveRequest(ID=lease).SerializeToString() for lease in leases]
     async with running(tmp_path) as member:

@@ -23,7 +23,7 @@ def one_entry_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("one_entry_per_slice")
 async def test_lease_requests_wait_for_committed_entries(tmp_path: Path) -> None:
-    """spec/lease.md K7, T3: the unknown lease may be in an entry that is not applied yet."""
+    """An unknown lease may be granted by an entry that isn't applied yet (spec/lease.md K7, T3)."""
     async with running(tmp_path) as member:
         puts = [
             asyncio.ensure_future(member.kv.Put(rpc_pb2.PutRequest(key=b"%d" % number)))

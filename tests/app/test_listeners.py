@@ -31,7 +31,7 @@ def listeners(found: Config, lines: Lines) -> Listeners:
 
 @asynccontextmanager
 async def listening(found: Config, lines: Lines) -> AsyncIterator[None]:
-    """Client and metrics listeners of this configuration, with next to nothing behind them."""
+    """Open the client and metrics listeners of a configuration, with a trivial handler."""
 
     async def answer(request: HttpRequest) -> HttpResponse:
         return HttpResponse(200, {}, b"here")
@@ -45,8 +45,7 @@ async def listening(found: Config, lines: Lines) -> AsyncIterator[None]:
             await server.drain(0)
 
 
-async def test_listeners_can_share_a_port(tmp_path: Path) -> None:
-    """--socket-reuse-port."""
+async def test_listeners_can_share_a_port_with_socket_reuse_port(tmp_path: Path) -> None:
     url = f"http://127.0.0.1:{free_port()}"
     for shared in (True, False):
         flags: dict[str, Any] = {
@@ -65,7 +64,7 @@ async def test_listeners_can_share_a_port(tmp_path: Path) -> None:
 
 
 async def status_at(url: str, ca: Path) -> int | None:
-    """Of an HTTP response; None if the connection is refused."""
+    """Return the HTTP status at `url`, or None if the connection is refused."""
     parts = urlsplit(url)
     context = ssl.create_default_context(cafile=str(ca)) if parts.scheme == "https" else None
     try:
@@ -93,7 +92,7 @@ async def status_at(url: str, ca: Path) -> int | None:
     ],
 )
 @pytest.mark.parametrize("flag", ["listen_client_urls", "listen_metrics_urls"])
-async def test_urls_are_reachable_where_those_of_etcd_are(
+async def test_listen_urls_are_reachable_at_the_same_addresses_as_with_etcd(
     tmp_path: Path, flag: str, listen: list[str], reachable: list[str]
 ) -> None:
     authority = Authority()
@@ -104,17 +103,17 @@ async def test_urls_are_reachable_where_those_of_etcd_are(
     urls = tuple(f"{url}:{port}" for url in listen)
     found = config(tmp_path, **{flag: urls}, cert_file=str(cert), key_file=str(key))
     async with listening(found, Lines()):
-        every = [f"{s}://{h}:{port}" for s in ("http", "https") for h in ("127.0.0.1", "[::1]")]
+        all_urls = [f"{s}://{h}:{port}" for s in ("http", "https") for h in ("127.0.0.1", "[::1]")]
         hosts = {urlsplit(url).hostname for url in reachable}
         schemes = {urlsplit(url).scheme for url in reachable}
-        for url in every:
+        for url in all_urls:
             if urlsplit(url).hostname not in hosts:
                 assert await status_at(url, ca) is None, url
             elif urlsplit(url).scheme in schemes:
                 assert await status_at(url, ca) == 200, url
 
 
-async def test_ipv4_client_of_a_listener_for_both_families_has_an_ipv4_address() -> None:
+async def test_ipv4_client_of_a_dual_stack_listener_has_an_ipv4_address() -> None:
     addresses: list[str] = []
 
     async def answer(request: HttpRequest) -> HttpResponse:
@@ -141,15 +140,15 @@ async def test_insecure_listeners_are_logged(tmp_path: Path) -> None:
         key_file=str(key),
     )
     async with listening(found, lines):
-        told = {line["url"]: line["msg"] for line in lines.lines if "url" in line}
-    assert told[urls[1]] == "serving client traffic securely"
+        messages = {line["url"]: line["msg"] for line in lines.lines if "url" in line}
+    assert messages[urls[1]] == "serving client traffic securely"
     assert lines.find("serving client traffic insecurely; this is strongly discouraged!")
     assert len(lines.find("serving metrics traffic")) == 1
     (tls,) = lines.find("starting with client TLS")
     assert tls["tls-info"].startswith(f"cert = {cert}, key = {key}, ")
 
 
-def test_certificates_that_are_given_are_not_made(tmp_path: Path) -> None:
+def test_auto_tls_is_ignored_if_certificates_are_given(tmp_path: Path) -> None:
     cert, key = Authority().issue("m").write(tmp_path, "m")
     lines = Lines()
     found = config(
@@ -164,14 +163,14 @@ def test_certificates_that_are_given_are_not_made(tmp_path: Path) -> None:
     assert not (tmp_path / "fixtures").exists()
 
 
-def test_without_a_secure_url_no_certificate_is_made(tmp_path: Path) -> None:
+def test_auto_tls_creates_no_certificate_without_an_https_url(tmp_path: Path) -> None:
     listeners(config(tmp_path, auto_tls=True, peer_auto_tls=True), Lines())
     assert not (tmp_path / "fixtures").exists()
 
 
 def test_allowed_names_of_a_configuration_file_are_enforced(tmp_path: Path) -> None:
-    """spec/config.md §3: the file can restrict clients' common names, although etcd has no flag for
-    it. Ignoring the rule would admit all clients."""
+    """The configuration file can restrict clients' common names, although etcd has no flag for it
+    (spec/config.md §3). Ignoring the setting would admit all clients."""
     text = "listen-client-urls: https://127.0.0.1:2379\nclient-transport-security:\n"
     text = "advertise-client-urls: https://127.0.0.1:2379\n" + text
     text += "  auto-tls: true\n  allowed-cn: [alice]\n"
@@ -183,7 +182,7 @@ def test_allowed_names_of_a_configuration_file_are_enforced(tmp_path: Path) -> N
         complete(read_file(str(path)).values)
 
 
-async def test_allowed_names_reach_the_listener(tmp_path: Path) -> None:
+async def test_listener_admits_only_clients_with_allowed_names(tmp_path: Path) -> None:
     authority = Authority()
     cert, key = authority.issue("m", "127.0.0.1").write(tmp_path, "m")
     ca = tmp_path / "ca.crt"
@@ -204,10 +203,10 @@ async def test_allowed_names_reach_the_listener(tmp_path: Path) -> None:
             own_cert, own_key = authority.issue(name).write(tmp_path, name)
             context = ssl.create_default_context(cafile=str(ca))
             context.load_cert_chain(own_cert, own_key)
-            assert await is_let_in(host, int(port), context) is status
+            assert await is_admitted(host, int(port), context) is status
 
 
-async def is_let_in(host: str, port: int, context: ssl.SSLContext) -> bool:
+async def is_admitted(host: str, port: int, context: ssl.SSLContext) -> bool:
     """Whether an HTTP request gets a response."""
     try:
         reader, writer = await asyncio.open_connection(host, port, ssl=context)

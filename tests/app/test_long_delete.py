@@ -28,7 +28,7 @@ def keys_stay_pending(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def put_keys(member: Member) -> None:
-    """At revision 2, with LEASE."""
+    """Put all test keys at revision 2, attached to LEASE."""
     await member.lease.LeaseGrant(GRANT)
     puts = [rpc_pb2.PutRequest(key=key, value=b"v", lease=LEASE) for key in KEYS]
     ops = [rpc_pb2.RequestOp(request_put=put) for put in puts]
@@ -36,7 +36,7 @@ async def put_keys(member: Member) -> None:
 
 
 @pytest.mark.parametrize("is_revoke", [False, True])
-async def test_requests_are_answered_while_keys_are_pending(
+async def test_requests_are_answered_during_a_long_deletion(
     tmp_path: Path, is_revoke: bool
 ) -> None:
     async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
@@ -62,7 +62,7 @@ def pending(member: Member) -> int:
     return member.server._core.member.store.index.pending_count(b"", None)
 
 
-async def test_pending_keys_are_removed_without_further_requests(
+async def test_long_deletion_finishes_without_further_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.undo()
@@ -72,7 +72,7 @@ async def test_pending_keys_are_removed_without_further_requests(
         await until(lambda: not pending(member))
 
 
-async def test_deletion_waits_while_too_many_are_pending(
+async def test_long_deletion_waits_while_too_many_are_unfinished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(apply_loop, "LONG_DELETES_MAX", 1)
@@ -82,7 +82,7 @@ async def test_deletion_waits_while_too_many_are_pending(
         assert (await member.kv.DeleteRange(DELETE)).deleted == pending(member) == 1200
 
 
-async def test_response_has_all_previous_values(tmp_path: Path) -> None:
+async def test_long_deletion_returns_all_previous_values(tmp_path: Path) -> None:
     async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         deleted = await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL, prev_kv=True))
@@ -91,10 +91,10 @@ async def test_response_has_all_previous_values(tmp_path: Path) -> None:
 
 
 async def test_watchers_get_the_deletion_although_it_is_compacted_at_once(tmp_path: Path) -> None:
-    some = {"key": KEYS[50], "range_end": KEYS[60]}
+    key_range = {"key": KEYS[50], "range_end": KEYS[60]}
     wanted = [
         (rpc_pb2.WatchCreateRequest(**ALL), KEYS),
-        (rpc_pb2.WatchCreateRequest(**some, prev_kv=True), KEYS[50:60]),
+        (rpc_pb2.WatchCreateRequest(**key_range, prev_kv=True), KEYS[50:60]),
         (rpc_pb2.WatchCreateRequest(key=KEYS[7]), KEYS[7:8]),
         (rpc_pb2.WatchCreateRequest(**ALL, filters=[rpc_pb2.WatchCreateRequest.NODELETE]), []),
         (rpc_pb2.WatchCreateRequest(key=b"x", range_end=b"y"), []),
@@ -132,17 +132,17 @@ async def test_burst_of_deletions_and_a_compaction_cancel_no_watcher(
         stream = member.watch.Watch()
         await stream.write(rpc_pb2.WatchRequest(create_request=ALL))
         assert (await stream.read()).created
-        tens = [
+        deletions = [
             rpc_pb2.DeleteRangeRequest(key=key, range_end=key[:-1] + b":") for key in KEYS[::10]
         ]
-        await asyncio.gather(*map(member.kv.DeleteRange, tens))
-        await member.kv.Compact(rpc_pb2.CompactionRequest(revision=2 + len(tens)))
-        for _ in tens:
+        await asyncio.gather(*map(member.kv.DeleteRange, deletions))
+        await member.kv.Compact(rpc_pb2.CompactionRequest(revision=2 + len(deletions)))
+        for _ in deletions:
             assert len((await stream.read()).events) == 10
         stream.cancel()
 
 
-async def test_wal_thread_may_run_between_the_steps_for_watchers(
+async def test_wal_thread_can_run_while_a_long_deletion_is_sent_to_watchers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[WorkerThread] = []

@@ -1,4 +1,4 @@
-"""A member as a whole: quota and alarms, restarts, expiry, refusals, a loop that stays free."""
+"""Tests of a complete member: quota, alarms, restarts, lease expiry and rejected requests."""
 
 import asyncio
 from collections.abc import Callable
@@ -23,8 +23,8 @@ async def refused(call: grpc.aio.UnaryUnaryCall) -> tuple[grpc.StatusCode, str]:
 NO_SPACE = (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
 
 
-async def test_quota_alarm_and_recovery(tmp_path: Path) -> None:
-    """spec/kv.md cases 33 to 35, L4 to L7; spec/storage.md test case 18."""
+async def test_exceeding_the_quota_blocks_writes_until_the_alarm_is_cleared(tmp_path: Path) -> None:
+    # spec/kv.md cases 33 to 35, L4 to L7; spec/storage.md test case 18.
     async with running(tmp_path, quota_backend_bytes=1_048_576) as member:
         kv, maintenance = member.kv, member.maintenance
         puts = 0
@@ -61,8 +61,7 @@ async def test_quota_alarm_and_recovery(tmp_path: Path) -> None:
 
 
 async def test_corrupt_alarm_rejects_writes(tmp_path: Path) -> None:
-    """Corrupt alarm rejects writes (spec/kv.md case 36, spec/lease.md case 30, spec/maintenance.md
-    case 7)."""
+    # spec/kv.md case 36, spec/lease.md case 30, spec/maintenance.md case 7
     async with running(tmp_path) as member:
         for kind in (rpc_pb2.NOSPACE, rpc_pb2.CORRUPT):
             await member.maintenance.Alarm(
@@ -83,7 +82,7 @@ async def test_corrupt_alarm_rejects_writes(tmp_path: Path) -> None:
 
 
 async def test_data_leases_and_alarms_survive_a_restart(tmp_path: Path) -> None:
-    """Keys, history, leases with their keys, alarms, the compact revision; the term rises."""
+    """Keys, history, leases, alarms and the compact revision are kept, and the term increases."""
     async with running(tmp_path) as member:
         lease = await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=8000))
         await member.kv.Put(rpc_pb2.PutRequest(key=b"a", value=b"1"))
@@ -113,7 +112,7 @@ async def test_data_leases_and_alarms_survive_a_restart(tmp_path: Path) -> None:
 
 
 async def test_expired_lease_deletes_its_keys_in_one_revision(tmp_path: Path) -> None:
-    """Expired lease deletes its keys in one revision (spec/lease.md cases 19 and 20)."""
+    # spec/lease.md cases 19 and 20
     async with running(tmp_path) as member:
         lease = await member.lease.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=1))
         assert lease.TTL == 2, "the least TTL"
@@ -132,7 +131,7 @@ async def test_expired_lease_deletes_its_keys_in_one_revision(tmp_path: Path) ->
 
 
 async def test_put_is_rejected_only_above_the_size_limit(tmp_path: Path) -> None:
-    """Put is rejected only above the size limit (spec/kv.md case 37)."""
+    # spec/kv.md case 37
     async with running(tmp_path) as member:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k", value=b"x" * 1_572_764))
         code, text = await refused(
@@ -152,7 +151,7 @@ async def test_put_is_rejected_only_above_the_size_limit(tmp_path: Path) -> None
 
 
 async def test_large_range_does_not_block_other_requests(tmp_path: Path) -> None:
-    """Design D6: while a range over many keys runs, single reads are answered."""
+    """Single reads are answered while a range over many keys is running."""
     async with running(tmp_path) as member:
         ops = 100
         for start in range(0, 20_000, ops):
@@ -174,8 +173,8 @@ async def _finish(member: Member, request: rpc_pb2.RangeRequest) -> rpc_pb2.Rang
     return await member.kv.Range(request)
 
 
-async def test_auto_compaction_runs_in_both_modes(tmp_path: Path) -> None:
-    """spec/kv.md A3 with a retention of one second."""
+async def test_periodic_auto_compaction_runs_on_a_member(tmp_path: Path) -> None:
+    # spec/kv.md A3 with a retention of one second.
     flags = {"auto_compaction_mode": "periodic", "auto_compaction_retention": "1s"}
     async with running(tmp_path, **flags) as member:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"a"))
@@ -186,7 +185,7 @@ async def test_auto_compaction_runs_in_both_modes(tmp_path: Path) -> None:
 
 
 async def test_compaction_frees_space_without_further_writes(tmp_path: Path) -> None:
-    """A member without space gets none: its compaction must reach the file by itself."""
+    """A full member gets no writes, so its compaction must trigger a flush itself."""
     flags = {"compaction_batch_limit": 1, "compaction_sleep_interval": 0.05}
     async with running(tmp_path, **flags) as member:
         for _ in range(10):
@@ -204,7 +203,7 @@ async def _until(member: Member, holds: Callable[[rpc_pb2.StatusResponse], bool]
 
 
 async def test_log_is_compacted_after_snapshots(tmp_path: Path) -> None:
-    """spec/storage.md test case 3: a snapshot after more than snapshot-count entries."""
+    """A snapshot is taken after more than snapshot-count entries (spec/storage.md test case 3)."""
     async with running(tmp_path, snapshot_count=50, snapshot_catchup_entries=10) as member:
         async with asyncio.timeout(60):
             while not member.log.find("saved snapshot"):
@@ -215,7 +214,7 @@ async def test_log_is_compacted_after_snapshots(tmp_path: Path) -> None:
 
 
 async def test_a_second_server_on_the_same_directory_is_refused(tmp_path: Path) -> None:
-    """spec/storage.md test case 13."""
+    # spec/storage.md test case 13.
     async with running(tmp_path) as member:
         with pytest.raises(DataDirLocked, match="in use by another server"):
             async with running(tmp_path):
@@ -244,7 +243,7 @@ async def test_exception_in_a_callback_stops_the_member(tmp_path: Path) -> None:
 
 
 async def test_hash_of_the_backend_changes_with_its_contents(tmp_path: Path) -> None:
-    """Hash of the backend changes with its contents (spec/kv.md X6)."""
+    # spec/kv.md X6
     async with running(tmp_path) as member:
         hashes = []
         for value in (b"1", b"2"):
@@ -271,7 +270,7 @@ async def test_defragmentation_waits_for_a_flush_without_changes(tmp_path: Path)
 
 
 async def test_quota_is_checked_before_credentials(tmp_path: Path) -> None:
-    """Quota is checked before credentials (spec/kv.md §4, spec/lease.md G1)."""
+    # spec/kv.md §4, spec/lease.md G1
     async with running(tmp_path, quota_backend_bytes=1000, bcrypt_cost=4) as member:
         auth = rpc_pb2_grpc.AuthStub(member.channel)
         await auth.UserAdd(rpc_pb2.AuthUserAddRequest(name="root", password="r"))

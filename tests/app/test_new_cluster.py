@@ -28,8 +28,8 @@ from tests.support.in_process import running
 URLS = {f"m{port}": (f"http://127.0.0.1:{port}",) for port in (12380, 22380, 32380)}
 
 
-def test_every_member_founds_the_same_cluster() -> None:
-    """The vectors of §1, in any order of the flags."""
+def test_all_initial_members_compute_the_same_cluster() -> None:
+    """The IDs match the test vectors of §1, whatever the order in the flags."""
     wanted = [0x628170C800DBCEE, 0x9E737FEBB6B99EEE, 0xDDD67B312462FD7B]
     for name in URLS:
         cluster = dict(sorted(URLS.items(), reverse=name == "m22380"))
@@ -85,7 +85,7 @@ def test_new_member_finds_itself_by_its_peer_urls() -> None:
 def test_new_member_with_another_member_list_is_rejected(
     cluster: dict[str, tuple[str, ...]], text: str
 ) -> None:
-    """New member with another member list is rejected (spec/cluster.md case 4)."""
+    # spec/cluster.md case 4
     with pytest.raises(FatalError, match=f"error validating peerURLs .*{text}"):
         match_members("b", cluster, 9, MEMBERS)
 
@@ -99,7 +99,7 @@ def test_joining_member_finds_itself_by_the_addresses_of_its_urls() -> None:
 
 @contextmanager
 def other_member(answers: dict[str, object]) -> Iterator[str]:
-    """The peer URL of a member that gives these answers by path."""
+    """Serve the given responses by path as a fake member, and yield its peer URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -149,13 +149,13 @@ def test_joining_member_checks_cluster_version_and_learners(
             {"id": number, "peerURLs": [urls[name]], "isLearner": number <= learners}
             for number, name in enumerate("bca", 1)
         ]
-        cluster = {name: (each,) for name, each in urls.items()}
+        cluster = {name: (peer_urls,) for name, peer_urls in urls.items()}
         with pytest.raises(FatalError, match=refusal) if refusal else nullcontext():
             assert join("b", cluster, None, learners_max=1).member_id == 1
 
 
 async def test_member_that_lost_its_data_cannot_join_as_new(tmp_path: Path) -> None:
-    """§2.1: it is in the member's list, with client URLs."""
+    """The start fails because the cluster already lists the member with client URLs (§2.1)."""
     async with running(tmp_path) as member:
         url = "http://" + member.log.find("serving peer traffic")[0]["address"]
         found = await asyncio.to_thread(fetch_members, url, 60.0, None)

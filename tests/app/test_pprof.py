@@ -38,23 +38,23 @@ async def fetch(member: Member, path: str) -> tuple[int, bytes]:
     return int(head.split()[1]), body
 
 
-async def test_only_one_profile_runs_and_only_on_request(tmp_path: Path) -> None:
+async def test_pprof_endpoints_are_disabled_by_default(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         for path in ("/debug/pprof/", PROFILE, "/debug/pprof/goroutine"):
             assert await member.get(path) == (404, "404 page not found\n")
 
 
 def burn() -> None:
-    """Most of the processor time of this process, as long as it is called."""
+    """Use CPU time, so that this function dominates a profile."""
     sum(range(300_000))
 
 
 async def profile_of(member: Member) -> bytes:
-    asked = asyncio.ensure_future(fetch(member, PROFILE))
-    while not asked.done():
+    fetching = asyncio.ensure_future(fetch(member, PROFILE))
+    while not fetching.done():
         burn()
         await member.kv.Put(rpc_pb2.PutRequest(key=b"sesame", value=b"seed" * 99))
-    status, body = await asked
+    status, body = await fetching
     assert status == 200
     return body
 
@@ -75,7 +75,7 @@ async def test_profile_names_the_functions_of_the_member(tmp_path: Path) -> None
         }
         assert "MainThread" in threads
         assert b"sesame" not in gzip.decompress(body)
-        # The same member, one look at a time.
+        # The other profiles of the same member, which are taken at one instant.
         status, body = await fetch(member, "/debug/pprof/goroutine")
         assert status == 200 and "pprof.Pprof._threads" in functions(unpacked(body))
         _, text = await member.get("/debug/pprof/goroutine?debug=2")
@@ -88,12 +88,12 @@ async def test_profile_names_the_functions_of_the_member(tmp_path: Path) -> None
         assert (await member.get("/debug/pprof/", "POST"))[0] == 405
         for query in ("seconds=0", "seconds=61", "seconds=x"):
             assert (await member.get(f"/debug/pprof/profile?{query}"))[0] == 400
-        # Not where only the metrics are.
+        # The metrics listener doesn't serve profiles.
         assert (await member.get("/debug/pprof/", address=member.addresses[1]))[0] == 404
 
 
-async def test_profile_ends_with_its_client(tmp_path: Path) -> None:
-    """Also the log level debug asks for it, as with etcd."""
+async def test_profiling_stops_when_its_client_disconnects(tmp_path: Path) -> None:
+    # As in etcd, the log level debug also enables the pprof endpoints.
     async with running(tmp_path, log_level="debug") as member:
         long = "GET /debug/pprof/profile?seconds=60 HTTP/1.1\r\nHost: x\r\n\r\n"
         host, _, port = member.address.rpartition(":")
@@ -156,10 +156,10 @@ def test_profiles_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_thread_clock_measures_processor_time() -> None:
-    own = threading.get_native_id()
-    before = thread_cpu_seconds(own)
+    thread_id = threading.get_native_id()
+    before = thread_cpu_seconds(thread_id)
     sum(range(200_000))
-    assert thread_cpu_seconds(own) > before > 0
+    assert thread_cpu_seconds(thread_id) > before > 0
     assert thread_cpu_seconds(1) == 0.0  # no thread of this process
 
 

@@ -1,4 +1,4 @@
-"""What a start does in addition to serving: it notifies systemd and defragments if necessary."""
+"""At startup, a member notifies systemd and defragments its backend if necessary."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvserver.platform.url_resolution import local_host, resolved_url
 from kvserver.proto import health_pb2, health_pb2_grpc, rpc_pb2
 from tests.support.in_process import config, running
 
-LIFE = (
+LIFECYCLE_MESSAGES = (
     "starting an etcd server",
     "configuring peer listeners",
     "serving peer traffic",
@@ -25,16 +25,18 @@ LIFE = (
     "closing etcd server",
     "closed etcd server",
 )
-"""Messages that scripts look for, in the order of a life (spec/config.md §6)."""
+"""Log messages that scripts look for, in order from start to stop (spec/config.md §6)."""
 
 
 async def test_start_and_stop_log_etcds_messages(tmp_path: Path) -> None:
     before = "the server is already initialized as member before, starting as etcd member..."
-    for expected in (LIFE, (before, *LIFE)):
+    for expected in (LIFECYCLE_MESSAGES, (before, *LIFECYCLE_MESSAGES)):
         async with running(tmp_path, enable_pprof=True) as member:
             lines = member.log
-        told = [line["msg"] for line in lines.lines if line["msg"] in {*LIFE, before}]
-        assert told == list(expected)
+        messages = [
+            line["msg"] for line in lines.lines if line["msg"] in {*LIFECYCLE_MESSAGES, before}
+        ]
+        assert messages == list(expected)
         assert lines.find("pprof is enabled")
 
 
@@ -42,7 +44,7 @@ async def test_start_and_stop_log_etcds_messages(tmp_path: Path) -> None:
 async def test_systemd_is_notified_once_when_clients_are_served(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_abstract: bool
 ) -> None:
-    """Systemd is notified once when clients are served (spec/config.md §7, case 28)."""
+    # spec/config.md §7, case 28
     path = str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.setblocking(False)
@@ -65,7 +67,7 @@ async def test_missing_systemd_socket_does_not_stop_the_member(
 
 
 async def test_start_defragments_if_enough_space_would_be_freed(tmp_path: Path) -> None:
-    """--bootstrap-defrag-threshold-megabytes."""
+    # --bootstrap-defrag-threshold-megabytes
     async with running(tmp_path) as member:
         for number in range(12):
             await member.kv.Put(rpc_pb2.PutRequest(key=b"%d" % number, value=b"x" * 300_000))
@@ -89,26 +91,26 @@ async def test_start_defragments_if_enough_space_would_be_freed(tmp_path: Path) 
         assert found.kvs[0].value == b"v"
 
 
-@pytest.mark.parametrize("is_told", [True, False])
+@pytest.mark.parametrize("is_enabled", [True, False])
 async def test_health_service_can_report_not_serving_during_a_defragmentation(
-    tmp_path: Path, is_told: bool
+    tmp_path: Path, is_enabled: bool
 ) -> None:
-    """The gate StopGRPCServiceOnDefrag (spec/observability.md §5)."""
-    gates = {"StopGRPCServiceOnDefrag": is_told}
+    # The feature gate StopGRPCServiceOnDefrag (spec/observability.md §5).
+    gates = {"StopGRPCServiceOnDefrag": is_enabled}
     async with running(tmp_path, feature_gates=gates) as member:
         watch = health_pb2_grpc.HealthStub(member.channel).Watch(health_pb2.HealthCheckRequest())
         serving, not_serving = health_pb2.HealthCheckResponse.SERVING, 2
         assert (await watch.read()).status == serving
-        told = asyncio.ensure_future(watch.read())
+        next_status = asyncio.ensure_future(watch.read())
         await member.maintenance.Defragment(rpc_pb2.DefragmentRequest())
-        if is_told:
-            assert (await told).status == not_serving
+        if is_enabled:
+            assert (await next_status).status == not_serving
             assert (await watch.read()).status == serving
         else:
             # Earlier messages have arrived, because they use the same connection.
-            assert not told.done()
+            assert not next_status.done()
         watch.cancel()
-        await asyncio.gather(told, return_exceptions=True)
+        await asyncio.gather(next_status, return_exceptions=True)
 
 
 def addresses(name: str) -> str:
@@ -131,18 +133,18 @@ def test_urls_of_the_same_address_are_equal(url: str, resolved: str) -> None:
 
 
 def test_host_names_and_addresses_of_one_host_are_equal(tmp_path: Path) -> None:
-    """spec/cluster.md §2.1 rule 1: compared literally first, then after resolution."""
+    """URLs are compared as text first, then after name resolution (spec/cluster.md §2.1 rule 1)."""
 
-    def founding(listed: str, *advertised: str) -> None:
+    def validate_urls(listed: str, *advertised: str) -> None:
         flags = {"initial-advertise-peer-urls": advertised, "initial-cluster": f"default={listed}"}
         refuse_contradictions(config(tmp_path, **flags), addresses)
 
-    founding("http://m.example.com:1", "http://10.0.0.1:1")
+    validate_urls("http://m.example.com:1", "http://10.0.0.1:1")
     with pytest.raises(FatalError) as refusal:
-        founding("http://m.example.com:1", "http://10.0.0.2:1")
+        validate_urls("http://m.example.com:1", "http://10.0.0.2:1")
     assert 'resolved urls: "http://10.0.0.2:1" != "http://10.0.0.1:1"' in str(refusal.value)
     with pytest.raises(FatalError, match=r"^--initial-advertise-peer-urls has .* but"):
-        founding("http://m.example.com:1", "http://m.example.com:1", "http://10.0.0.2:1")
+        validate_urls("http://m.example.com:1", "http://m.example.com:1", "http://10.0.0.2:1")
 
 
 @pytest.mark.parametrize(
@@ -156,7 +158,7 @@ def test_host_names_and_addresses_of_one_host_are_equal(tmp_path: Path) -> None:
     ],
 )
 def test_local_address_is_used_for_outgoing_connections(urls: list[str], host: str) -> None:
-    """The gate SetMemberLocalAddr (spec/config.md §2.8)."""
+    # The feature gate SetMemberLocalAddr (spec/config.md §2.8).
     assert local_host(urls) == host
 
 

@@ -22,7 +22,7 @@ UNSAMPLED = [("traceparent", f"00-{TRACE_ID}-{PARENT_ID}-00")]
 
 
 class Collector:
-    """Takes what an exporter sends."""
+    """A fake trace collector that stores the exported spans."""
 
     def __init__(self) -> None:
         self.requests: list[Any] = []
@@ -94,8 +94,9 @@ async def use(member: Member, metadata: list[tuple[str, str]]) -> None:
     stream.cancel()
 
 
-async def flushed(member: Member) -> None:
-    """In a thread: the collector runs in this loop."""
+async def flush_spans(member: Member) -> None:
+    """Export the pending spans. This uses a thread, because the collector runs in this event
+    loop."""
     provider = member.server._services._tracing._provider  # type: ignore[union-attr]
     assert await asyncio.to_thread(provider.force_flush, 20_000)
 
@@ -105,7 +106,7 @@ async def test_call_with_a_sampled_traceparent_is_traced(
 ) -> None:
     async with running(tmp_path, **tracing(collector)) as member:
         await use(member, SAMPLED)
-        await flushed(member)
+        await flush_spans(member)
     spans = collector.spans()
     assert set(spans) == {"etcdserverpb.KV/Put", "etcdserverpb.Watch/Watch create"}
     assert collector.resource()["service.name"] == "kv-east"
@@ -124,11 +125,11 @@ async def test_call_with_a_sampled_traceparent_is_traced(
 async def test_call_with_an_unsampled_traceparent_is_not_traced(
     tmp_path: Path, collector: Collector
 ) -> None:
-    """The client's decision applies, whatever the sampling rate."""
+    """The client's sampling decision overrides the sampling rate."""
     flags = tracing(collector, distributed_tracing_sampling_rate=1_000_000)
     async with running(tmp_path, **flags) as member:
         await use(member, UNSAMPLED)
-        await flushed(member)
+        await flush_spans(member)
     assert set(collector.spans()) == {"etcdserverpb.KV/Range"}
 
 
@@ -137,14 +138,16 @@ async def test_by_default_a_call_without_a_parent_is_not_traced(
 ) -> None:
     async with running(tmp_path, **tracing(collector)) as member:
         await member.kv.Range(rpc_pb2.RangeRequest(key=b"k"))
-        await flushed(member)
+        await flush_spans(member)
     assert collector.requests == []
 
 
-async def test_without_a_collector_the_member_serves_and_logs(tmp_path: Path) -> None:
-    nowhere = Collector()
-    nowhere.address = "127.0.0.1:1"
-    async with running(tmp_path, **tracing(nowhere)) as member:
+async def test_member_with_an_unreachable_trace_collector_serves_and_logs_the_failure(
+    tmp_path: Path,
+) -> None:
+    unreachable = Collector()
+    unreachable.address = "127.0.0.1:1"
+    async with running(tmp_path, **tracing(unreachable)) as member:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"), metadata=SAMPLED)
         provider = member.server._services._tracing._provider  # type: ignore[union-attr]
         await asyncio.to_thread(provider.force_flush, 20_000)

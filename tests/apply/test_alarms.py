@@ -5,15 +5,15 @@ from tests.support.memory_backend import MemoryBackend
 
 
 def test_activating_an_alarm_twice_has_the_same_response() -> None:
-    """Activate twice answers alike (spec/maintenance.md case 2)."""
+    # spec/maintenance.md case 2
     alarms = Alarms(MemoryBackend())
     assert alarms.activate(77, NOSPACE) == [(77, NOSPACE)]
     assert alarms.activate(77, NOSPACE) == [(77, NOSPACE)]
     assert alarms.has_nospace and not alarms.has_corrupt
 
 
-def test_deactivate_matches_the_exact_pair_only() -> None:
-    """Deactivate matches the exact pair only (spec/maintenance.md cases 3 and 4)."""
+def test_deactivating_an_alarm_requires_the_exact_member_and_type() -> None:
+    # spec/maintenance.md cases 3 and 4
     alarms = Alarms(MemoryBackend())
     alarms.activate(77, NOSPACE)
     for member, kind in ((1, NOSPACE), (0, NOSPACE), (77, NONE)):
@@ -25,7 +25,7 @@ def test_deactivate_matches_the_exact_pair_only() -> None:
 
 
 def test_alarm_is_active_while_any_member_has_it() -> None:
-    """Alarm is active while any member has it (spec/maintenance.md case 5)."""
+    # spec/maintenance.md case 5
     alarms = Alarms(MemoryBackend())
     alarms.activate(2, NOSPACE)
     alarms.activate(3, NOSPACE)
@@ -33,15 +33,15 @@ def test_alarm_is_active_while_any_member_has_it() -> None:
     assert alarms.has_nospace
 
 
-def test_none_is_ignored() -> None:
-    """Case 8, the newer behaviour."""
+def test_alarm_of_type_none_is_ignored() -> None:
+    # spec/maintenance.md case 8, as in newer releases
     alarms = Alarms(MemoryBackend())
     assert alarms.activate(77, NONE) == []
     assert alarms.pairs() == []
 
 
-def test_get_filters_by_type() -> None:
-    """Get filters by type (spec/maintenance.md A2)."""
+def test_alarms_can_be_listed_by_type() -> None:
+    # spec/maintenance.md A2
     alarms = Alarms(MemoryBackend())
     alarms.activate(1, NOSPACE)
     alarms.activate(2, CORRUPT)
@@ -50,7 +50,7 @@ def test_get_filters_by_type() -> None:
 
 
 def test_alarms_survive_a_restart() -> None:
-    """Alarms survive a restart (spec/maintenance.md case 6)."""
+    # spec/maintenance.md case 6
     tables = MemoryBackend()
     Alarms(tables).activate(5, CORRUPT)
     again = Alarms(tables)

@@ -1,4 +1,4 @@
-"""The command envelope against live log entries (spec/raft-wire.md §3, §5)."""
+"""Encoding and decoding of commands, compared with real etcd entries (spec/raft-wire.md §3, §5)."""
 
 from contextlib import suppress
 
@@ -39,7 +39,7 @@ LIVE = [
 
 
 @pytest.mark.parametrize(("data", "kind"), LIVE)
-def test_live_entries_decode(data: str, kind: Kind) -> None:
+def test_entries_captured_from_etcd_are_decoded(data: str, kind: Kind) -> None:
     found = decode_command(bytes.fromhex(data), 7)[0]
     assert found is kind
 
@@ -51,7 +51,7 @@ def test_put_is_encoded_like_an_entry_of_etcd() -> None:
 
 
 def test_user_name_is_in_the_header_of_the_entry() -> None:
-    """spec/raft-wire.md §3: put k=v by u1 at auth revision 7."""
+    """The entry is a put of k=v by user u1 at auth revision 7 (spec/raft-wire.md §3)."""
     live = "22060a016b120176a20610088ceab2d2fac0e8e54f120275311807"
     request = rpc_pb2.PutRequest(key=b"k", value=b"v")
     _, _, identity = decode_command(bytes.fromhex(live), 3)
@@ -61,7 +61,7 @@ def test_user_name_is_in_the_header_of_the_entry() -> None:
     assert encode_command(Kind.PUT, request, header).hex() == live
 
 
-def test_header_can_have_a_long_name_or_none() -> None:
+def test_entry_header_can_have_a_long_user_name_or_none() -> None:
     encoder = RequestHeaderEncoder()
     long = Identity("n" * 300, 2**64 - 1)
     for identity in (long, long, NOBODY):
@@ -70,7 +70,7 @@ def test_header_can_have_a_long_name_or_none() -> None:
         assert internal_pb2.InternalRaftRequest.FromString(data).header.ID == PUT_ID
 
 
-def test_operations_above_the_header_come_after_it() -> None:
+def test_operation_with_a_higher_field_number_is_encoded_after_the_header() -> None:
     body = bytes.fromhex("0a05332e362e30")
     header = RequestHeaderEncoder().encode(0x4FCBA207F5E96A02)
     data = encode_command(Kind.CLUSTER_VERSION_SET, ClusterVersionSetRequest(ver="3.6.0"), header)
@@ -79,7 +79,9 @@ def test_operations_above_the_header_come_after_it() -> None:
 
 
 @given(st.integers(2**14, 2**64 - 1), st.binary(max_size=20_000), st.integers(0, 1))
-def test_any_id_and_body_round_trip(request_id: int, value: bytes, lease: int) -> None:
+def test_command_with_any_id_and_body_round_trips(
+    request_id: int, value: bytes, lease: int
+) -> None:
     request = rpc_pb2.PutRequest(key=b"k", value=value, lease=lease)
     header = RequestHeaderEncoder().encode(request_id)
     data = encode_command(Kind.PUT, request, header)
@@ -99,7 +101,7 @@ def test_header_encoder_does_not_reuse_old_bytes() -> None:
 
 
 def test_legacy_attributes_are_distinguished_from_commands() -> None:
-    """spec/raft-wire.md W7, test case 6."""
+    # spec/raft-wire.md W7, test case 6.
     data = bytes.fromhex(
         "0884aabaf9f9c0e8b9890112035055541a0a2f302f76657273696f6e2205332e352e30"
         "2800320038004800500058006000680070007800800100"
@@ -110,7 +112,7 @@ def test_legacy_attributes_are_distinguished_from_commands() -> None:
 
 
 def test_unknown_operation_is_fatal_and_names_field_and_index() -> None:
-    """spec/raft-wire.md W2, test case 8."""
+    # spec/raft-wire.md W2, test case 8.
     data = varint(1400 << 3 | 2) + b"\x00" + RequestHeaderEncoder().encode(PUT_ID)
     with pytest.raises(FatalError, match="log entry 42"):
         decode_command(data, 42)
@@ -122,7 +124,7 @@ def test_negative_varints_take_ten_bytes() -> None:
 
 @given(st.binary(max_size=40), st.binary(max_size=12))
 def test_put_of_any_member_is_decoded_as_protobuf_does(body: bytes, header: bytes) -> None:
-    """Other fields, in any order, and damaged bytes included."""
+    # This includes extra fields, any field order and damaged bytes.
     data = b"\x22%c%b\xa2\x06%c\x08%b" % (len(body), body, len(header) + 1, header)
     try:
         envelope = internal_pb2.InternalRaftRequest.FromString(data)
@@ -138,14 +140,14 @@ def test_put_of_any_member_is_decoded_as_protobuf_does(body: bytes, header: byte
 
 
 def test_entry_without_header_and_request_id_is_refused() -> None:
-    """As in etcd: no member proposes one."""
+    # As in etcd: no member proposes such an entry.
     with pytest.raises(FatalError, match="entry 42 holds a request without an ID"):
         decode_command(encode_command(Kind.PUT, rpc_pb2.PutRequest(key=b"k"), b""), 42)
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "QGET", "SYNC"])
 def test_legacy_request_of_any_method_is_not_taken_for_a_command(method: str) -> None:
-    """Legacy request of any method is not taken for a command (spec/raft-wire.md W7)."""
+    # spec/raft-wire.md W7
     path = "" if method == "SYNC" else "/0/members"
     request = legacy_pb2.Request(ID=7, Method=method, Path=path, Val="", Time=1)
     kind, decoded, _ = decode_command(request.SerializeToString(), 3)

@@ -17,7 +17,7 @@ from kvserver.lease import Lessor
 from kvserver.limits import LEASE_COST_BYTES
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.store import Store
-from tests.auth.rig import DictTables, Rig
+from tests.auth.fakes import AuthSetup, DictTables
 from tests.support.memory_backend import MemoryBackend
 
 PUT = rpc_pb2.PutRequest(key=b"key", value=b"x" * 10_000)
@@ -38,21 +38,21 @@ def applier() -> Applier:
     store = Store(backend, lessor)
     store.restore()
     membership: Any = SimpleNamespace()
-    rig = Rig()
-    rig.store.disable()
+    setup = AuthSetup()
+    setup.store.disable()
     return Applier(
         store=store,
         lessor=lessor,
         alarms=Alarms(DictTables()),
         membership=membership,
-        auth=AuthApplier(rig.store, rig.checker),
+        auth=AuthApplier(setup.store, setup.checker),
         quota_bytes=0,
         on_compaction=lambda job: None,
     )
 
 
 def set_room(applier: Applier, room_bytes: int) -> None:
-    """Let exactly `room_bytes` be left of the quota."""
+    """Set the quota so that exactly `room_bytes` are left."""
     backend: Any = applier.store.backend
     applier.quota_bytes = backend.size_bytes + backend.pending_bytes + room_bytes
     applier.refresh_quota()
@@ -71,7 +71,7 @@ def test_write_that_just_fits_the_quota_succeeds_without_alarm(
 def test_write_that_exceeds_the_quota_is_applied_and_reported(
     applier: Applier, kind: Kind, request_: Any, cost: int
 ) -> None:
-    """The member that proposed it had room, so every member has to apply it."""
+    """The proposing member had space for the write, so every member must apply it."""
     set_room(applier, cost)
     with pytest.raises(errors.NoSpace):
         applier.apply(kind, request_, 0.0)

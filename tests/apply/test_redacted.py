@@ -8,15 +8,15 @@ from kvserver.proto import internal_pb2, rpc_pb2
 SECRET = b"sesame"
 
 
-def test_values_become_their_sizes() -> None:
+def test_logged_request_has_sizes_instead_of_values() -> None:
     put = rpc_pb2.PutRequest(key=b"k", value=SECRET, lease=7)
     assert redacted(put) == 'key: "k" lease: 7 value_size:6'
     assert redacted(rpc_pb2.PutRequest()) == "value_size:0"
     assert redacted(rpc_pb2.RangeRequest(key=b"a", limit=3)) == 'key: "a" limit: 3'
 
 
-def test_no_value_is_found_however_deep() -> None:
-    """In comparisons, in both branches, and in transactions within them."""
+def test_values_in_nested_transactions_are_not_logged() -> None:
+    # Values occur in comparisons, in both branches and in nested transactions.
     put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"k", value=SECRET))
     compare = rpc_pb2.Compare(key=b"k", target=rpc_pb2.Compare.VALUE, value=SECRET)
     inner = rpc_pb2.TxnRequest(compare=[compare], success=[put], failure=[put])
@@ -44,7 +44,7 @@ def test_long_requests_are_truncated() -> None:
     assert len(text) == TEXT_CHARACTERS_MAX + 1
 
 
-def test_text_of_a_large_transaction_is_not_made_beyond_its_limit() -> None:
+def test_formatting_of_a_large_transaction_stops_at_the_length_limit() -> None:
     put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"k" * 50))
     inner = rpc_pb2.RequestOp(request_txn=rpc_pb2.TxnRequest(success=[put] * 10_000))
     request = rpc_pb2.TxnRequest(success=[inner, inner])

@@ -1,4 +1,4 @@
-"""One member as a process for all tests of a module; each test finds it empty."""
+"""Fixtures that share one member process per test module and empty it after each test."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
 
 @pytest.fixture
 def session(member: ServerProcess) -> Iterator[AuthSession]:
-    """Setup A, auth not enabled yet."""
-    made = AuthSession(member.endpoint)
-    made.set_up()
-    yield made
-    made.wipe()
-    made.close()
+    """A session with the users and roles of Setup A (spec/auth.md §10). Auth is not enabled yet."""
+    auth_session = AuthSession(member.endpoint)
+    auth_session.set_up()
+    yield auth_session
+    auth_session.wipe()
+    auth_session.close()

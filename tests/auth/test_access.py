@@ -11,24 +11,24 @@ from kvserver import errors
 from kvserver.auth import NOBODY, Identity
 from kvserver.auth.jwt_tokens import JwtTokens
 from kvserver.rpc.access import GATEWAY_REFUSAL, UNKNOWN_CALLER_BYTES_MAX
-from tests.auth.rig import FakeMember, Rig, call_of, make_access
+from tests.auth.fakes import AuthSetup, FakeMember, call_of, make_access
 
 SECRET = b"0123456789abcdef" * 4
 
 
 def test_certificate_identifies_a_user_only_if_enabled_and_direct() -> None:
-    rig = Rig()
-    access = make_access(rig=rig)
-    assert access.identity(call_of("alice")) == rig.who("alice")
+    setup = AuthSetup()
+    access = make_access(setup=setup)
+    assert access.identity(call_of("alice")) == setup.identity("alice")
     assert access.identity(call_of("alice", grpcgateway_accept="*/*")) == NOBODY
     assert access.identity(call_of("")) == access.identity(call_of(None)) == NOBODY
     assert make_access(client_cert_auth=False).identity(call_of("root")) == NOBODY
 
 
 def test_invalid_token_is_rejected_despite_a_certificate() -> None:
-    rig = Rig()
-    access = make_access(rig=rig)
-    token = rig.store.authenticate("u", "x", 3)
+    setup = AuthSetup()
+    access = make_access(setup=setup)
+    token = setup.store.authenticate("u", "x", 3)
     for metadata in (
         {"token": token},
         {"token": f"Bearer {token}"},
@@ -36,7 +36,7 @@ def test_invalid_token_is_rejected_despite_a_certificate() -> None:
         {"authorization": f"Bearer {token}"},
         {"token": token, "authorization": "y.1"},
     ):
-        assert access.identity(call_of("root", **metadata)) == rig.who("u")
+        assert access.identity(call_of("root", **metadata)) == setup.identity("u")
     for metadata in ({"token": "y.1"}, {"token": ""}, {"token": "y.1", "authorization": token}):
         with pytest.raises(errors.InvalidAuthToken):
             access.identity(call_of("root", **metadata))
@@ -44,9 +44,9 @@ def test_invalid_token_is_rejected_despite_a_certificate() -> None:
 
 
 def test_tokens_are_ignored_while_auth_is_disabled() -> None:
-    rig = Rig()
-    access = make_access(rig=rig)
-    rig.store.disable()
+    setup = AuthSetup()
+    access = make_access(setup=setup)
+    setup.store.disable()
     assert access.identity(call_of("root", token="nonsense")) == NOBODY
     access.permit(call_of(), object())
     access.permit_admin(call_of())
@@ -55,25 +55,25 @@ def test_tokens_are_ignored_while_auth_is_disabled() -> None:
 
 
 def test_gateway_rejects_client_certificates_with_a_user_name() -> None:
-    """Gateway rejects client certificates with a user name (spec/auth.md §6.4)."""
+    # spec/auth.md §6.4
     access = make_access()
     assert access.gateway_refusal("alice") == GATEWAY_REFUSAL
     assert access.gateway_refusal("") is None and access.gateway_refusal(None) is None
 
 
 def test_rules_that_only_depend_on_the_caller_are_enforced_before_the_handler() -> None:
-    rig = Rig()
-    access = make_access(rig=rig)
+    setup = AuthSetup()
+    access = make_access(setup=setup)
     admin = "/etcdserverpb.Maintenance/Hash"
     access.admit(call_of("u"))
     access.admit(call_of("root", admin))
-    access.admit(call_of(None, "/etcdserverpb.KV/Put"))  # asked at apply
+    access.admit(call_of(None, "/etcdserverpb.KV/Put"))  # checked at apply
     with pytest.raises(errors.UserEmpty):
         access.admit(call_of(None))
     with pytest.raises(errors.PermissionDenied):
         access.admit(call_of("u", admin))
     with pytest.raises(errors.PermissionDenied):
-        access.admit(call_of("root", "/etcdserverpb.KV/Peek"))  # no rule: no way
+        access.admit(call_of("root", "/etcdserverpb.KV/Peek"))  # a method without a rule is denied
 
 
 def test_long_request_of_an_unknown_caller_does_not_reach_its_handler() -> None:
@@ -85,9 +85,9 @@ def test_long_request_of_an_unknown_caller_does_not_reach_its_handler() -> None:
     assert access.run(lambda call, body: body, call, body[1:]) == body[1:]
 
 
-async def answered(member: FakeMember, rig: Rig, call: Any) -> list[Any]:
+async def answered(member: FakeMember, setup: AuthSetup, call: Any) -> list[Any]:
     member.loop = asyncio.get_running_loop()  # type: ignore[assignment]
-    access = make_access(member=member, rig=rig)
+    access = make_access(member=member, setup=setup)
 
     def handler(call: Any, body: bytes) -> bytes:
         return access.identity(call).username.encode()
@@ -95,30 +95,30 @@ async def answered(member: FakeMember, rig: Rig, call: Any) -> list[Any]:
     reply = access.run(handler, call, b"")
     if reply is not None:
         call.reply(reply)
-    while not call.answers:  # noqa: ASYNC110 - the answer is no event of ours
+    while not call.answers:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0)
     return list(call.answers)
 
 
 async def test_lagging_member_waits_for_the_entry_of_a_token() -> None:
-    """Trap 7, case 26: a fresh token works at once on every member."""
-    rig, member = Rig(), FakeMember(applied=5, committed=7)
-    token = rig.store.authenticate("u", "x", 7)
-    rig.store.tokens.clear()
+    """A new token works at once on every member (spec/auth.md §9, case 26)."""
+    setup, member = AuthSetup(), FakeMember(applied=5, committed=7)
+    token = setup.store.authenticate("u", "x", 7)
+    setup.store.tokens.clear()
     call = call_of(None, token=token)
 
     async def readable() -> None:
         member.applied_index = 7
-        rig.store.tokens.assign("u", "x", 6)
+        setup.store.tokens.assign("u", "x", 6)
 
     member.readable = readable  # type: ignore[method-assign]
-    assert await answered(member, rig, call) == [b"u"]
+    assert await answered(member, setup, call) == [b"u"]
 
 
 async def test_unknown_token_is_rejected_after_its_index_is_applied() -> None:
     for token in ("x.7", "x.999999"):
         member = FakeMember(applied=5, committed=7)
-        answers = await answered(member, Rig(), call_of(None, token=token))
+        answers = await answered(member, AuthSetup(), call_of(None, token=token))
         assert answers == ["etcdserver: invalid auth token"]
         assert member.read_count == 1
 
@@ -130,15 +130,17 @@ async def test_member_without_leader_rejects_unknown_tokens() -> None:
         raise errors.Timeout
 
     member.readable = readable  # type: ignore[method-assign]
-    answers = await answered(member, Rig(), call_of(None, token="x.9"))
+    answers = await answered(member, AuthSetup(), call_of(None, token="x.9"))
     assert answers == ["etcdserver: invalid auth token"]
 
 
 async def test_stream_waits_for_its_token_before_it_is_checked() -> None:
-    rig, member = Rig(), FakeMember(applied=5, committed=7)
-    access = make_access(member=member, rig=rig)
+    setup, member = AuthSetup(), FakeMember(applied=5, committed=7)
+    access = make_access(member=member, setup=setup)
     await access.wait_for_token(call_of(None))
-    await access.wait_for_token(call_of(None, token="x.1"))  # bad is bad: said where it is used
+    await access.wait_for_token(
+        call_of(None, token="x.1")
+    )  # an invalid token is only reported when it is used
     assert member.read_count == 0
     await access.wait_for_token(call_of(None, token="x.7"))
     assert member.read_count == 1 and member.applied_index == 7
@@ -158,15 +160,15 @@ def test_lease_without_keys_requires_a_user() -> None:
 
 
 def test_identity_has_the_current_auth_revision() -> None:
-    rig = Rig()
-    access = make_access(rig=rig)
-    token = rig.store.authenticate("u", "x", 3)
-    rig.store.add_role("new")
-    assert access.identity(call_of(None, token=token)) == Identity("u", rig.store.revision)
+    setup = AuthSetup()
+    access = make_access(setup=setup)
+    token = setup.store.authenticate("u", "x", 3)
+    setup.store.add_role("new")
+    assert access.identity(call_of(None, token=token)) == Identity("u", setup.store.revision)
 
 
 async def test_stream_continues_if_its_token_cannot_be_checked() -> None:
-    """spec/watch.md A1: the refusal is in the answer."""
+    """The error is reported in the watch response instead (spec/watch.md A1)."""
     member = FakeMember(applied=5, committed=5)
 
     async def readable() -> None:
@@ -182,18 +184,18 @@ async def test_stream_continues_if_its_token_cannot_be_checked() -> None:
 async def test_call_with_a_jwt_of_a_later_revision_waits_and_is_then_refused() -> None:
     """The revision may be one that this member has not applied yet, or one that a restored backup
     never had."""
-    rig = Rig()
-    rig.store.tokens = JwtTokens("HS256", SECRET, SECRET, 60.0, lambda: 0.0)
-    revision = rig.store.revision
+    setup = AuthSetup()
+    setup.store.tokens = JwtTokens("HS256", SECRET, SECRET, 60.0, lambda: 0.0)
+    revision = setup.store.revision
     answers = {}
     for ahead in (1, 2):
         member = FakeMember(applied=5, committed=7)
-        token = rig.store.tokens.sign("u", revision + ahead)
+        token = setup.store.tokens.sign("u", revision + ahead)
 
         async def readable() -> None:
-            if rig.store.revision == revision:
-                rig.store.add_role("new")
+            if setup.store.revision == revision:
+                setup.store.add_role("new")
 
         member.readable = readable  # type: ignore[method-assign]
-        answers[ahead] = await answered(member, rig, call_of(None, token=token or ""))
+        answers[ahead] = await answered(member, setup, call_of(None, token=token or ""))
     assert answers == {1: [b"u"], 2: ["etcdserver: revision of auth store is old"]}

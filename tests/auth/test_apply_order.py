@@ -1,5 +1,5 @@
-"""Permission among the checks at apply (spec/kv.md §4 step 9): CORRUPT, NOSPACE, permission, then
-what the state says; and no put passes unjudged from the entry on that enables auth."""
+"""The order of checks at apply (spec/kv.md §4 step 9): CORRUPT, NOSPACE, permissions, then the
+state. Every put after the entry that enables auth is checked."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvserver.auth import NOBODY
 from kvserver.lease import Lessor
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc.store import Store
-from tests.auth.rig import DictTables, Rig
+from tests.auth.fakes import AuthSetup, DictTables
 from tests.support.memory_backend import MemoryBackend
 
 QUOTA_BYTES = 1 << 40
@@ -27,7 +27,7 @@ class Member:
     """A real applier on a store in memory, with Setup A."""
 
     def __init__(self) -> None:
-        self.rig = Rig()
+        self.setup = AuthSetup()
         lessor = Lessor(ttl_min=1)
         backend: Any = MemoryBackend()
         self.store = Store(backend, lessor)
@@ -39,14 +39,14 @@ class Member:
             lessor=lessor,
             alarms=self.alarms,
             membership=membership,
-            auth=AuthApplier(self.rig.store, self.rig.checker),
+            auth=AuthApplier(self.setup.store, self.setup.checker),
             quota_bytes=QUOTA_BYTES,
             on_compaction=lambda job: None,
         )
         self.applier.refresh_quota()
 
     def refused(self, kind: Kind, request: Any, name: str = "") -> type[errors.RequestError] | None:
-        identity = self.rig.who(name) if name else NOBODY
+        identity = self.setup.identity(name) if name else NOBODY
         try:
             self.applier.apply(kind, request, 0.0, identity, 9)
         except errors.RequestError as error:
@@ -60,7 +60,7 @@ PUTTING = rpc.TxnRequest(success=[rpc.RequestOp(request_put=PUT)])
 DELETING = rpc.TxnRequest(success=[rpc.RequestOp(request_delete_range=DELETE)])
 
 
-def test_alarms_are_checked_before_permissions_and_those_before_the_state() -> None:
+def test_apply_checks_alarms_then_permissions_then_the_state() -> None:
     member = Member()
     denied, empty = errors.PermissionDenied, errors.UserEmpty
     assert member.refused(Kind.PUT, PUT) is empty
@@ -78,7 +78,7 @@ def test_alarms_are_checked_before_permissions_and_those_before_the_state() -> N
 
 def test_every_put_after_the_entry_that_enables_auth_is_checked() -> None:
     member = Member()
-    member.rig.store.disable()
+    member.setup.store.disable()
     assert member.refused(Kind.PUT, PUT) is None
     member.refused(Kind.ALARM, rpc.AlarmRequest())
     assert member.refused(Kind.AUTH_ENABLE, rpc.AuthEnableRequest()) is None

@@ -12,7 +12,7 @@ from kvserver.apply.command import Kind
 from kvserver.auth import NOBODY, Identity
 from kvserver.proto import internal_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from tests.auth.rig import Rig, permission
+from tests.auth.fakes import AuthSetup, permission
 
 STEPS: list[tuple[Kind, Any, Any]] = [
     (Kind.AUTH_USER_ADD, rpc.AuthUserAddRequest(name="n", hashedPassword="aGFzaA=="), None),
@@ -72,14 +72,14 @@ STEPS: list[tuple[Kind, Any, Any]] = [
 
 
 def empty_applier() -> AuthApplier:
-    rig = Rig()
-    store = rig.store
+    setup = AuthSetup()
+    store = setup.store
     store.disable()
     for name in store.user_names():
         store.delete_user(name)
     store.delete_role("r")
     store._set_revision(1)
-    return AuthApplier(store, rig.checker)
+    return AuthApplier(store, setup.checker)
 
 
 def test_store_follows_auth_entries() -> None:
@@ -91,13 +91,13 @@ def test_store_follows_auth_entries() -> None:
 
 
 def test_read_only_operations_are_checked_when_they_are_answered() -> None:
-    rig = Rig()
-    applier = AuthApplier(rig.store, rig.checker)
+    setup = AuthSetup()
+    applier = AuthApplier(setup.store, setup.checker)
     request = rpc.AuthUserGetRequest(name="u")
-    assert applier.answer(Kind.AUTH_USER_GET, request, rig.who("u"))
+    assert applier.answer(Kind.AUTH_USER_GET, request, setup.identity("u"))
     with pytest.raises(errors.UserEmpty):
         applier.answer(Kind.AUTH_USER_GET, request, NOBODY)
     with pytest.raises(errors.PermissionDenied):
         applier.answer(Kind.AUTH_USER_LIST, rpc.AuthUserListRequest(), Identity("u", 99))
-    rig.store.disable()
+    setup.store.disable()
     assert applier.answer(Kind.AUTH_USER_LIST, rpc.AuthUserListRequest(), NOBODY)

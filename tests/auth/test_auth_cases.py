@@ -34,30 +34,32 @@ def revision(session: AuthSession) -> int:
     return int(session.anonymous("Auth/AuthStatus").authRevision)
 
 
-def test_case_1_enabling(session: AuthSession) -> None:
-    nobody = session.anonymous
-    nobody("Auth/UserDelete", name="root")
-    assert nobody.outcome("Auth/AuthEnable") == "root user does not exist"
-    assert code_of(nobody, "Auth/AuthEnable") == PRECONDITION
-    nobody("Auth/UserAdd", name="root", password="rp")
-    assert nobody.outcome("Auth/AuthEnable") == "root user does not have root role"
-    nobody("Auth/UserGrantRole", user="root", role="root")
-    assert nobody.outcome("Auth/AuthEnable") == "ok"
-    assert nobody("Auth/AuthStatus").enabled
+def test_case_1_enabling_auth_requires_user_root_with_role_root(session: AuthSession) -> None:
+    anonymous = session.anonymous
+    anonymous("Auth/UserDelete", name="root")
+    assert anonymous.outcome("Auth/AuthEnable") == "root user does not exist"
+    assert code_of(anonymous, "Auth/AuthEnable") == PRECONDITION
+    anonymous("Auth/UserAdd", name="root", password="rp")
+    assert anonymous.outcome("Auth/AuthEnable") == "root user does not have root role"
+    anonymous("Auth/UserGrantRole", user="root", role="root")
+    assert anonymous.outcome("Auth/AuthEnable") == "ok"
+    assert anonymous("Auth/AuthStatus").enabled
 
 
-def test_case_2_and_3_logging_in(session: AuthSession) -> None:
-    nobody = session.anonymous
-    off = nobody.outcome("Auth/Authenticate", name="u", password="up")
+def test_case_2_and_3_login_fails_if_auth_is_disabled_or_credentials_are_wrong(
+    session: AuthSession,
+) -> None:
+    anonymous = session.anonymous
+    off = anonymous.outcome("Auth/Authenticate", name="u", password="up")
     assert off == "authentication is not enabled"
     session.enable()
     for name, password in (("u", "wrong"), ("u", ""), ("ghost", "up"), ("", ""), ("u", "x" * 80)):
-        assert nobody.outcome("Auth/Authenticate", name=name, password=password) == FAILED
-        code = code_of(nobody, "Auth/Authenticate", name=name, password=password)
+        assert anonymous.outcome("Auth/Authenticate", name=name, password=password) == FAILED
+        code = code_of(anonymous, "Auth/Authenticate", name=name, password=password)
         assert code == INVALID_ARGUMENT
 
 
-def test_case_4_the_form_of_a_token(session: AuthSession) -> None:
+def test_case_4_simple_token_is_16_letters_and_an_index(session: AuthSession) -> None:
     session.enable()
     reply = session.anonymous("Auth/Authenticate", name="u", password="up")
     assert re.fullmatch(r"[a-zA-Z]{16}\.\d+", reply.token)
@@ -65,7 +67,7 @@ def test_case_4_the_form_of_a_token(session: AuthSession) -> None:
     assert reply.header.revision == session.anonymous("Auth/AuthStatus").header.revision
 
 
-def test_case_5_keys(session: AuthSession) -> None:
+def test_case_5_key_access_requires_a_permission(session: AuthSession) -> None:
     _root, u = session.enable()
     assert u.outcome("KV/Put", key=b"a1", value=b"v") == "ok"
     assert u.outcome("KV/Put", key=b"c1") == DENIED
@@ -76,8 +78,10 @@ def test_case_5_keys(session: AuthSession) -> None:
     assert code_of(session.anonymous, "KV/Put", key=b"a1") == INVALID_ARGUMENT
 
 
-def test_validation_and_revisions_beside_permissions(session: AuthSession) -> None:
-    """spec/kv.md §4: static validation first, permission before a bad revision."""
+def test_permission_is_checked_after_validation_and_before_revision_and_lease(
+    session: AuthSession,
+) -> None:
+    # spec/kv.md §4
     _root, u = session.enable()
     assert session.anonymous.outcome("KV/Put", key=b"") == "key is not provided"
     assert session.with_token("x.1").outcome("KV/Put", key=b"") == "key is not provided"
@@ -88,7 +92,7 @@ def test_validation_and_revisions_beside_permissions(session: AuthSession) -> No
     assert u.outcome("KV/Put", key=b"a", lease=999) == "requested lease not found"
 
 
-def test_long_ranges_are_checked_too(session: AuthSession) -> None:
+def test_large_and_streamed_ranges_require_a_permission(session: AuthSession) -> None:
     for number in range(3000):
         if number % 1000 == 0:
             ops = [
@@ -103,7 +107,9 @@ def test_long_ranges_are_checked_too(session: AuthSession) -> None:
     assert u.outcome("KV/RangeStream", key=b"a", range_end=b"c") == DENIED
 
 
-def test_case_6_and_7_ranges_and_writes(session: AuthSession) -> None:
+def test_case_6_and_7_adjacent_permissions_merge_and_write_does_not_allow_reads(
+    session: AuthSession,
+) -> None:
     session.anonymous("Auth/RoleRevokePermission", role="r", key=b"a", range_end=b"b")
     session.anonymous("Auth/RoleRevokePermission", role="r", key=b"c", range_end=b"d")
     session.grant("r", READ, b"a", b"c")
@@ -123,14 +129,16 @@ def put_op(key: bytes) -> rpc.RequestOp:
     return rpc.RequestOp(request_put=rpc.PutRequest(key=key))
 
 
-def test_case_8_and_9_transactions(session: AuthSession) -> None:
+def test_case_8_and_9_transaction_requires_permissions_for_all_its_parts(
+    session: AuthSession,
+) -> None:
     _root, u = session.enable()
     unreadable = rpc.Compare(key=b"zz")
     assert u.outcome("KV/Txn", compare=[unreadable]) == DENIED
     assert u.outcome("KV/Txn", compare=[unreadable], success=[put_op(b"a")]) == DENIED
-    true = rpc.Compare(key=b"a", target=rpc.Compare.VERSION)
+    true_compare = rpc.Compare(key=b"a", target=rpc.Compare.VERSION)
     good, foreign = [put_op(b"a")], [put_op(b"zz")]
-    assert u.outcome("KV/Txn", compare=[true], success=good, failure=foreign) == DENIED
+    assert u.outcome("KV/Txn", compare=[true_compare], success=good, failure=foreign) == DENIED
     nested = rpc.RequestOp(request_txn=rpc.TxnRequest(failure=foreign))
     assert u.outcome("KV/Txn", success=[nested]) == DENIED
     nested = rpc.RequestOp(request_txn=rpc.TxnRequest(success=good))
@@ -140,7 +148,9 @@ def test_case_8_and_9_transactions(session: AuthSession) -> None:
     assert session.anonymous.outcome("KV/Txn", success=[read]) == EMPTY
 
 
-def test_case_10_and_11_leases(session: AuthSession) -> None:
+def test_case_10_and_11_lease_requests_require_permissions_for_the_attached_keys(
+    session: AuthSession,
+) -> None:
     root, u = session.enable()
     root("Lease/LeaseGrant", ID=7, TTL=600)
     root("KV/Put", key=b"zz", lease=7)
@@ -158,7 +168,7 @@ def test_case_10_and_11_leases(session: AuthSession) -> None:
 
 
 def test_leases_of_all_users_expire(session: AuthSession, member: ServerProcess) -> None:
-    """spec/auth.md §3, "Internal root"."""
+    # spec/auth.md §3, "Internal root".
     root, _u = session.enable()
     root("Lease/LeaseGrant", ID=8, TTL=1)
     put = root("KV/Put", key=b"zz", lease=8)
@@ -175,7 +185,7 @@ class WatchCall:
     """One watch stream of a caller."""
 
     def __init__(self, caller: Caller) -> None:
-        self._go_on = threading.Semaphore(0)
+        self._semaphore = threading.Semaphore(0)
         self._requests: list[rpc.WatchRequest] = []
         stream = caller.channel.stream_stream(
             SHORT["Watch/Watch"],
@@ -186,19 +196,19 @@ class WatchCall:
 
     def _outgoing(self) -> Any:
         while True:
-            self._go_on.acquire()
+            self._semaphore.acquire()
             if not self._requests:
                 return
             yield self._requests.pop(0)
 
     def ask(self, create: rpc.WatchCreateRequest) -> Any:
-        """Sends the request; the stream's responses from here on."""
+        """Send a create request and return the stream's further responses."""
         self._requests.append(rpc.WatchRequest(create_request=create))
-        self._go_on.release()
+        self._semaphore.release()
         return self.call
 
     def close(self) -> None:
-        self._go_on.release()
+        self._semaphore.release()
         self.call.cancel()
 
 
@@ -212,8 +222,8 @@ def refusal(caller: Caller, key: bytes, end: bytes = b"") -> str:
     return str(response.cancel_reason)
 
 
-def test_case_12_watches(session: AuthSession) -> None:
-    """Permissions of watches (spec/watch.md A1, example 32)."""
+def test_case_12_watch_requires_read_permission(session: AuthSession) -> None:
+    # spec/watch.md A1, example 32
     _root, u = session.enable()
     denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
     assert refusal(u, b"zz") == denied
@@ -235,24 +245,25 @@ def test_case_12_watches(session: AuthSession) -> None:
 
 
 def test_watches_continue_after_their_permission_is_revoked(session: AuthSession) -> None:
-    """spec/watch.md A3, example 33: opened before AuthEnable, and by a user deleted since."""
+    """Watches opened before AuthEnable, or by a user who was deleted later, keep running
+    (spec/watch.md A3, example 33)."""
     early = WatchCall(session.anonymous)
     events = early.ask(rpc.WatchCreateRequest(key=b"zz"))
     assert next(events).created
     root, u = session.enable()
-    own = WatchCall(u)
-    own_events = own.ask(rpc.WatchCreateRequest(key=b"a1"))
-    assert next(own_events).created
+    user_watch = WatchCall(u)
+    user_events = user_watch.ask(rpc.WatchCreateRequest(key=b"a1"))
+    assert next(user_events).created
     root("Auth/UserDelete", name="u")
     for key in (b"zz", b"a1"):
         root("KV/Put", key=key)
     assert next(events).events[0].kv.key == b"zz"
-    assert next(own_events).events[0].kv.key == b"a1"
+    assert next(user_events).events[0].kv.key == b"a1"
     early.close()
-    own.close()
+    user_watch.close()
 
 
-def test_case_13_permissions_of_a_user(session: AuthSession) -> None:
+def test_case_13_user_can_only_get_itself_and_its_roles(session: AuthSession) -> None:
     root, u = session.enable()
     assert list(u("Auth/UserGet", name="u").roles) == ["r"]
     assert [p.key for p in u("Auth/RoleGet", role="r").perm] == [b"a", b"c"]
@@ -277,7 +288,7 @@ def test_case_14_root_cannot_be_removed(session: AuthSession) -> None:
         assert code_of(root, name, **fields) == INVALID_ARGUMENT
 
 
-def test_case_15_a_new_password(session: AuthSession) -> None:
+def test_case_15_password_change_invalidates_old_tokens_and_password(session: AuthSession) -> None:
     root, u = session.enable()
     root("Auth/UserChangePassword", name="u", password="np")
     assert u.outcome("KV/Range", key=b"a") == BAD_TOKEN
@@ -289,7 +300,9 @@ def test_case_15_a_new_password(session: AuthSession) -> None:
     assert session.anonymous.outcome("Auth/Authenticate", name="u", password="") == FAILED
 
 
-def test_case_16_and_17_revoked_roles_and_deleted_users(session: AuthSession) -> None:
+def test_case_16_and_17_revoking_a_role_or_deleting_a_user_ends_access(
+    session: AuthSession,
+) -> None:
     root, u = session.enable()
     root("Auth/UserRevokeRole", name="u", role="r")
     assert u.outcome("KV/Put", key=b"a1") == DENIED
@@ -303,7 +316,7 @@ def test_case_16_and_17_revoked_roles_and_deleted_users(session: AuthSession) ->
     assert code_of(u, "KV/Put", key=b"a1") == UNAUTHENTICATED
 
 
-def test_case_18_users_without_a_password(session: AuthSession) -> None:
+def test_case_18_no_password_user_cannot_log_in(session: AuthSession) -> None:
     session.anonymous("Auth/UserAdd", name="cert", password="cp", options={"no_password": True})
     session.anonymous("Auth/UserAdd", name="blank", password="")
     root, _u = session.enable()
@@ -317,17 +330,17 @@ def test_case_18_users_without_a_password(session: AuthSession) -> None:
     assert session.log_in("blank", "").outcome("Maintenance/Status") == "ok"
 
 
-def test_case_19_tokens_end_with_auth(session: AuthSession) -> None:
+def test_case_19_disabling_auth_invalidates_tokens(session: AuthSession) -> None:
     root, u = session.enable()
     root("Auth/AuthDisable")
-    assert u.outcome("KV/Put", key=b"zz") == "ok"  # tokens are not looked at
+    assert u.outcome("KV/Put", key=b"zz") == "ok"  # tokens are ignored
     assert session.anonymous.outcome("Auth/AuthDisable") == "ok"
     session.anonymous("Auth/AuthEnable")
     for caller in (u, root):
         assert caller.outcome("KV/Put", key=b"a1") == BAD_TOKEN
 
 
-def test_case_20_reported_auth_revision(session: AuthSession) -> None:
+def test_case_20_auth_revision_only_increases_with_real_changes(session: AuthSession) -> None:
     before = revision(session)
     root, _u = session.enable()
     assert revision(session) == before
@@ -338,7 +351,7 @@ def test_case_20_reported_auth_revision(session: AuthSession) -> None:
     assert revision(session) == before + 1
 
 
-def test_case_23_and_24_invalid_permissions(session: AuthSession) -> None:
+def test_case_23_and_24_invalid_permissions_are_rejected(session: AuthSession) -> None:
     root, _u = session.enable()
     assert root.outcome("Auth/RoleGrantPermission", name="r") == "permission not given"
     assert code_of(root, "Auth/RoleGrantPermission", name="r") == INVALID_ARGUMENT
@@ -351,7 +364,7 @@ def test_case_23_and_24_invalid_permissions(session: AuthSession) -> None:
     assert root.outcome("KV/Range", key=b"x") == "ok"  # alive
 
 
-def test_case_28_bearer(session: AuthSession) -> None:
+def test_case_28_token_is_accepted_with_or_without_bearer_prefix(session: AuthSession) -> None:
     _root, u = session.enable()
     token = u.metadata["token"]
     for key in ("authorization", "token"):
@@ -362,7 +375,7 @@ def test_case_28_bearer(session: AuthSession) -> None:
     assert session.with_token("").outcome("KV/Put", key=b"a1") == BAD_TOKEN
 
 
-def test_case_30_locks(session: AuthSession) -> None:
+def test_case_30_lock_requires_a_permission_for_its_name(session: AuthSession) -> None:
     _root, u = session.enable()
     assert u.outcome("Lock/Lock", name=b"zz") == DENIED
     assert code_of(u, "Lock/Lock", name=b"zz") == UNKNOWN
@@ -371,7 +384,7 @@ def test_case_30_locks(session: AuthSession) -> None:
 
 
 def test_token_of_a_future_entry_is_rejected(session: AuthSession) -> None:
-    """§7.1: a very high index. Everything committed is applied, so the token can't be valid."""
+    """A token with an index beyond all committed entries can't be valid (§7.1)."""
     session.enable()
     future = session.with_token("QwErTyUiOpAsDfGh.999999999")
     for name in ("KV/Put", "KV/Range", "KV/RangeStream"):
@@ -390,8 +403,10 @@ def test_long_password_is_rejected_with_the_message_of_bcrypt(session: AuthSessi
     assert session.anonymous.outcome("Auth/UserGet", name="long") == "user name not found"
 
 
-def test_long_names(session: AuthSession, member: ServerProcess) -> None:
-    """etcd takes 32768 bytes and dies of more; ours outlives both, and keeps what it takes."""
+def test_user_and_role_names_are_limited_to_32768_bytes(
+    session: AuthSession, member: ServerProcess
+) -> None:
+    """Longer names, which crash etcd, are rejected. Names at the limit survive a restart."""
     do, name = session.anonymous, "n" * 32_768
     do("Auth/UserAdd", name=name, password="p")
     do("Auth/RoleAdd", name=name)
@@ -411,14 +426,14 @@ def test_long_names(session: AuthSession, member: ServerProcess) -> None:
 def test_health_and_metrics_need_no_authentication(
     session: AuthSession, member: ServerProcess
 ) -> None:
-    """Health and metrics need no authentication (spec/observability.md, example 24)."""
+    # spec/observability.md, example 24
     session.enable()
     assert '"health":"true"' in member.http_get("/health")
     assert f"etcd_debugging_auth_revision {revision(session)}\n" in member.http_get("/metrics")
     assert member.http_get("/readyz").endswith("ok\n")
 
 
-def test_many_log_in_at_once(session: AuthSession) -> None:
+def test_many_concurrent_logins_succeed(session: AuthSession) -> None:
     session.enable()
     authenticate = session.anonymous.channel.unary_unary(SHORT["Auth/Authenticate"])
     body = rpc.AuthenticateRequest(name="u", password="up").SerializeToString()
@@ -433,17 +448,18 @@ def test_cancelled_login_has_no_effect_on_others(session: AuthSession) -> None:
     session.enable()
     authenticate = session.anonymous.channel.unary_unary(SHORT["Auth/Authenticate"])
     body = rpc.AuthenticateRequest(name="u", password="up").SerializeToString()
-    given_up = 0
+    cancelled_count = 0
 
-    def gives_up() -> bool:
-        """Unless the answer was quicker."""
-        nonlocal given_up
+    def cancel_login() -> bool:
+        """Start a login and cancel it. Return whether five logins were cancelled before their
+        response."""
+        nonlocal cancelled_count
         call = authenticate.future(body, timeout=60)
         call.cancel()
         with suppress(grpc.FutureCancelledError):
             call.result()
-        given_up += call.cancelled()
-        return given_up == 5
+        cancelled_count += call.cancelled()
+        return cancelled_count == 5
 
-    wait_until(gives_up, 60, "five logins are given up")
+    wait_until(cancel_login, 60, "five logins are given up")
     assert session.log_in("u", "up").outcome("KV/Put", key=b"a1") == "ok"

@@ -1,4 +1,4 @@
-"""Random histories of users, roles, tokens and restarts against the plain model."""
+"""Compares the auth store with a simple model on random changes, logins and restarts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvserver import errors
 from kvserver.auth import Checker, Identity
 from kvserver.auth.tokens import SimpleTokens
 from kvserver.proto import rpc_pb2
-from tests.auth.rig import DictTables, Now, make_store, permission
+from tests.auth.fakes import DictTables, FakeClock, make_store, permission
 from tests.support.auth_model import AuthModel, Refused
 
 users = st.sampled_from(["root", "u", "v", ""])
@@ -28,7 +28,7 @@ class AuthMachine(RuleBasedStateMachine):
         super().__init__()
         self.model = AuthModel()
         self.tables = DictTables()
-        self.tokens = SimpleTokens(300, Now())
+        self.tokens = SimpleTokens(300, FakeClock())
         self.store = make_store(self.tables, self.tokens)
         self.index = 0
 
@@ -109,8 +109,8 @@ class AuthMachine(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """Tokens are in memory only; everything else is in the tables."""
-        self.tokens = SimpleTokens(300, Now())
+        """Restart the store, which loses the tokens and reloads everything else from the tables."""
+        self.tokens = SimpleTokens(300, FakeClock())
         self.model.tokens.clear()
         self.store = make_store(self.tables, self.tokens)
 

@@ -1,4 +1,4 @@
-"""Members of other kinds: with certificates, JWTs, short-lived tokens, and after a restart
+"""Auth on members with client certificates, JWTs or short token lifetimes, and after a restart
 (spec/auth.md §6, §7; cases 21, 22, 25, 27)."""
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SECRET = b"0123456789abcdef" * 4
 
 @contextmanager
 def enabled(server: ServerProcess) -> Iterator[tuple[AuthSession, Caller, Caller]]:
-    """Setup A with authentication enabled, on its own member."""
+    """Create Setup A on `server` and enable authentication."""
     with running(server):
         session = AuthSession(server.endpoint)
         session.set_up()
@@ -36,7 +36,8 @@ def enabled(server: ServerProcess) -> Iterator[tuple[AuthSession, Caller, Caller
 
 
 def test_everything_but_tokens_survives_a_restart(tmp_path: Path) -> None:
-    """Case 27; once gracefully, once by power cut, from the tables and from the log."""
+    """Users and roles are restored from the tables after a clean stop, and from the log after a
+    crash (case 27)."""
     server = keydeck_server(tmp_path / "data", flags=[FAST_HASHES])
     with enabled(server) as (session, root, u):
         root("Auth/RoleAdd", name="later")
@@ -67,27 +68,27 @@ def test_everything_but_tokens_survives_a_restart(tmp_path: Path) -> None:
 
 
 def test_client_logs_in_again_automatically(tmp_path: Path) -> None:
-    """Case 27, the client's side."""
+    # Case 27, the client's side.
     server = keydeck_server(tmp_path / "data", flags=[FAST_HASHES])
     with enabled(server) as (_session, root, _u):
         endpoint = Endpoint.parse(f"http://{server.endpoint}")
         client = Client(ClientConfig((endpoint,), user="u", password="up"))
         put = rpc.PutRequest(key=b"a1")
         client.write(lambda stubs: stubs.kv.Put, put, 60)
-        root("Auth/UserChangePassword", name="u", password="up")  # voids its token
+        root("Auth/UserChangePassword", name="u", password="up")  # invalidates its token
         client.write(lambda stubs: stubs.kv.Put, put, 60)
         client.close()
 
 
 def test_idle_tokens_expire(tmp_path: Path) -> None:
-    """Case 25: with a lifetime of nothing, every token is idle for too long."""
+    """With a token lifetime of zero, every token has expired before its first use (case 25)."""
     server = keydeck_server(tmp_path / "data", flags=[FAST_HASHES, "--auth-token-ttl=0"])
     with enabled(server) as (_session, root, u):
         assert u.outcome("KV/Range", key=b"a") == BAD_TOKEN
         assert root.outcome("KV/Range", key=b"a") == BAD_TOKEN
 
 
-def test_case_21_json_web_tokens(tmp_path: Path) -> None:
+def test_case_21_jwt_authenticates_and_survives_a_restart(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(SECRET)
     flag = f"--auth-token=jwt,sign-method=HS256,priv-key={secret},ttl=10m"
@@ -107,7 +108,7 @@ def test_case_21_json_web_tokens(tmp_path: Path) -> None:
         for token in (none, f"{head}.{body}.", "x.1"):
             assert session.with_token(token).outcome("KV/Put", key=b"a1") == BAD_TOKEN
         server.terminate()
-        server.spawn()  # signed tokens are not in memory: they live on
+        server.spawn()  # signed tokens stay valid, because they aren't stored
         reply = fresh.channel.unary_unary("/etcdserverpb.KV/Range")(
             rpc.RangeRequest(key=b"a1").SerializeToString(),
             metadata=tuple(fresh.metadata.items()),
@@ -117,7 +118,7 @@ def test_case_21_json_web_tokens(tmp_path: Path) -> None:
         assert rpc.RangeResponse.FromString(reply).count == 1
 
 
-def test_members_without_a_sign_key_or_tokens(tmp_path: Path) -> None:
+def test_login_fails_without_a_sign_key_or_a_token_provider(tmp_path: Path) -> None:
     identity = Authority().issue("signer")
     public, _ = identity.write(tmp_path, "signer")
     flags = {
@@ -148,14 +149,14 @@ def test_invalid_auth_token_flag_stops_the_start(tmp_path: Path) -> None:
 
 
 class TlsMember(ServerProcess):
-    """Clients come over TLS, with certificates of `authority`."""
+    """A member that serves clients over TLS and trusts certificates of `authority`."""
 
     def arguments(self) -> list[str]:
         plain = super().arguments()
         return [a.replace("http:", "https:") if "client-urls" in a else a for a in plain]
 
 
-def test_case_22_certificates(tmp_path: Path) -> None:
+def test_case_22_client_certificate_identifies_the_user(tmp_path: Path) -> None:
     authority = Authority()
     ca = tmp_path / "ca.crt"
     ca.write_bytes(authority.certificate)
@@ -205,8 +206,8 @@ def test_case_22_certificates(tmp_path: Path) -> None:
         assert root.outcome("Auth/UserAdd", name="v", password="vp") == "ok"
         assert eve.outcome("KV/Range", key=b"a") == "permission denied"
         assert eve.outcome("Auth/UserList") == "user name not found"
-        # A token counts before the certificate, also a bad one; through the gateway neither
-        # the certificate does.
+        # A token takes precedence over the certificate, even an invalid one. Through the gateway,
+        # the certificate is ignored.
         u = sessions["root"].log_in("u", "up")
         assert u.outcome("KV/Range", key=b"a") == "permission denied"
         bad = Caller(root.channel, {"token": "x.1"})

@@ -1,5 +1,5 @@
-"""The Auth service between its callers and the log: what is proposed, and when (spec/auth.md §1,
-§7.1). The member applies proposals in the next iteration."""
+"""What the Auth service proposes, and when (spec/auth.md §1, §7.1). The fake member applies
+proposals in the next loop iteration."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rpc.access import Access
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.services.auth import AuthService
-from tests.auth.rig import Rig, call_of
+from tests.auth.fakes import AuthSetup, call_of
 from tests.support.memory_backend import MemoryBackend
 
 COST = 4
@@ -61,13 +61,13 @@ class FakeMember:
 
 class Served:
     def __init__(self) -> None:
-        self.rig = Rig()
-        self.store = self.rig.store
+        self.setup = AuthSetup()
+        self.store = self.setup.store
         for name in ("root", "u"):
             self.store.change_password(name, hash_password(name + " password", COST))
-        self.applier = AuthApplier(self.store, self.rig.checker)
+        self.applier = AuthApplier(self.store, self.setup.checker)
         self.member: Any = FakeMember(self.applier)
-        self.access = Access(self.rig.checker, self.member, False, None)
+        self.access = Access(self.setup.checker, self.member, False, None)
         interceptor = Interceptor(self.member, self.access)
         self.hashing = PasswordHasher(self.member.loop)
         self.service = AuthService(
@@ -90,7 +90,7 @@ class Served:
     async def ask(self, name: str, request: Any, token: str = "") -> Any:
         call = self.begin(name, request, token)
         async with asyncio.timeout(60):
-            while not call.answers:  # noqa: ASYNC110 - the answer is no event of ours
+            while not call.answers:  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(0)
         (answer,) = call.answers
         return answer
@@ -102,9 +102,9 @@ class Served:
 
 @pytest.fixture
 async def served() -> Any:
-    made = Served()
-    yield made
-    made.hashing.stop()
+    instance = Served()
+    yield instance
+    instance.hashing.stop()
 
 
 def login(name: str) -> rpc.AuthenticateRequest:
@@ -133,7 +133,7 @@ async def test_authenticate_entry_contains_no_password(served: Served) -> None:
 
 
 async def test_login_is_repeated_if_users_change_meanwhile(served: Served) -> None:
-    """§7.1: the password was checked against an outdated state."""
+    """The first password check used an outdated state (§7.1)."""
     changes = [lambda: served.store.add_role("one"), lambda: served.store.add_role("two")]
 
     def change() -> None:
@@ -155,13 +155,15 @@ async def test_password_changed_during_a_login_is_used(served: Served) -> None:
     assert await served.ask("Authenticate", login("u")) == errors.AuthFailed.message
 
 
-async def test_auth_disabled_during_the_login(served: Served) -> None:
+async def test_login_fails_if_auth_is_disabled_while_it_runs(served: Served) -> None:
     served.member.before_apply = served.store.disable
     assert await served.ask("Authenticate", login("u")) == errors.AuthNotEnabled.message
     assert await served.ask("Authenticate", login("u")) == errors.AuthNotEnabled.message
 
 
-async def test_unknown_users_cost_as_much_as_wrong_passwords(served: Served) -> None:
+async def test_login_of_an_unknown_user_compares_a_hash_like_a_wrong_password(
+    served: Served,
+) -> None:
     """Both cases compare one hash, so the duration doesn't show whether the user exists."""
     compared: list[bytes] = []
     run = served.hashing.run
@@ -234,7 +236,7 @@ async def test_number_of_concurrent_logins_is_limited(
 
 
 async def test_request_without_permission_is_not_proposed(served: Served) -> None:
-    """§4: releases before 3.4.25 die of such an entry, at every start again."""
+    """Such an entry would crash etcd before 3.4.25, and again at every start (§4)."""
     token = await served.token("root")
     before = len(served.member.proposed)
     request = rpc.AuthRoleGrantPermissionRequest(name="r")

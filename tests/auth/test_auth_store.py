@@ -9,24 +9,24 @@ import pytest
 from kvserver import errors
 from kvserver.auth import AuthStore, Identity
 from kvserver.proto import auth_pb2
-from tests.auth.rig import DictTables, Now, Rig, SimpleTokens, make_store, permission
+from tests.auth.fakes import AuthSetup, DictTables, FakeClock, SimpleTokens, make_store, permission
 
 READ, WRITE, READWRITE = 0, 1, 2
 
 
 @pytest.fixture
 def store() -> AuthStore:
-    return Rig().store
+    return AuthSetup().store
 
 
-def test_new_store_has_revision_one() -> None:
+def test_new_auth_store_has_revision_one() -> None:
     tables = DictTables()
     assert make_store(tables).revision == 1
     assert tables.tables["auth"] == {b"authRevision": b"\0\0\0\0\0\0\0\x01"}
 
 
 def test_enabling_requires_a_root_user_with_the_root_role() -> None:
-    """Case 1; §3 "Preconditions of AuthEnable"."""
+    # Case 1; §3 "Preconditions of AuthEnable".
     store = make_store()
     with pytest.raises(errors.RootUserNotExist):
         store.enable()
@@ -57,7 +57,7 @@ CHANGES: dict[str, tuple[Change, int]] = {
 
 @pytest.mark.parametrize("name", CHANGES)
 def test_changes_increase_the_auth_revision(store: AuthStore, name: str) -> None:
-    """Changes increase the auth revision (spec/auth.md §2; case 20, trap 4)."""
+    # spec/auth.md §2, §9; case 20
     change, growth = CHANGES[name]
     before = store.revision
     change(store)
@@ -65,7 +65,7 @@ def test_changes_increase_the_auth_revision(store: AuthStore, name: str) -> None
 
 
 def test_enabling_twice_does_not_change_the_revision() -> None:
-    store = Rig().store
+    store = AuthSetup().store
     revision = store.revision
     store.disable()
     assert store.revision == revision + 1
@@ -77,19 +77,19 @@ def test_enabling_twice_does_not_change_the_revision() -> None:
 REFUSALS: dict[str, tuple[Change, type[errors.RequestError]]] = {
     "add a user without a name": (lambda s: s.add_user("", b"", False), errors.UserEmpty),
     "add a user twice": (lambda s: s.add_user("u", b"", False), errors.UserAlreadyExist),
-    "delete nobody": (lambda s: s.delete_user("x"), errors.UserNotFound),
+    "delete an unknown user": (lambda s: s.delete_user("x"), errors.UserNotFound),
     "delete root": (lambda s: s.delete_user("root"), errors.InvalidAuthMgmt),
-    "nobody's password": (lambda s: s.change_password("x", b""), errors.UserNotFound),
-    "grant to nobody": (lambda s: s.grant_role("x", "y"), errors.UserNotFound),
+    "password of an unknown user": (lambda s: s.change_password("x", b""), errors.UserNotFound),
+    "grant to an unknown user": (lambda s: s.grant_role("x", "y"), errors.UserNotFound),
     "grant no role": (lambda s: s.grant_role("u", "y"), errors.RoleNotFound),
-    "revoke from nobody": (lambda s: s.revoke_role("x", "r"), errors.UserNotFound),
+    "revoke from an unknown user": (lambda s: s.revoke_role("x", "r"), errors.UserNotFound),
     "revoke what is not granted": (lambda s: s.revoke_role("u", "y"), errors.RoleNotGranted),
     "revoke root from root": (lambda s: s.revoke_role("root", "root"), errors.InvalidAuthMgmt),
     "add a role without a name": (lambda s: s.add_role(""), errors.RoleEmpty),
     "add a role twice": (lambda s: s.add_role("r"), errors.RoleAlreadyExist),
     "delete no role": (lambda s: s.delete_role("y"), errors.RoleNotFound),
     "delete role root": (lambda s: s.delete_role("root"), errors.InvalidAuthMgmt),
-    "roles of nobody": (lambda s: s.roles_of("x"), errors.UserNotFound),
+    "roles of an unknown user": (lambda s: s.roles_of("x"), errors.UserNotFound),
     "permissions of no role": (lambda s: s.permissions_of("y"), errors.RoleNotFound),
     "no permission": (lambda s: s.grant_permission("y", None), errors.PermissionNotGiven),
     "permission for no role": (
@@ -113,22 +113,22 @@ REFUSALS: dict[str, tuple[Change, type[errors.RequestError]]] = {
 
 
 @pytest.mark.parametrize("name", REFUSALS)
-def test_refusals_change_nothing(name: str) -> None:
-    """Rejected requests change nothing (spec/auth.md §4; case 23, 24)."""
+def test_rejected_auth_changes_leave_the_store_unchanged(name: str) -> None:
+    # spec/auth.md §4; cases 23, 24
     change, error = REFUSALS[name]
-    rig = Rig()
-    tables = rig.store._tables
+    setup = AuthSetup()
+    tables = setup.store._tables
     before = {name: dict(rows) for name, rows in tables.tables.items()}  # type: ignore[attr-defined]
-    revision = rig.store.revision
+    revision = setup.store.revision
     with pytest.raises(error) as refused:
-        change(rig.store)
+        change(setup.store)
     assert type(refused.value) is error
-    assert rig.store.revision == revision
+    assert setup.store.revision == revision
     assert tables.tables == before  # type: ignore[attr-defined]
 
 
 def test_root_is_protected_only_while_auth_is_enabled(store: AuthStore) -> None:
-    """§3 "Root protection"; case 14."""
+    # §3 "Root protection"; case 14.
     store.add_role("root")
     store.disable()
     store.revoke_role("root", "root")
@@ -136,7 +136,7 @@ def test_root_is_protected_only_while_auth_is_enabled(store: AuthStore) -> None:
     store.delete_user("root")
 
 
-def test_names_are_sorted_by_bytes() -> None:
+def test_user_and_role_names_are_sorted_by_bytes() -> None:
     store = make_store()
     for name in ("b", "é", "a", "Z", "\U0001f511", "￿"):
         store.add_user(name, b"", False)
@@ -152,8 +152,8 @@ def test_roles_of_a_user_are_sorted(store: AuthStore) -> None:
     assert store.roles_of("u") == ["a", "r", "z"]
 
 
-def test_order_of_equal_keys_is_that_of_etcd(store: AuthStore) -> None:
-    """Its sort isn't stable for 13 to 49 permissions."""
+def test_permissions_with_equal_keys_are_ordered_as_in_etcd(store: AuthStore) -> None:
+    """etcd's sort isn't stable for 13 to 49 permissions."""
     store.add_role("many")
     for end in b"cdefghijklmn":
         store.grant_permission("many", permission(READ, b"b", bytes([end])))
@@ -172,7 +172,7 @@ def test_names_that_are_not_utf8_survive_a_restart() -> None:
     assert store.roles_of("u") == store.role_names() == ["\U0001f600", "\udcff"]
 
 
-def test_token_has_the_index_that_the_clusters_release_uses(store: AuthStore) -> None:
+def test_index_in_a_simple_token_depends_on_the_cluster_version(store: AuthStore) -> None:
     assert store.authenticate("u", "x", 7) == "x.6"
     store.rules_version = lambda: (3, 4)
     assert store.authenticate("u", "x", 7) == "x.7"
@@ -196,12 +196,12 @@ def test_permission_is_revoked_whatever_its_type(store: AuthStore) -> None:
 
 
 def test_deleted_role_is_removed_from_all_users(store: AuthStore) -> None:
-    """Deleted role is removed from all users (spec/auth.md case 16)."""
+    # spec/auth.md case 16
     store.add_user("v", b"", False)
     store.grant_role("v", "r")
     store.delete_role("r")
     assert store.roles_of("u") == store.roles_of("v") == []
-    store.add_role("r")  # a new role of that name is nobody's
+    store.add_role("r")  # no user has the new role of that name
     assert store.roles_of("u") == []
 
 
@@ -214,7 +214,7 @@ def test_role_root_is_reported_with_all_permissions(store: AuthStore) -> None:
 
 
 def test_stored_records_equal_those_of_etcd() -> None:
-    """§1: the tables hold authpb messages under the names; options are present even when empty."""
+    """The tables hold authpb messages by name, and options are present even when empty (§1)."""
     tables = DictTables()
     store = make_store(tables)
     store.add_user("u", b"hash", False)
@@ -227,7 +227,7 @@ def test_stored_records_equal_those_of_etcd() -> None:
     assert tables.tables["auth"] == {b"authRevision": (5).to_bytes(8, "big")}
 
 
-def test_everything_survives_a_restart(store: AuthStore) -> None:
+def test_users_roles_and_permissions_survive_a_restart(store: AuthStore) -> None:
     """Permissions can be derived from the tables alone."""
     again = make_store(store._tables)  # type: ignore[arg-type]
     assert (again.is_enabled, again.revision) == (True, store.revision)
@@ -237,7 +237,7 @@ def test_everything_survives_a_restart(store: AuthStore) -> None:
 
 
 def test_names_with_invalid_utf8_are_kept() -> None:
-    """Releases up to 3.6 took any bytes."""
+    """etcd up to 3.6 accepted any bytes as a name."""
     tables = DictTables()
     user = auth_pb2.User(name=b"\xff\xfe")
     tables.put("authUsers", b"\xff\xfe", user.SerializeToString())
@@ -248,8 +248,8 @@ def test_names_with_invalid_utf8_are_kept() -> None:
 
 
 def test_password_change_keeps_the_no_password_option() -> None:
-    """§1, "No-password users"; case 18."""
-    store = Rig().store
+    # §1, "No-password users"; case 18.
+    store = AuthSetup().store
     store.add_user("cert", b"", True)
     store.change_password("cert", b"hash")
     user = store.user("cert")
@@ -259,10 +259,10 @@ def test_password_change_keeps_the_no_password_option() -> None:
 
 
 def test_tokens_of_a_deleted_user_are_invalid() -> None:
-    """Tokens are invalidated with their user (spec/auth.md §4: case 15, 17, 19)."""
-    tokens = SimpleTokens(300, Now())
-    rig = Rig()
-    store = rig.store
+    # spec/auth.md §4; cases 15, 17, 19
+    tokens = SimpleTokens(300, FakeClock())
+    setup = AuthSetup()
+    store = setup.store
     store.tokens = tokens
     token = {name: store.authenticate(name, name, 8) for name in ("u", "root")}
     assert token["u"] == "u.7"
@@ -281,19 +281,19 @@ def test_tokens_of_a_deleted_user_are_invalid() -> None:
 
 
 def test_login_fails_while_auth_is_disabled() -> None:
-    """Login fails while auth is disabled (spec/auth.md case 2)."""
+    # spec/auth.md case 2
     store = make_store()
     store.add_user("u", b"", False)
     with pytest.raises(errors.AuthNotEnabled):
         store.authenticate("u", "p", 1)
     with pytest.raises(errors.AuthFailed):
-        Rig().store.authenticate("x", "p", 1)
+        AuthSetup().store.authenticate("x", "p", 1)
 
 
-def test_received_state_invalidates_tokens_if_users_or_roles_differ() -> None:
-    """The member hasn't seen the entry that invalidated one of them (§7.1). Without changes, tokens
+def test_restoring_a_snapshot_invalidates_tokens_if_users_or_roles_changed() -> None:
+    """The member may have missed an entry that invalidated a token (§7.1). Without changes, tokens
     stay valid."""
-    tables, tokens = DictTables(), SimpleTokens(300, Now())
+    tables, tokens = DictTables(), SimpleTokens(300, FakeClock())
     store = make_store(tables, tokens)
     store.add_user("root", b"", False)
     store.grant_role("root", "root")

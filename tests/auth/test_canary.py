@@ -1,9 +1,8 @@
-"""Passwords, tokens and keys are nowhere to be found: not in the write-ahead log, the backend, a
-snapshot of raft's or of an operator's, the log file, a trace, a metric or a profile
-(spec/auth.md §1 and case 31; verification.md, "a canary password").
+"""Passwords, tokens and private keys never appear in the WAL, the backend, raft snapshots, backups,
+logs, traces, metrics or profiles (spec/auth.md §1 and case 31).
 
-What the write-ahead log does hold is the sixteen letters of a simple token: every member makes the
-token of an Authenticate entry itself, from its letters and its index (§7.1).
+The exception is the 16 letters of a simple token, which are in the WAL: every member derives the
+token from the letters and the index of the Authenticate entry (§7.1).
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ PAGES = ("/metrics", "/debug/vars", "/debug/pprof/goroutine?debug=2", "/debug/pp
 
 @dataclass
 class Collector:
-    """Takes what the exporter of traces sends, and keeps it."""
+    """A fake trace collector that stores the exported data."""
 
     port: int = 0
     received: list[bytes] = field(default_factory=list)
@@ -81,14 +80,15 @@ def files_with(directory: Path, text: bytes) -> set[str]:
 
 
 def snapshot(root: Caller) -> bytes:
-    """Data that an operator saves."""
+    """Return a backup from the Snapshot RPC."""
     stream = root.channel.unary_stream("/etcdserverpb.Maintenance/Snapshot")
     messages = stream(b"", metadata=tuple(root.metadata.items()), timeout=SECONDS_MAX)
     return b"".join(rpc.SnapshotResponse.FromString(message).blob for message in messages)
 
 
 def log_in_and_out(session: AuthSession) -> tuple[Caller, set[str]]:
-    """Everything that takes a password or a token, rightly and wrongly; root, and all tokens."""
+    """Make every kind of request that takes a password or a token, with valid and invalid ones.
+    Return the root caller and all tokens."""
     do = session.anonymous
     do("Auth/UserAdd", name="root", password=ROOT)
     do("Auth/UserGrantRole", user="root", role="root")
@@ -108,13 +108,15 @@ def log_in_and_out(session: AuthSession) -> tuple[Caller, set[str]]:
 
 
 @pytest.mark.parametrize("provider", ["simple", "jwt"])
-def test_no_place_holds_a_password_a_token_or_a_key(tmp_path: Path, provider: str) -> None:
-    """`data` contains the positions; the secrets are separate."""
-    authority, own = Authority(), tmp_path / "own"
-    own.mkdir()
+def test_passwords_tokens_and_private_keys_are_never_stored_or_exposed(
+    tmp_path: Path, provider: str
+) -> None:
+    # `data` holds the files that are searched; the secrets are in a separate directory.
+    authority, secrets_dir = Authority(), tmp_path / "secrets_dir"
+    secrets_dir.mkdir()
     identity = authority.issue("member", "127.0.0.1")
-    cert, key = identity.write(own, "member")
-    secret = own / "secret"
+    cert, key = identity.write(secrets_dir, "member")
+    secret = secrets_dir / "secret"
     secret.write_bytes(SIGNED)
     token = "simple" if provider == "simple" else f"jwt,sign-method=HS256,priv-key={secret}"
     with collecting() as collector:
@@ -140,8 +142,8 @@ def test_no_place_holds_a_password_a_token_or_a_key(tmp_path: Path, provider: st
     (data / "saved.db").write_bytes(saved)
     (data / "pages").write_text(pages)
     (data / "traces").write_bytes(b"".join(collector.received))
-    material = [line for line in identity.key.splitlines() if b"-----" not in line]
-    secrets = [*(text.encode() for text in (*SECRETS, *tokens)), SIGNED, *material[:-1]]
+    key_lines = [line for line in identity.key.splitlines() if b"-----" not in line]
+    secrets = [*(text.encode() for text in (*SECRETS, *tokens)), SIGNED, *key_lines[:-1]]
     held = {text: files_with(data, text) for text in secrets}
     assert not any(held.values()), held
     # The search finds the planted secrets.
@@ -160,7 +162,7 @@ def snaps(data: Path) -> set[str]:
 
 
 def use(server: ServerProcess, collector: Collector) -> tuple[bytes, str, set[str]]:
-    """A backup, the responses of HTTP endpoints, and the tokens."""
+    """Exercise the server. Return a backup, the responses of the HTTP endpoints, and the tokens."""
     session = AuthSession(server.endpoint, grpc.ssl_channel_credentials(server.tls["tls_ca"]))
     root, tokens = log_in_and_out(session)
     root("KV/Put", key=FOUND, value=b"v")
@@ -169,7 +171,7 @@ def use(server: ServerProcess, collector: Collector) -> tuple[bytes, str, set[st
     saved = snapshot(root)
     pages = "".join(server.http_get(page) for page in PAGES)
     assert "etcd_debugging_auth_revision" in pages and "thread MainThread" in pages
-    told = {"etcdserverpb.Auth/Authenticate", "etcdserverpb.Auth/UserChangePassword"}
-    wait_until(lambda: collector.spans() >= told, SECONDS_MAX, "the traces arrive")
+    expected_spans = {"etcdserverpb.Auth/Authenticate", "etcdserverpb.Auth/UserChangePassword"}
+    wait_until(lambda: collector.spans() >= expected_spans, SECONDS_MAX, "the traces arrive")
     session.close()
     return saved, pages, tokens

@@ -1,4 +1,4 @@
-"""Sets of keys as intervals (spec/auth.md §1, §4; trap 9)."""
+"""Sets of keys as intervals (spec/auth.md §1, §4, §9)."""
 
 from __future__ import annotations
 
@@ -8,19 +8,21 @@ from hypothesis import strategies as st
 
 from kvserver.auth.intervals import Intervals, is_valid_grant
 from kvserver.auth.user_permissions import UserPermissions
-from tests.auth.rig import permission
+from tests.auth.fakes import permission
 from tests.support.auth_model import AuthModel
 
-Place = tuple[bytes, bytes]
+KeyRange = tuple[bytes, bytes]
 POINT, OPEN = b"", b"\x00"
 
 keys = st.text("ab", min_size=1, max_size=2).map(str.encode) | st.just(b"a\x00")
-places = st.tuples(keys, keys | st.sampled_from([POINT, OPEN]))
-proper = places.filter(lambda place: place[1] in (POINT, OPEN) or place[0] < place[1])
+key_ranges = st.tuples(keys, keys | st.sampled_from([POINT, OPEN]))
+valid_ranges = key_ranges.filter(
+    lambda key_range: key_range[1] in (POINT, OPEN) or key_range[0] < key_range[1]
+)
 
 
 @pytest.mark.parametrize(
-    ("grants", "asked", "allowed"),
+    ("grants", "requested", "allowed"),
     [
         ([(b"a", b"c"), (b"c", b"e")], (b"a", b"e"), True),  # case 6
         ([(b"a", b"c"), (b"d", b"e")], (b"a", b"e"), False),
@@ -44,12 +46,14 @@ proper = places.filter(lambda place: place[1] in (POINT, OPEN) or place[0] < pla
         ([(b"a", b"c")], (b"c", POINT), False),
     ],
 )
-def test_union_covers_adjacent_intervals(grants: list[Place], asked: Place, allowed: bool) -> None:
-    assert Intervals(grants).covers(*asked) is allowed
+def test_union_covers_adjacent_intervals(
+    grants: list[KeyRange], requested: KeyRange, allowed: bool
+) -> None:
+    assert Intervals(grants).covers(*requested) is allowed
 
 
 @pytest.mark.parametrize(
-    ("grants", "asked", "allowed"),
+    ("grants", "requested", "allowed"),
     [
         ([(b"a", b"z")], (b"f", b"c"), True),
         ([(b"c", b"z")], (b"f", b"c"), True),
@@ -61,21 +65,21 @@ def test_union_covers_adjacent_intervals(grants: list[Place], asked: Place, allo
         ([], (b"f", b"c"), False),
     ],
 )
-def test_inverted_ranges_need_their_first_key(
-    grants: list[Place], asked: Place, allowed: bool
+def test_inverted_range_requires_a_permission_for_its_first_key(
+    grants: list[KeyRange], requested: KeyRange, allowed: bool
 ) -> None:
-    assert allows(grants, asked) is allowed
+    assert allows(grants, requested) is allowed
 
 
-def allows(grants: list[Place], asked: Place, version: tuple[int, int] = (3, 7)) -> bool:
+def allows(grants: list[KeyRange], requested: KeyRange, version: tuple[int, int] = (3, 7)) -> bool:
     permissions = UserPermissions(
         False, [permission(0, *grant) for grant in grants], lambda: version
     )
-    return permissions.allows(False, *asked)
+    return permissions.allows(False, *requested)
 
 
 @pytest.mark.parametrize(
-    ("grants", "asked", "since_3_7", "before"),
+    ("grants", "requested", "since_3_7", "before"),
     [
         ([(b"a", b"b"), (b"w", b"x")], (b"w", b"0"), False, False),
         ([(b"w", b"x"), (b"a", b"b")], (b"w", b"0"), True, True),
@@ -84,24 +88,25 @@ def allows(grants: list[Place], asked: Place, version: tuple[int, int] = (3, 7))
         ([(b"d", b"f"), (b"f", b"h"), (b"f", POINT)], (b"g", b"a"), False, True),
     ],
 )
-def test_verdict_on_an_inverted_range_is_that_of_etcds_tree(
-    grants: list[Place], asked: Place, since_3_7: bool, before: bool
+def test_permission_check_of_an_inverted_range_matches_etcd(
+    grants: list[KeyRange], requested: KeyRange, since_3_7: bool, before: bool
 ) -> None:
-    assert (allows(grants, asked), allows(grants, asked, (3, 6))) == (since_3_7, before)
+    assert (allows(grants, requested), allows(grants, requested, (3, 6))) == (since_3_7, before)
 
 
-@given(st.lists(proper, max_size=6), proper)
-def test_range_is_covered_if_every_key_is(grants: list[Place], asked: Place) -> None:
+@given(st.lists(valid_ranges, max_size=6), valid_ranges)
+def test_range_is_covered_if_every_key_is(grants: list[KeyRange], requested: KeyRange) -> None:
     model = AuthModel(users={"u": {"r"}}, roles={"r": [(grant, 0) for grant in grants]})
-    assert Intervals(grants).covers(*asked) is model.may("u", False, *asked)
+    assert Intervals(grants).covers(*requested) is model.may("u", False, *requested)
 
 
-@given(st.lists(places, max_size=6), places)
-def test_range_is_allowed_only_if_all_its_keys_are(grants: list[Place], asked: Place) -> None:
-    """For all sets and requests: an allowed range contains no key without permission."""
+@given(st.lists(key_ranges, max_size=6), key_ranges)
+def test_range_is_allowed_only_if_all_its_keys_are(
+    grants: list[KeyRange], requested: KeyRange
+) -> None:
     model = AuthModel(users={"u": {"r"}}, roles={"r": [(grant, 0) for grant in grants]})
-    if allows(grants, asked):
-        assert model.may("u", False, *asked)
+    if allows(grants, requested):
+        assert model.may("u", False, *requested)
 
 
 @pytest.mark.parametrize(
@@ -118,12 +123,14 @@ def test_range_is_allowed_only_if_all_its_keys_are(grants: list[Place], asked: P
     ],
 )
 def test_invalid_ranges_cannot_be_granted(key: bytes, end: bytes, is_valid: bool) -> None:
-    """§4, "Invalid range at grant"; case 23."""
+    # §4, "Invalid range at grant"; case 23.
     assert is_valid_grant(key, end) is is_valid
 
 
-@given(st.lists(places, max_size=4), st.sets(keys).map(sorted))
-def test_first_missing_key_is_found(grants: list[Place], asked: list[bytes]) -> None:
+@given(st.lists(key_ranges, max_size=4), st.sets(keys).map(sorted))
+def test_first_missing_returns_the_first_key_outside_the_intervals(
+    grants: list[KeyRange], requested: list[bytes]
+) -> None:
     granted = Intervals(grants)
-    missing = (key for key in asked if not granted.covers(key, POINT))
-    assert granted.first_missing(asked) == next(missing, None)
+    missing = (key for key in requested if not granted.covers(key, POINT))
+    assert granted.first_missing(requested) == next(missing, None)

@@ -18,7 +18,7 @@ from kvserver.auth.jwt_tokens import JwtTokens, VerifyOnly
 from kvserver.auth.tokens import NoTokens, SimpleTokens
 from kvserver.errors import FatalError
 from kvserver.platform.durations import parse_duration
-from tests.auth.rig import Now
+from tests.auth.fakes import FakeClock
 
 SECRET = b"0123456789abcdef" * 4
 Make = Callable[[str], Tokens]
@@ -38,7 +38,7 @@ def pems(key: Any) -> tuple[bytes, bytes]:
 
 @pytest.fixture(scope="module")
 def files() -> dict[str, bytes]:
-    made = {
+    private_keys = {
         "rsa": rsa.generate_private_key(65537, 2048),
         "rsa2": rsa.generate_private_key(65537, 2048),
         "ec": ec.generate_private_key(ec.SECP256R1()),
@@ -46,14 +46,14 @@ def files() -> dict[str, bytes]:
         "ed": ed25519.Ed25519PrivateKey.generate(),
     }
     found = {"secret": SECRET}
-    for name, key in made.items():
+    for name, key in private_keys.items():
         found[name], found[name + ".pub"] = pems(key)
     return found
 
 
 @pytest.fixture
-def now() -> Now:
-    return Now()
+def now() -> FakeClock:
+    return FakeClock()
 
 
 @pytest.fixture
@@ -62,13 +62,13 @@ def warnings() -> list[str]:
 
 
 @pytest.fixture
-def make(files: dict[str, bytes], now: Now, warnings: list[str]) -> Make:
+def make(files: dict[str, bytes], now: FakeClock, warnings: list[str]) -> Make:
     def read(path: str) -> bytes:
         if path not in files:
             raise FileNotFoundError(2, "No such file or directory", path)
         return files[path]
 
-    def made(flag: str) -> Tokens:
+    def make_provider(flag: str) -> Tokens:
         return make_tokens(
             flag,
             simple_ttl_seconds=300,
@@ -79,7 +79,7 @@ def make(files: dict[str, bytes], now: Now, warnings: list[str]) -> Make:
             warn=warnings.append,
         )
 
-    return made
+    return make_provider
 
 
 def refused(tokens: Tokens, token: str) -> bool:
@@ -115,17 +115,17 @@ def test_jwt_contains_user_and_revision(make: Make, method: str, key: str) -> No
     assert refused(tokens, f"{head}.{other}.{signature}")
 
 
-def test_tokens_expire(make: Make, now: Now) -> None:
+def test_tokens_expire(make: Make, now: FakeClock) -> None:
     tokens = make("jwt,sign-method=HS256,priv-key=secret,ttl=10s")
     token = tokens.sign("alice", 7)
     assert token is not None
     now.seconds += 9
     assert not refused(tokens, token)
-    now.seconds += 1  # also one whose signature is remembered as good
+    now.seconds += 1  # even if its signature is cached as valid
     assert refused(tokens, token)
 
 
-def test_default_lifetime_of_a_jwt_is_five_minutes(make: Make, now: Now) -> None:
+def test_default_lifetime_of_a_jwt_is_five_minutes(make: Make, now: FakeClock) -> None:
     tokens = make("jwt,sign-method=HS256,priv-key=secret")
     token = tokens.sign("alice", 7)
     assert token is not None
@@ -162,7 +162,7 @@ def test_missing_and_invalid_claims_are_rejected(make: Make, claims: dict[str, A
 
 
 def test_token_with_another_algorithm_is_rejected(make: Make, files: dict[str, bytes]) -> None:
-    """`alg: none`, another strength, and the public key used as a secret."""
+    # `alg: none`, another hash size, and the public key used as an HMAC secret.
     tokens = make("jwt,sign-method=RS256,pub-key=rsa.pub,priv-key=rsa")
     private = serialization.load_pem_private_key(files["rsa"], None)
     assert not refused(tokens, jwt.encode(GOOD, private, "RS256"))  # type: ignore[arg-type]
@@ -177,8 +177,8 @@ def test_token_with_another_algorithm_is_rejected(make: Make, files: dict[str, b
     digest = hmac.new(secret, f"{head}.{body}".encode(), hashlib.sha256).digest()
     forged = f"{head}.{body}." + base64.urlsafe_b64encode(digest).rstrip(b"=").decode()
     assert refused(tokens, forged)
-    for nonsense in ("", "a", "a.b.c", "QwErTyUiOpAsDfGh.42", "\udcff.\udcff.\udcff"):
-        assert refused(tokens, nonsense)
+    for malformed in ("", "a", "a.b.c", "QwErTyUiOpAsDfGh.42", "\udcff.\udcff.\udcff"):
+        assert refused(tokens, malformed)
 
 
 def test_member_with_only_the_public_key_can_verify(make: Make) -> None:
@@ -188,8 +188,10 @@ def test_member_with_only_the_public_key_can_verify(make: Make) -> None:
     assert token is not None and verifier.resolve(token, 7, 0) == Identity("alice", 7)
     with pytest.raises(VerifyOnly, match="verify-only key"):
         verifier.sign("alice", 7)
-    alone = make("jwt,sign-method=RS256,priv-key=rsa")  # the public key is in the private one
-    assert alone.resolve(token, 7, 0) == Identity("alice", 7)
+    private_only = make(
+        "jwt,sign-method=RS256,priv-key=rsa"
+    )  # the public key is in the private one
+    assert private_only.resolve(token, 7, 0) == Identity("alice", 7)
 
 
 def test_jwt_of_a_later_revision_is_refused_until_the_store_has_it(make: Make) -> None:
@@ -201,7 +203,9 @@ def test_jwt_of_a_later_revision_is_refused_until_the_store_has_it(make: Make) -
     assert tokens.resolve(token, 7, 0) == Identity("alice", 7)
 
 
-def test_remembered_signatures_are_bounded(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_of_verified_jwt_signatures_is_bounded(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvserver.auth.jwt_tokens.JWT_CHECKED_MAX", 3)
     tokens = make("jwt,sign-method=HS256,priv-key=secret")
     assert isinstance(tokens, JwtTokens)

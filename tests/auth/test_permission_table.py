@@ -16,7 +16,7 @@ from kvserver.errors import FatalError
 from kvserver.proto import auth_pb2, election_pb2, rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.transport import Method
-from tests.auth.rig import Rig
+from tests.auth.fakes import AuthSetup
 from tests.support.auth_session import METHODS, SHORT, AuthSession, Caller
 from tests.support.servers import ServerProcess
 
@@ -30,8 +30,8 @@ LEASE_OF_MINE, LEASE_OF_FOREIGN = 7001, 7002
 
 @dataclass(frozen=True)
 class Row:
-    """The expected outcomes for an anonymous client and for user u. Root may do everything: its
-    errors don't come from access control."""
+    """The expected outcomes of a request for an anonymous client and for user u. Root never gets an
+    access control error."""
 
     anonymous: str
     user: str
@@ -138,20 +138,19 @@ TABLE: dict[str, list[Row]] = {
 }
 ROWS = [(name, row) for name, rows in TABLE.items() for row in rows]
 SLOW_FOR_ROOT = {"Election/Observe"}
-"""Answers root only when there is something to observe."""
+"""Methods that only respond to root when there is something to observe."""
 
 
-def test_table_contains_every_method() -> None:
+def test_permission_table_contains_every_method() -> None:
     assert set(TABLE) == set(SHORT)
 
 
-def test_every_method_has_one_rule() -> None:
+def test_every_method_has_one_access_rule() -> None:
     assert set(METHODS) <= set(METHOD_ACCESS)
 
 
 def test_a_method_without_a_rule_cannot_be_registered() -> None:
-    """Default deny (verification.md: RPCs without an auth rule)."""
-    access = Access(Rig().checker, None, False, None)  # type: ignore[arg-type]
+    access = Access(AuthSetup().checker, None, False, None)  # type: ignore[arg-type]
     methods = [Method(path, "unary", lambda call, body: b"", 1) for path in METHODS]
     access.require_rules(methods)
     methods.append(Method("/etcdserverpb.KV/Peek", "unary", lambda call, body: b"", 1))
@@ -174,8 +173,8 @@ def callers(session: AuthSession) -> tuple[Caller, Caller, Caller]:
 def test_method_returns_the_expected_result_for_each_identity(
     callers: tuple[Caller, Caller, Caller], member: ServerProcess, name: str, row: Row
 ) -> None:
-    nobody, user, root = callers
-    assert nobody.outcome(name, **row.request) == row.anonymous
+    anonymous, user, root = callers
+    assert anonymous.outcome(name, **row.request) == row.anonymous
     assert user.outcome(name, **row.request) == row.user
     if name not in SLOW_FOR_ROOT:
         assert root.outcome(name, **row.request) not in AUTH_TEXTS
@@ -187,7 +186,7 @@ def test_method_returns_the_expected_result_for_each_identity(
 def test_invalid_token_only_allows_public_methods(
     callers: tuple[Caller, Caller, Caller], session: AuthSession, name: str, row: Row
 ) -> None:
-    stranger = session.with_token("QwErTyUiOpAsDfGh.1")
-    outcome = stranger.outcome(name, **row.request)
+    caller = session.with_token("QwErTyUiOpAsDfGh.1")
+    outcome = caller.outcome(name, **row.request)
     is_public = row.anonymous == OK and name != "KV/Txn"  # an empty one needs no user
     assert outcome == (OK if is_public else "invalid auth token")

@@ -22,7 +22,7 @@ ALL_OF_K = {"key": b"k", "range_end": b"l"}
 class Callers(NamedTuple):
     root: Caller
     user: Caller
-    """May read and write the prefixes a and k."""
+    """A user who may read and write the prefixes a and k."""
     anonymous: Caller
 
 
@@ -70,7 +70,9 @@ def test_unauthorized_callers_get_the_same_errors_as_without_rules(
     callers.root("KV/Put", key=b"pay/old", lease=requests[-1][1]["ID"])
 
     def outcomes() -> list[str]:
-        return [who.outcome(name, **fields) for who in callers[1:] for name, fields in requests]
+        return [
+            caller.outcome(name, **fields) for caller in callers[1:] for name, fields in requests
+        ]
 
     without_rules = outcomes()
     assert set(without_rules) == {"permission denied", "user name is empty", "request is too large"}
@@ -79,7 +81,7 @@ def test_unauthorized_callers_get_the_same_errors_as_without_rules(
     assert callers.root.outcome("KV/Put", **put).startswith("keydeck: rule r: ")
 
 
-def test_unauthorized_requests_use_up_no_rate(callers: Callers) -> None:
+def test_unauthorized_requests_do_not_count_towards_a_rate_limit(callers: Callers) -> None:
     rule = b"{prefix: pay/, max_writes_per_second: 1, max_reads_per_second: 1}"
     callers.root("KV/Put", key=RULE, value=rule)
     for name in ("KV/Put", "KV/Range"):
@@ -88,7 +90,7 @@ def test_unauthorized_requests_use_up_no_rate(callers: Callers) -> None:
         assert callers.root.outcome(name, key=b"pay/x") == "ok"
 
 
-def test_only_root_changes_rules(callers: Callers) -> None:
+def test_only_root_can_change_prefix_rules(callers: Callers) -> None:
     root, user, anonymous = callers
     put = {"key": RULE, "value": b"{prefix: a/}"}
     assert anonymous.outcome("KV/Put", key=RULE, value=b"[") == "user name is empty"

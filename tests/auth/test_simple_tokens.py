@@ -7,18 +7,18 @@ import pytest
 from kvserver import errors
 from kvserver.auth import Identity, NoTokens, TokenAhead
 from kvserver.auth.tokens import SimpleTokens
-from tests.auth.rig import Now
+from tests.auth.fakes import FakeClock
 
 APPLIED = 50
 
 
 @pytest.fixture
-def now() -> Now:
-    return Now()
+def now() -> FakeClock:
+    return FakeClock()
 
 
 @pytest.fixture
-def tokens(now: Now) -> SimpleTokens:
+def tokens(now: FakeClock) -> SimpleTokens:
     return SimpleTokens(5, now)
 
 
@@ -36,7 +36,7 @@ def test_token_contains_its_entrys_index(tokens: SimpleTokens) -> None:
     assert tokens.sign("u", 3) is None
 
 
-def test_case_25_unused_tokens_expire(tokens: SimpleTokens, now: Now) -> None:
+def test_case_25_unused_tokens_expire(tokens: SimpleTokens, now: FakeClock) -> None:
     used, idle = tokens.assign("u", "used", 1), tokens.assign("u", "idle", 2)
     for _ in range(6):
         now.seconds += 2
@@ -46,7 +46,7 @@ def test_case_25_unused_tokens_expire(tokens: SimpleTokens, now: Now) -> None:
     assert not resolves(tokens, used)
 
 
-def test_expired_tokens_are_deleted(tokens: SimpleTokens, now: Now) -> None:
+def test_expired_tokens_are_deleted(tokens: SimpleTokens, now: FakeClock) -> None:
     for number in range(100):
         tokens.assign("u", "x", number)
     kept = "x.50"
@@ -69,7 +69,7 @@ def test_malformed_tokens_are_refused_at_once(tokens: SimpleTokens, token: str) 
 def test_token_of_an_unapplied_entry_can_be_awaited(
     tokens: SimpleTokens,
 ) -> None:
-    """Trap 7; a caller that can't wait gets the error for an invalid token."""
+    """A caller that can't wait gets the error for an invalid token (spec/auth.md §9)."""
     for index, kind in ((APPLIED - 1, errors.InvalidAuthToken), (APPLIED, TokenAhead)):
         with pytest.raises(errors.InvalidAuthToken) as refused:
             tokens.resolve(f"x.{index}", 1, APPLIED)
@@ -78,15 +78,15 @@ def test_token_of_an_unapplied_entry_can_be_awaited(
 
 
 def test_tokens_of_one_user_can_be_invalidated(tokens: SimpleTokens) -> None:
-    mine, other = tokens.assign("u", "x", 1), tokens.assign("v", "y", 2)
+    token_of_u, token_of_v = tokens.assign("u", "x", 1), tokens.assign("v", "y", 2)
     tokens.drop_user("v")
-    assert resolves(tokens, mine) and not resolves(tokens, other)
+    assert resolves(tokens, token_of_u) and not resolves(tokens, token_of_v)
     tokens.clear()
-    assert not resolves(tokens, mine)
+    assert not resolves(tokens, token_of_u)
 
 
 def test_login_fails_without_a_token_provider() -> None:
-    """§7: type empty."""
+    # §7: an empty `--auth-token`.
     tokens = NoTokens()
     with pytest.raises(errors.AuthFailed):
         tokens.assign("u", "x", 1)

@@ -16,12 +16,12 @@ from kvserver.proto import rpc_pb2
 from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.services.kv import KVService
 from kvserver.transport.turns import Turns
-from tests.auth.rig import Rig, call_of, make_access
+from tests.auth.fakes import AuthSetup, call_of, make_access
 from tests.support.manual_loop import ManualLoop
 
 
 class TwoSteps:
-    """A cursor that is not done at once."""
+    """A cursor that needs two steps."""
 
     kv_count = 1
 
@@ -38,8 +38,8 @@ def range_takes_two_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.rpc.services.kv.is_long_range", lambda store, request: True)
 
 
-def begin(rig: Rig) -> Callable[[], bytes]:
-    """A range begun by u; its answer, to be asked for later."""
+def begin(setup: AuthSetup) -> Callable[[], bytes]:
+    """Start a range as user u. Return a function that gets its response."""
     answers: list[Callable[[], bytes]] = []
     sliced_reads: Any = SimpleNamespace(
         run=lambda job, call, reply, is_long: answers.append(reply),
@@ -59,8 +59,8 @@ def begin(rig: Rig) -> Callable[[], bytes]:
     log: Any = None
     times = ReadTimes(SystemClock(), log, RequestTimes(), Counters(), 60.0)
     turns = Turns(ManualLoop().scheduler)
-    service = KVService(member, interceptor, make_access(rig=rig), 128, times, turns)
-    call = call_of(None, token=rig.store.tokens.assign("u", "x", 1))
+    service = KVService(member, interceptor, make_access(setup=setup), 128, times, turns)
+    call = call_of(None, token=setup.store.tokens.assign("u", "x", 1))
     request = rpc_pb2.RangeRequest(key=b"a", range_end=b"b", serializable=True)
     assert service.range_(call, request.SerializeToString()) is None
     (answer,) = answers
@@ -68,19 +68,19 @@ def begin(rig: Rig) -> Callable[[], bytes]:
 
 
 def test_permitted_sliced_read_returns_its_result() -> None:
-    assert begin(Rig())() == b"header secret"
+    assert begin(AuthSetup())() == b"header secret"
 
 
 def test_result_is_dropped_if_permissions_change_during_the_read() -> None:
-    rig = Rig()
-    answer = begin(rig)
-    rig.store.revoke_role("u", "r")
+    setup = AuthSetup()
+    answer = begin(setup)
+    setup.store.revoke_role("u", "r")
     with pytest.raises(errors.AuthOldRevision):
         answer()
 
 
 def test_disabling_auth_during_a_read_allows_it() -> None:
-    rig = Rig()
-    answer = begin(rig)
-    rig.store.disable()
+    setup = AuthSetup()
+    answer = begin(setup)
+    setup.store.disable()
     assert answer() == b"header secret"

@@ -1,4 +1,4 @@
-"""Remaining time in the log (spec/lease.md §9, K10)."""
+"""Checkpoints, which record a lease's remaining time in the log (spec/lease.md §9, K10)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_long_lease_has_a_checkpoint_every_interval(lessor: Lessor) -> None:  # 
     assert lessor.due_checkpoints(601.0, 1000) == [(1, 399)]
 
 
-def test_no_checkpoint_shortly_before_expiry(lessor: Lessor) -> None:  # C1
+def test_lease_gets_no_checkpoint_shortly_before_expiry(lessor: Lessor) -> None:  # C1
     lessor.grant(1, 550, 0.0)
     assert lessor.due_checkpoints(300.0, 10) == [(1, 250)]
     lessor.checkpoint(1, 250, 300.0)
@@ -61,7 +61,7 @@ def test_renewal_waits_for_the_checkpoint_to_be_cleared(lessor: Lessor) -> None:
     assert lessor.time_to_live(1, 400.0) == (1000, 1000)
 
 
-def test_remaining_time_never_grows_over_leader_changes(lessor: Lessor) -> None:
+def test_checkpoints_keep_leader_changes_from_extending_a_lease(lessor: Lessor) -> None:
     lessor.grant(1, 1000, 0.0)
     now, left = 0.0, 1000
     for _ in range(4):

@@ -56,7 +56,9 @@ def test_loss_of_leadership_ends_the_wait_for_an_expired_lease(lessor: Lessor) -
     assert calls == ["demoted", "at once", "unknown"]
 
 
-def test_time_to_live(lessor: Lessor) -> None:  # cases 7, 8, 20, 21, T1, T2
+def test_time_to_live_reports_remaining_and_granted_seconds(
+    lessor: Lessor,
+) -> None:  # cases 7, 8, 20, 21, T1, T2
     lessor.grant(400, 2, 0.0)
     seen = [lessor.time_to_live(400, now)[0] for now in (0.1, 0.4, 0.8, 1.2, 1.6, 2.0, 2.4)]
     assert seen == [1, 1, 1, 0, 0, 0, 0]
@@ -66,7 +68,7 @@ def test_time_to_live(lessor: Lessor) -> None:  # cases 7, 8, 20, 21, T1, T2
     assert lessor.time_to_live(555, 0.0) == lessor.time_to_live(0, 0.0) == (-1, 0)
 
 
-def test_never_early(lessor: Lessor) -> None:  # case 19, E3
+def test_lease_never_expires_before_its_deadline(lessor: Lessor) -> None:  # case 19, E3
     lessor.grant(200, 2, 0.5)
     assert lessor.due(2.4999, 10) == []
     assert lessor.due(2.5, 10) == [200]
@@ -133,7 +135,7 @@ def test_promotion_restarts_all_ttls(lessor: Lessor) -> None:  # cases 24, 28, P
     assert lessor.due(38.0, 10) == [1]
 
 
-def test_renewal_soon_after_a_promotion_is_not_late(lessor: Lessor) -> None:  # E3
+def test_lease_renewed_soon_after_a_promotion_expires_on_time(lessor: Lessor) -> None:  # E3
     lessor.grant(1, 30, 0.0)
     lessor.demote()
     lessor.promote(100.0, 5.0)
@@ -141,7 +143,7 @@ def test_renewal_soon_after_a_promotion_is_not_late(lessor: Lessor) -> None:  # 
     assert lessor.due(131.0, 10) == [1], "not 135, where the promotion had put it"
 
 
-def test_promotion_uses_the_checkpoint(lessor: Lessor) -> None:  # P1, §9
+def test_promotion_restores_the_remaining_ttl_from_the_checkpoint(lessor: Lessor) -> None:  # P1, §9
     lessor.grant(1, 600, 0.0)
     lessor.checkpoint(1, 100, 500.0)
     lessor.demote()
@@ -176,7 +178,7 @@ def test_expiry_of_fewer_than_a_thousand_leases_is_not_spread(lessor: Lessor) ->
     assert len(lessor.due(10.0, 5000)) == 999
 
 
-def test_spreading_leaves_sparse_times_alone() -> None:  # P2
+def test_spreading_does_not_move_sparse_deadlines() -> None:  # P2
     times = [(float(second), second) for second in range(3000)]
     assert spread(times, 750) == times
     assert spread([], 750) == []

@@ -17,14 +17,14 @@ def lessor() -> Lessor:
     return lessor
 
 
-def test_granted_ttl(lessor: Lessor) -> None:  # cases 1, 2, 4, G4
+def test_grant_returns_the_granted_ttl(lessor: Lessor) -> None:  # cases 1, 2, 4, G4
     assert lessor.grant(10, 10, 0.0) == 10
     assert [lessor.grant(i, ttl, 0.0) for i, ttl in ((7, 1), (8, 0), (9, -5))] == [2, 2, 2]
     assert lessor.grant(-3, 30, 0.0) == 30
     assert lessor.time_to_live(-3, 0.5) == (29, 30)
 
 
-def test_a_lease_is_granted_once(lessor: Lessor) -> None:  # case 3, G3
+def test_granting_an_existing_lease_id_fails(lessor: Lessor) -> None:  # case 3, G3
     lessor.grant(7, 10, 0.0)
     with pytest.raises(LeaseExist):
         lessor.grant(7, 10, 0.0)
@@ -104,7 +104,7 @@ def test_key_can_be_attached_to_an_expired_lease_until_its_revocation(lessor: Le
     assert lessor.revoke(100) == [b"a"]
 
 
-def test_restore(lessor: Lessor) -> None:  # P4, M2, case 22
+def test_restore_loads_the_stored_leases(lessor: Lessor) -> None:  # P4, M2, case 22
     lessor.grant(303, 80, 0.0)
     lessor.grant(-9, 2, 0.0)
     lessor.checkpoint(303, 33, 0.0)
@@ -120,7 +120,7 @@ def test_restore(lessor: Lessor) -> None:  # P4, M2, case 22
     assert again.keys(303) == [b"k"]
 
 
-def test_restore_replaces_a_primary_by_a_secondary(lessor: Lessor) -> None:  # P4, P3
+def test_restore_demotes_a_primary_lessor(lessor: Lessor) -> None:  # P4, P3
     lessor.grant(1, 2, 0.0)
     lessor.restore([(b"", lessor.record(1))])
     assert not lessor.is_primary
@@ -129,7 +129,7 @@ def test_restore_replaces_a_primary_by_a_secondary(lessor: Lessor) -> None:  # P
         lessor.time_to_live(1, 0.0)
 
 
-def test_stored_record() -> None:  # spec/storage.md: leasepb.Lease
+def test_lease_is_stored_in_etcds_format() -> None:  # spec/storage.md: leasepb.Lease
     lessor = Lessor(ttl_min=2)
     lessor.grant(5, 60, 0.0)
     assert lessor.record(5) == lease_pb2.Lease(ID=5, TTL=60).SerializeToString()

@@ -1,4 +1,4 @@
-"""Random lease histories against a plain model: nothing dies early, nothing lives on."""
+"""Compares the lessor with a simple model on random histories: no lease expires early or late."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ keys = st.sampled_from([b"a", b"b", b"c"])
 
 
 class LeaseMachine(RuleBasedStateMachine):
-    """One lessor, one clock, a dict of (granted, earliest end, latest end, keys)."""
+    """A lessor with a clock, and a model of each lease: (TTL, earliest end, latest end, keys)."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -118,7 +118,7 @@ class LeaseMachine(RuleBasedStateMachine):
                 assert self.lessor.time_to_live(lease_id, self.now) == (left, self.ttl[lease_id])
 
     def teardown(self) -> None:
-        """In the end everything expires, once there is a primary."""
+        """Check that all leases expire eventually, once there is a primary."""
         self.promote(0.0)
         self.now += 100.0
         assert sorted(self.lessor.due(self.now, 100)) == sorted(self.ttl)

@@ -80,7 +80,9 @@ async def served() -> AsyncIterator[Served]:
         yield served
 
 
-async def test_grant(served: Served) -> None:  # cases 1, 2, 3, 5, G5
+async def test_grant_returns_a_lease_or_rejects_a_duplicate_id_or_too_large_ttl(
+    served: Served,
+) -> None:  # cases 1, 2, 3, 5, G5
     answer = await served.grant(0, 10)
     assert answer.ID > 0 and answer.TTL == 10 and answer.error == ""
     assert answer.header.revision == 1
@@ -111,7 +113,9 @@ async def test_grant_on_a_full_member_is_rejected(served: Served) -> None:  # ca
     assert served.member.proposed == []
 
 
-async def test_revoke(served: Served) -> None:  # cases 14, 15, V3
+async def test_revoke_deletes_the_keys_of_a_lease_and_fails_if_repeated(
+    served: Served,
+) -> None:  # cases 14, 15, V3
     await served.grant(100, 60)
     served.member.commit((b"z", b""), (b"zz", b""), (b"b", b""))
     for key in (b"z", b"zz", b"b"):
@@ -126,7 +130,9 @@ async def test_revoke(served: Served) -> None:  # cases 14, 15, V3
     )
 
 
-async def test_time_to_live(served: Served) -> None:  # cases 7, 8
+async def test_time_to_live_returns_remaining_time_granted_ttl_and_keys(
+    served: Served,
+) -> None:  # cases 7, 8
     await served.grant(100, 60)
     for key in (b"z", b"a", b"m"):
         served.lessor.attach(100, key)
@@ -143,7 +149,7 @@ async def test_time_to_live_waits_for_committed_entries(served: Served) -> None:
     assert await served.time_to_live(9) == (60, 60, set())
 
 
-async def test_leases(served: Served) -> None:  # case 6, L1
+async def test_leases_are_listed_in_order_of_expiry(served: Served) -> None:  # case 6, L1
     assert list((await served.stub.LeaseLeases(rpc_pb2.LeaseLeasesRequest())).leases) == []
     for lease_id, ttl in ((1, 30), (2, 9_000_000_000), (3, 2), (-4, 10)):
         await served.grant(lease_id, ttl)
@@ -153,7 +159,9 @@ async def test_leases(served: Served) -> None:  # case 6, L1
     assert len((await served.stub.LeaseLeases(rpc_pb2.LeaseLeasesRequest())).leases) == 4
 
 
-async def test_keep_alive(served: Served) -> None:  # case 18, K1, K3, K9
+async def test_keep_alive_returns_the_ttl_or_zero_for_an_unknown_lease(
+    served: Served,
+) -> None:  # case 18, K1, K3, K9
     await served.grant(101, 60)
     client = served.keep_alive()
     await client.send(101, 555, 0, 101)
@@ -174,7 +182,7 @@ async def test_keep_alive_moves_the_deadline(served: Served) -> None:  # K2
     client.call.cancel()
 
 
-async def test_many_keep_alives_on_one_stream(served: Served) -> None:  # K1
+async def test_many_keep_alives_on_one_stream_are_all_answered(served: Served) -> None:  # K1
     for lease_id in range(1, 51):
         served.lessor.grant(lease_id, 60, served.member.clock.now)
     client = served.keep_alive()
@@ -184,7 +192,9 @@ async def test_many_keep_alives_on_one_stream(served: Served) -> None:  # K1
     client.call.cancel()
 
 
-async def test_expired_lease_answers_after_the_revoke(served: Served) -> None:  # cases 20, 34, K4
+async def test_keep_alive_of_an_expired_lease_is_answered_after_the_revocation(
+    served: Served,
+) -> None:  # cases 20, 34, K4
     await served.grant(5, 10)
     client = served.keep_alive()
     served.member.clock.now += 10.01
@@ -195,7 +205,9 @@ async def test_expired_lease_answers_after_the_revoke(served: Served) -> None:  
     client.call.cancel()
 
 
-async def test_leadership_lost_while_waiting_for_the_revoke(served: Served) -> None:  # K4
+async def test_keep_alive_waiting_for_a_revocation_is_retried_after_a_leader_change(
+    served: Served,
+) -> None:  # K4
     await served.grant(5, 10)
     client = served.keep_alive()
     served.member.clock.now += 10.01
@@ -207,7 +219,9 @@ async def test_leadership_lost_while_waiting_for_the_revoke(served: Served) -> N
     client.call.cancel()
 
 
-async def test_unknown_lease_in_an_entry_not_applied_yet(served: Served) -> None:  # K7
+async def test_keep_alive_of_an_unknown_lease_waits_for_unapplied_entries(
+    served: Served,
+) -> None:  # K7
     served.member.node.committed += 1
     served.member.late.append(lambda: served.lessor.grant(9, 60, served.member.clock.now))
     client = served.keep_alive()
@@ -217,7 +231,7 @@ async def test_unknown_lease_in_an_entry_not_applied_yet(served: Served) -> None
 
 
 async def test_paused_leader_confirms_its_leadership_before_renewing(served: Served) -> None:  # K7
-    """Its successor may have ended the lease meanwhile."""
+    """A new leader may have revoked the lease during the pause."""
     member = served.member
     await served.grant(5, 60)
     member.has_stalled = True
@@ -228,7 +242,7 @@ async def test_paused_leader_confirms_its_leadership_before_renewing(served: Ser
     assert not member.has_stalled
 
 
-async def test_checkpointed_lease_is_cleared_first(served: Served) -> None:  # K10
+async def test_keep_alive_clears_the_checkpoint_before_it_renews(served: Served) -> None:  # K10
     await served.grant(9, 1000)
     served.lessor.checkpoint(9, 700, served.member.clock.now)
     client = served.keep_alive()
@@ -240,20 +254,20 @@ async def test_checkpointed_lease_is_cleared_first(served: Served) -> None:  # K
     client.call.cancel()
 
 
-async def test_request_waits_for_a_primary(served: Served) -> None:  # K6, T1
+async def test_lease_request_waits_for_a_primary_lessor(served: Served) -> None:  # K6, T1
     await served.grant(5, 10)
     served.lessor.demote()
     client = served.keep_alive()
     await client.send(5)
-    asking = asyncio.ensure_future(served.time_to_live(5))
+    pending = asyncio.ensure_future(served.time_to_live(5))
     await until(lambda: served.lessor.waiting_count == 1)
     served.lessor.promote(served.member.clock.now, 1.0)
     assert await client.read() == (5, 10)
-    assert (await asking)[1] == 10
+    assert (await pending)[1] == 10
     client.call.cancel()
 
 
-async def test_no_leader_in_time(served: Served) -> None:  # case 25, K6, T3
+async def test_lease_requests_time_out_without_a_leader(served: Served) -> None:  # case 25, K6, T3
     served.lessor.demote()
     served.member.request_timeout_seconds = 0.0
     client = served.keep_alive()
@@ -262,7 +276,9 @@ async def test_no_leader_in_time(served: Served) -> None:  # case 25, K6, T3
     assert await status(served.time_to_live(5)) == NO_LEADER
 
 
-async def test_hasleader(served: Served) -> None:  # case 26, K8
+async def test_keep_alive_stream_with_hasleader_fails_without_a_leader(
+    served: Served,
+) -> None:  # case 26, K8
     open_before = served.keep_alive(hasleader="true")
     await open_before.send(1)
     await open_before.read()
@@ -275,7 +291,7 @@ async def test_hasleader(served: Served) -> None:  # case 26, K8
 
 
 class FakeLeader:
-    """Another member that leads; it has lease 100 and is slow about 13."""
+    """A fake remote leader that has lease 100 and times out for lease 13."""
 
     async def renew(self, lease_id: int) -> int:
         if lease_id == 13:
@@ -289,7 +305,7 @@ class FakeLeader:
         return rpc_pb2.LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=59)
 
 
-async def test_forwarding() -> None:  # cases 23, 27, K6, T1
+async def test_follower_forwards_lease_requests_to_the_leader() -> None:  # cases 23, 27, K6, T1
     served = Served(leader=FakeLeader())
     served.lessor.demote()
     async with serving(served.service.methods(2_000_000)) as served.channel:
@@ -304,12 +320,14 @@ async def test_forwarding() -> None:  # cases 23, 27, K6, T1
         )
 
 
-async def test_permissions() -> None:  # G1, K11, L2, T4, V4
-    asked: list[tuple[str, list[bytes]]] = []
+async def test_lease_requests_check_permissions_for_the_attached_keys() -> (
+    None
+):  # G1, K11, L2, T4, V4
+    checks: list[tuple[str, list[bytes]]] = []
 
     def authorize(call: object, access: str, keys: Iterable[bytes]) -> None:
-        asked.append((access, list(keys)))
-        if b"secret" in asked[-1][1]:
+        checks.append((access, list(keys)))
+        if b"secret" in checks[-1][1]:
             raise errors.PermissionDenied
 
     served = Served(authorize=authorize)
@@ -323,7 +341,7 @@ async def test_permissions() -> None:  # G1, K11, L2, T4, V4
         client = served.keep_alive()
         await client.send(50)
         assert await status(client.call.read()) == denied
-    assert asked == [
+    assert checks == [
         ("write", []),
         ("read", [b"secret"]),
         ("read", [b"secret"]),

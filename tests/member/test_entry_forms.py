@@ -19,7 +19,7 @@ VERSION = membership_pb2.ClusterVersionSetRequest(ver="3.4.0")
 
 
 def forms_of(cluster_version: str | None, other: str | None) -> EntryForms:
-    """A cluster of this member and a learner, which reports the version `other`."""
+    """Return `EntryForms` for a cluster of this member and a learner that runs version `other`."""
     membership = Membership(MemoryBackend(), learners_max=2)
     membership.apply_change(ADD_VOTER, Member(1))
     membership.apply_change(ADD_LEARNER, Member(2, is_learner=True))
@@ -42,7 +42,7 @@ def forms_of(cluster_version: str | None, other: str | None) -> EntryForms:
         ("3.7.0", "3.4.23", False),
     ],
 )
-def test_attributes_and_version_are_legacy_requests_if_a_member_may_be_of_34(
+def test_attributes_and_version_are_legacy_requests_if_a_member_may_run_etcd_3_4(
     cluster_version: str | None, other: str | None, is_legacy: bool
 ) -> None:
     forms = forms_of(cluster_version, other)
@@ -58,14 +58,16 @@ def test_attributes_are_not_proposed_before_the_member_has_caught_up() -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.DOWNGRADE_INFO_SET, Kind.AUTH_STATUS])
-def test_operations_of_35_are_rejected_in_a_cluster_of_34(kind: Kind) -> None:
+def test_operations_new_in_etcd_3_5_are_rejected_in_a_3_4_cluster(kind: Kind) -> None:
     assert forms_of("3.5.0", None).fit(kind, None) == (kind, None)
     with pytest.raises(errors.NotCapable):
         forms_of("3.4.0", "3.7.1").fit(kind, None)
 
 
 @pytest.mark.parametrize(("cluster_version", "proposed"), [("3.4.0", "secret"), ("3.5.0", "")])
-def test_password_is_only_proposed_for_34(cluster_version: str, proposed: str) -> None:
+def test_plain_password_is_only_proposed_in_an_etcd_3_4_cluster(
+    cluster_version: str, proposed: str
+) -> None:
     forms = forms_of(cluster_version, "3.7.1")
     for kind, message in (
         (Kind.AUTH_USER_ADD, rpc_pb2.AuthUserAddRequest),
@@ -75,19 +77,19 @@ def test_password_is_only_proposed_for_34(cluster_version: str, proposed: str) -
         assert (request.password, request.hashedPassword) == (proposed, "hash")
 
 
-def test_removing_a_password_is_rejected_where_34_would_set_an_empty_one() -> None:
+def test_change_to_an_empty_password_is_rejected_in_an_etcd_3_4_cluster() -> None:
     request = rpc_pb2.AuthUserChangePasswordRequest(name="u")
     with pytest.raises(errors.NotCapable):
         forms_of("3.4.0", "3.4.23").fit(Kind.AUTH_USER_CHANGE_PASSWORD, request)
 
 
-def test_second_learner_needs_36() -> None:
+def test_second_learner_requires_cluster_version_3_6() -> None:
     forms_of("3.6.0", None).check_conf_change(ConfChangeType.ADD_LEARNER_NODE)
     with pytest.raises(errors.TooManyLearners):
         forms_of("3.5.0", None).check_conf_change(ConfChangeType.ADD_LEARNER_NODE)
 
 
-def test_cluster_cannot_be_downgraded_to_34() -> None:
+def test_cluster_cannot_be_downgraded_to_version_3_4() -> None:
     assert (previous_minor("3.6.0"), previous_minor("3.5.0")) == ("3.5.0", "")
 
 

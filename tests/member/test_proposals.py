@@ -1,4 +1,4 @@
-"""Proposals until their outcome is known (spec/kv.md E4 to E6)."""
+"""The life cycle of proposals (spec/kv.md E4 to E6)."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2
 from kvserver.raft import Message, MessageType
-from tests.member.rig import Parts, Recorder
+from tests.member.fakes import Parts, Recorder
 from tests.support.memory_backend import MemoryBackend
 
 LEADER = 2
 UNKNOWN = errors.TimeoutDueToLeaderFail.message
 
 
-class Rig(Parts):
+class Proposer(Parts):
     def __init__(self, voters: tuple[int, ...] = (1,)) -> None:
         super().__init__(voters)
         forms = EntryForms(Membership(MemoryBackend()))
@@ -38,18 +38,18 @@ class Rig(Parts):
 
 
 @pytest.fixture
-async def leader() -> Rig:
-    return Rig()
+async def leader() -> Proposer:
+    return Proposer()
 
 
 @pytest.fixture
-async def follower() -> Rig:
-    rig = Rig((1, LEADER))
+async def follower() -> Proposer:
+    rig = Proposer((1, LEADER))
     rig.follow(rig.node.term + 1)
     return rig
 
 
-async def test_appended_proposal_is_found_by_its_entry(leader: Rig) -> None:
+async def test_appended_proposal_is_found_by_its_entry(leader: Proposer) -> None:
     first, second = leader.propose(), leader.propose()
     leader.proposals.give_to_raft(may_append=True)
     entry = leader.node.storage.entries[-1]
@@ -59,7 +59,7 @@ async def test_appended_proposal_is_found_by_its_entry(leader: Rig) -> None:
     assert len(leader.proposals) == 1
 
 
-async def test_proposal_during_an_append_waits_for_the_next_batch(leader: Rig) -> None:
+async def test_proposal_during_an_append_waits_for_the_next_batch(leader: Proposer) -> None:
     leader.propose()
     before = leader.node.last_index
     leader.proposals.give_to_raft(may_append=False)
@@ -67,7 +67,7 @@ async def test_proposal_during_an_append_waits_for_the_next_batch(leader: Rig) -
 
 
 async def test_proposal_replaced_by_another_leaders_entry_has_an_unknown_outcome(
-    leader: Rig,
+    leader: Proposer,
 ) -> None:
     waiter = leader.propose()
     leader.proposals.give_to_raft(may_append=True)
@@ -75,26 +75,26 @@ async def test_proposal_replaced_by_another_leaders_entry_has_an_unknown_outcome
     assert waiter.outcomes == [UNKNOWN]
 
 
-async def test_entry_with_other_data_than_proposed_is_fatal(leader: Rig) -> None:
+async def test_entry_with_other_data_than_proposed_is_fatal(leader: Proposer) -> None:
     leader.propose()
     leader.proposals.give_to_raft(may_append=True)
     with pytest.raises(errors.FatalError):
         leader.proposals.take(leader.node.last_index, leader.node.term, b"other")
 
 
-async def test_proposals_older_than_the_timeout_fail(leader: Rig) -> None:
-    old, young = leader.propose(1.0), leader.propose(9.0)
+async def test_proposals_older_than_the_timeout_fail(leader: Proposer) -> None:
+    old, recent = leader.propose(1.0), leader.propose(9.0)
     leader.proposals.give_to_raft(may_append=True)
     leader.expire(before=5.0)
     assert old.outcomes == [errors.Timeout.message]
-    assert young.outcomes == [] and len(leader.proposals) == 1
+    assert recent.outcomes == [] and len(leader.proposals) == 1
     assert leader.counters.proposals_failed == 1
     assert sum(leader.runtime.request_times.request("Put", False).counts) == 1
     leader.proposals.stop()
-    assert young.outcomes == [errors.Stopped.message]
+    assert recent.outcomes == [errors.Stopped.message]
 
 
-async def test_forwarded_proposal_is_found_by_the_entrys_data(follower: Rig) -> None:
+async def test_forwarded_proposal_is_found_by_the_entrys_data(follower: Proposer) -> None:
     waiter = follower.propose()
     follower.proposals.give_to_raft(may_append=True)
     (data,) = follower.proposals.forwarded
@@ -104,8 +104,11 @@ async def test_forwarded_proposal_is_found_by_the_entrys_data(follower: Rig) -> 
     assert follower.proposals.take(8, 3, data) is None
 
 
-async def test_proposal_forwarded_to_a_former_leader_has_an_unknown_outcome(follower: Rig) -> None:
-    """After a while: a leader that transfers its leadership passes new proposals on."""
+async def test_proposal_forwarded_to_a_former_leader_has_an_unknown_outcome(
+    follower: Proposer,
+) -> None:
+    """The proposal only fails after a delay, because a leader that transfers its leadership
+    forwards new proposals."""
     old = follower.propose()
     follower.proposals.give_to_raft(may_append=True)
     follower.follow(follower.node.term + 1)

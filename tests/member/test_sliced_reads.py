@@ -1,4 +1,4 @@
-"""Work in slices: however many jobs there are, the loop is free after one slice's time."""
+"""Sliced reads block the loop for at most one slice, however many there are."""
 
 from __future__ import annotations
 
@@ -88,8 +88,8 @@ def test_short_reads_do_not_keep_long_ones_waiting() -> None:
     assert not reads.is_full
 
 
-def test_reads_that_wait_for_the_disk_count_as_under_way() -> None:
-    """All of them may, while others wait for their end."""
+def test_reads_waiting_for_the_disk_count_towards_the_limit_of_long_reads() -> None:
+    # All running reads may be waiting for the disk while further reads wait for them.
     loop = ManualLoop()
     answered: list[str] = []
     arrived: list[Callable[[], None]] = []

@@ -30,7 +30,7 @@ class Work:
         return Job(queue, step)
 
     def iterations(self, count: int) -> list[str]:
-        """The names of the steps of each iteration."""
+        """Run `count` loop iterations and return the names of the steps that ran in each."""
         found = []
         for _ in range(count):
             first = len(self.steps)
@@ -76,7 +76,7 @@ def test_delayed_job_runs_only_after_its_delay(work: Work) -> None:
     assert (work.steps, work.loop.now) == (["a"], 1.0)
 
 
-def test_stop_ends_jobs_but_not_other_steps(work: Work) -> None:
+def test_scheduler_stop_ends_jobs_but_still_runs_other_steps(work: Work) -> None:
     work.job(work.scheduler.requests, "a").wake()
     work.scheduler.requests.add(lambda: work.steps.append("b"))
     work.scheduler.stop()
@@ -91,7 +91,7 @@ def test_wal_thread_and_priority_work_run_before_every_turn(work: Work) -> None:
     assert work.iterations(3) == ["WPa", "WPa", ""]
 
 
-def test_work_on_arrival_has_a_new_budget_in_every_iteration() -> None:
+def test_work_done_outside_a_turn_gets_a_new_budget_in_every_iteration() -> None:
     loop = ManualLoop(yield_gil=lambda: pytest.fail("no step waits, so the loop must not pause"))
     queue = loop.scheduler.requests
     assert not queue.check_clock()
@@ -133,12 +133,12 @@ OWN_SCHEDULING = re.compile(
         "def _step(self):\n    self._loop.call_soon(self._step)",
     ],
 )
-def test_check_for_own_scheduling_finds_each_form(code: str) -> None:
+def test_check_for_scheduling_outside_the_scheduler_detects_each_pattern(code: str) -> None:
     assert OWN_SCHEDULING.search(code)
 
 
 def test_only_the_scheduler_schedules_sliced_work() -> None:
-    """Use `Job` or `WorkQueue.next_turn` instead."""
+    # If this fails, use `Job` or `WorkQueue.next_turn` in the reported code.
     package = Path(kvserver.__file__).parent
     found = [
         f"{path.relative_to(package)}: {match[0]}"

@@ -36,14 +36,16 @@ from kvserver.wire.response_header import ResponseHeaderEncoder
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
 LONG_DELETES_MAX = 64  # not Final: the simulator changes it
-"""Entries wait while so many are unfinished: each slows the look-up of keys, and takes a place in
-the output of its watchers."""
+"""Entries wait while this many long deletions are unfinished: each one slows key lookups and
+reserves a place in the output of its watchers."""
 DELETION_PAUSE_SECONDS = 0.001  # not Final: the simulator changes it
-"""Between two steps, so that a write, which takes several iterations, doesn't wait for several."""
+"""Pause between two steps of a long deletion, so that a write, which takes several loop iterations,
+doesn't wait for several steps."""
 
 
 class Boundary(Enum):
-    """An entry that ends a slice early, because the member has to act before the next one."""
+    """A kind of entry that ends a slice early, because the member must act before the next
+    entry."""
 
     CONF_CHANGE = auto()
     TERM_START = auto()
@@ -51,7 +53,7 @@ class Boundary(Enum):
 
 
 class ApplyLoop:
-    """The committed entries that are not applied yet. Owner: the event loop."""
+    """Queues committed entries and applies them. Owner: the event loop."""
 
     def __init__(
         self,
@@ -66,7 +68,7 @@ class ApplyLoop:
         quota: QuotaAlarm,
     ) -> None:
         self.queue: deque[Entry] = deque()
-        """The next `run` begins with the first of them."""
+        """The committed entries that are not applied yet, oldest first."""
         self.applied_index = storage.applied_index
         self.applied_term = 0
         self.delay = FailpointDelay(BEFORE_NORMAL, runtime)
@@ -85,13 +87,13 @@ class ApplyLoop:
         self._deleting = Job(runtime.scheduler.maintenance, self._step_deletions)
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """Add entries that are committed now."""
+        """Queue newly committed entries."""
         self.queue.extend(entries)
         if len(self.queue) > UNAPPLIED_ENTRIES_MAX:
             self._proposals.refusal = errors.RequestTooManyRequests
 
     def installed(self, index: int, term: int) -> None:
-        """The state machines have been replaced by those of a snapshot."""
+        """Continue after the index and term of a snapshot that has replaced the state machines."""
         self.applied_index, self.applied_term = index, term
         self._node.applied(index)
         self._applier.refresh_quota()
@@ -99,8 +101,8 @@ class ApplyLoop:
     # -- slices
 
     def run(self, *, may_wait: bool = True) -> Boundary | None:
-        """Apply entries for at most one slice. Unless the caller `may_wait`, an armed failpoint
-        blocks the event loop instead of delaying an entry."""
+        """Apply entries for at most one slice. If `may_wait` is false, an armed failpoint blocks
+        the event loop instead of delaying an entry."""
         queue, times = self.queue, self._times
         boundary: Boundary | None = None
         now = times.begin()
@@ -208,7 +210,7 @@ class ApplyLoop:
             times.note(kind, request, proposal, failure)
 
     def _notify(self, deletion: LongDelete | None) -> bool:
-        """Pass the command's revision to the watchers. False if it has changed no key."""
+        """Pass the command's revision to the watchers. Return False if it changed no key."""
         events = self._store.take_events()
         if events:
             self._hub.notify(events[0].main, events)

@@ -12,18 +12,18 @@ from kvserver.member.proposals import Proposal
 from kvserver.member.runtime import Runtime
 
 BATCH_SIZE: Final = 8
-"""Short commands that are measured together, because one takes less time than reading the clock a
-few times and updating the histograms."""
+"""Number of short commands that are timed together, because one takes less time than reading the
+clock a few times and updating the histograms."""
 
 
 class ApplyTimes:
-    """Measures from one reading of the clock to the next. Owner: the event loop."""
+    """Measures how long commands take to apply. Owner: the event loop."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.clock_read_at = 0.0
         self.batch: list[tuple[Any, Proposal | None]] = []
-        """Short commands applied since then, all of `batch_kind`: their requests, and their
-        proposals if they are this member's."""
+        """The short commands applied since the clock was last read, all of `batch_kind`: each
+        request, with its proposal if this member proposed it."""
         self.batch_kind = Kind.PUT
         self._monotonic = runtime.clock.monotonic
         self._counters = runtime.counters
@@ -32,12 +32,12 @@ class ApplyTimes:
         self._log = runtime.log
 
     def begin(self) -> float:
-        """Returns the current time, from which the next entry is measured."""
+        """Start timing the next entry and return the current time."""
         self.clock_read_at = now = self._monotonic()
         return now
 
     def note_batch(self) -> None:
-        """Record all of `batch`, as if each had taken the same time."""
+        """Record the commands in `batch`, dividing the elapsed time equally among them."""
         now = self._monotonic()
         took_seconds = now - self.clock_read_at
         self.clock_read_at = now
@@ -71,7 +71,7 @@ class ApplyTimes:
             self._log.warn(
                 "failed to apply request",
                 took=took_seconds,
-                request=_shown(kind, request),
+                request=_log_text(kind, request),
                 response="",
                 error=error.message if error else "",
             )
@@ -83,10 +83,10 @@ class ApplyTimes:
             took=took_seconds,
             expected_duration=self._warning_seconds,
             prefix="",
-            request=_shown(kind, request),
+            request=_log_text(kind, request),
         )
 
 
-def _shown(kind: Kind, request: Any) -> str:
-    """A request for the log, without values and secrets."""
+def _log_text(kind: Kind, request: Any) -> str:
+    """Format a request for the log, without values and secrets."""
     return f"{kind.name.lower()}:<{redacted(request)}>"

@@ -21,7 +21,7 @@ class AppliedConfChange(NamedTuple):
     request_id: int
     conf_state: ConfState
     refusal: errors.RequestError | None
-    """Why the change was invalid by the time it was applied."""
+    """The error, if the change was invalid when it was applied."""
 
 
 def apply_conf_change(entry: Entry, node: RawNode, membership: Membership) -> AppliedConfChange:
@@ -54,7 +54,8 @@ def is_readable_conf_change(entry: Entry) -> bool:
 
 
 def change_membership(change: ConfChange, index: int, membership: Membership) -> None:
-    """Raises `RequestError` for an invalid change, which has no effect."""
+    """Apply a conf change to the membership. Raises `RequestError` and changes nothing if it is
+    invalid."""
     kind = int(change.type)
     if kind == REMOVE:
         member, is_promote = Member(change.node_id), False

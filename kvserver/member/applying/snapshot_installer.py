@@ -15,11 +15,11 @@ from kvserver.raft import Snapshot
 from kvserver.storage.mvcc.index import Index
 
 DISCARDED_KEYS = 2000
-"""Keys of the old index that are freed in one step of about a millisecond."""
+"""Number of keys of the old index that are freed in one step of about a millisecond."""
 
 
 class SnapshotInstaller:
-    """Owner: the event loop."""
+    """Installs snapshots received from the leader. Owner: the event loop."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class SnapshotInstaller:
         self._compactions = compactions
 
     def install(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
-        """Replace everything by the snapshot and its database, then call `done`."""
+        """Replace the database and the state machines with the snapshot's, then call `done`."""
         self._storage.install(snapshot, lambda: self._restore(snapshot, done))
 
     def _restore(self, snapshot: Snapshot, done: Callable[[], None]) -> None:

@@ -1,7 +1,7 @@
 """Delays commit-only appends under load, so that the commit index is sent with the next entries.
 
 A leader normally sends every commit at once in an append without entries, and each follower
-responds to it. With one write after the other that is half of all messages and of their cost on
+responds to it. With sequential writes, that is half of all messages and of their cost on
 both sides, although the append of the next put contains the same index a fraction of a millisecond
 later. So if a commit follows the previous one within 2 ms, its append is delayed by up to 2 ms,
 unless a client waits for it: a member that has forwarded a write or a read needs the commit to
@@ -23,7 +23,8 @@ from kvserver.member.runtime import Wakeup
 from kvserver.raft import Message, RawNode
 
 _HELD_SECONDS: Final = COMMIT_DELAY_SECONDS * 0.9
-"""Less than the delay, because a timer may run a little early."""
+"""Age at which a delayed commit is sent. Slightly below the delay, because a timer may fire
+early."""
 
 
 class CommitBroadcaster:
@@ -36,10 +37,11 @@ class CommitBroadcaster:
         self._committed = node.committed
         self._committed_at = 0.0
         self._held: deque[tuple[int, float]] = deque()
-        """Commit indexes that a follower may not know, and since when."""
+        """Commit indexes that a follower may not have received, each with the time of the
+        commit."""
         self._eager_until: dict[int, float] = {}
         self._early_commit_members: set[int] = set()
-        """Those of them that accept early commit hints (raft/commits.py)."""
+        """The members with waiting clients that accept early commit hints (raft/commits.py)."""
         self._timer: asyncio.TimerHandle | None = None
 
     def check_commit(self) -> None:
@@ -58,28 +60,26 @@ class CommitBroadcaster:
         if is_quiet or node.has_pending_conf_change:
             node.broadcast_commit()
             return
-        for member in self._expecting(now):
+        for member in self._waiting_members(now):
             node.send_commit(member)
         self._held.append((committed, now))
         if self._timer is None:
             self._timer = self._loop.call_later(COMMIT_DELAY_SECONDS, self._send_delayed)
 
     def early_commit_hints(self) -> Sequence[Message]:
-        """Messages that let members with waiting clients derive the commit index from their own
-        disks, because this leader's disk has more of the log (raft/commits.py)."""
+        """Return hints that this leader has persisted more of the log. With them, members with
+        waiting clients derive the commit index from their own disks (raft/commits.py)."""
         if not self._early_commit_members:
             return ()
-        expecting = self._expecting(self._loop.time())
+        waiting = self._waiting_members(self._loop.time())
         early_commit_hint = self._node.early_commit_hint
         found = [
-            early_commit_hint(member)
-            for member in expecting
-            if member in self._early_commit_members
+            early_commit_hint(member) for member in waiting if member in self._early_commit_members
         ]
         return [message for message in found if message is not None]
 
-    def _expecting(self, now: float) -> list[int]:
-        """Members whose clients wait for a commit."""
+    def _waiting_members(self, now: float) -> list[int]:
+        """Return the members whose clients wait for a commit."""
         expecting = self._eager_until
         if not expecting:
             return []
@@ -89,7 +89,7 @@ class CommitBroadcaster:
         return list(expecting)
 
     def expect(self, member: int, *, supports_early_commit: bool = False) -> None:
-        """The member has clients that wait for a commit."""
+        """Record that clients of `member` wait for a commit."""
         self._eager_until[member] = self._loop.time() + COMMIT_EAGER_SECONDS
         if supports_early_commit:
             self._early_commit_members.add(member)
@@ -97,7 +97,7 @@ class CommitBroadcaster:
             self._node.send_commit(member)
 
     def _send_delayed(self) -> None:
-        """Send the commits that no entries have taken along meanwhile."""
+        """Send the delayed commit indexes that haven't been sent with entries in the meantime."""
         self._timer = None
         node, held, now = self._node, self._held, self._loop.time()
         if not node.is_leader:

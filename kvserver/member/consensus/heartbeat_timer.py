@@ -21,8 +21,8 @@ class HeartbeatTimer:
         self._sent_at = 0.0
 
     def tick(self, now: float) -> None:
-        """Called before each tick. As in etcd, twice the interval is late, and the counter grows by
-        one for every follower."""
+        """Check, before each tick, whether the heartbeat is late. As in etcd, it is late after
+        twice the interval, and is counted once per follower."""
         node = self._node
         if not node.is_leader:
             self._term = 0

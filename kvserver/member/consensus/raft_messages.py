@@ -1,5 +1,5 @@
-"""Raft messages of one member: received ones wait for the next iteration of the loop, sent ones for
-the disk.
+"""Queues for raft messages. Received messages wait for the next iteration of the loop, and outgoing
+ones wait for the disk.
 
 Messages that confirm something wait until it is on disk, in the order raft gave them; a received
 snapshot is installed in the same order.
@@ -26,16 +26,16 @@ from kvserver.raft.types import SUPPORTS_EARLY_COMMIT
 from kvserver.rafthttp.identity import Identity
 
 TEMPORARY: Final = (DropReason.NO_LEADER, DropReason.CANDIDATE, DropReason.TRANSFER)
-"""Temporary reasons for not accepting a proposal."""
+"""Reasons for dropping a proposal that are only temporary."""
 
 
 class Network(Protocol):
-    """The other members, as the event loop of this one uses them (rafthttp/network.py)."""
+    """The event loop's interface to the other members (rafthttp/network.py)."""
 
     identity: Identity
 
     def reconcile(self) -> None:
-        """Connect to the members that the membership names now, and to no others."""
+        """Connect to the current members and disconnect from all others."""
 
     def send(self, messages: Sequence[Message]) -> None: ...
 
@@ -43,11 +43,11 @@ class Network(Protocol):
 
 
 class RaftInbox:
-    """Receives everything that the network reports. Owner: the event loop."""
+    """Collects messages and delivery reports from the network. Owner: the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode) -> None:
         self.received: list[Message] = []
-        """For the next iteration of the loop."""
+        """Messages that wait for the next iteration of the loop."""
         self.removed: asyncio.Future[None] = runtime.loop.create_future()
         """Done when this member has been removed from the cluster."""
         self.is_stopped = False
@@ -56,7 +56,8 @@ class RaftInbox:
         self._log = runtime.log
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Messages of other members. Those beyond the limit are dropped: raft repeats them."""
+        """Queue messages from other members. Those beyond the limit are dropped; raft sends them
+        again."""
         if self.is_stopped or len(self.received) >= PEER_STREAM_MESSAGES_MAX:
             return
         if failpoints.is_armed("raftDropHeartbeat") and _drops(messages):
@@ -65,33 +66,34 @@ class RaftInbox:
         self._wakeup.request()
 
     def report_unreachable(self, member: int) -> None:
-        """A message to the member was dropped."""
+        """Report to raft that a message to `member` was dropped."""
         if not self.is_stopped:
             self._node.report_unreachable(member)
             self._wakeup.request()
 
     def report_snapshot(self, member: int, is_success: bool) -> None:
-        """Sending a snapshot to the member has ended."""
+        """Report to raft whether a snapshot was delivered to `member`."""
         if not self.is_stopped:
             self._node.report_snapshot(member, is_success)
             self._wakeup.request()
 
     def report_removed(self) -> None:
-        """This member has been removed: it stops and never comes back (spec/cluster.md §3.2)."""
+        """Signal that this member has been removed, so it stops permanently (spec/cluster.md
+        §3.2)."""
         if not self.removed.done():
             self._log.error("the member has been permanently removed from the cluster")
             self.removed.set_result(None)
 
 
 def _drops(messages: Sequence[Message]) -> bool:
-    """Whether the armed failpoint drops these. Like etcd's, it drops all messages from streams, not
-    only heartbeats."""
+    """Whether an armed failpoint drops these messages. As in etcd, it drops all messages from
+    streams, not only heartbeats."""
     has_snapshot = any(message.type is MessageType.SNAPSHOT for message in messages)
     return not has_snapshot and failpoints.fires("raftDropHeartbeat")
 
 
 class RaftMessageQueue:
-    """Raft messages between the network and raft. Owner: the event loop."""
+    """Passes messages between the network and raft. Owner: the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode, inbox: RaftInbox, network: Network) -> None:
         self.pending_persist: deque[SendAfterPersist | InstallSnapshot] = deque()
@@ -100,7 +102,7 @@ class RaftMessageQueue:
         self._inbox = inbox
         self._network = network
         self._held: deque[tuple[float, Message]] = deque()
-        """Proposals of other members that wait for a leader, and since when."""
+        """Proposals of other members that wait for a leader, each with its arrival time."""
         self._persisted_number = 0
         self._wakeup = runtime.wakeup
         self._commits = CommitBroadcaster(runtime.loop, node, runtime.wakeup)
@@ -131,8 +133,9 @@ class RaftMessageQueue:
             self._commits.check_commit()
 
     def _step_proposal(self, message: Message, now: float) -> None:
-        """Hold a forwarded proposal while there is no leader (spec/raft.md §8) or during a
-        leadership transfer. Nothing of it was taken, so the next leader may get it.
+        """Pass a forwarded proposal to raft, or hold it while there is no leader (spec/raft.md §8)
+        or during a leadership transfer. Raft has accepted no part of a held proposal, so the next
+        leader may get it.
 
         The leader drops entries that it can't decode: once committed, they would stop every member.
         """
@@ -147,7 +150,7 @@ class RaftMessageQueue:
                 self._held.append((now, message))
 
     def release_held(self) -> None:
-        """There is a leader now: pass on the proposals that were held."""
+        """Pass the held proposals to raft, now that there is a leader."""
         if self._held:
             self._inbox.received += [message for _, message in self._held]
             self._held.clear()
@@ -172,14 +175,15 @@ class RaftMessageQueue:
             self.pending_persist.append(step)
 
     def may_install(self, step: InstallSnapshot) -> bool:
-        """Whether the snapshot may be installed now; otherwise `persisted` returns it later."""
+        """Whether the snapshot may be installed now. If not, it is queued and `persisted` returns
+        it later."""
         if step.after_persist > self._persisted_number:
             self.pending_persist.append(step)
         return step.after_persist <= self._persisted_number
 
     def persisted(self, number: int, *, leads: bool) -> Sequence[Snapshot]:
-        """Everything of the Readys up to `number` is on disk: send the messages that waited for it.
-        Returns the snapshots that may be installed now."""
+        """Send the messages that waited for the Readys up to `number` to be persisted. Return the
+        snapshots that may be installed now."""
         self._persisted_number = number
         if leads and not self._node.is_alone:
             early_commit_hints = self._commits.early_commit_hints()

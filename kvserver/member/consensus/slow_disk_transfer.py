@@ -1,7 +1,7 @@
 """Transfers the leadership away from a member whose disk has stalled (spec/cluster.md §4).
 
-A leader sends heartbeats whatever its disk does, so no follower would campaign. But it applies only
-entries that its own disk has: its clients' writes and the renewals of all leases would wait.
+A leader sends heartbeats even if its disk stalls, so no follower would campaign. But it applies
+only entries that its own disk has: its clients' writes and the renewals of all leases would wait.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from kvserver.raft import RawNode
 
 
 class SlowDiskTransfer:
-    """Acts only if a quorum has written entries without the leader, so a cluster whose disks are
-    all slow keeps its leader. Owner: the event loop."""
+    """Transfers the leadership if this member's disk has stalled and a quorum has written entries
+    without it. A cluster whose disks are all slow keeps its leader. Owner: the event loop."""
 
     def __init__(self, runtime: Runtime, node: RawNode) -> None:
         self._election_seconds = runtime.election_seconds

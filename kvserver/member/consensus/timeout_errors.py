@@ -8,7 +8,7 @@ from kvserver.membership import Membership
 
 
 class TimeoutErrors:
-    """Owner: the event loop."""
+    """Chooses among etcd's timeout errors. Owner: the event loop."""
 
     def __init__(self, network: Network, membership: Membership, election_seconds: float) -> None:
         self.leader_since = 0.0

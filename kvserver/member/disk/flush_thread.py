@@ -34,7 +34,7 @@ LOOP_CHECK_SECONDS = 0.5
 
 
 class LoopPause:
-    """A context manager for the flush thread; the event loop owns everything else.
+    """A context manager with which the flush thread pauses the event loop.
 
     The loop pauses only between `_go` and `_done`, and never longer than `seconds_max`. When the
     loop has ended, the thread no longer waits for it.
@@ -53,7 +53,8 @@ class LoopPause:
         self._loop_waits = False
         self.slices_total = 0
         self.slices_overdue_total = 0
-        """Slices that took longer than the loop waits: a page not in memory, or no free core."""
+        """Number of slices that took longer than the loop waits, because of a page fault or a lack
+        of free cores."""
 
     def __enter__(self) -> None:
         if self._has_loop_ended:
@@ -103,7 +104,7 @@ class FlushThread:
         self._worker.start()
 
     def submit(self, job: Job, done: Callable[[Job], None]) -> None:
-        """Run `job` after those before it, then `done(job)` on the loop."""
+        """Run `job` after the jobs submitted earlier, then call `done(job)` on the loop."""
         self._worker.submit(partial(job.run, self.loop_pause), lambda took_seconds: done(job))
 
     async def close(self) -> None:

@@ -1,7 +1,7 @@
 """The files of a member and the threads that write them, as `MemberStorage` uses them.
 
-Log and WAL thread are protocols, because compiled code accepts no other object where it expects a
-compiled class, and the simulator passes its own.
+Log and WAL thread are protocols, because the simulator substitutes them, and compiled code accepts
+no substitute for a compiled class.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class LogThread(Protocol):
 
 
 class Disk(NamedTuple):
-    """Passed to the constructor of `MemberStorage`."""
+    """The files and threads that `MemberStorage` writes with."""
 
     backend: FileBackend
     wal: Log

@@ -21,17 +21,18 @@ from kvserver.storage.backend.read_ahead import major_faults
 FAULT_CHECK_SECONDS: Final = 0.2
 ACTIVE_SECONDS: Final = 10.0
 FAULTS_MIN: Final = 4
-"""Fewer pages from the disk between two checks are most often those of the program itself. A get
-takes four times the processor time while records are read ahead."""
+"""Number of major page faults between two checks that activates read-ahead. Fewer usually come from
+loading the program itself, and read-ahead makes a get cost four times the CPU time."""
 THREADS: Final = 16
-"""Disks serve many reads at once."""
+"""Number of read-ahead threads. Disks can serve many reads at once."""
 KEYS_PER_JOB: Final = 16
 JOBS_MAX: Final = 4
 """Concurrent jobs of one reader, so that there are free threads for others."""
 
 
 class ReadAhead:
-    """Owner: the event loop."""
+    """Loads records into memory in threads before the event loop reads them. Owner: the event
+    loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, backend: Backend) -> None:
         self.is_active = False
@@ -68,13 +69,14 @@ class ReadAhead:
         self._backend.set_reads_ahead(is_active)
 
     async def wait(self, upcoming: Upcoming) -> None:
-        """Until these records have been read."""
+        """Wait until the `upcoming` records have been loaded."""
         future: asyncio.Future[None] = self._loop.create_future()
         if self.begin(upcoming, lambda: None if future.done() else future.set_result(None)):
             await future
 
     def begin(self, upcoming: Upcoming | None, then: Callable[[], None]) -> bool:
-        """Read these records in threads and call `then`. False if they are in memory already."""
+        """Load the `upcoming` records in threads, then call `then`. Return False instead if they
+        are in memory already."""
         if upcoming is None:
             return False
         pieces: list[Upcoming] = [upcoming]

@@ -43,7 +43,8 @@ DISK_BUCKETS: Final = exponential(0.001, 2, 14)
 
 
 def may_hold(log: MemoryStorage, last: int) -> bool:
-    """Whether the entries up to `last` are few enough to be kept for a slow receiver."""
+    """Whether the log entries up to `last` are within the limits for being kept for a slow snapshot
+    receiver."""
     if last < log.first_index:
         return True
     if last - log.first_index >= LOG_HELD_ENTRIES_MAX:
@@ -53,7 +54,7 @@ def may_hold(log: MemoryStorage, last: int) -> bool:
 
 
 def database_sizes(backend: FileBackend) -> dict[str, int]:
-    """Fields for the log."""
+    """Return the database's sizes as log fields."""
     return {
         "current_db_size_bytes": backend.size_bytes,
         "current_db_size_in_use_bytes": backend.size_in_use_bytes,
@@ -91,7 +92,7 @@ class MemberStorage:
         self.read_ahead = ReadAhead(runtime.loop, disk.backend)
         self.received_index = ReceivedIndex()
         self.applied_index = disk.backend.applied_position.consistent_index
-        """Everything up to here is in the backend or its buffer."""
+        """The last index whose changes are in the backend or its buffer."""
         self.appends_under_way = 0
         self.is_defragmenting = False
         self.is_installing = False
@@ -168,7 +169,8 @@ class MemberStorage:
         self._conf_state_index = index
 
     def note_applied(self, index: int, term: int) -> None:
-        """Everything up to `index` is in the backend's buffer: schedule its flush."""
+        """Record that the entries up to `index` are in the backend's buffer, and schedule a
+        flush."""
         failpoints.hit("beforeWritebackBuf")
         self.applied_index = index
         self.backend.set_applied_position(index, term, self._conf_state_bytes)
@@ -235,7 +237,8 @@ class MemberStorage:
     # -- defragmentation
 
     def defragment(self, done: Callable[[str], None]) -> None:
-        """Rewrite the backend's file while requests go on; `done` gets the error, or ""."""
+        """Rewrite the backend's file while requests are served. Call `done` with the error text, or
+        with "" on success."""
         self.is_defragmenting = True
         started = self._clock.monotonic()
         self._log.info("starting defragment", **database_sizes(self.backend))
@@ -287,8 +290,8 @@ class MemberStorage:
         )
 
     def _record_snapshot(self, snapshot: Snapshot, took_seconds: float) -> None:
-        """The snapshot's file is durable: record it in the WAL, after a commit index that covers
-        it, so that a restart uses it; then release older segments."""
+        """Record a snapshot in the WAL once its file is durable, then release older segments. The
+        record follows a commit index that covers it, so that a restart uses the snapshot."""
         self.stats.snapshot_save.observe(took_seconds)
         status = self._node.status()
         hard_state = HardState(status.term, status.vote, status.committed)
@@ -310,7 +313,8 @@ class MemberStorage:
         self._wal_thread.submit(write, done)
 
     def _compact_log(self, index: int) -> None:
-        """Keep some entries in memory for followers that lag (spec/storage.md §3)."""
+        """Compact the in-memory raft log, keeping some entries for slow followers (spec/storage.md
+        §3)."""
         last = index - self._catch_up_entries
         if last > 0 and not (self._log_holds and may_hold(self._node.storage, last)):
             self._node.storage.compact(last)
@@ -319,7 +323,7 @@ class MemberStorage:
     # -- the applied state, for a member that lags too far behind
 
     def applied_state(self) -> tuple[Snapshot, BackendSnapshot]:
-        """Position, configuration and membership of what is applied, and its data."""
+        """Return a raft snapshot at the applied index and a matching snapshot of the backend."""
         term = self._node.term_at(self.applied_index)
         assert term is not None, "the last applied entry is in the log, or right before it"
         image = encode_legacy_image(self._membership)
@@ -371,7 +375,8 @@ class MemberStorage:
         self._after_job(self.backend.durable_index)
 
     def purge(self) -> None:
-        """Delete WAL segments and snapshots beyond those that the flags keep (every 30 s)."""
+        """Delete the WAL segments and snapshots beyond the configured numbers. Called every 30
+        s."""
 
         def purge() -> None:
             self._wal.purge(self._wal_files_max)

@@ -16,7 +16,7 @@ REVISION_MODE_STEP_SECONDS = 300.0
 
 
 class PeriodicCompactor:
-    """Keeps `retention_seconds` of history; samples ten revisions per interval
+    """Compacts history older than `retention_seconds`. Samples the revision ten times per interval
     (spec/kv.md A3)."""
 
     def __init__(self, retention_seconds: float, now: float) -> None:
@@ -34,9 +34,9 @@ class PeriodicCompactor:
             return None
         first = self._next_sample + self.step_seconds
         self._next_sample = first if first > now else now + self.step_seconds
-        wanted = self._revision_to_compact(now) if is_leader else None
+        target = self._revision_to_compact(now) if is_leader else None
         self._samples.append(revision)
-        return wanted
+        return target
 
     def _revision_to_compact(self, now: float) -> int | None:
         if not self._samples or now - self._last_success < self._wait:
@@ -51,8 +51,7 @@ class PeriodicCompactor:
 
 
 class RevisionCompactor:
-    """Keeps the newest `retention` revisions: compacts to current - n every five minutes
-    (spec/kv.md A4)."""
+    """Compacts all but the newest `retention` revisions every five minutes (spec/kv.md A4)."""
 
     step_seconds = REVISION_MODE_STEP_SECONDS
 
@@ -65,17 +64,18 @@ class RevisionCompactor:
         if now < self._next:
             return None
         self._next = now + self.step_seconds
-        wanted = revision - self._retention
-        if not is_leader or wanted <= 0 or wanted == self._last_revision:
+        target = revision - self._retention
+        if not is_leader or target <= 0 or target == self._last_revision:
             return None
-        return wanted
+        return target
 
     def done(self, now: float, revision: int) -> None:
         self._last_revision = revision
 
 
 def make_compactor(config: Config, now: float) -> PeriodicCompactor | RevisionCompactor | None:
-    """The one that `--auto-compaction-mode` and `--auto-compaction-retention` ask for."""
+    """Return the compactor for `--auto-compaction-mode` and `--auto-compaction-retention`, if
+    any."""
     if config.auto_compaction_mode == "revision":
         revisions = config.auto_compaction_revisions
         return RevisionCompactor(revisions, now) if revisions else None

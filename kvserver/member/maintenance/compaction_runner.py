@@ -24,7 +24,7 @@ class CompactionStats:
     def __init__(self) -> None:
         self.pause_ms = Histogram(exponential(1, 2, 13))
         self.index_pause_ms = Histogram(exponential(0.5, 2, 14))
-        """Has the same values as `pause_ms`."""
+        """etcd's index pause metric, which has the same values as `pause_ms` here."""
         self.total_ms = Histogram(exponential(100, 2, 14))
         self.last_seconds = 0.0
         """When the last compaction was finished, in Unix time."""
@@ -47,7 +47,7 @@ class CompactionRunner:
         self._dirty_bytes = 0
         """Estimated size of the pages changed since the last wait for a flush."""
         self._flushed_bytes = 0
-        """`MemberStorage.flushed_bytes` at the start of that wait."""
+        """The value of `MemberStorage.flushed_bytes` when the last wait for a flush began."""
         self._is_read_ahead = False
         """Whether the records of the next step have been read ahead."""
 
@@ -66,7 +66,7 @@ class CompactionRunner:
             self._storage.when_durable(callback)
 
     def drop(self) -> None:
-        """A snapshot has replaced the store, and with it the records to remove."""
+        """Abandon all compactions, because a snapshot has replaced the store."""
         self._jobs.clear()
         self._call_waiters()
 
@@ -88,7 +88,7 @@ class CompactionRunner:
         if is_finished:
             self._finish(now)
             return bool(self._jobs)
-        # Batches begin at regular times. Others always get half of the time.
+        # Batches begin at regular intervals. Other work always gets half of the time.
         took = now - began
         interval = self._pause_seconds * job.last_step.batches
         next_at = now + max(interval - took, interval / 2, took)
@@ -121,8 +121,8 @@ class CompactionRunner:
 
 
 class PhysicalWaiter:
-    """The waiter of a physical compaction: it is answered when the compacted records are removed
-    (spec/kv.md Z4)."""
+    """Wraps the waiter of a physical compaction, and delays its response until the compacted
+    records are removed (spec/kv.md Z4)."""
 
     __slots__ = ("_compactions", "_waiter")
 

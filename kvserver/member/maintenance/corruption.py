@@ -13,29 +13,31 @@ UNKNOWN_MEMBER = 0
 
 
 class PeerHash(NamedTuple):
-    """A member's HashKV."""
+    """The result of HashKV on one member."""
 
     hash: int
     compact_revision: int
     current_revision: int
-    """The newest revision of the member at that moment, not the one that was hashed."""
+    """The member's newest revision when it responded, which may not be the hashed one."""
 
 
-def mismatched_peers(own: PeerHash, peers: Mapping[int, PeerHash]) -> list[int]:
-    """Members whose hash contradicts ours (C1): those that compacted elsewhere prove nothing."""
+def mismatched_peers(local: PeerHash, peers: Mapping[int, PeerHash]) -> list[int]:
+    """Return the members that have the same compact revision as `local` but another hash (C1)."""
     return [
         number
         for number, peer in peers.items()
-        if peer.compact_revision == own.compact_revision and peer.hash != own.hash
+        if peer.compact_revision == local.compact_revision and peer.hash != local.hash
     ]
 
 
 def find_corrupt_member(
     leader: int, first: PeerHash, second: PeerHash, peers: Mapping[int, PeerHash]
 ) -> int | None:
-    """Determines the corrupt member after one check by the leader (C2). `first` is the leader's
-    hash before the other members were asked, `second` its hash after a linearizable read that
-    followed their responses."""
+    """Return the ID of the corrupt member that the leader's periodic check finds, or None (C2).
+
+    `first` is the leader's hash before it queried the other members, and `second` its hash after a
+    linearizable read that followed their responses.
+    """
     if (
         second.hash != first.hash
         and second.current_revision == first.current_revision
@@ -55,33 +57,33 @@ def find_corrupt_member(
 class CompactHashResult(NamedTuple):
     """The result of comparing the hashes of one compaction."""
 
-    accused: tuple[int, ...]
-    is_whole: bool
-    """All members were compared."""
+    corrupt_members: tuple[int, ...]
+    is_complete: bool
+    """Whether the hashes of all members were compared."""
 
     @property
     def is_settled(self) -> bool:
         """Whether older compactions need no check."""
-        return bool(self.accused) or self.is_whole
+        return bool(self.corrupt_members) or self.is_complete
 
 
 def compare_compact_hashes(
-    leader: int, own: PeerHash, peers: Mapping[int, PeerHash | None]
+    leader: int, local: PeerHash, peers: Mapping[int, PeerHash | None]
 ) -> CompactHashResult:
-    """Compare the hashes of one compaction (C3). None: the peer did not answer."""
-    groups: dict[int, list[int]] = {own.hash: [leader]}
+    """Compare the members' hashes of one compaction (C3). A peer that didn't respond has None."""
+    groups: dict[int, list[int]] = {local.hash: [leader]}
     compared = 0
     for number, peer in peers.items():
-        if peer is not None and peer.compact_revision == own.compact_revision:
+        if peer is not None and peer.compact_revision == local.compact_revision:
             groups.setdefault(peer.hash, []).append(number)
             compared += 1
     if len(groups) == 1:
         return CompactHashResult((), compared == len(peers))
     quorum = (len(peers) + 1) // 2 + 1
-    right = [value for value, members in groups.items() if len(members) >= quorum]
-    if not right:
+    majority = [value for value, members in groups.items() if len(members) >= quorum]
+    if not majority:
         return CompactHashResult((UNKNOWN_MEMBER,), compared == len(peers))
-    wrong: Sequence[int] = [
-        number for value, members in groups.items() if value != right[0] for number in members
+    corrupt: Sequence[int] = [
+        number for value, members in groups.items() if value != majority[0] for number in members
     ]
-    return CompactHashResult(tuple(sorted(wrong)), compared == len(peers))
+    return CompactHashResult(tuple(sorted(corrupt)), compared == len(peers))

@@ -13,7 +13,7 @@ from kvserver.proto import rpc_pb2
 
 
 class QuotaAlarm:
-    """Owner: the event loop."""
+    """Checks writes against the quota and proposes the NOSPACE alarm. Owner: the event loop."""
 
     def __init__(
         self, member_id: int, applier: Applier, proposals: ProposalQueue, log: Logger
@@ -37,8 +37,10 @@ class QuotaAlarm:
         if not self._is_proposed:
             self._log.warn("database space exceeded", quota_bytes=self._applier.quota_bytes)
             with suppress(errors.RequestError):  # the next write that doesn't fit tries again
-                self._proposals.propose(Kind.ALARM, self._request, CallbackWaiter(self._settled))
+                self._proposals.propose(
+                    Kind.ALARM, self._request, CallbackWaiter(self._proposal_done)
+                )
                 self._is_proposed = True
 
-    def _settled(self, error: errors.RequestError | None) -> None:
+    def _proposal_done(self, error: errors.RequestError | None) -> None:
         self._is_proposed = False

@@ -126,9 +126,9 @@ class CorruptionChecks:
             if not hashes:
                 return
             verdict = compare_compact_hashes(member.member_id, _as_peer_hash(own), hashes)
-            for member_id in verdict.accused:
+            for member_id in verdict.corrupt_members:
                 self._raise_alarm(member_id, own)
-            if not verdict.accused and verdict.is_whole:
+            if not verdict.corrupt_members and verdict.is_complete:
                 self._compaction_checked = own.revision
                 self._log.info(
                     "successfully checked hash on whole cluster",

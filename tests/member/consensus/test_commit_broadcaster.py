@@ -31,7 +31,7 @@ class Timer:
 
 
 class Loop:
-    """Time only advances when the test moves it."""
+    """A fake event loop whose time only advances when the test moves it."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -55,7 +55,7 @@ class Loop:
                 callback()
 
 
-class Rig:
+class Leader:
     """The leader of three members, which has just sent its first commit index to the others."""
 
     def __init__(self, voters: tuple[int, ...] = (OURS, SECOND, THIRD)) -> None:
@@ -64,8 +64,8 @@ class Rig:
             Config(id=OURS, random=lambda low, high: low, pre_vote=False, broadcasts_commits=False),
             MemoryStorage(conf_state=ConfState(voters)),
         )
-        self.heard: list[tuple[int, int, int]] = []
-        """(member, entries, commit index) of each append."""
+        self.appends: list[tuple[int, int, int]] = []
+        """The appends that were sent, as (member, number of entries, commit index)."""
         self.early_commit_index: list[int] = []
         wakeup = SimpleNamespace(request=self.turn)
         self.commits = CommitBroadcaster(self.loop, self.node, wakeup)  # type: ignore[arg-type]
@@ -77,7 +77,7 @@ class Rig:
             self.turn()
             self.acknowledge(SECOND, THIRD)
             self.acknowledge(SECOND, THIRD)
-        self.heard.clear()
+        self.appends.clear()
 
     def turn(self) -> None:
         node = self.node
@@ -85,7 +85,7 @@ class Rig:
             ready = node.ready()
             for message in ready.messages_now:
                 if message.type is MessageType.APPEND:
-                    self.heard.append((message.to, len(message.entries), message.commit))
+                    self.appends.append((message.to, len(message.entries), message.commit))
             if ready.must_sync:
                 node.persisted(ready.number)
                 self.early_commit_index += [
@@ -99,12 +99,12 @@ class Rig:
                 node.applied(last.index)
 
     def put(self, *acknowledged_by: int) -> int:
-        """The index of a write that these have; both others were sent it."""
+        """Propose a write, let the given members acknowledge it, and return its index."""
         self.node.propose([b"x"])
         self.turn()
-        sent = self.heard[-2:]
+        sent = self.appends[-2:]
         assert [(to, entries) for to, entries, _ in sent] == [(SECOND, 1), (THIRD, 1)]
-        self.heard = self.heard[:-2]
+        self.appends = self.appends[:-2]
         self.acknowledge(*acknowledged_by)
         return self.node.last_index
 
@@ -116,133 +116,132 @@ class Rig:
             self.turn()
 
     def wait(self, seconds: float = COMMIT_DELAY_SECONDS) -> list[tuple[int, int, int]]:
-        """Messages received meanwhile."""
-        self.heard.clear()
+        """Advance the time and return the appends that were sent meanwhile."""
+        self.appends.clear()
         self.loop.move(seconds)
-        return self.heard
+        return self.appends
 
 
 @pytest.fixture
-def rig() -> Rig:
-    return Rig()
+def leader() -> Leader:
+    return Leader()
 
 
-def test_commit_index_after_a_pause_is_sent_at_once(rig: Rig) -> None:
+def test_commit_index_after_a_pause_is_sent_at_once(leader: Leader) -> None:
     for _ in range(3):
-        assert rig.wait(COMMIT_DELAY_SECONDS * 1.5) == []
-        index = rig.put(SECOND)
-        assert rig.heard == [(SECOND, 0, index), (THIRD, 0, index)]
+        assert leader.wait(COMMIT_DELAY_SECONDS * 1.5) == []
+        index = leader.put(SECOND)
+        assert leader.appends == [(SECOND, 0, index), (THIRD, 0, index)]
 
 
-def test_commit_index_with_entries_soon_after_is_not_sent_alone(rig: Rig) -> None:
-    rig.put(SECOND, THIRD)
-    rig.loop.move(COMMIT_DELAY_SECONDS / 2)
-    rig.put()
-    assert rig.heard == []
-    assert rig.wait() == []
-    assert rig.node.committed == rig.node.last_index - 1, "the second one is not committed"
+def test_commit_index_is_not_sent_separately_if_entries_follow_soon(leader: Leader) -> None:
+    leader.put(SECOND, THIRD)
+    leader.loop.move(COMMIT_DELAY_SECONDS / 2)
+    leader.put()
+    assert leader.appends == []
+    assert leader.wait() == []
+    assert leader.node.committed == leader.node.last_index - 1, "the second one is not committed"
 
 
-def test_commit_index_without_new_entries_is_sent_after_the_delay(rig: Rig) -> None:
-    rig.put(SECOND)
-    index = rig.put(SECOND)
-    assert rig.heard == []
-    assert rig.wait() == [(SECOND, 0, index), (THIRD, 0, index)]
-    assert rig.wait(1) == []
-    rig.put(THIRD)
-    index = rig.put(THIRD)
-    assert rig.wait() == [(SECOND, 0, index), (THIRD, 0, index)]
+def test_commit_index_without_new_entries_is_sent_after_the_delay(leader: Leader) -> None:
+    leader.put(SECOND)
+    index = leader.put(SECOND)
+    assert leader.appends == []
+    assert leader.wait() == [(SECOND, 0, index), (THIRD, 0, index)]
+    assert leader.wait(1) == []
+    leader.put(THIRD)
+    index = leader.put(THIRD)
+    assert leader.wait() == [(SECOND, 0, index), (THIRD, 0, index)]
 
 
-def test_commit_index_of_each_write_is_delayed_separately(rig: Rig) -> None:
-    """With one write after the other something is held most of the time, and never for long."""
-    rig.put(SECOND)
-    rig.loop.move(COMMIT_DELAY_SECONDS * 0.75)
-    index = rig.put(SECOND)
-    assert rig.wait(COMMIT_DELAY_SECONDS * 0.25) == [], "it has only just come"
-    assert rig.wait(COMMIT_DELAY_SECONDS * 0.75) == [(SECOND, 0, index), (THIRD, 0, index)]
-    assert not rig.loop.due
+def test_commit_index_of_each_write_is_delayed_separately(leader: Leader) -> None:
+    """With sequential writes, some commit index is delayed most of the time, but none for long."""
+    leader.put(SECOND)
+    leader.loop.move(COMMIT_DELAY_SECONDS * 0.75)
+    index = leader.put(SECOND)
+    assert leader.wait(COMMIT_DELAY_SECONDS * 0.25) == [], "it has only just come"
+    assert leader.wait(COMMIT_DELAY_SECONDS * 0.75) == [(SECOND, 0, index), (THIRD, 0, index)]
+    assert not leader.loop.due
 
 
-def test_commit_index_for_a_member_with_waiting_clients_is_not_delayed(rig: Rig) -> None:
-    """Including the delayed ones."""
-    first = rig.put(THIRD)
-    rig.commits.expect(SECOND)
-    rig.turn()
-    assert rig.heard == [(SECOND, 0, first)]
-    second = rig.put(THIRD)
-    assert rig.heard == [(SECOND, 0, first), (SECOND, 0, second)]
-    assert rig.wait() == [(THIRD, 0, second)]
-    rig.loop.move(COMMIT_EAGER_SECONDS)
-    rig.put(THIRD)
-    rig.heard.clear()
-    rig.put(THIRD)
-    assert rig.heard == []
+def test_commit_index_for_a_member_with_waiting_clients_is_not_delayed(leader: Leader) -> None:
+    # Commit indexes that were already delayed are sent too.
+    first = leader.put(THIRD)
+    leader.commits.expect(SECOND)
+    leader.turn()
+    assert leader.appends == [(SECOND, 0, first)]
+    second = leader.put(THIRD)
+    assert leader.appends == [(SECOND, 0, first), (SECOND, 0, second)]
+    assert leader.wait() == [(THIRD, 0, second)]
+    leader.loop.move(COMMIT_EAGER_SECONDS)
+    leader.put(THIRD)
+    leader.appends.clear()
+    leader.put(THIRD)
+    assert leader.appends == []
 
 
-def test_early_commit_hint_replaces_the_commit_index(rig: Rig) -> None:
-    """It derives the commit index from the leader's disk and its own (raft/commits.py). It only
-    gets a message if there was no hint, or after a longer delay."""
-    rig.commits.expect(SECOND, supports_early_commit=True)
-    index = rig.put(THIRD)
-    assert rig.early_commit_index == [SECOND]
-    assert rig.heard == []
-    assert rig.wait() == [(SECOND, 0, index), (THIRD, 0, index)], "the hint may be lost"
-    rig.commits.expect(SECOND)  # a read of one of its clients
-    rig.put(THIRD)
-    assert rig.early_commit_index == [SECOND, SECOND], "it still takes them"
-    rig.loop.move(COMMIT_EAGER_SECONDS)
-    rig.put(THIRD)
-    assert rig.early_commit_index == [SECOND, SECOND], "it has no clients that wait"
+def test_early_commit_hint_replaces_the_commit_index(leader: Leader) -> None:
+    """A member that gets a hint derives the commit index itself (raft/commits.py). The index is
+    only sent to it if there was no hint, or after a longer delay."""
+    leader.commits.expect(SECOND, supports_early_commit=True)
+    index = leader.put(THIRD)
+    assert leader.early_commit_index == [SECOND]
+    assert leader.appends == []
+    assert leader.wait() == [(SECOND, 0, index), (THIRD, 0, index)], "the hint may be lost"
+    leader.commits.expect(SECOND)  # a read of one of its clients
+    leader.put(THIRD)
+    assert leader.early_commit_index == [SECOND, SECOND], "it still takes them"
+    leader.loop.move(COMMIT_EAGER_SECONDS)
+    leader.put(THIRD)
+    assert leader.early_commit_index == [SECOND, SECOND], "it has no clients that wait"
 
 
 def test_early_commit_hint_with_four_voters_is_not_sent() -> None:
-    rig = Rig((OURS, SECOND, THIRD, 4))
-    rig.commits.expect(SECOND, supports_early_commit=True)
-    rig.node.propose([b"x"])
-    rig.turn()
-    rig.heard.clear()
-    rig.acknowledge(SECOND, THIRD)
-    assert rig.early_commit_index == []
-    assert rig.heard == [(SECOND, 0, rig.node.committed)]
+    leader = Leader((OURS, SECOND, THIRD, 4))
+    leader.commits.expect(SECOND, supports_early_commit=True)
+    leader.node.propose([b"x"])
+    leader.turn()
+    leader.appends.clear()
+    leader.acknowledge(SECOND, THIRD)
+    assert leader.early_commit_index == []
+    assert leader.appends == [(SECOND, 0, leader.node.committed)]
 
 
-def test_commit_index_of_a_conf_change_is_not_delayed(rig: Rig) -> None:
-    rig.node.propose_conf_change(ConfChange(1, ConfChangeType.REMOVE_NODE, THIRD))
-    rig.turn()
-    rig.heard.clear()
-    rig.acknowledge(SECOND)
-    index = rig.node.last_index
-    assert rig.heard == [(SECOND, 0, index), (THIRD, 0, index)]
+def test_commit_index_of_a_conf_change_is_not_delayed(leader: Leader) -> None:
+    leader.node.propose_conf_change(ConfChange(1, ConfChangeType.REMOVE_NODE, THIRD))
+    leader.turn()
+    leader.appends.clear()
+    leader.acknowledge(SECOND)
+    index = leader.node.last_index
+    assert leader.appends == [(SECOND, 0, index), (THIRD, 0, index)]
 
 
-def test_unreachable_member_does_not_delay_the_others(rig: Rig) -> None:
-    """The commit index is sent with the next entries."""
-    index = rig.put(SECOND)
-    rig.node.report_unreachable(THIRD)
-    assert rig.wait() == [(SECOND, 0, index)]
-    assert not rig.loop.due
-    rig.node.propose([b"y"])
-    rig.turn()
-    assert rig.heard[-2:] == [(SECOND, 1, index), (THIRD, 2, index)]
+def test_unreachable_member_does_not_delay_the_others(leader: Leader) -> None:
+    index = leader.put(SECOND)
+    leader.node.report_unreachable(THIRD)
+    assert leader.wait() == [(SECOND, 0, index)]
+    assert not leader.loop.due
+    leader.node.propose([b"y"])
+    leader.turn()
+    assert leader.appends[-2:] == [(SECOND, 1, index), (THIRD, 2, index)]
 
 
-def test_former_leader_sends_no_delayed_commit_index(rig: Rig) -> None:
-    rig.put(SECOND)
-    rig.node.step(Message(MessageType.HEARTBEAT, OURS, SECOND, rig.node.term + 1))
-    assert rig.wait() == []
-    assert not rig.loop.due
+def test_former_leader_sends_no_delayed_commit_index(leader: Leader) -> None:
+    leader.put(SECOND)
+    leader.node.step(Message(MessageType.HEARTBEAT, OURS, SECOND, leader.node.term + 1))
+    assert leader.wait() == []
+    assert not leader.loop.due
 
 
-def test_stopped_member_sends_no_delayed_commit_index(rig: Rig) -> None:
-    rig.put(SECOND)
-    rig.commits.stop()
-    assert rig.wait(1) == []
+def test_stopped_member_sends_no_delayed_commit_index(leader: Leader) -> None:
+    leader.put(SECOND)
+    leader.commits.stop()
+    assert leader.wait(1) == []
 
 
-def test_only_voter_delays_nothing() -> None:
-    rig = Rig((OURS,))
-    rig.node.propose([b"x"])
-    rig.turn()
-    assert rig.node.committed == rig.node.last_index
-    assert not rig.loop.due
+def test_only_voter_does_not_delay_the_commit_index() -> None:
+    leader = Leader((OURS,))
+    leader.node.propose([b"x"])
+    leader.turn()
+    assert leader.node.committed == leader.node.last_index
+    assert not leader.loop.due

@@ -1,4 +1,4 @@
-"""The flush thread and its hand-over with the loop (design D1): who runs when, never how fast."""
+"""The order in which the flush thread and the event loop run."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ class CallableJob:
         self._body(pause)
 
 
-class Rig:
-    """A flush thread, what it reported, and a loop that is never idle while `is_busy`."""
+class Harness:
+    """A flush thread with its reported errors, next to a loop that is never idle while
+    `is_busy`."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -49,16 +50,16 @@ class Rig:
 
 
 @pytest.fixture
-async def rig() -> AsyncIterator[Rig]:
-    made = Rig()
-    made.thread.start()
-    yield made
-    made.is_busy = False
-    await made.thread.close()
+async def harness() -> AsyncIterator[Harness]:
+    instance = Harness()
+    instance.thread.start()
+    yield instance
+    instance.is_busy = False
+    await instance.thread.close()
 
 
 def traced_slices(trace: list[str], count: int) -> Callable[[Pause], None]:
-    """Slices that give the GIL up in their middle, as LMDB calls do."""
+    """Return a job body whose slices release the GIL halfway, as LMDB calls do."""
     idle = threading.Event()
 
     def body(pause: Pause) -> None:
@@ -71,49 +72,49 @@ def traced_slices(trace: list[str], count: int) -> Callable[[Pause], None]:
     return body
 
 
-async def test_loop_pauses_during_slices_only(rig: Rig) -> None:
-    rig.thread.loop_pause = LoopPause(rig.loop, seconds_max=PATIENCE_SECONDS)
-    await rig.run(traced_slices(rig.trace, 20))
-    assert rig.thread.loop_pause.slices_total == 20
-    assert rig.thread.loop_pause.slices_overdue_total == 0
-    begins = [at for at, what in enumerate(rig.trace) if what == "begin"]
+async def test_loop_pauses_only_while_a_flush_slice_runs(harness: Harness) -> None:
+    harness.thread.loop_pause = LoopPause(harness.loop, seconds_max=PATIENCE_SECONDS)
+    await harness.run(traced_slices(harness.trace, 20))
+    assert harness.thread.loop_pause.slices_total == 20
+    assert harness.thread.loop_pause.slices_overdue_total == 0
+    begins = [at for at, event in enumerate(harness.trace) if event == "begin"]
     assert len(begins) == 20
-    for at, following in zip(begins, [*begins[1:], len(rig.trace)], strict=True):
-        assert rig.trace[at + 1] == "end"
-        assert "turn" in rig.trace[at + 2 : following]
+    for at, following in zip(begins, [*begins[1:], len(harness.trace)], strict=True):
+        assert harness.trace[at + 1] == "end"
+        assert "turn" in harness.trace[at + 2 : following]
 
 
-async def test_overdue_slice_does_not_block_the_loop(
-    rig: Rig,
+async def test_overdue_flush_slice_does_not_block_the_loop(
+    harness: Harness,
 ) -> None:
-    rig.thread.loop_pause = LoopPause(rig.loop, seconds_max=0.001)
-    loop_went_on = threading.Event()
+    harness.thread.loop_pause = LoopPause(harness.loop, seconds_max=0.001)
+    loop_resumed = threading.Event()
 
     def body(pause: Pause) -> None:
         with pause:
-            rig.loop.call_soon_threadsafe(loop_went_on.set)
-            assert loop_went_on.wait(PATIENCE_SECONDS)
-        rig.thread.loop_pause._seconds_max = PATIENCE_SECONDS
-        traced_slices(rig.trace, 5)(pause)
+            harness.loop.call_soon_threadsafe(loop_resumed.set)
+            assert loop_resumed.wait(PATIENCE_SECONDS)
+        harness.thread.loop_pause._seconds_max = PATIENCE_SECONDS
+        traced_slices(harness.trace, 5)(pause)
 
-    await rig.run(body)
-    assert rig.thread.loop_pause.slices_overdue_total == 1
-    for at, what in enumerate(rig.trace):
-        if what == "begin":
-            assert rig.trace[at + 1] == "end"
+    await harness.run(body)
+    assert harness.thread.loop_pause.slices_overdue_total == 1
+    for at, event in enumerate(harness.trace):
+        if event == "begin":
+            assert harness.trace[at + 1] == "end"
 
 
-async def test_slice_that_raises_resumes_the_loop(rig: Rig) -> None:
+async def test_flush_slice_that_raises_resumes_the_loop(harness: Harness) -> None:
     def body(pause: Pause) -> None:
         with pytest.raises(ValueError, match="in a slice"), pause:
             raise ValueError("in a slice")
-        traced_slices(rig.trace, 1)(pause)
+        traced_slices(harness.trace, 1)(pause)
 
-    await rig.run(body)
-    assert "end" in rig.trace
+    await harness.run(body)
+    assert "end" in harness.trace
 
 
-def test_ended_loop_does_not_block_the_thread() -> None:
+def test_closed_loop_does_not_block_the_flush_thread() -> None:
     for is_closed in (True, False):
         loop = asyncio.new_event_loop()
         thread = FlushThread(loop, SystemClock(), lambda error: None)
@@ -134,7 +135,7 @@ def test_ended_loop_does_not_block_the_thread() -> None:
         loop.close()
 
 
-async def test_results_arrive_on_the_loop_in_order(rig: Rig) -> None:
+async def test_flush_results_arrive_on_the_loop_in_order(harness: Harness) -> None:
     order: list[int] = []
     loop_thread = threading.get_ident()
 
@@ -148,32 +149,32 @@ async def test_results_arrive_on_the_loop_in_order(rig: Rig) -> None:
     ran_on: list[int] = []
     for number in range(5):
         job = CallableJob(lambda pause: ran_on.append(threading.get_ident()))
-        rig.thread.submit(job, done(number))
-    await rig.thread.close()
+        harness.thread.submit(job, done(number))
+    await harness.thread.close()
     assert order == [0, 1, 2, 3, 4]
     assert len(set(ran_on)) == 1 and ran_on[0] != loop_thread
 
 
-async def test_exception_is_fatal_and_stops_later_jobs(rig: Rig) -> None:
-    """A failed flush is never retried (lessons: a failed fsync retried)."""
+async def test_exception_in_a_flush_is_fatal_and_stops_later_jobs(harness: Harness) -> None:
+    """A failed flush is never retried, because the kernel may have dropped the data."""
     ran: list[str] = []
 
     def fail(pause: Pause) -> None:
         raise FatalError("the disk is gone")
 
-    rig.thread.submit(CallableJob(fail), lambda job: ran.append("failed job's callback"))
-    rig.thread.submit(CallableJob(lambda pause: ran.append("later")), lambda job: None)
-    await rig.thread.close()
-    assert [str(error) for error in rig.fatal] == ["the disk is gone"]
+    harness.thread.submit(CallableJob(fail), lambda job: ran.append("failed job's callback"))
+    harness.thread.submit(CallableJob(lambda pause: ran.append("later")), lambda job: None)
+    await harness.thread.close()
+    assert [str(error) for error in harness.fatal] == ["the disk is gone"]
     assert ran == []
 
 
-async def test_close_without_start() -> None:
+async def test_flush_thread_can_be_closed_without_being_started() -> None:
     await FlushThread(asyncio.get_running_loop(), SystemClock(), lambda error: None).close()
 
 
 async def test_backend_is_flushed_and_defragmented_next_to_a_busy_loop(
-    rig: Rig, tmp_path: Path
+    harness: Harness, tmp_path: Path
 ) -> None:
     backend = LmdbBackend(str(tmp_path / "db"), 64 * 1024 * 1024)
     for main in range(1, 3501):
@@ -188,19 +189,19 @@ async def test_backend_is_flushed_and_defragmented_next_to_a_busy_loop(
     def after_defragment(job: Job) -> None:
         result, close_old = backend.finish_defragment(job)
         results.append(result)
-        rig.thread.submit(close_old, after_close)
+        harness.thread.submit(close_old, after_close)
 
     def after_flush(job: Job) -> None:
         results.append(backend.finish_flush(job))
         defragment = backend.begin_defragment()
         assert defragment is not None
-        rig.thread.submit(defragment, after_defragment)
+        harness.thread.submit(defragment, after_defragment)
 
     flush = backend.begin_flush()
     assert flush is not None
-    rig.thread.submit(flush, after_flush)
+    harness.thread.submit(flush, after_flush)
     await asyncio.wait_for(finished.wait(), PATIENCE_SECONDS)
     assert results[0] == 3500
-    assert rig.thread.loop_pause.slices_total >= 4  # 3500 records, 1000 a slice
+    assert harness.thread.loop_pause.slices_total >= 4  # 3500 records, 1000 a slice
     assert sum(len(piece) for piece in backend.scan_all()) == 3500
     backend.close()

@@ -1,4 +1,4 @@
-"""The log is kept for a receiver of a database, but not without end (limits.py)."""
+"""The log is kept for a snapshot receiver only within limits (limits.py)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvserver.raft import Entry, EntryType, MemoryStorage
 
 @pytest.fixture
 def log(monkeypatch: pytest.MonkeyPatch) -> MemoryStorage:
-    """Entries 1 to 20 of 100 bytes each, of which 5 are gone."""
+    """A log of entries 1 to 20, of 100 bytes each, whose first 5 are compacted."""
     monkeypatch.setattr(storage_module, "LOG_HELD_BYTES_MAX", 1000)
     monkeypatch.setattr(storage_module, "LOG_HELD_ENTRIES_MAX", 1000)
     log = MemoryStorage(
@@ -23,15 +23,17 @@ def log(monkeypatch: pytest.MonkeyPatch) -> MemoryStorage:
 
 
 @pytest.mark.parametrize(
-    ("last", "may"), [(3, True), (5, True), (6, True), (15, True), (16, False)]
+    ("last", "expected"), [(3, True), (5, True), (6, True), (15, True), (16, False)]
 )
-def test_held_log_is_limited_in_bytes(log: MemoryStorage, last: int, may: bool) -> None:
-    assert may_hold(log, last) is may
+def test_log_kept_for_a_snapshot_receiver_is_limited_in_bytes(
+    log: MemoryStorage, last: int, expected: bool
+) -> None:
+    assert may_hold(log, last) is expected
 
 
-@pytest.mark.parametrize(("last", "may"), [(5, True), (8, True), (9, False)])
-def test_held_log_is_limited_in_entries(
-    log: MemoryStorage, monkeypatch: pytest.MonkeyPatch, last: int, may: bool
+@pytest.mark.parametrize(("last", "expected"), [(5, True), (8, True), (9, False)])
+def test_log_kept_for_a_snapshot_receiver_is_limited_in_entries(
+    log: MemoryStorage, monkeypatch: pytest.MonkeyPatch, last: int, expected: bool
 ) -> None:
     monkeypatch.setattr(storage_module, "LOG_HELD_ENTRIES_MAX", 3)
-    assert may_hold(log, last) is may
+    assert may_hold(log, last) is expected

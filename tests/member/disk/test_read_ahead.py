@@ -32,22 +32,22 @@ REQUESTS: list[dict[str, Any]] = [
 
 
 class Disk:
-    """What the kernel says of reads from the disk, and the jobs of the threads."""
+    """Fakes the kernel's count of major page faults and records the read-ahead jobs."""
 
     def __init__(self) -> None:
         self.is_read = False
-        self.faults_per_look = read_ahead.FAULTS_MIN
+        self.faults_per_check = read_ahead.FAULTS_MIN
         self.faults = 0
-        self.looks = 0
+        self.checks = 0
         self.jobs: list[ReadAheadJob] = []
 
     def major_faults(self) -> int:
-        self.looks += 1
-        self.faults += self.faults_per_look * self.is_read
+        self.checks += 1
+        self.faults += self.faults_per_check * self.is_read
         return self.faults
 
     async def read(self, member: Member) -> None:
-        """From now on each look finds that pages came from the disk."""
+        """Report page faults from now on, and wait until read-ahead is active."""
         self.is_read = True
         storage = member.server._core.storage
         async with asyncio.timeout(60):
@@ -60,18 +60,18 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
     found = Disk()
     run = ReadAheadJob.run
 
-    def noted(job: ReadAheadJob) -> None:
+    def record_job(job: ReadAheadJob) -> None:
         found.jobs.append(job)
         run(job)
 
     monkeypatch.setattr(read_ahead, "major_faults", found.major_faults)
     monkeypatch.setattr(read_ahead, "FAULT_CHECK_SECONDS", 0.01)
-    monkeypatch.setattr(ReadAheadJob, "run", noted)
+    monkeypatch.setattr(ReadAheadJob, "run", record_job)
     return found
 
 
 async def answers(member: Member) -> list[object]:
-    """Of all requests, of the stream, and the hash."""
+    """Return the responses to all test requests, the range stream and the hash."""
     found: list[object] = list(
         await asyncio.gather(
             *(member.kv.Range(rpc_pb2.RangeRequest(**request)) for request in REQUESTS)
@@ -100,19 +100,21 @@ async def test_answers_are_the_same_when_records_are_read_ahead(tmp_path: Path, 
         assert len(read) == KEYS
 
 
-async def test_few_pages_from_the_disk_have_no_consequence(tmp_path: Path, disk: Disk) -> None:
-    """They are most often those of the program."""
+async def test_few_page_faults_do_not_activate_read_ahead(tmp_path: Path, disk: Disk) -> None:
+    # A few faults usually come from loading the program itself.
     async with running(tmp_path) as member:
-        disk.faults_per_look -= 1
+        disk.faults_per_check -= 1
         disk.is_read = True
-        looks = disk.looks
+        checks = disk.checks
         async with asyncio.timeout(60):
-            while disk.looks < looks + 3:  # noqa: ASYNC110  # set by a timer
+            while disk.checks < checks + 3:  # noqa: ASYNC110  # set by a timer
                 await asyncio.sleep(0.01)
         assert not member.server._core.storage.read_ahead.is_active
 
 
-async def test_compaction_and_defragmentation_go_on_meanwhile(tmp_path: Path, disk: Disk) -> None:
+async def test_compaction_and_defragmentation_work_while_read_ahead_is_active(
+    tmp_path: Path, disk: Disk
+) -> None:
     async with running(tmp_path) as member:
         await disk.read(member)
         for number in range(600):
@@ -131,7 +133,7 @@ async def test_compaction_and_defragmentation_go_on_meanwhile(tmp_path: Path, di
         assert disk.jobs
 
 
-async def test_more_gets_than_lmdb_has_reader_slots_wait_for_the_disk(
+async def test_gets_waiting_for_the_disk_may_outnumber_lmdb_reader_slots(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delivered, run = threading.Event(), ReadAheadJob.run

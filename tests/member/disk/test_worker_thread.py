@@ -10,7 +10,7 @@ from kvserver.member.disk.worker_thread import WorkerThread
 
 
 class StepClock:
-    """Each job takes the next of the durations it was given."""
+    """A fake clock on which each job takes the next of the given durations."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -27,7 +27,7 @@ class StepClock:
         return self.now
 
 
-class Rig:
+class Harness:
     def __init__(self) -> None:
         self.clock = StepClock()
         self.errors: list[BaseException] = []
@@ -38,54 +38,54 @@ class Rig:
 
 
 @pytest.fixture
-async def rig() -> "Iterator[Rig]":
-    rig = Rig()
-    yield rig
-    rig.thread.stop()
+async def harness() -> "Iterator[Harness]":
+    harness = Harness()
+    yield harness
+    harness.thread.stop()
 
 
-async def test_jobs_run_in_the_order_they_were_given(rig: Rig) -> None:
+async def test_jobs_run_in_the_order_they_were_given(harness: Harness) -> None:
     ran: list[int] = []
     last: asyncio.Future[float] = asyncio.get_running_loop().create_future()
     for number in range(50):
-        rig.thread.submit(lambda number=number: ran.append(number), lambda took: None)
-    rig.thread.submit(lambda: None, last.set_result)
+        harness.thread.submit(lambda number=number: ran.append(number), lambda took: None)
+    harness.thread.submit(lambda: None, last.set_result)
     await last
     assert ran == list(range(50))
 
 
-async def test_failed_job_is_reported_once_and_stops_later_jobs(rig: Rig) -> None:
-    """A failed sync must never be retried (verification, lessons)."""
+async def test_failed_job_is_reported_once_and_stops_later_jobs(harness: Harness) -> None:
+    """A failed sync is never retried, because the kernel may have dropped the data."""
     ran: list[str] = []
 
     def fail() -> None:
         raise OSError("no space")
 
-    rig.thread.submit(fail, lambda took: ran.append("done"))
-    rig.thread.submit(lambda: ran.append("later"), lambda took: None)
-    rig.thread.stop()
+    harness.thread.submit(fail, lambda took: ran.append("done"))
+    harness.thread.submit(lambda: ran.append("later"), lambda took: None)
+    harness.thread.stop()
     await asyncio.sleep(0)
-    assert [str(error) for error in rig.errors] == ["no space"]
+    assert [str(error) for error in harness.errors] == ["no space"]
     assert ran == []
 
 
-async def test_duration_of_a_job_is_reported(rig: Rig) -> None:
-    rig.clock.durations.append(0.25)
+async def test_duration_of_a_job_is_reported(harness: Harness) -> None:
+    harness.clock.durations.append(0.25)
     done: asyncio.Future[float] = asyncio.get_running_loop().create_future()
-    rig.thread.submit(lambda: None, done.set_result)
+    harness.thread.submit(lambda: None, done.set_result)
     assert await done == pytest.approx(0.25)
 
 
-async def test_busy_loop_lets_a_job_run(rig: Rig) -> None:
+async def test_yield_gil_lets_a_job_run_next_to_a_busy_loop(harness: Harness) -> None:
     ran: list[str] = []
     before = sys.getswitchinterval()
     sys.setswitchinterval(600)  # from here on only `yield_gil` releases the GIL
     try:
-        rig.thread.submit(lambda: ran.append("there"), lambda took: None)
+        harness.thread.submit(lambda: ran.append("there"), lambda took: None)
         for _ in range(100_000):
             if ran:
                 break
-            rig.thread.yield_gil()
+            harness.thread.yield_gil()
     finally:
         sys.setswitchinterval(before)
     assert ran == ["there"]

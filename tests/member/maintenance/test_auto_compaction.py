@@ -1,10 +1,11 @@
-"""Auto-compaction (spec/kv.md §10), driven by a clock of numbers."""
+"""Auto-compaction with simulated time (spec/kv.md §10)."""
 
 from kvserver.member.maintenance.auto_compaction import PeriodicCompactor, RevisionCompactor
 
 
 def run_periodic(retention: float, seconds: float, *, is_leader: bool = True) -> list[tuple]:
-    """(time, revision compacted to), with one write a second from revision 100 on."""
+    """Run a periodic compactor with one write per second, starting at revision 100. Return the time
+    and revision of each compaction."""
     compactor = PeriodicCompactor(retention, now=0.0)
     found = []
     tenths = round(seconds * 10)
@@ -17,8 +18,9 @@ def run_periodic(retention: float, seconds: float, *, is_leader: bool = True) ->
     return found
 
 
-def test_periodic_waits_one_retention_and_compacts_to_the_oldest_sample() -> None:
-    """A3 as observed with 5 s: the start-up revision after 5 s, then every 5 s."""
+def test_periodic_compactor_waits_one_retention_and_compacts_to_the_oldest_sample() -> None:
+    """With a retention of 5 s, the startup revision is compacted after 5 s, and then a newer one
+    every 5 s (A3)."""
     found = run_periodic(5.0, 16.0)
     assert found[0] == (5.0, 100)
     times = [time for time, _ in found]
@@ -40,7 +42,7 @@ def test_long_retentions_compact_every_hour() -> None:
     assert found == [24.0, 25.0, 26.0, 27.0]
 
 
-def test_follower_only_records_revisions() -> None:
+def test_compactor_on_a_follower_records_revisions_but_does_not_compact() -> None:
     assert run_periodic(5.0, 30.0, is_leader=False) == []
 
 

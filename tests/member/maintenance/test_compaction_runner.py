@@ -14,7 +14,9 @@ from tests.support.manual_loop import ManualLoop
 
 
 @pytest.mark.parametrize(("written_bytes", "steps"), [(0, 4), (10 * COMPACTION_FLUSH_BYTES, 164)])
-def test_steps_between_two_flushes_grow_with_the_writes(written_bytes: int, steps: int) -> None:
+def test_compaction_does_more_steps_per_flush_under_heavier_writes(
+    written_bytes: int, steps: int
+) -> None:
     loop = ManualLoop()
     config = SimpleNamespace(compaction_sleep_interval=0.01)
     runtime: Any = SimpleNamespace(scheduler=loop.scheduler, clock=loop, log=None, config=config)

@@ -19,19 +19,19 @@ OTHER_TOO = PeerHash(9, 5, 9)
 COMPACTED_ELSEWHERE = PeerHash(8, 6, 9)
 
 
-def test_only_members_that_compacted_alike_can_contradict() -> None:
-    told = {SECOND: OTHER, THIRD: COMPACTED_ELSEWHERE, 4: SAME}
-    assert mismatched_peers(OWN, told) == [SECOND]
+def test_hash_mismatch_requires_the_same_compact_revision() -> None:
+    peer_hashes = {SECOND: OTHER, THIRD: COMPACTED_ELSEWHERE, 4: SAME}
+    assert mismatched_peers(OWN, peer_hashes) == [SECOND]
 
 
 @pytest.mark.parametrize(
-    ("second", "peers", "culprit"),
+    ("second", "peers", "corrupt_member"),
     [
         (SAME, {SECOND: SAME, THIRD: SAME}, None),
         (SAME, {SECOND: SAME, THIRD: OTHER}, THIRD),
-        (SAME, {SECOND: OTHER, THIRD: OTHER}, SECOND),  # one alarm a run
+        (SAME, {SECOND: OTHER, THIRD: OTHER}, SECOND),  # one alarm per check
         (OTHER, {SECOND: SAME}, LEADER),  # its own two hashes of one revision differ
-        (PeerHash(8, 5, 10), {SECOND: SAME}, None),  # it has gone on meanwhile
+        (PeerHash(8, 5, 10), {SECOND: SAME}, None),  # the leader has applied more meanwhile
         (PeerHash(8, 6, 9), {SECOND: SAME}, None),  # it has compacted meanwhile
         (SAME, {SECOND: PeerHash(7, 5, 10)}, SECOND),  # ahead of its leader
         (SAME, {SECOND: COMPACTED_ELSEWHERE}, SECOND),  # compacted what the leader did not
@@ -39,28 +39,28 @@ def test_only_members_that_compacted_alike_can_contradict() -> None:
         (SAME, {}, None),
     ],
 )
-def test_leader_compares_hashes_once_per_interval(
-    second: PeerHash, peers: dict[int, PeerHash], culprit: int | None
+def test_periodic_hash_check_finds_the_corrupt_member(
+    second: PeerHash, peers: dict[int, PeerHash], corrupt_member: int | None
 ) -> None:
-    assert find_corrupt_member(LEADER, OWN, second, peers) == culprit
+    assert find_corrupt_member(LEADER, OWN, second, peers) == corrupt_member
 
 
 @pytest.mark.parametrize(
-    ("peers", "accused", "is_settled"),
+    ("peers", "corrupt_members", "is_settled"),
     [
         ({SECOND: SAME, THIRD: SAME}, (), True),
         ({SECOND: SAME, THIRD: None}, (), False),
         ({SECOND: SAME, THIRD: COMPACTED_ELSEWHERE}, (), False),
         ({SECOND: SAME, THIRD: OTHER}, (THIRD,), True),
-        ({SECOND: OTHER, THIRD: OTHER}, (LEADER,), True),  # the leader may be the odd one
-        ({SECOND: OTHER, THIRD: OTHER_TOO}, (0,), True),  # nobody has a majority
+        ({SECOND: OTHER, THIRD: OTHER}, (LEADER,), True),  # the leader may be the corrupt one
+        ({SECOND: OTHER, THIRD: OTHER_TOO}, (0,), True),  # no hash has a majority
         ({SECOND: OTHER, THIRD: None}, (0,), True),
         ({SECOND: OTHER}, (0,), True),
         ({SECOND: SAME, THIRD: OTHER, 4: SAME, 5: OTHER_TOO}, (THIRD, 5), True),
     ],
 )
-def test_compaction_hash_of_the_majority_is_correct(
-    peers: dict[int, PeerHash | None], accused: tuple[int, ...], is_settled: bool
+def test_members_whose_compaction_hash_differs_from_the_majority_are_corrupt(
+    peers: dict[int, PeerHash | None], corrupt_members: tuple[int, ...], is_settled: bool
 ) -> None:
     verdict = compare_compact_hashes(LEADER, OWN, peers)
-    assert (verdict.accused, verdict.is_settled) == (accused, is_settled)
+    assert (verdict.corrupt_members, verdict.is_settled) == (corrupt_members, is_settled)

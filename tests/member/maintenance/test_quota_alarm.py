@@ -1,4 +1,4 @@
-"""The NOSPACE alarm is proposed once at a time."""
+"""Only one proposal of the NOSPACE alarm is in flight at a time."""
 
 from unittest.mock import Mock
 
@@ -8,7 +8,7 @@ from kvserver import errors
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 
 
-def test_alarm_is_proposed_again_only_after_its_outcome() -> None:
+def test_nospace_alarm_is_not_proposed_again_while_its_proposal_is_pending() -> None:
     proposals = Mock()
     alarm = QuotaAlarm(1, Mock(has_room_for=lambda cost: False), proposals, Mock())
     for _ in range(2):
@@ -20,7 +20,7 @@ def test_alarm_is_proposed_again_only_after_its_outcome() -> None:
     assert proposals.propose.call_count == 2
 
 
-def test_rejected_proposal_does_not_fail_the_apply_and_is_repeated() -> None:
+def test_rejected_nospace_proposal_is_retried_and_does_not_fail_the_apply() -> None:
     proposals = Mock()
     proposals.propose.side_effect = [errors.RequestTooManyRequests, None]
     alarm = QuotaAlarm(1, Mock(), proposals, Mock())

@@ -14,15 +14,15 @@ from tests.support import raft_mutants
 def repeats_reads_with_another_context(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: each retry of a read invalidates the previous request, so slow responses never count."""
 
-    def ask_again(self: ReadIndexQueue, now: float) -> None:
+    def retry_rounds(self: ReadIndexQueue, now: float) -> None:
         for old in list(self.rounds.values()):
-            if old.index is None and old.asked_at < now - READ_RETRY_SECONDS:
+            if old.index is None and old.requested_at < now - READ_RETRY_SECONDS:
                 del self.rounds[old.context]
-                old.context, old.asked_at = self._context(), now
+                old.context, old.requested_at = self._context(), now
                 self.rounds[old.context] = old
                 self._node.read_index(old.context)
 
-    monkeypatch.setattr(ReadIndexQueue, "ask_again", ask_again)
+    monkeypatch.setattr(ReadIndexQueue, "retry_rounds", retry_rounds)
 
 
 MUTANTS = by_name(

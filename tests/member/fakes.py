@@ -21,7 +21,7 @@ class Clock:
 
 
 class Parts:
-    """The objects that parts of a member are created with. The member leads in `node.term`."""
+    """The objects that the parts of a member are created with. The node has campaigned already."""
 
     def __init__(self, voters: tuple[int, ...] = (1,)) -> None:
         self.clock = Clock()
@@ -39,7 +39,7 @@ class Parts:
         self.persist()
 
     def persist(self) -> None:
-        """Write everything to the disk that there isn't."""
+        """Mark all of raft's pending Readys as persisted."""
         while self.node.has_ready():
             self.node.persisted(self.node.ready().number)
 

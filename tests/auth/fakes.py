@@ -1,4 +1,4 @@
-"""An auth store over plain dicts, for tests of what stands on it."""
+"""Fakes and an in-memory auth store for the auth tests."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class DictTables:
         return sorted(self.tables[table].items())
 
 
-class Now:
-    """A clock that a test moves."""
+class FakeClock:
+    """A fake clock that the test advances."""
 
     def __init__(self) -> None:
         self.seconds = 1000.0
@@ -45,15 +45,16 @@ def permission(kind: int, key: bytes, range_end: bytes = b"") -> auth_pb2.Permis
 def make_store(tables: DictTables | None = None, tokens: Tokens | None = None) -> AuthStore:
     store = AuthStore(
         DictTables() if tables is None else tables,
-        SimpleTokens(300, Now()) if tokens is None else tokens,
+        SimpleTokens(300, FakeClock()) if tokens is None else tokens,
         lambda password: b"hashed at apply: " + password.encode(),
     )
     store.restore()
     return store
 
 
-class Rig:
-    """Setup A of spec/auth.md §10: root with role root, u with role r; auth enabled."""
+class AuthSetup:
+    """An auth store and checker with Setup A of spec/auth.md §10: user root with role root, user u
+    with role r, and auth enabled."""
 
     def __init__(self, grants: Iterable[auth_pb2.Permission] = ()) -> None:
         self.leases: dict[int, list[bytes]] = {}
@@ -68,7 +69,7 @@ class Rig:
             store.grant_permission("r", grant)
         store.enable()
 
-    def who(self, name: str) -> Identity:
+    def identity(self, name: str) -> Identity:
         return Identity(name, self.store.revision)
 
 
@@ -76,7 +77,7 @@ MEMBER_LIST = "/etcdserverpb.Cluster/MemberList"
 
 
 class FakeMember:
-    """Applied up to an index; a linearizable read brings it to another."""
+    """A fake member whose applied index advances to `committed` on a linearizable read."""
 
     def __init__(self, applied: int, committed: int) -> None:
         self.applied_index = applied
@@ -114,7 +115,7 @@ def call_of(common_name: str | None = None, path: str = MEMBER_LIST, **metadata:
 
 
 def make_access(
-    client_cert_auth: bool = True, member: Any = None, rig: Rig | None = None
+    client_cert_auth: bool = True, member: Any = None, setup: AuthSetup | None = None
 ) -> Access:
-    found = rig or Rig()
+    found = setup or AuthSetup()
     return Access(found.checker, member or FakeMember(9, 9), client_cert_auth, None)
