@@ -19,7 +19,8 @@ from kvserver.watch.watcher import Sink, StreamState, Watcher
 
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 QUEUED_DELETIONS_MAX = 128  # not Final: the simulator changes it
-"""Above either limit, watchers become unsynced as with any full stream."""
+"""Limits of a stream's queue. Above either, its watchers become unsynced as with any full
+stream."""
 
 
 class DeletionResponse(NamedTuple):
@@ -45,7 +46,8 @@ class ResponseQueue:
         return self._bytes < QUEUED_BYTES_MAX and len(self._revisions) < QUEUED_DELETIONS_MAX
 
     def send(self, body: bytes) -> None:
-        """Also passes on two older responses if possible, so the queue shrinks under any load."""
+        """Queue a response, and send up to two older ones so that the queue shrinks under any
+        load."""
         for _ in range(min(2, len(self.responses))):
             if isinstance(self.responses[0], bytes):
                 self.send_next()
@@ -64,26 +66,26 @@ class ResponseQueue:
         self._revisions.add(response.events.next_revision)
 
     def drop_events(self, watcher: Watcher) -> None:
-        """Drop the events and the progress of a watcher that has failed, or it would get those
-        after a gap."""
+        """Drop the queued events and progress responses of a failed watcher, which would otherwise
+        get them after a gap."""
         owns_id = watcher.stream.watchers.get(watcher.id) is watcher
         queued, self.responses = self.responses, deque()
         self._bytes = 0
         self._revisions.clear()
-        for each in queued:
-            if not isinstance(each, bytes):
-                if each.watcher is not watcher:
-                    self.add_deletion(each)
+        for item in queued:
+            if not isinstance(item, bytes):
+                if item.watcher is not watcher:
+                    self.add_deletion(item)
                 continue
-            response = rpc_pb2.WatchResponse.FromString(each)
+            response = rpc_pb2.WatchResponse.FromString(item)
             is_for_watcher = owns_id and response.watch_id == watcher.id
             if not is_for_watcher or response.created or response.canceled:
-                self.responses.append(each)
-                self._bytes += len(each)
+                self.responses.append(item)
+                self._bytes += len(item)
 
     def send_next(self) -> int | None:
-        """Pass on the oldest response. Returns the number of its events, 0 unless it is of a
-        deletion. None: it has to wait for the output, or is incomplete."""
+        """Send the oldest queued response. Return its number of deletion events (0 for other
+        responses), or None if it is incomplete or the output is full."""
         oldest = self.responses[0]
         if not self._output.writable:
             return None
@@ -131,7 +133,7 @@ class DeletionSender:
             self.queues[stream].add_deletion(response)
 
     def encode(self) -> int:
-        """Encode some events of one deletion. Returns the work."""
+        """Encode some events of one deletion. Return the units of work done."""
         deletion, count = self.encoding.popleft(), 0
         try:
             count = deletion.read()

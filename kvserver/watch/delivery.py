@@ -10,10 +10,11 @@ from kvserver.watch.watcher import BEFORE_SEND, Sink, Watcher
 from kvserver.wire.watch_response import fragments
 
 GROUP_BYTES_MAX: Final = 8 * 1024
-"""Size of the responses for one stream that are sent together: they fit a frame."""
+"""Maximum total size of the responses that are sent to one stream together, so they fit a frame."""
 _ID_BYTES_MAX: Final = 11
 BODIES_MAX: Final = 16
-"""Responses kept for watchers of the same id: enough for many streams of one watcher each."""
+"""Number of encoded responses that are cached by watch ID: enough for many streams with one watcher
+each."""
 
 
 def deliver(
@@ -23,11 +24,10 @@ def deliver(
     limit_bytes: int,
     bodies: dict[int, bytes],
 ) -> list[Watcher]:
-    """Send the same entries to every watcher whose sink takes them; returns the others.
+    """Send the same entries to all watchers, and return those whose sink is full.
 
-    Hot path: once per watcher and revision. Watchers with the same id (each the first of its
-    stream, say) share one bytes object; `bodies` are the responses made from these entries and
-    this header so far.
+    Hot path: once per watcher and revision. Watchers with the same ID on different streams share
+    one bytes object; `bodies` caches these responses for the given entries and header.
     """
     blocked: list[Watcher] = []
     if failpoints.is_armed(BEFORE_SEND):
@@ -76,7 +76,8 @@ def _send(sink: Sink, bodies: list[bytes]) -> None:
 def send_large(
     sink: Sink, watcher: Watcher, entries: Sequence[bytes], header: bytes, limit_bytes: int
 ) -> None:
-    """Send a response that may reach the fragment limit F (D6, D7)."""
+    """Send a response that may exceed the fragment limit, in fragments if the watcher allows it
+    (D6, D7)."""
     watcher.had_events = True
     prefix = header + watcher.id_field
     if watcher.wants_fragments and len(prefix) + sum(map(len, entries)) >= limit_bytes:
@@ -87,7 +88,7 @@ def send_large(
 
 
 class CachedResponse:
-    """A response for all watchers of one interval, options and cursor."""
+    """A response shared by all watchers with the same interval, options and next revision."""
 
     __slots__ = ("bodies", "entries", "event_count", "header", "is_complete", "next_revision")
 
@@ -101,7 +102,7 @@ class CachedResponse:
         self.bodies: dict[int, bytes] = {}
 
     def send(self, watcher: Watcher, header: bytes, limit_bytes: int) -> bool:
-        """Whether the watcher's stream accepted it."""
+        """Send the response to a watcher, and return whether its stream accepted it."""
         if header != self.header or len(self.bodies) >= BODIES_MAX:
             self.header = header
             self.bodies = {}

@@ -27,7 +27,7 @@ class History(Protocol):
 
 
 class EncodedEvents:
-    """Events and their `WatchResponse.events` entries, made when first wanted.
+    """Events with their encoded `WatchResponse.events` entries, which are created on first use.
 
     Both forms are kept, with and without prev_kv, because watchers of both kinds are common and
     a previous value costs a read of the store.
@@ -42,7 +42,8 @@ class EncodedEvents:
         self._with_prev: dict[int, bytes] = {}
 
     def select(self, positions: Iterable[int], options: int) -> list[bytes]:
-        """Entries of the events at these positions that a watcher with these options wants (W7)."""
+        """Return the entries of the events at `positions` that pass the filters in `options`
+        (W7)."""
         make = self._entry_with_prev if options & PREV_KV else self._entry
         if not options & (NO_PUT | NO_DELETE):
             return [make(position) for position in positions]
@@ -77,7 +78,8 @@ def is_filtered(event: Event, options: int) -> bool:
 
 
 def prev_kv_of(event: Event, history: History) -> bytes | None:
-    """The key one revision earlier; none for creations or when compacted (N1-N3)."""
+    """Return the key's record one revision before the event, or None if the event created the key
+    or that revision is compacted (N1-N3)."""
     if event.is_create or event.main - 1 < history.compact_revision:
         return None
     return history.kv_at(event.key, event.main - 1)

@@ -13,30 +13,33 @@ from kvserver.watch.encoded_events import EncodedEvents, History
 from kvserver.watch.watcher import NUL, Watcher
 
 BATCH_EVENTS_MAX: Final = 10_000
-"""Its keys are sorted at once."""
+"""Maximum number of events in a batch, whose keys are sorted in one step."""
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
-"""A batch ends early when its records are long."""
+"""Maximum size of the records in a batch."""
 REVISION_EVENTS_MAX = 500  # not Final: the simulator changes it
-"""A batch ends before a revision of which it has read more, because it encodes each at once."""
+"""Maximum number of events of one revision in a batch, which encodes a revision in one step. A
+batch ends before a longer revision."""
 READ_EVENTS_MAX: Final = 250
-"""Events asked of the store at a time: a part of a batch, for a millisecond or less."""
+"""Maximum number of events in one read from the store, which takes a millisecond or less."""
 READ_EVENTS_FIRST = 8  # not Final: the simulator changes it
-"""Asked first, to learn how long the records are."""
+"""Number of events in the first read, which shows how long the records are."""
 READ_BYTES: Final = 192 * 1024
 """Size of one read from the store; a single event may be larger."""
 
 
 class HistoryBatch:
-    """Whole revisions from `first` to `last`, in order. Grows by `read` until `is_complete`.
+    """The events of the revisions from `first` to `last`. Call `read` until `is_complete`.
 
-    If not all of them fit, `last` is lowered: below `first` if that is a `LongRevision`.
+    If not all revisions fit, `last` is lowered. It ends up below `first` if that revision needs a
+    `LongRevision`.
     """
 
     def __init__(self, history: History, first: int, last: int) -> None:
         self.first = first
         self.last = last
         self.compact_revision = history.compact_revision
-        """As it was at the beginning: after another compaction the rest cannot be read."""
+        """The compact revision when the batch began. After another compaction, the rest can't be
+        read."""
         self.is_complete = False
         self._history = history
         self._bytes = 0

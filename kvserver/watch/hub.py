@@ -5,7 +5,7 @@ others catch up from the store in `step`. Guarantees (spec/watch.md V3-V8, W12):
 watcher only rise, each event is sent once, a revision is never split, and a progress response
 follows everything up to its revision.
 
-An error while events are read or encoded cancels the watchers that wanted them (`_fail`).
+An error while events are read or encoded cancels the watchers that need them (`_fail`).
 
 Owner: the event loop. Without clock or I/O.
 """
@@ -29,16 +29,16 @@ from kvserver.watch.watcher import NO_DELETE, PREV_KV, Phase, StreamState, Watch
 
 FAILED: Final = "keydeck: the events of this watch can't be read; see the member's log"
 EXTRA_STEPS_MAX: Final = 10
-"""How much longer a step may be under heavy writes."""
+"""How many steps' worth of extra work one step may do under heavy writes."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
 class WatchHub:
     """All watch streams of a member.
 
-    `history` is the store; `header(revision)` gives the encoded response header for a revision,
-    and is asked again for every response because the term in it changes. `fragment_bytes` is the
-    F of spec/watch.md D6. `report` gets each error that has cancelled watchers.
+    `history` is the store; `header(revision)` gives the encoded response header for a revision, and
+    is called again for every response because the term in it changes. `fragment_bytes` is the
+    fragment limit of spec/watch.md D6. `report` gets each error that has cancelled watchers.
     """
 
     def __init__(
@@ -72,7 +72,8 @@ class WatchHub:
     # -- called by the member
 
     def notify(self, revision: int, events: Sequence[Event]) -> None:
-        """One revision was applied. Must be called for every revision, in order."""
+        """Send the events of an applied revision to the synced watchers. Must be called for every
+        revision, in order."""
         assert revision == self.revision + 1, "the hub is told every revision once, in order"
         self.revision = revision
         if self._unsynced_count or self._deletions.encoding:
@@ -89,9 +90,9 @@ class WatchHub:
                 self._fail(watchers, error)
 
     def notify_deletion(self, keys: list[bytes], deletion: History) -> None:
-        """Instead of `notify`, for a revision that has deleted very many keys, given in ascending
-        order. `step` reads the events from `deletion`, whatever is compacted meanwhile. The
-        watchers stay synced, and their streams queue later responses."""
+        """Like `notify`, but for a long deletion of the sorted `keys`. `step` reads the events from
+        `deletion`, even if they are compacted meanwhile. The watchers stay synced, and their
+        streams queue later responses."""
         revision = deletion.revision
         self.notify(revision, ())
         watchers = []
@@ -106,8 +107,8 @@ class WatchHub:
             self._deletions.add(deletion, watchers, self.header(revision))
 
     def step(self) -> bool:
-        """Do a slice of catching up; True when more can be done at once. The slice is longer after
-        many writes, or watchers would never catch up with them."""
+        """Send one slice of past events, and return whether more can be sent at once. The slice is
+        longer after many writes, or watchers would never catch up."""
         extra = min(2 * READ_WORK * self._events_since_step, EXTRA_STEPS_MAX * STEP_WORK_MAX)
         work_max, self._events_since_step = STEP_WORK_MAX + extra, 0
         work = 0
@@ -139,8 +140,7 @@ class WatchHub:
         return len(self._deletions.encoding)
 
     def history_replaced(self) -> None:
-        """The store was replaced by a snapshot of a later state (M4): no watcher is synced any
-        more.
+        """Mark all watchers as unsynced, because a newer snapshot has replaced the store (M4).
 
         Each continues from its next revision in the new store.
         """
@@ -182,8 +182,8 @@ class WatchHub:
     # -- called by streams
 
     def start(self, watcher: Watcher, start_revision: int) -> None:
-        """Put a new watcher into its first phase, depending on its start_revision; 0 means from now
-        on (W5)."""
+        """Put a new watcher into its first phase, depending on `start_revision`. 0 means the next
+        revision (W5)."""
         if start_revision == 0:
             self._mark_synced(watcher)
         elif start_revision > self.revision:
@@ -225,15 +225,15 @@ class WatchHub:
         elif watcher.phase is Phase.UNSYNCED:
             self._unsynced.ready.pop(watcher, None)
             watcher.stream.blocked.pop(watcher, None)
-        self._enter(watcher, Phase.CANCELED)  # by which the heap of future watchers skips it
+        self._enter(watcher, Phase.CANCELED)  # the heap of future watchers skips cancelled ones
 
     def _enter(self, watcher: Watcher, phase: Phase) -> None:
         """Changes the phase of a watcher. Only this function does that, because it also counts the
         watchers that are not synced."""
-        stream, former = watcher.stream, watcher.phase
-        stream.behind += (phase in _BEHIND) - (former in _BEHIND)
-        stream.active += (former is Phase.CANCELED) - (phase is Phase.CANCELED)
-        self._unsynced_count += (phase is Phase.UNSYNCED) - (former is Phase.UNSYNCED)
+        stream, previous = watcher.stream, watcher.phase
+        stream.behind += (phase in _BEHIND) - (previous in _BEHIND)
+        stream.active += (previous is Phase.CANCELED) - (phase is Phase.CANCELED)
+        self._unsynced_count += (phase is Phase.UNSYNCED) - (previous is Phase.UNSYNCED)
         watcher.phase = phase
 
     def _mark_synced(self, watcher: Watcher) -> None:
@@ -246,8 +246,8 @@ class WatchHub:
         self._unsynced.ready[watcher] = None
 
     def _block(self, watcher: Watcher, revision: int) -> None:
-        """The output of a synced watcher is full (D1): it will read the events from `revision` on
-        from the store."""
+        """Make a synced watcher unsynced because its output is full (D1). It later reads the events
+        from `revision` on from the store."""
         self._synced.remove(watcher)
         self._enter(watcher, Phase.UNSYNCED)
         watcher.next_revision = revision
@@ -262,7 +262,7 @@ class WatchHub:
                 yield start, watcher
 
     def _advance(self, watcher: Watcher, next_revision: int) -> None:
-        """An unsynced watcher has received everything before `next_revision`."""
+        """Record that an unsynced watcher has received everything before `next_revision`."""
         watcher.next_revision = next_revision
         if next_revision > self.revision:
             self._mark_synced(watcher)
@@ -270,7 +270,8 @@ class WatchHub:
             self._unsynced.ready[watcher] = None
 
     def _cancel_compacted(self, watcher: Watcher) -> None:
-        """D3. The id stays taken until the client cancels it (W10)."""
+        """Cancel a watcher whose next revision is compacted (D3). Its ID stays taken until the
+        client cancels it (W10)."""
         self._enter(watcher, Phase.CANCELED)
         response = rpc_pb2.WatchResponse(
             watch_id=watcher.id, canceled=True, compact_revision=self._history.compact_revision
@@ -291,7 +292,7 @@ class WatchHub:
     # -- details of notify and step
 
     def _send_event(self, event: Event) -> list[Watcher]:
-        """A revision of one event, as most are; returns watchers whose sink is full.
+        """Send a revision that has one event, as most do. Return the watchers whose sink is full.
 
         Hot path: `_send_events` would do, but takes three times as long for one event.
         """
@@ -323,15 +324,15 @@ class WatchHub:
         return blocked
 
     def _send_events(self, events: Sequence[Event]) -> list[Watcher]:
-        """A revision of several events: each watcher gets all it wants in one response (V4)."""
+        """Send a revision that has several events, in one response per watcher (V4)."""
         blocked: list[Watcher] = []
-        wanted = self._synced.match(events)
-        if not wanted:
+        matches = self._synced.match(events)
+        if not matches:
             return blocked
         began, sent_before, responses = self.timer.now(), self.events_sent, 0
         header = self.header(self.revision)
         encoded = EncodedEvents(events, self._history)
-        for group, positions in wanted.items():
+        for group, positions in matches.items():
             for options, watchers in group.by_options.items():
                 try:
                     entries = encoded.select(positions, options)
@@ -346,7 +347,8 @@ class WatchHub:
         return blocked
 
     def _send_queued(self) -> int:
-        """Send one response that waits behind a long deletion. Returns the work."""
+        """Send one response that is queued behind a long deletion. Return the units of work
+        done."""
         stream = self._deletions.ready.popleft()
         events = self._deletions.send_next(stream)
         if events is None:
@@ -357,7 +359,7 @@ class WatchHub:
         return SERVE_WORK + events
 
     def _read_history(self) -> int:
-        """Read for the watcher that has waited longest. Returns the work."""
+        """Read history for the watcher that has waited longest. Return the units of work done."""
         try:
             return self._unsynced.read(self.revision)
         except Exception as error:

@@ -28,7 +28,7 @@ class _Node(Generic[Value]):
         self.max_end = end
 
     def refresh(self) -> None:
-        """Make max_end true again after a child changed."""
+        """Recompute `max_end` after a child has changed."""
         max_end = self.end
         for child in (self.left, self.right):
             if child is not None and max_end is not None:
@@ -41,7 +41,7 @@ def _order(start: bytes, end: bytes | None) -> tuple[bytes, bool, bytes]:
 
 
 class IntervalTree(Generic[Value]):
-    """Distinct ranges, each with a value."""
+    """Maps distinct key ranges to values."""
 
     __slots__ = ("_root", "size")
 

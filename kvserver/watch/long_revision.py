@@ -13,7 +13,8 @@ STEP_EVENTS = 100  # not Final: the simulator changes it
 
 
 class LongRevision:
-    """Its responses for the given watchers. Used like a `HistoryBatch`."""
+    """Encodes the responses of one long revision for the given watchers. Used like a
+    `HistoryBatch`."""
 
     def __init__(
         self, history: History, revision: int, watchers: Iterable[Watcher], fragment_bytes: int
@@ -25,10 +26,10 @@ class LongRevision:
         self._revision = revision
         self._next_sub = 0
         self._joined_bytes_max = fragment_bytes // 16
-        """A fragment can't end within joined entries."""
+        """Maximum size of joined entries. It is small, because a fragment can't end within them."""
         self._watchers = SyncedWatchers()
         self._responses: dict[tuple[bytes, bytes, int], CachedResponse] = {}
-        """By the interval and options of watchers."""
+        """The responses, by the watchers' interval and options."""
         for watcher in self.watchers:
             self._watchers.add(watcher)
             response = CachedResponse([], revision + 1)
@@ -36,7 +37,8 @@ class LongRevision:
             self._responses[watcher.key, watcher.end, watcher.options] = response
 
     def read(self) -> int:
-        """Read and encode some more events. Returns their number plus that of new entries."""
+        """Read and encode some more events. Return the number of events read plus entries
+        created."""
         revision = self._revision
         events = self._history.events_from(revision, self._next_sub, revision, STEP_EVENTS)
         encoded = EncodedEvents(events, self._history)
@@ -58,8 +60,8 @@ class LongRevision:
         return count
 
     def _join(self, entries: list[bytes], known: dict[bytes, bytes]) -> list[bytes]:
-        """Short entries as one, because sending and freeing very many would block the event loop.
-        Overlapping intervals share the result through `known`."""
+        """Join short entries into one, because sending and freeing very many would block the event
+        loop. Overlapping intervals share the result through `known`."""
         if not 0 < sum(map(len, entries)) <= self._joined_bytes_max:
             return entries
         joined = b"".join(entries)

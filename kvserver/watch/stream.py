@@ -35,7 +35,8 @@ _FILTERS: Final = {
 
 
 class WatchStream:
-    """One stream, known to the hub until `close`. Owner: the event loop.
+    """Handles one watch stream, which is registered with the hub until `close`. Owner: the event
+    loop.
 
     Responses to requests are sent even if the stream is blocked. So its requests must not be read
     meanwhile, or a client that only writes could fill the queue.
@@ -48,7 +49,7 @@ class WatchStream:
         authorize: Authorize | None = None,
         resume_later: Callable[[float], None] | None = None,
     ) -> None:
-        """`resume_later(seconds)` has `resume` and the hub's `step` run after a delay."""
+        # `resume_later(seconds)` schedules `resume` and the hub's `step` after a delay.
         self.state = StreamState(output, resume_later)
         self._hub = hub
         self._authorize = authorize
@@ -66,7 +67,8 @@ class WatchStream:
             self._progress()
 
     def resume(self) -> None:
-        """The output accepts responses again: blocked watchers continue in the hub's next step."""
+        """Let blocked watchers continue in the hub's next step, now that the output has room
+        again."""
         self._hub.resume(self.state)
 
     def progress_tick(self) -> None:
@@ -83,7 +85,7 @@ class WatchStream:
             self.state.sink.send(header + watcher.id_field)
 
     def close(self) -> None:
-        """The stream has ended, and with it all its watchers (W14)."""
+        """Close the stream and end all its watchers (W14)."""
         self._hub.close(self.state)
 
     def _create(self, request: rpc_pb2.WatchCreateRequest) -> None:
@@ -108,7 +110,7 @@ class WatchStream:
         self._hub.start(watcher, request.start_revision)
 
     def _rejection(self, request: rpc_pb2.WatchCreateRequest, key: bytes, end: bytes) -> str | None:
-        """The checks of W2, in its order."""
+        """Return the reason for rejecting a create request, or None. Checks in the order of W2."""
         if request.start_revision < 0:
             return Compacted.message
         reason = None if self._authorize is None else self._authorize(key, end)
@@ -121,7 +123,8 @@ class WatchStream:
         return None
 
     def _take_id(self) -> int:
-        """The counter's next free id; explicit ids do not move it (W3)."""
+        """Return the next free watch ID. IDs chosen by the client don't advance the counter
+        (W3)."""
         while self._next_id in self.state.watchers:
             self._next_id += 1
         self._next_id += 1

@@ -16,7 +16,8 @@ from kvserver.watch.interval_tree import IntervalTree
 from kvserver.watch.watcher import NUL, Watcher
 
 PREFIX_LENGTHS_MAX: Final = 32
-"""Look-ups per event among prefixes; ranges of further lengths go to the tree."""
+"""Maximum number of distinct prefix lengths, each of which costs one lookup per event. Prefixes of
+further lengths go to the tree."""
 
 
 class WatcherGroup:
@@ -83,7 +84,7 @@ class SyncedWatchers:
         return found
 
     def match(self, events: Sequence[Event]) -> dict[WatcherGroup, list[int]]:
-        """The groups that watch some of the events, each with the positions of those."""
+        """Return the groups that watch any of the events, each with the positions of its events."""
         matched: dict[WatcherGroup, list[int]] = {}
         for position, event in enumerate(events):
             for group in self.find(event.key):

@@ -1,9 +1,9 @@
 """Sends past events to unsynced watchers: those with a past start revision, and those whose stream
 was blocked.
 
-One batch of history serves all watchers whose next revision is in it. The next batch begins where
-the watcher is that has waited longest, so none starves. A step is limited by the amount of work,
-because this package has no clock.
+One batch of history serves all watchers whose next revision is in it. The next batch begins at the
+position of the watcher that has waited longest, so none starves. A step is limited by the amount of
+work, because this package has no clock.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.watcher import Watcher
 
 STEP_WORK_MAX: Final = 1500
-"""Units per step, each about a microsecond, so a step fits into the scheduler's slice."""
+"""Units of work per step. A unit is about a microsecond, so a step fits into the scheduler's
+slice."""
 READ_WORK: Final = 4
 """Units for reading one event and adding it to the batch."""
 SERVE_WORK: Final = 3
-"""Units for one watcher, besides one for each event it gets."""
+"""Units for serving one watcher, plus one for each event that it gets."""
 
 
 class UnsyncedWatchers:
@@ -33,10 +34,10 @@ class UnsyncedWatchers:
     def __init__(
         self, history: History, fragment_bytes: int, advance: Callable[[Watcher, int], None]
     ) -> None:
-        """`advance(watcher, next_revision)` reports the progress of a watcher."""
+        # `advance(watcher, next_revision)` reports the progress of a watcher.
         self.ready: OrderedDict[Watcher, None] = OrderedDict()
-        """An ordered set: the longest waiting first. A plain dict walks over every entry that was
-        removed before its first one."""
+        """The watchers that can be served, longest waiting first. An OrderedDict, because finding
+        the first entry of a plain dict is slow after many removals."""
         self._history = history
         self._fragment_bytes = fragment_bytes
         self._advance = advance
@@ -52,9 +53,9 @@ class UnsyncedWatchers:
         self._responses.clear()
 
     def read(self, revision: int) -> int:
-        """Do one part of the reading, up to `revision` at most; returns the work it took.
+        """Read the next part of the history, up to `revision`. Return the units of work done.
 
-        Needs at least one ready watcher, whose cursor is neither compacted nor past `revision`.
+        Requires a ready watcher whose next revision is neither compacted nor beyond `revision`.
         """
         head = next(iter(self.ready))
         current = self._batch
@@ -69,7 +70,7 @@ class UnsyncedWatchers:
             failpoints.hit("beforeSyncWatchers")
             count = current.read()
         if isinstance(current, HistoryBatch) and current.last < current.first:
-            waiting = [each for each in self.ready if each.next_revision == current.first]
+            waiting = [other for other in self.ready if other.next_revision == current.first]
             self._batch = LongRevision(self._history, current.first, waiting, self._fragment_bytes)
         elif current.is_complete:
             self._pending.extend(self.ready)
@@ -86,8 +87,8 @@ class UnsyncedWatchers:
         return None
 
     def serve(self, watcher: Watcher, header: Callable[[], bytes]) -> tuple[int, bool, int]:
-        """Send a watcher its next response; returns the work, whether the sink took it, and the
-        number of events in it."""
+        """Send a watcher its next response. Return the units of work done, whether the sink
+        accepted the response, and its number of events."""
         current = self._batch
         assert current is not None and current.can_serve(watcher)
         response = self._response(watcher, current)

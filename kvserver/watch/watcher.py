@@ -27,10 +27,10 @@ class Sink(Protocol):
     def send(self, body: bytes) -> None: ...
 
     def send_parts(self, parts: list[bytes]) -> None:
-        """The same as `send` for the joined parts; cheaper if they are long."""
+        """Send one response given in parts. Cheaper than joining them if they are long."""
 
     def send_many(self, bodies: list[bytes]) -> None:
-        """The same as `send` for each, in order; cheaper."""
+        """Send several responses in order. Cheaper than calling `send` for each."""
 
 
 class Phase(IntEnum):
@@ -86,7 +86,8 @@ class StreamState:
     def __init__(self, output: Sink, resume_later: Callable[[float], None] | None) -> None:
         self.output = output
         self.sink = output
-        """Receives the responses: `output`, or a queue in front of it during a long deletion."""
+        """The destination of responses: `output`, or a queue in front of it during a long
+        deletion."""
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, None] = {}
         """Unsynced watchers that wait for the sink; a dict as an ordered set."""

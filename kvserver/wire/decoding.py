@@ -28,7 +28,7 @@ GROUP_DEPTH_MAX: Final = 10_000
 _OVERFLOW: Final = re.compile(rb"[\x80-\xff]{9}[\x02-\xff]")
 """A varint of more than 64 bits, or bytes that look like one. Only etcd 3.7 rejects it."""
 _SHORT_BYTES: Final = 256
-"""Searching so few bytes is faster than encoding them again."""
+"""Size up to which searching a request for an overflow is faster than encoding it again."""
 
 _PARSED_LEVELS: Final = 100
 _DISCARDED_LEVELS: Final = 62
@@ -38,8 +38,8 @@ _NESTED_TXN_TAG: Final = b"\x22"
 
 
 def decode_request(kind: type[M], body: bytes) -> M:
-    """A client's request without unknown fields. Raises `DecodeError` if etcd 3.7 rejects it, and
-    `RequestError` beyond Keydeck's limits."""
+    """Decode a client's request and drop its unknown fields. Raises `DecodeError` if etcd 3.7
+    rejects it, and `RequestError` if it exceeds Keydeck's limits."""
     try:
         request = kind.FromString(body)
         if kind is rpc_pb2.TxnRequest:
@@ -57,8 +57,8 @@ def decode_request(kind: type[M], body: bytes) -> M:
 
 
 def _require_shallow(txn: bytes) -> None:
-    """Raise `DecodeError` if `DiscardUnknownFields` would not reach all levels of a transaction.
-    Protobuf counts them, once the difference between its two limits is added on top."""
+    """Raise `DecodeError` if a transaction is too deep for `DiscardUnknownFields`. The check adds
+    enough levels that the parser's higher depth limit is reached at the same point."""
     if txn.count(_NESTED_TXN_TAG) + txn.count(b"\xa2") < _DISCARDED_LEVELS // 2 - 1:
         return  # A2 begins the same tag in more than one byte
     for _ in range((_PARSED_LEVELS - _DISCARDED_LEVELS) // 2):
@@ -67,7 +67,8 @@ def _require_shallow(txn: bytes) -> None:
 
 
 def decode_trusted(kind: type[M], data: bytes) -> tuple[M, dict[str, str]]:
-    """A log entry or a response, of any depth. Raises `DecodeError` if no etcd release accepts it.
+    """Decode a log entry or a response of any depth. Raises `DecodeError` if no etcd release
+    accepts it.
 
     A message can't hold strings that aren't UTF-8. The dictionary has them by the full names of
     their fields, with the invalid bytes as surrogates.
@@ -143,7 +144,8 @@ def _check_limits(field_number: int, messages: int, groups: int, count: int) -> 
 
 @cache
 def _fields_by_tag(descriptor: Any) -> dict[int, Any]:
-    """A field with another wire type is unknown. etcd's messages have no fixed-width numbers."""
+    """Return a message type's fields by tag. A tag includes the wire type, so a field with another
+    wire type is unknown. etcd's messages have no fixed-width numbers."""
     delimited = (
         FieldDescriptor.TYPE_MESSAGE,
         FieldDescriptor.TYPE_STRING,

@@ -20,13 +20,14 @@ FIXED32: Final = 5
 WIDTHS: Final = {FIXED64: 8, FIXED32: 4}
 
 Value = int | bytes
-"""Bytes for a length-delimited field, an unsigned number for any other."""
+"""A field's value: bytes if it is length-delimited, otherwise an unsigned number."""
 WireField = tuple[int, int, Value]
 """Field number, wire type, value."""
 
 
 def parse_fields(data: bytes, fields_max: int = sys.maxsize) -> list[WireField]:
-    """All fields of a message, in order. Raises `DecodeError`, also for groups."""
+    """Return all fields of a message, in order. Raises `DecodeError` for invalid data and for
+    groups."""
     fields = UnknownFieldSet(Empty.FromString(data))
     if len(fields) > fields_max:
         raise DecodeError("too many fields")
@@ -64,5 +65,5 @@ def write_field(number: int, wire_type: int, value: Value) -> bytes:
 
 
 def signed(number: int) -> int:
-    """An unsigned 64-bit number as two's complement."""
+    """Interpret an unsigned 64-bit number as a signed one."""
     return number - 2**64 if number >= 2**63 else number

@@ -17,7 +17,7 @@ from kvserver.wire.varint import VARINT_BYTES_MAX, low_bits, varint
 _HEADER_FIELD: Final = 100
 _HEADER_TAG: Final = varint(_HEADER_FIELD << 3 | BYTES)
 _ID_TAG: Final = 0x08
-"""Of the field `ID` in the header and in a legacy request, which begins with it."""
+"""The tag of the field `ID`, both in the header and at the start of a legacy request."""
 
 
 class RequestHeaderEncoder:
@@ -30,7 +30,8 @@ class RequestHeaderEncoder:
         self._tail = b""
 
     def encode(self, request_id: int, username: str = "", auth_revision: int = 0) -> bytes:
-        """The header with its tag (spec/auth.md §2). IDs contain the time, so are at least 2^14."""
+        """Encode a header with its tag (spec/auth.md §2). `request_id` must be at least 2^14, which
+        holds because IDs contain the time."""
         high = request_id >> 14
         if high != self._high:
             self._high = high
@@ -54,8 +55,8 @@ def encode_internal_request(field: int, operation: bytes, header: bytes) -> byte
 
 
 def plain_operation(data: bytes) -> tuple[int, bytes]:
-    """The field number and the bytes of the operation, if a header with only an ID follows it.
-    The number is 0 for every other encoding."""
+    """Return the field number and bytes of an entry's operation, if it is followed by a header with
+    only an ID. For any other encoding, the number is 0."""
     size = len(data)
     if size < 3 or data[0] & 0x87 != BYTES:
         return 0, b""
@@ -77,8 +78,8 @@ def plain_operation(data: bytes) -> tuple[int, bytes]:
 
 
 def decode_internal_request(data: bytes) -> tuple[internal_pb2.InternalRaftRequest, dict[str, str]]:
-    """See `decode_trusted`. Also raises `DecodeError` for a legacy request (releases up to 3.5),
-    whose second field is text (spec/raft-wire.md W7)."""
+    """Decode an `InternalRaftRequest` with `decode_trusted`. Also raises `DecodeError` for a legacy
+    request (releases up to 3.5), whose second field is text (spec/raft-wire.md W7)."""
     if data and data[0] == _ID_TAG:
         return internal_pb2.InternalRaftRequest.FromString(data), {}
     return decode_trusted(internal_pb2.InternalRaftRequest, data)

@@ -19,14 +19,14 @@ from kvserver.wire.varint import read_varint, varint
 _BETWEEN_KEY_AND_VALUE: Final = re.compile(
     rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"
 )
-"""create_revision, mod_revision and version. A pattern, because a loop over the bytes takes twice
+"""Matches the fields create_revision, mod_revision and version. A loop over the bytes takes twice
 as long."""
 
 
 def encode_kv(
     key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int
 ) -> bytes:
-    """The record of a put. The revisions and the version are positive."""
+    """Encode the record of a put. The revisions and the version must be positive."""
     modified = varint(mod_revision)
     size = len(value)
     record = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b%b" % (
@@ -101,7 +101,7 @@ def _after_key(record: bytes) -> int:
 
 
 def without_value(record: bytes, keeps_lease: bool) -> bytes:
-    """The record in a response with `keys_only` (R11)."""
+    """Return a record without its value, for a response with `keys_only` (R11)."""
     found = _BETWEEN_KEY_AND_VALUE.match(record, _after_key(record))
     if found is None:
         kv = decode_kv(record)

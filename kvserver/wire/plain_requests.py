@@ -15,30 +15,30 @@ from typing import ClassVar, Final, final
 from kvserver.proto import rpc_pb2
 
 KEY_TAG: Final = 0x0A
-"""Of field 1 of all requests about keys."""
+"""The tag of `key`, which is field 1 of all requests about keys."""
 VALUE_TAG: Final = 0x12
 LEASE_TAG: Final = 0x18
 SERIALIZABLE: Final = b"\x38\x01"
-"""The field `serializable` of a RangeRequest, set."""
+"""The encoding of `serializable = true` in a RangeRequest."""
 ID_TAG: Final = 0x08
-"""Of field 1 of a LeaseKeepAliveRequest."""
+"""The tag of `ID` in a LeaseKeepAliveRequest."""
 
 COMPARE_TAG: Final = 0x0A
-"""Of field 1 of a TxnRequest; the next two are of its branches."""
+"""The tag of `compare` in a TxnRequest. The next two are the tags of its branches."""
 SUCCESS_TAG: Final = 0x12
 FAILURE_TAG: Final = 0x1A
 MOD_EQUALS: Final = b"\x10\x02\x1a"
 """The start of a Compare of the mod revision, up to the length of the key. `EQUAL` is left out."""
 MOD_REVISION_TAG: Final = 0x30
 RANGE_OP_TAG: Final = 0x0A
-"""Of field `request_range` of a RequestOp."""
+"""The tag of `request_range` in a RequestOp."""
 PUT_OP_TAG: Final = 0x12
 DELETE_OP_TAG: Final = 0x1A
 
 
 @final
 class PlainPut:
-    """Takes the place of a `PutRequest`. Its key isn't empty."""
+    """A lightweight substitute for a `PutRequest` without options. Its key isn't empty."""
 
     __slots__ = ("encoded", "key", "lease", "value")
     prev_kv: ClassVar[bool] = False
@@ -55,9 +55,11 @@ class PlainPut:
 
 @final
 class PlainTxn:
-    """Takes the place of a `TxnRequest` that changes one key if the mod revision of `compared`,
-    nearly always the same key, is `mod_revision`. Otherwise it reads `otherwise_get`, unless that
-    is empty. The change is `put`, or if that is None, the deletion of `deleted`."""
+    """A lightweight substitute for a `TxnRequest` that changes one key conditionally.
+
+    If the mod revision of the key `compared` is `mod_revision`, it executes `put`, or deletes
+    `deleted` if `put` is None. Otherwise it reads `otherwise_get`, unless that is empty.
+    """
 
     __slots__ = ("compared", "deleted", "encoded", "mod_revision", "otherwise_get", "put")
 
@@ -93,7 +95,7 @@ class PlainTxn:
 
 
 def plain_put(body: bytes) -> PlainPut | None:
-    """The request in `body`, an encoded `PutRequest`; None if it isn't plain."""
+    """Decode a `PutRequest`, or return None if it isn't plain."""
     size = len(body)
     if size < 3 or body[0] != KEY_TAG:
         return None
@@ -116,8 +118,8 @@ def plain_put(body: bytes) -> PlainPut | None:
 
 
 def plain_get(body: bytes) -> tuple[bytes, bool]:
-    """The key that `body`, an encoded `RangeRequest`, asks for, and whether the read may be
-    serializable. The key is empty if the request isn't plain."""
+    """Return the key of an encoded `RangeRequest` and whether the read is serializable. The key is
+    empty if the request isn't plain."""
     size = len(body)
     if size >= 3 and body[0] == KEY_TAG:
         start, end = extent(body, 1)
@@ -129,14 +131,15 @@ def plain_get(body: bytes) -> tuple[bytes, bool]:
 
 
 def plain_keep_alive(body: bytes) -> int:
-    """The positive lease ID in `body`, an encoded `LeaseKeepAliveRequest`; 0 if it isn't plain."""
+    """Return the lease ID of an encoded `LeaseKeepAliveRequest`, or 0 if the request isn't plain or
+    the ID isn't positive."""
     if len(body) < 2 or body[0] != ID_TAG:
         return 0
     return max(_last_number(body, 1, len(body)), 0)
 
 
 def plain_txn(body: bytes) -> PlainTxn | None:
-    """The request in `body`, an encoded `TxnRequest`; None if it isn't plain."""
+    """Decode a `TxnRequest`, or return None if it isn't plain."""
     try:
         return _plain_txn(body)
     except IndexError:  # cut off
@@ -185,14 +188,14 @@ def _plain_txn(body: bytes) -> PlainTxn | None:
 
 
 def _only_key(body: bytes) -> bytes:
-    """The key in a request that has no other field; empty if that isn't so."""
+    """Return the key of an encoded request, or b"" if the request has other fields."""
     key, is_serializable = plain_get(body)
     return b"" if is_serializable else key
 
 
 def _last_number(body: bytes, position: int, end: int) -> int:
-    """The number from `position` to exactly `end`, at least one byte; -1 if it ends elsewhere, may
-    be negative or is padded."""
+    """Decode the varint that fills `body[position:end]`. Return -1 if it ends elsewhere, may be
+    negative or is padded."""
     if end - position > 9 or (end - position > 1 and not body[end - 1]):
         return -1
     number = shift = 0
@@ -206,8 +209,8 @@ def _last_number(body: bytes, position: int, end: int) -> int:
 
 
 def extent(data: bytes, position: int) -> tuple[int, int]:
-    """Where the bytes begin and end whose length is at `position`, followed by at least one byte.
-    (0, 0) for lengths from 16 kB on, and for padded ones."""
+    """Return the start and end of the content whose length is encoded at `position`, or (0, 0) if
+    the length is padded or at least 16 kB. At least one byte must follow `position`."""
     length = data[position]
     if length < 0x80:
         return position + 1, position + 1 + length

@@ -12,11 +12,12 @@ from functools import lru_cache
 from kvserver.wire.varint import number_field, varint
 
 EntryFields = tuple[int, int, int, bytes]
-"""Index, term, type and data."""
+"""The fields of an entry: index, term, type and data."""
 
 
 def encode_entries(entries: Iterable[EntryFields]) -> list[bytes]:
-    """A `raftpb.Entry` for each. Type and term, which neighbours share, are encoded once."""
+    """Encode each entry as a `raftpb.Entry`. A type and term that neighbours share are encoded
+    once."""
     out = []
     head = b""
     last_term = last_kind = -1
@@ -33,7 +34,8 @@ def encode_entries(entries: Iterable[EntryFields]) -> list[bytes]:
 
 
 def entry_type_of(entry: bytes) -> int:
-    """The type in a valid `raftpb.Entry`. Protobuf reads a type that it doesn't know as 0."""
+    """Return the type of a valid encoded `raftpb.Entry`. Protobuf would read an unknown type as
+    0."""
     return entry[1] if entry[:1] == b"\x08" else 0
 
 
@@ -48,7 +50,7 @@ def _term_and_vote(term: int, vote: int) -> bytes:
 
 @lru_cache(256)
 def message_head(kind: int, to: int, from_: int, term: int) -> bytes:
-    """Fields 1 to 4 of a `raftpb.Message`. Within a term there are few different ones."""
+    """Encode fields 1 to 4 of a `raftpb.Message`. They have few different values within a term."""
     route = number_field(b"\x10", to) + number_field(b"\x18", from_)
     return number_field(b"\x08", kind) + route + number_field(b"\x20", term)
 
@@ -56,7 +58,7 @@ def message_head(kind: int, to: int, from_: int, term: int) -> bytes:
 def encode_message(
     head: bytes, log_term: int, index: int, entries: Sequence[bytes], commit: int
 ) -> bytes:
-    """A `raftpb.Message` up to field 8. Later fields may be appended."""
+    """Encode a `raftpb.Message` up to field 8. Later fields may be appended."""
     parts = [head, number_field(b"\x28", log_term), number_field(b"\x30", index)]
     for entry in entries:
         parts += (b"\x3a", varint(len(entry)), entry)

@@ -22,12 +22,12 @@ _EMPTY_HEADER: Final = b"\x0a\x00"
 
 
 def get_response(record: bytes) -> bytes:
-    """A `RangeResponse` with one record."""
+    """Encode a `RangeResponse` with one record."""
     return b"\x12%b%b\x20\x01" % (varint(len(record)), record)
 
 
 def range_kvs_parts(records: list[bytes]) -> list[bytes]:
-    """`RangeResponse.kvs` in parts, so that a large response is copied only once."""
+    """Encode `RangeResponse.kvs` in parts, so that a large response is copied only once."""
     # Hot: no Python per record, which is a third of the time of formatting each of them.
     parts = records * 2
     try:
@@ -39,7 +39,7 @@ def range_kvs_parts(records: list[bytes]) -> list[bytes]:
 
 
 def range_summary(more: bool, count: int) -> bytes:
-    """The fields of a `RangeResponse` that follow its records."""
+    """Encode the fields of a `RangeResponse` that follow its records."""
     return number_field(b"\x18", int(more)) + number_field(b"\x20", count)
 
 
@@ -52,34 +52,35 @@ def put_response(prev_kv: bytes) -> bytes:
 
 
 def delete_response(deleted: int) -> bytes:
-    """A `DeleteRangeResponse`. `prev_kvs` may follow."""
+    """Encode a `DeleteRangeResponse`. `prev_kvs` may be appended."""
     return number_field(b"\x10", deleted)
 
 
 def prev_kvs(records: Iterable[bytes]) -> bytes:
-    """`DeleteRangeResponse.prev_kvs`."""
+    """Encode `DeleteRangeResponse.prev_kvs`."""
     return b"".join([length_delimited(b"\x1a", record) for record in records])
 
 
 def op_response(op: bytes, revision: int, response: bytes) -> bytes:
-    """One of `TxnResponse.responses`. Its header has only the revision (spec/kv.md H3)."""
+    """Encode one element of `TxnResponse.responses`. Its header has only the revision (spec/kv.md
+    H3)."""
     header = length_delimited(b"\x0a", b"\x18" + varint(revision))
     return length_delimited(b"\x1a", length_delimited(op, header + response))
 
 
 def nested_txn_prefix(response_bytes: int) -> bytes:
-    """The bytes that turn a `TxnResponse` of this size into one of `TxnResponse.responses`. Its
-    header is present but empty (H3)."""
+    """Return the prefix that turns a `TxnResponse` of this size into an element of
+    `TxnResponse.responses`. Its header is present but empty (H3)."""
     inner = b"\x22" + varint(len(_EMPTY_HEADER) + response_bytes) + _EMPTY_HEADER
     return b"\x1a" + varint(len(inner) + response_bytes) + inner
 
 
 def keep_alive_response(header: bytes, plain_request: bytes, ttl_seconds: int) -> bytes:
-    """A `LeaseKeepAliveResponse` with a positive TTL. The ID is copied from the request."""
+    """Encode a `LeaseKeepAliveResponse` with a positive TTL. The ID is copied from the request."""
     return b"%b\x10%b\x18%b" % (header, plain_request[1:], varint(ttl_seconds))
 
 
 def names_response(names: Iterable[str]) -> bytes:
-    """A list of users or roles. Protobuf would reject names that aren't UTF-8."""
+    """Encode a list of user or role names. Protobuf would reject names that aren't UTF-8."""
     encoded = [name.encode("utf-8", "surrogateescape") for name in names]
     return b"".join([length_delimited(b"\x12", name) for name in encoded])

@@ -21,7 +21,7 @@ SHORT_VARINTS: Final = _LAST + [low + high for high in _LAST[1:] for low in _MOR
 
 
 def varint(number: int) -> bytes:
-    """Negative numbers are 64-bit two's complement and take ten bytes."""
+    """Encode a varint. Negative numbers are 64-bit two's complement and take ten bytes."""
     if number < 0:
         number &= 0xFFFF_FFFF_FFFF_FFFF
     if number < 0x4000:
@@ -34,7 +34,7 @@ def varint(number: int) -> bytes:
 
 
 def _spread(number: int) -> int:
-    """The lowest 28 bits, seven in each byte."""
+    """Spread the lowest 28 bits over four bytes, seven bits in each."""
     return (
         number & 0x7F
         | (number & 0x3F80) << 1
@@ -44,12 +44,12 @@ def _spread(number: int) -> int:
 
 
 def low_bits(number: int) -> bytes:
-    """The lowest 14 bits: the first two bytes of a longer varint."""
+    """Encode the lowest 14 bits as the first two bytes of a longer varint."""
     return _MORE[number & 0x7F] + _MORE[number >> 7 & 0x7F]
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number at the position `at` of valid data, and the position after it."""
+    """Decode the varint at `at` in valid data. Return it and the position after it."""
     byte = data[at]
     if byte < 0x80:
         return byte, at + 1
@@ -69,13 +69,13 @@ def length_delimited(tag: bytes, body: bytes) -> bytes:
 
 
 def number_field(tag: bytes, number: int) -> bytes:
-    """A field with a number. Zero is the default, and is left out."""
+    """Encode a varint field, or nothing if the number is zero, the default."""
     return tag + varint(number) if number else b""
 
 
 def read_checked_varint(data: bytes, position: int, end: int, is_strict: bool) -> tuple[int, int]:
-    """The same for foreign data; raises `DecodeError`. Unless `is_strict`, bits beyond the 64th are
-    ignored, as by etcd before 3.7."""
+    """Decode a varint in untrusted data, or raise `DecodeError`. Return it and the position after
+    it. Unless `is_strict`, bits beyond the 64th are ignored, as in etcd before 3.7."""
     number = shift = 0
     while position < end and shift < 64:
         byte = data[position]

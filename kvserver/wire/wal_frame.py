@@ -36,7 +36,7 @@ RECORD_BYTES_MASK: Final = (1 << 56) - 1
 _LENGTH: Final = struct.Struct("<Q")
 _VARINT: Final = rb"[\x80-\xff]{0,9}[\x00-\x7f]"
 _RECORD_HEAD: Final = re.compile(rb"\x08%b\x10(%b)\x1a(%b)" % (_VARINT, _VARINT, _VARINT))
-"""The type, the CRC and the length of the data."""
+"""Matches the start of a record: its type, its CRC and the length of its data."""
 _PADDING: Final = tuple(bytes(count) for count in range(8))
 
 
@@ -49,13 +49,13 @@ def frame_length(record_bytes: int) -> bytes:
 
 
 def split_length(value: int) -> tuple[int, int]:
-    """(record bytes, padding bytes) of a length field read as unsigned."""
+    """Split an unsigned length field into (record bytes, padding bytes)."""
     padding = (value >> 56) & 0x7 if value >> 63 else 0
     return value & RECORD_BYTES_MASK, padding
 
 
 def encode_record(kind: RecordType, data: bytes, crc: int) -> tuple[bytes, int]:
-    """The frame of one record and the chain's value after it; `crc` is the value before."""
+    """Return the frame of one record and the running CRC after it. `crc` is the value before it."""
     crc = extend_crc(crc, data)
     record = b"\x08%b\x10%b" % (varint(kind), varint(crc))
     if data:
@@ -64,8 +64,8 @@ def encode_record(kind: RecordType, data: bytes, crc: int) -> tuple[bytes, int]:
 
 
 def encode_entries(entries: Iterable[EntryFields], crc: int, out: list[bytes]) -> int:
-    """Append the frames of `entries` to `out`; returns the chain's value after them. Zeros are
-    written, as etcd up to 3.6 does."""
+    """Append the frames of `entries` to `out` and return the running CRC after them. Zero fields
+    are written, as in etcd up to 3.6."""
     prefix = b""
     last_term = last_kind = -1
     for index, term, kind, data in entries:
@@ -84,8 +84,8 @@ def encode_entries(entries: Iterable[EntryFields], crc: int, out: list[bytes]) -
 
 
 def intact_frame_end(image: bytes, start: int, crc: int) -> int | None:
-    """The end of the frame whose record begins at `start`, according to the record instead of the
-    frame's length. None unless the record is complete and continues the chain from `crc`."""
+    """Return the end of the frame whose record begins at `start`, ignoring the frame's length
+    field. Return None unless the record is complete and continues the running `crc`."""
     found = _RECORD_HEAD.match(image, start)
     if found is None:
         return None

@@ -21,7 +21,7 @@ def watch_id_field(watch_id: int) -> bytes:
 
 
 def event_entry(is_delete: bool, kv: bytes, prev_kv: bytes | None) -> bytes:
-    """One entry of the repeated field `events`."""
+    """Encode one element of `WatchResponse.events`."""
     body = b"%b\x12%b%b" % (_DELETE_TYPE if is_delete else b"", varint(len(kv)), kv)
     if prev_kv is not None:
         body = b"%b\x1a%b%b" % (body, varint(len(prev_kv)), prev_kv)
@@ -29,7 +29,8 @@ def event_entry(is_delete: bool, kv: bytes, prev_kv: bytes | None) -> bytes:
 
 
 def fragments(prefix: bytes, entries: Sequence[bytes], limit_bytes: int) -> list[list[bytes]]:
-    """The parts of each fragment, which is below `limit_bytes` or has a single event (D6)."""
+    """Split a response into fragments, each a list of parts. A fragment is smaller than
+    `limit_bytes` or has a single event (D6)."""
     pieces: list[list[bytes]] = []
     room = limit_bytes - len(prefix) - len(_FRAGMENT)
     size = room

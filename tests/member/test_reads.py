@@ -8,7 +8,7 @@ from kvserver import errors
 from kvserver.limits import READ_RETRY_SECONDS
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.raft import Message, MessageType
-from tests.member.harness import Parts, Recorder
+from tests.member.fakes import Parts, Recorder
 
 
 class Harness(Parts):

@@ -1,4 +1,4 @@
-"""A small history and sinks that record, for the hub's tests."""
+"""A fake history and recording sinks for the tests of the hub."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from kvserver.wire.varint import varint
 
 
 class FakeHistory:
-    """A list of revisions, as simple as a store can be; revision 1 is the empty store."""
+    """A minimal store: a list of revisions, of which revision 1 is empty."""
 
     def __init__(self) -> None:
         self.revision = 1
         self.compact_revision = -1
         self.truth: dict[int, list[kv_pb2.Event]] = {}
-        self.asked: list[int] = []
+        self.read_limits: list[int] = []
         self._states: list[dict[bytes, kv_pb2.KeyValue]] = [{}, {}]
         self._events: dict[int, list[Event]] = {}
 
     def commit(self, *changes: tuple[bytes, bytes | None], lease: int = 0) -> list[Event]:
-        """One revision of puts (key, value) and deletes (key, None)."""
+        """Add one revision of puts (key, value) and deletes (key, None)."""
         before = self._states[self.revision]
         state = dict(before)
         self.revision += 1
@@ -58,14 +58,15 @@ class FakeHistory:
         return sorted(self._states[self.revision])
 
     def compact(self, revision: int) -> None:
-        """Keeps, like the store, what is live at `revision` and what was written at it (D5)."""
+        """Compact like the store: keep the records that are live at `revision` or were written at
+        it (D5)."""
         assert self.compact_revision < revision <= self.revision
         self.compact_revision = revision
 
     def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
         assert main >= self.compact_revision, "compacted history is never asked for"
         assert last_revision <= self.revision
-        self.asked.append(limit)
+        self.read_limits.append(limit)
         events = (e for r in range(max(main, 2), last_revision + 1) for e in self._events[r])
         return list(islice(events, sub, sub + limit))
 
@@ -76,7 +77,7 @@ class FakeHistory:
 
 
 def encode_header(revision: int) -> bytes:
-    """Field 1 of a response: cluster 7, member 9, the revision, term 3."""
+    """Encode a response header with cluster 7, member 9, the revision and term 3."""
     body = b"\x08\x07\x10\x09" + (b"\x18" + varint(revision) if revision else b"") + b"\x20\x03"
     return b"\x0a" + varint(len(body)) + body
 
@@ -91,7 +92,7 @@ def new_hub(history: History, fragment_bytes: int = 2_097_152) -> WatchHub:
 
 
 class FakeSink:
-    """Takes `room` responses until `read` makes room again."""
+    """A sink that accepts `room` responses and is then full until `read` is called."""
 
     def __init__(self, room: int = 1_000_000) -> None:
         self.room = room
@@ -119,7 +120,7 @@ class FakeSink:
         return [rpc_pb2.WatchResponse.FromString(body) for body in taken]
 
 
-class Bench:
+class HubHarness:
     """A hub over a fake history, and one stream whose answers are read at once."""
 
     def __init__(self, fragment_bytes: int = 2_097_152) -> None:
@@ -158,5 +159,5 @@ class Bench:
         return self.sink.read()
 
     def taken(self) -> list[tuple[int, int, list[bytes]]]:
-        """The same as (watch_id, header revision, keys of the events)."""
+        """Like `take`, but return (watch_id, header revision, event keys) for each response."""
         return [(r.watch_id, r.header.revision, [e.kv.key for e in r.events]) for r in self.take()]

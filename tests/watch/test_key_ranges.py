@@ -1,4 +1,4 @@
-"""Finding the watchers of a key: the interval tree and the index over it, against a plain scan."""
+"""Compares the interval tree and the index of synced watchers with a linear scan."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvserver.watch.interval_tree import IntervalTree
 from kvserver.watch.synced_watchers import PREFIX_LENGTHS_MAX, SyncedWatchers, is_prefix_range
 from kvserver.watch.watcher import NUL, Watcher
-from tests.watch.fakes import Bench
+from tests.watch.fakes import HubHarness
 
 KEYS = st.binary(min_size=1, max_size=3).map(lambda b: bytes(c % 4 * 85 for c in b))
 ENDS = st.one_of(st.none(), KEYS)
@@ -37,7 +37,7 @@ def test_interval_tree_matches_a_scan(ranges: list[tuple[bytes, bytes | None]], 
         assert found == sorted(found, key=lambda r: (r[0], r[1] is None, r[1] or b""))
 
 
-def test_tree_stays_shallow() -> None:
+def test_interval_tree_stays_shallow() -> None:
     tree: IntervalTree[int] = IntervalTree()
     for number in range(20_000):  # deep recursion would raise
         tree.insert(b"%08d" % number, b"%08d" % (number + 2), number)
@@ -60,7 +60,7 @@ def test_tree_stays_shallow() -> None:
         (b"a\x00", b"b", False),
     ],
 )
-def test_prefix_ranges_are_known(key: bytes, end: bytes, expected: bool) -> None:
+def test_prefix_ranges_are_recognized(key: bytes, end: bytes, expected: bool) -> None:
     assert is_prefix_range(key, end) is expected
 
 
@@ -68,10 +68,10 @@ def test_prefix_ranges_are_known(key: bytes, end: bytes, expected: bool) -> None
 @given(
     st.lists(st.tuples(KEYS, st.one_of(st.just(b""), st.just(NUL), KEYS)), max_size=30), st.data()
 )
-def test_watcher_index_matches_a_scan(wanted: list[tuple[bytes, bytes]], data) -> None:
+def test_watcher_index_matches_a_scan(intervals: list[tuple[bytes, bytes]], data) -> None:
     index = SyncedWatchers()
-    stream = Bench().stream
-    watchers = [Watcher(stream, i, key, end) for i, (key, end) in enumerate(wanted)]
+    stream = HubHarness().stream
+    watchers = [Watcher(stream, i, key, end) for i, (key, end) in enumerate(intervals)]
     for watcher in watchers:
         watcher.options = watcher.id % 3
         index.add(watcher)
@@ -92,9 +92,9 @@ def holds(watcher: Watcher, key: bytes) -> bool:
     return watcher.key <= key and (watcher.end == NUL or key < watcher.end)
 
 
-def test_many_prefix_lengths() -> None:
+def test_watchers_are_found_with_more_prefix_lengths_than_the_limit() -> None:
     index = SyncedWatchers()
-    stream = Bench().stream
+    stream = HubHarness().stream
     count = PREFIX_LENGTHS_MAX + 8
     watchers = [Watcher(stream, i, b"a" * i, b"a" * (i - 1) + b"b") for i in range(1, count + 1)]
     for watcher in watchers:
@@ -106,8 +106,8 @@ def test_many_prefix_lengths() -> None:
     assert index.find(b"a" * count) == []
 
 
-def test_tree_stays_balanced_for_ranges_that_a_client_chose_by_their_checksums() -> None:
-    """Ascending checksums would make a list of a tree that is ordered by them."""
+def test_interval_tree_stays_balanced_for_ranges_with_ascending_checksums() -> None:
+    """A tree with checksums as priorities would degenerate into a list."""
     tree: IntervalTree[int] = IntervalTree()
     size = 400
     chosen = []

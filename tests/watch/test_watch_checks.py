@@ -1,4 +1,4 @@
-"""The checker finds each kind of fault, or its silence would mean nothing."""
+"""Tests of the checker for watch guarantees: it must detect each kind of fault."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_correct_log_has_no_faults(history: FakeHistory) -> None:
     assert log.check(history.truth, complete_to=9) == []
 
 
-def test_faults_are_found(history: FakeHistory) -> None:
+def test_watch_checker_detects_each_kind_of_fault(history: FakeHistory) -> None:
     truth = history.truth
     first, second = response(history, 2), response(history, 2)
     del first.events[1], second.events[0]
@@ -88,7 +88,7 @@ def test_compacted_prev_kv_may_be_missing(history: FakeHistory) -> None:  # N2
     assert log_of(answer).check(history.truth, compacted=4) == []
 
 
-def test_fragments_are_joined(history: FakeHistory) -> None:  # D6
+def test_watch_checker_joins_fragments(history: FakeHistory) -> None:  # D6
     first, second = response(history, 2), response(history, 2)
     del first.events[1], second.events[0]
     first.fragment = True
@@ -96,7 +96,7 @@ def test_fragments_are_joined(history: FakeHistory) -> None:  # D6
     assert log.check(history.truth, complete_to=4) == []
 
 
-def test_resumed_watches(history: FakeHistory) -> None:  # M6
+def test_watch_checker_follows_resumed_watches(history: FakeHistory) -> None:  # M6
     first = log_of(response(history, 2))
     second = WatcherLog(Interest(b"a", b"c", 3, prev_kv=True))
     second.add(response(history, 3, 4))
@@ -107,7 +107,7 @@ def test_resumed_watches(history: FakeHistory) -> None:  # M6
     assert check_resumed([first, first], history.truth, 2)
 
 
-def test_streams_are_sorted_by_watcher(history: FakeHistory) -> None:
+def test_watch_checker_separates_a_stream_by_watcher(history: FakeHistory) -> None:
     log = StreamLog()
     log.add_request(rpc_pb2.WatchCreateRequest(key=b"a", start_revision=2))
     log.add_request(rpc_pb2.WatchCreateRequest(key=b"z", range_end=b"b"))

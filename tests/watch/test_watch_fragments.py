@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 
 from kvserver.wire.watch_response import fragments
-from tests.watch.fakes import Bench
+from tests.watch.fakes import HubHarness
 
 F = 624_288
 
 
-def test_pieces_of_a_replay() -> None:  # case 19
-    bench = Bench(fragment_bytes=F)
+def test_large_replay_is_split_into_fragments() -> None:  # case 19
+    harness = HubHarness(fragment_bytes=F)
     for number in range(32):
-        bench.put(b"key%02d" % number, value=b"x" * 40_000)
-    bench.create(b"key", b"kez", start_revision=1, fragment=True)
-    _, *pieces = bench.take()
+        harness.put(b"key%02d" % number, value=b"x" * 40_000)
+    harness.create(b"key", b"kez", start_revision=1, fragment=True)
+    _, *pieces = harness.take()
     assert [len(r.events) for r in pieces] == [15, 15, 2]
     assert [r.fragment for r in pieces] == [True, True, False]
     assert {(r.watch_id, r.header.revision) for r in pieces} == {(0, 33)}
@@ -24,33 +24,35 @@ def test_pieces_of_a_replay() -> None:  # case 19
 
 
 def test_response_is_not_split_without_the_option() -> None:  # D7
-    bench = Bench(fragment_bytes=1000)
-    bench.create(b"a", b"b")
-    bench.create(b"a", b"b", fragment=True)
-    bench.take()
-    bench.put(*(b"a%d" % i for i in range(5)), value=b"x" * 400)
-    got = [(r.watch_id, len(r.events), r.fragment) for r in bench.take()]
+    harness = HubHarness(fragment_bytes=1000)
+    harness.create(b"a", b"b")
+    harness.create(b"a", b"b", fragment=True)
+    harness.take()
+    harness.put(*(b"a%d" % i for i in range(5)), value=b"x" * 400)
+    got = [(r.watch_id, len(r.events), r.fragment) for r in harness.take()]
     assert got == [(0, 5, False), (1, 2, True), (1, 2, True), (1, 1, False)]
 
 
 def test_single_event_is_never_split() -> None:  # D6
-    bench = Bench(fragment_bytes=100)
-    bench.create(b"a", fragment=True)
-    bench.take()
-    bench.put(b"a", value=b"x" * 400)
-    assert [(len(r.events), r.fragment) for r in bench.take()] == [(1, False)]
+    harness = HubHarness(fragment_bytes=100)
+    harness.create(b"a", fragment=True)
+    harness.take()
+    harness.put(b"a", value=b"x" * 400)
+    assert [(len(r.events), r.fragment) for r in harness.take()] == [(1, False)]
 
 
 @pytest.mark.parametrize("limit", range(60, 140))
-def test_exactly_at_the_limit(limit: int) -> None:  # D6: split when size >= F
-    bench = Bench(fragment_bytes=limit)
-    bench.create(b"a", b"b", fragment=True)
-    bench.take()
-    bench.put(b"a1", b"a2", value=b"x" * 20)
-    responses = bench.take()
-    whole = responses[0].ByteSize()
+def test_response_is_split_exactly_from_the_fragment_limit(
+    limit: int,
+) -> None:  # D6: split when size >= F
+    harness = HubHarness(fragment_bytes=limit)
+    harness.create(b"a", b"b", fragment=True)
+    harness.take()
+    harness.put(b"a1", b"a2", value=b"x" * 20)
+    responses = harness.take()
+    first_size = responses[0].ByteSize()
     if len(responses) == 1:
-        assert whole < limit and not responses[0].fragment
+        assert first_size < limit and not responses[0].fragment
     else:
         assert [len(r.events) for r in responses] == [1, 1]
         first, second = responses
@@ -67,7 +69,7 @@ def test_fragment_has_at_least_one_event() -> None:
 
 
 @pytest.mark.parametrize("limit", range(20, 40))
-def test_pieces_are_as_full_as_they_may_be(limit: int) -> None:  # D6: below F, never at it
+def test_fragments_are_as_large_as_the_limit_allows(limit: int) -> None:  # D6: below F, never at it
     entries = [b"e" * 5] * 12
     pieces = [b"".join(parts) for parts in fragments(b"head", entries, limit)]
     sizes = [len(piece) for piece in pieces[:-1]]
@@ -76,16 +78,16 @@ def test_pieces_are_as_full_as_they_may_be(limit: int) -> None:  # D6: below F, 
     assert sum(piece.count(b"e" * 5) for piece in pieces) == 12
 
 
-def test_slow_sink_with_large_responses() -> None:  # D1
-    bench = Bench(fragment_bytes=1000)
-    bench.create(b"a", b"b", fragment=True)
-    bench.take()
-    bench.sink.room = 0
-    bench.put(*(b"a%d" % i for i in range(5)), value=b"x" * 400)
-    assert bench.take() == []
-    bench.sink.room = 1
-    bench.stream.resume()
-    assert [(len(r.events), r.fragment) for r in bench.take()] == [
+def test_slow_sink_gets_all_fragments_of_large_responses() -> None:  # D1
+    harness = HubHarness(fragment_bytes=1000)
+    harness.create(b"a", b"b", fragment=True)
+    harness.take()
+    harness.sink.room = 0
+    harness.put(*(b"a%d" % i for i in range(5)), value=b"x" * 400)
+    assert harness.take() == []
+    harness.sink.room = 1
+    harness.stream.resume()
+    assert [(len(r.events), r.fragment) for r in harness.take()] == [
         (2, True),
         (2, True),
         (1, False),
@@ -93,11 +95,11 @@ def test_slow_sink_with_large_responses() -> None:  # D1
 
 
 def test_fragments_of_a_long_revision_stay_below_the_limit() -> None:  # D6
-    bench = Bench(fragment_bytes=50_000)
+    harness = HubHarness(fragment_bytes=50_000)
     changes = [(b"k%04d" % number, b"v" * (1000 if number < 200 else 1)) for number in range(5000)]
-    bench.commit(*changes)
-    bench.create(b"k", b"l", start_revision=2, fragment=True)
-    _, *responses = bench.take()
+    harness.commit(*changes)
+    harness.create(b"k", b"l", start_revision=2, fragment=True)
+    _, *responses = harness.take()
     assert [(e.kv.key, e.kv.value) for r in responses for e in r.events] == changes
     assert all(r.fragment and 45_000 < r.ByteSize() < 50_000 for r in responses[:-1])
     assert not responses[-1].fragment and responses[-1].ByteSize() < 50_000

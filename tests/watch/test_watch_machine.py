@@ -1,4 +1,4 @@
-"""Random writes, compactions, watches and slow streams against the watch guarantees."""
+"""Checks the watch guarantees under random writes, compactions, watches and slow streams."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ values = st.one_of(st.none(), st.binary(max_size=30))
 
 @pytest.fixture(autouse=True)
 def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reads end within revisions, some revisions count as long, and held output gets full."""
+    """Lower the limits, so that reads end within revisions, some revisions are long, and queues
+    fill up."""
     monkeypatch.setattr(history_batch, "READ_EVENTS_FIRST", 2)
     monkeypatch.setattr(history_batch, "READ_EVENTS_MAX", 5)
     monkeypatch.setattr(history_batch, "REVISION_EVENTS_MAX", 1)
@@ -150,7 +151,7 @@ class WatchMachine(RuleBasedStateMachine):
 
     @invariant()
     def queues_are_bounded(self) -> None:
-        """Beside answers to requests and ticks, a full sink is sent nothing (D1)."""
+        """Check that a full sink only gets responses to requests and progress ticks (D1)."""
         for stream in getattr(self, "streams", []):
             assert stream.state.behind >= len(stream.state.blocked)
 

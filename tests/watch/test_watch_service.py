@@ -17,7 +17,7 @@ from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.services.watch import ProgressTicker, WatchService, progress_interval
 from tests.support.fake_member import WAIT_SECONDS, FakeMember, serving, until
 from tests.support.in_process import Lines
-from tests.watch.fakes import Bench
+from tests.watch.fakes import HubHarness
 
 
 class Served:
@@ -27,7 +27,7 @@ class Served:
         self.member = FakeMember()
         self.guard = LeaderGuard(self.member, self.member.loop, WAIT_SECONDS)
         self.refusal: errors.RequestError | None = None
-        self.asked: list[tuple[bytes, bytes]] = []
+        self.checked_ranges: list[tuple[bytes, bytes]] = []
         interceptor = Interceptor(self.member)
         self.service = WatchService(
             self.member, interceptor, self.guard, lambda: 0.5, authorize=self.authorize
@@ -35,7 +35,7 @@ class Served:
         self.channel: grpc.aio.Channel
 
     def authorize(self, stream: object, key: bytes, end: bytes) -> None:
-        self.asked.append((key, end))
+        self.checked_ranges.append((key, end))
         if self.refusal is not None:
             raise self.refusal
 
@@ -74,7 +74,9 @@ async def served() -> AsyncIterator[Served]:
     await until(lambda: not served.member.hub.streams)
 
 
-async def test_create_event_cancel(served: Served) -> None:  # cases 1, 7
+async def test_watch_is_created_gets_an_event_and_is_cancelled(
+    served: Served,
+) -> None:  # cases 1, 7
     client = served.open()
     await client.create(b"a")
     created = await client.read()
@@ -116,7 +118,7 @@ async def test_disconnect_ends_the_watchers(served: Served) -> None:  # W14
     assert served.member.hub.watcher_count == 0
 
 
-async def test_malformed_request(served: Served) -> None:
+async def test_malformed_watch_request_ends_the_stream(served: Served) -> None:
     call = served.channel.stream_stream("/etcdserverpb.Watch/Watch")()
     await call.write(b"\x0a\xff")
     code, _ = await Client(call).error()
@@ -153,7 +155,7 @@ async def test_watch_without_permission_is_refused(
     refused = await client.read()
     assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
     assert refused.cancel_reason == reason
-    assert served.asked == [(b"\x00", b"\x00")]
+    assert served.checked_ranges == [(b"\x00", b"\x00")]
 
 
 async def test_permission_is_only_checked_at_creation(served: Served) -> None:  # case 33, A3
@@ -165,7 +167,9 @@ async def test_permission_is_only_checked_at_creation(served: Served) -> None:  
     assert len((await client.read()).events) == 1
 
 
-async def test_hasleader_without_leader(served: Served) -> None:  # case 35, M2
+async def test_watch_stream_with_hasleader_is_refused_without_a_leader(
+    served: Served,
+) -> None:  # case 35, M2
     served.member.has_leader = False
     client = served.open(hasleader="true")
     assert await client.error() == (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
@@ -175,7 +179,7 @@ async def test_hasleader_without_leader(served: Served) -> None:  # case 35, M2
 
 
 @pytest.mark.parametrize("half_closed", [False, True])
-async def test_open_hasleader_stream_ends_after_three_looks(
+async def test_open_hasleader_stream_ends_after_three_checks_without_a_leader(
     served: Served, half_closed: bool
 ) -> None:  # case 34, M2
     wants, plain = served.open(hasleader="true"), served.open()
@@ -199,7 +203,7 @@ async def test_open_hasleader_stream_ends_after_three_looks(
     assert len((await plain.read()).events) == 1
 
 
-async def test_learner_refuses(served: Served) -> None:  # M3
+async def test_learner_refuses_watches(served: Served) -> None:  # M3
     served.member.is_learner = True
     code, details = await served.open().error()
     assert code is grpc.StatusCode.FAILED_PRECONDITION
@@ -221,7 +225,7 @@ async def test_slow_client_catches_up(served: Served) -> None:  # D1
     await until(lambda: served.member.hub.slow_watcher_count == 0)
 
 
-async def test_progress_request(served: Served) -> None:  # case 25
+async def test_progress_request_is_answered(served: Served) -> None:  # case 25
     client = served.open()
     await client.create(b"a")
     await client.call.write(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
@@ -231,7 +235,7 @@ async def test_progress_request(served: Served) -> None:  # case 25
 
 
 class FakeTimers:
-    """A loop's call_later, run by hand."""
+    """A fake `call_later` whose callbacks the test runs."""
 
     def __init__(self) -> None:
         self.due: list[tuple[float, object]] = []
@@ -244,22 +248,22 @@ class FakeTimers:
         self.due.clear()
 
 
-def test_progress_ticker_keeps_its_interval(bench: Bench) -> None:  # case 22, G1
-    bench.create(b"a", progress_notify=True)
-    bench.take()
+def test_progress_ticker_keeps_its_interval(harness: HubHarness) -> None:  # case 22, G1
+    harness.create(b"a", progress_notify=True)
+    harness.take()
     timers = FakeTimers()
-    ticker = ProgressTicker(timers, bench.stream, 7.5, bench.hub.timer)  # type: ignore[arg-type]
+    ticker = ProgressTicker(timers, harness.stream, 7.5, harness.hub.timer)  # type: ignore[arg-type]
     for _ in range(2):
         ((delay, tick),) = timers.due
         timers.due.clear()
         assert delay == 7.5
         tick()  # type: ignore[operator]
-        assert bench.taken() == [(0, 1, [])]
+        assert harness.taken() == [(0, 1, [])]
     ticker.cancel()
     assert timers.due == []
 
 
-async def test_interval_has_jitter() -> None:  # G1
+async def test_progress_interval_has_jitter() -> None:  # G1
     served = Served()
     delays: list[float] = []
     loop = served.member.loop
@@ -286,7 +290,7 @@ async def test_interval_has_jitter() -> None:  # G1
 def test_progress_interval_has_a_default_and_a_minimum(
     configured: float, used: float, warnings: int
 ) -> None:
-    """Progress interval has a default and a minimum (spec/watch.md G1)."""
+    # spec/watch.md G1
     lines = Lines()
     assert progress_interval(configured, Logger((lines,))) == used
     assert len(lines.find("adjusting watch progress notify interval to minimum period")) == warnings

@@ -14,11 +14,11 @@ TAG = re.compile(r"""b["'](?:%b)*\\x([0-7][0-9a-f])""", re.IGNORECASE)
 """The start of a literal whose first byte is written as a number."""
 WIRE_TYPES = (0, 2)
 OTHER_PROTOCOLS = ("kvserver/transport/http2/",)
-"""HPACK has such bytes, too."""
+"""Directories with such literals that aren't protobuf (HPACK)."""
 
 
 def hand_written_protobuf(source: str) -> list[str]:
-    """Literals that begin with a tag, imports of varint helpers, and definitions of new ones."""
+    """Find literals that begin with a tag, and imports or definitions of varint helpers."""
     found = [
         literal[0]
         for literal in TAG.finditer(source)

@@ -83,8 +83,8 @@ def test_depth_and_fields_of_a_request_are_limited() -> None:
 
 
 @given(st.data())
-def test_both_ways_of_reading_agree(data: st.DataObject) -> None:
-    """Repeated fields, merged messages and changing `oneof`s, from a small alphabet of bytes."""
+def test_python_decoder_agrees_with_protobuf(data: st.DataObject) -> None:
+    """The inputs have repeated fields, merged messages and changing `oneof`s."""
 
     def message(depth: int) -> bytes:
         numbers = st.integers(1, 7)

@@ -24,7 +24,7 @@ def encoded(message: Any) -> bytes:
 
 
 def without_zeros(kind: Any, **given_fields: Any) -> Any:
-    """A proto2 message, which would otherwise contain its zeros."""
+    """Build a proto2 message without its zero fields, which it would otherwise encode."""
     return kind(**{name: value for name, value in given_fields.items() if value})
 
 

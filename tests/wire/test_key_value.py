@@ -1,4 +1,4 @@
-"""Hand-written encodings against the protobuf library's (spec/kv.md X1)."""
+"""Compares the hand-written record encodings with the protobuf library's (spec/kv.md X1)."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ ci = settings(derandomize=True, deadline=None, max_examples=200)
 
 @ci
 @given(kvs)
-def test_records(kv: kv_pb2.KeyValue) -> None:
+def test_record_is_encoded_and_read_like_protobuf(kv: kv_pb2.KeyValue) -> None:
     record = key_value.encode_kv(
         kv.key,
         kv.create_revision,
@@ -59,31 +59,31 @@ def test_records(kv: kv_pb2.KeyValue) -> None:
 
 @ci
 @given(kvs, st.booleans())
-def test_without_value(kv: kv_pb2.KeyValue, keeps_lease: bool) -> None:
-    shown = key_value.without_value(kv.SerializeToString(), keeps_lease)
+def test_record_without_value_equals_protobufs(kv: kv_pb2.KeyValue, keeps_lease: bool) -> None:
+    stripped = key_value.without_value(kv.SerializeToString(), keeps_lease)
     kv.value = b""
     if not keeps_lease:
         kv.lease = 0
-    assert shown == kv.SerializeToString()
+    assert stripped == kv.SerializeToString()
 
 
 @ci
 @given(key_bytes, numbers)
-def test_tombstones(key: bytes, main: int) -> None:
+def test_tombstone_and_its_event_equal_protobufs(key: bytes, main: int) -> None:
     record = key_value.encode_tombstone(key)
     assert record == kv_pb2.KeyValue(key=key).SerializeToString()
-    shown = kv_pb2.KeyValue(key=key, mod_revision=main).SerializeToString()
-    assert key_value.tombstone_event_kv(record, main) == shown
+    expected = kv_pb2.KeyValue(key=key, mod_revision=main).SerializeToString()
+    assert key_value.tombstone_event_kv(record, main) == expected
 
 
-def test_varint_vectors() -> None:
+def test_varints_match_known_encodings() -> None:
     encoded = [varint(number).hex() for number in (0, 1, 127, 128, 300, 2**32, 2**64 - 1)]
     assert encoded == ["00", "01", "7f", "8001", "ac02", "8080808010", "ffffffffffffffffff01"]
 
 
 @ci
 @given(leases)
-def test_varints(number: int) -> None:
+def test_varint_round_trips(number: int) -> None:
     encoded = kv_pb2.KeyValue(lease=number).SerializeToString()
     assert encoded == (b"\x30" + varint(number) if number else b"")
     assert read_varint(varint(number), 0) == (number % 2**64, len(varint(number)))
@@ -91,7 +91,9 @@ def test_varints(number: int) -> None:
 
 @ci
 @given(numbers, st.integers(0, 2**31), numbers, st.integers(0, 2**31))
-def test_revision_keys(main: int, sub: int, other_main: int, other_sub: int) -> None:
+def test_revision_keys_round_trip_and_sort_like_their_revisions(
+    main: int, sub: int, other_main: int, other_sub: int
+) -> None:
     key = revision_key(main, sub)
     assert (main_of(key), sub_of(key), len(key)) == (main, sub, 17)
     assert (key < revision_key(other_main, other_sub)) == ((main, sub) < (other_main, other_sub))
@@ -102,7 +104,7 @@ def test_revision_keys(main: int, sub: int, other_main: int, other_sub: int) -> 
 
 
 @pytest.mark.parametrize("main", [0, 1, 255, 2**40])
-def test_bounds(main: int) -> None:
+def test_bound_after_lies_between_two_main_revisions(main: int) -> None:
     bound = bound_after(main)
     assert tombstone_key(main, 2**40) < bound <= revision_key(main + 1, 0)
     assert bound_after(-1) == b""

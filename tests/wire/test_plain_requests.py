@@ -70,7 +70,7 @@ def test_get_with_another_option_is_not_plain() -> None:
 @example(b"\x0a\x01k\x12\x01v\x18\x81\x00")
 @example(b"\x0a\x01k\x12\x80")
 @example(b"\x0a\x01k\x0a\x01l")
-def test_other_bytes_are_never_misread(body: bytes) -> None:
+def test_arbitrary_bytes_are_never_misread_as_a_plain_request(body: bytes) -> None:
     put = plain_put(body)
     assert put is None or put.encoded == body == put.message().SerializeToString()
     key, serializable = plain_get(body)
@@ -87,7 +87,8 @@ def test_plain_put_has_the_options_of_a_request() -> None:
 def txn(
     mod_revision: int, *, key: bytes = b"k", value: bytes = b"v", lease: int = 0, get: bytes = b""
 ) -> Any:
-    """As Kubernetes creates and updates objects; without a value, as it deletes them."""
+    """Build a transaction like Kubernetes' create or update, or like its delete if there is no
+    value."""
     compare = rpc_pb2.Compare(target=rpc_pb2.Compare.MOD, key=key, mod_revision=mod_revision)
     request = rpc_pb2.TxnRequest(compare=[compare])
     if value:
@@ -168,7 +169,7 @@ def test_other_transactions_are_not_plain() -> None:
 
 @given(st.data())
 def test_damaged_transactions_are_never_misread(data: st.DataObject) -> None:
-    """A byte changed, removed or added anywhere."""
+    """One byte of a plain transaction is changed, removed or added."""
     value, lease = data.draw(st.sampled_from(((b"", 0), (b"v", 0), (b"v", 5), (b"v", 500))))
     mod_revision = data.draw(st.sampled_from((0, 5, 300)))
     body = txn(mod_revision, value=value, lease=lease, get=b"other").SerializeToString()
@@ -180,7 +181,7 @@ def test_damaged_transactions_are_never_misread(data: st.DataObject) -> None:
 
 
 def test_overlong_number_is_left_to_protobuf_unread() -> None:
-    """Decoding it takes quadratic time: minutes for one request of the maximum size."""
+    """Decoding such a number takes quadratic time: minutes for one request of the maximum size."""
     positions = []
 
     class Observed(bytes):

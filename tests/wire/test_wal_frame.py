@@ -34,7 +34,7 @@ UINT64 = st.integers(0, 2**64 - 1)
 
 
 def reference_frame(kind: int, data: bytes, crc: int) -> tuple[bytes, int]:
-    """A frame made the slow way, by protobuf."""
+    """Build a frame with the protobuf library."""
     crc = extend_crc(crc, data)
     message = record_pb2.Record(type=kind, crc=crc)
     if data:
@@ -51,7 +51,7 @@ def reference_entry(entry: Entry) -> bytes:
 
 
 def test_first_frame_equals_etcds() -> None:
-    """spec/storage.md §8 case 2 (live)."""
+    # spec/storage.md §8 case 2, captured from etcd
     frame, crc = encode_record(RecordType.CRC, b"", 0)
     assert frame.hex() == "04000000000000840804100000000000"
     assert crc == 0
@@ -81,7 +81,7 @@ def test_entries_are_encoded_as_protobuf_would(
 
 @pytest.mark.parametrize("size", [0, 1, 113, 127, 128, 4060, 4080, 4090, 16383, 16384, 1_500_000])
 @pytest.mark.parametrize("index", [1, 127, 16383, 16384, 2**21, 2**35 + 5])
-def test_entry_sizes_at_the_borders_of_the_tables(size: int, index: int) -> None:
+def test_entries_are_encoded_correctly_at_varint_size_boundaries(size: int, index: int) -> None:
     out: list[bytes] = []
     entry = Entry(index, 5, EntryType.NORMAL, b"v" * size)
     crc = encode_entries([entry], 0, out)
@@ -89,7 +89,7 @@ def test_entry_sizes_at_the_borders_of_the_tables(size: int, index: int) -> None
 
 
 def test_small_crc_is_encoded_in_fewer_bytes() -> None:
-    """The chain's value is below 2**28 once in sixteen: the other branch of the table code."""
+    """One CRC in sixteen is below 2**28, and has a shorter varint."""
     entries = [Entry(i + 20_000, 1, EntryType.NORMAL, b"%d" % i) for i in range(200)]
     chain, small = 0, 0
     for entry in entries:
@@ -100,8 +100,8 @@ def test_small_crc_is_encoded_in_fewer_bytes() -> None:
     assert small > 0
 
 
-def test_metadata_vector() -> None:
-    """spec/raft-wire.md §7 (live)."""
+def test_wal_metadata_equals_etcds() -> None:
+    # spec/raft-wire.md §7, captured from etcd
     data = bytes.fromhex("08f392aa8ab8f6caea5810c699f7a2d9d787b352")
     metadata = decode_metadata(data)
     assert metadata.node_id == 0x58D52BB3814A8973
@@ -109,15 +109,15 @@ def test_metadata_vector() -> None:
     assert decode_metadata(encode_metadata(WalMetadata(1, 2))) == WalMetadata(1, 2)
 
 
-def test_hard_state_vector() -> None:
-    """The encoding of a hard state (spec/raft-wire.md §2)."""
+def test_hard_state_encoding_equals_etcds() -> None:
+    # spec/raft-wire.md §2
     assert encode_hard_state(2, 1, 3).hex() == "080210011803"
     assert decode_hard_state(b"") == HardState()
     assert decode_hard_state(bytes.fromhex("080210011803")) == HardState(2, 1, 3)
 
 
-def test_snapshot_record_vector() -> None:
-    """spec/raft-wire.md §7 (live), and {0, 0} as every log begins."""
+def test_snapshot_record_equals_etcds() -> None:
+    # spec/raft-wire.md §7, captured from etcd; every log begins with {0, 0}
     data = bytes.fromhex(
         "083410021a2208f392aa8ab8f6caea580891e08de5d7bbfacad70108cb9fb989edd9c7c4ec012800"
     )
@@ -135,7 +135,8 @@ def decode_entry(data: bytes) -> Entry:
 
 
 def test_empty_entry_of_a_new_leader_is_encoded() -> None:
-    """spec/raft-wire.md §2: written with its zeros, read in the short form too."""
+    """The entry is written with its zero fields, and also read without them (spec/raft-wire.md
+    §2)."""
     out: list[bytes] = []
     encode_entries([Entry(4, 2, EntryType.NORMAL, b"")], 0, out)
     assert bytes.fromhex("080010021804") in b"".join(out)

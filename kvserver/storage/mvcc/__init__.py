@@ -6,7 +6,7 @@
     hash_job.py          HashKV; backend_hash.py is Hash
     deletion_history.py  events and previous values of a long deletion
 
-The parts of the store, which don't know it:
+The parts of the store, which don't import it:
 
     index.py             all keys; key_tree.py orders them, key_history.py has their revisions
     index_builder.py     builds the index at a start

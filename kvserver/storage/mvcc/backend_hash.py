@@ -20,10 +20,10 @@ class BackendHash:
 
     def __init__(self, backend: Backend) -> None:
         self._snapshot = backend.open_snapshot()
-        self._slices = self._each_slice()
+        self._slices = self._table_slices()
         self._hash = 0
 
-    def _each_slice(self) -> Iterator[tuple[str, list[Pair]]]:
+    def _table_slices(self) -> Iterator[tuple[str, list[Pair]]]:
         for table in sorted(TABLES):
             yield table, [(table.encode(), b"")]
             for pairs in self._snapshot.items(table):
@@ -45,7 +45,7 @@ class BackendHash:
         return False
 
     def upcoming(self) -> None:
-        """Read ahead by the kernel: whole tables in their order."""
+        """Return nothing: the kernel reads ahead, because whole tables are read in order."""
 
     def result(self) -> int:
         return self._hash

@@ -38,25 +38,26 @@ STEP_RECORDS: Final = 1000
 """Records handled in one step. A write may have to wait for two or three steps."""
 PAGE_KEYS: Final = 250
 STEP_KEYS: Final = 10_000
-"""Keys that one step looks at, a page at a time. Most have nothing to remove."""
+"""Keys that one step examines, a page at a time. Most have nothing to remove."""
 STEP_HISTORIES: Final = 250
 """Histories that one step searches."""
 BACKEND_PAGE_BYTES: Final = 4096
 
 
 class _RevisionSet:
-    """A set in 256 shards: one set of a million revisions blocks the event loop when it grows."""
+    """A set of revisions, split into 256 shards. Resizing a single set of a million revisions would
+    block the event loop."""
 
     def __init__(self) -> None:
         self._shards: list[set[RevisionKey]] = [set() for _ in range(256)]
 
     def shard(self, revision: RevisionKey) -> set[RevisionKey]:
-        """Chosen by the second lowest bytes of main and sub. With the lowest ones, all shards would
-        grow at the same moment."""
+        """Return the shard for a revision, chosen by the second lowest bytes of main and sub. With
+        the lowest bytes, all shards would be resized at the same moment."""
         return self._shards[revision[6] ^ revision[15]]
 
-    def others(self, pairs: list[Pair]) -> list[Pair]:
-        """Those of the records that are not in the set."""
+    def excluding(self, pairs: list[Pair]) -> list[Pair]:
+        """Return the records whose revisions are not in the set."""
         return [pair for pair in pairs if pair[0] not in self.shard(pair[0])]
 
     def take(self, pairs: list[Pair]) -> list[RevisionKey]:
@@ -68,7 +69,7 @@ class _RevisionSet:
 
 
 class Compactions:
-    """The compactions of a store that are not finished, and the hashes of those that are."""
+    """Tracks a store's unfinished compactions and the hashes of the finished ones."""
 
     def __init__(self, backend: Backend, index: Index) -> None:
         self.backend = backend
@@ -84,7 +85,7 @@ class Compactions:
 
     def schedule(self, revision: int, previous: int) -> CompactionJob:
         """Record a compaction. `previous` is the compact revision before it."""
-        # A hash is only worth keeping if everything up to the previous one is gone (X5).
+        # Keep the hash only if the previous compaction has removed all its records (X5).
         job = CompactionJob(self, revision, previous, hashes=previous == self.finished_revision)
         failpoints.hit("compactBeforeCommitScheduledCompact")
         self.backend.put(META, SCHEDULED_COMPACT_REVISION, revision_key(revision, 0))
@@ -93,8 +94,8 @@ class Compactions:
         return job
 
     def restore(self, index: Index) -> CompactionJob | None:
-        """Continue with a rebuilt index; jobs of the old one are dropped. Returns the job that
-        repeats an interrupted compaction (Z5)."""
+        """Switch to a rebuilt index and drop the jobs of the old one. Return the job that repeats
+        an interrupted compaction, if any (Z5)."""
         for job in self.jobs:
             job.is_finished = True
         self.jobs.clear()
@@ -123,7 +124,7 @@ class Compactions:
 
 
 class Step(NamedTuple):
-    """What a step has done, for the pause after it."""
+    """The work done in one step, which determines the pause after it."""
 
     batches: float = 0.0
     """Removed records, in batches."""
@@ -132,11 +133,11 @@ class Step(NamedTuple):
 
 
 WAITED: Final = Step(batches=1.0)
-"""A job that has to wait pauses as long as after a batch."""
+"""The result of a step that had to wait. It pauses as long as one batch."""
 
 
 class CompactionJob:
-    """The background part of one compaction. `step` until it is True.
+    """The background part of one compaction. Call `step` until it returns True.
 
     The first pass goes over the keys: it removes revisions from the index. The second goes over the
     records, hashes them and removes them from the backend. In this order each page is written once;
@@ -166,18 +167,18 @@ class CompactionJob:
         self._hashes = hashes
         self._bound = bound_after(revision)
         self._next_key: bytes | None = b""
-        """Where the pass over the keys continues; None at its end."""
+        """The key at which the first pass continues, or None once it has ended."""
         self._removable = _RevisionSet()
-        """Removed from the index, but not yet from the backend."""
+        """Revisions that are removed from the index, but not yet from the backend."""
         self._oldest = self._bound
         """The oldest removable revision. Without a hash, the second pass begins there."""
         step_records = min(STEP_RECORDS, max(compactions.batch_revisions, 1))
         self._scan = HashScan(
-            compactions.backend, revision, previous, self._removable.others, step_records
+            compactions.backend, revision, previous, self._removable.excluding, step_records
         )
 
     def step(self) -> bool:
-        """Do one step of the scheduler; True when the compaction is finished."""
+        """Do one step. Return True when the compaction is finished."""
         if self.is_finished:
             return True
         compactions, index = self._compactions, self._compactions.index

@@ -1,4 +1,4 @@
-"""Compares of transactions (spec/kv.md §8.4), against the state before the transaction (T9)."""
+"""Evaluates the compares of a transaction (spec/kv.md §8.4) on the state before it (T9)."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def _number_relates(store: Store, compare: rpc_pb2.Compare, key: bytes) -> bool:
 
 
 def _numbers(store: Store, compare: rpc_pb2.Compare, key: bytes) -> tuple[int, int]:
-    """The stored number and the given one. A given number of another kind reads as 0 (C2); an
-    unknown target compares nothing with nothing (C5). None of them needs the record."""
+    """Return the stored and the given number, without reading the record. A given number of another
+    kind counts as 0 (C2), and an unknown target gives two equal numbers (C5)."""
     index = store.index
     target: int = compare.target
     if target == _MOD:
@@ -77,4 +77,4 @@ def _relates(result: int, stored: Stored, given: Stored) -> bool:
         return stored > given
     if result == _LESS:
         return stored < given
-    return True  # an unknown relation refuses nothing (C5)
+    return True  # an unknown operator always holds (C5)

@@ -28,15 +28,17 @@ class PreviousRecords:
         return [found for key in keys if (found := index.find(key, bound))]
 
     def step(self) -> bool:
-        """True: all records have been read."""
+        """Read the next records. Return True when all have been read."""
         self.parts.append(prev_kvs(self._store.backend.get_many(self.upcoming())))
         return len(self.parts) * long_delete.STEP_KEYS >= len(self._keys)
 
 
 class DeletionHistory:
-    """The store as watchers of a long deletion read it (a `History` of `watch/`). Later
-    compactions don't show in it, and wait while it is referenced. Only a snapshot of the leader may
-    lack previous values (spec/watch.md N3)."""
+    """The `History` from which watchers read the events of a long deletion.
+
+    It ignores later compactions, which wait while it is referenced. Previous values can only be
+    missing after a snapshot from the leader (spec/watch.md N3).
+    """
 
     def __init__(self, store: Store, deletion: LongDelete) -> None:
         self.revision = deletion.main

@@ -9,7 +9,7 @@ from kvserver.wire.key_value import create_revision_of, key_of, tombstone_event_
 
 
 class Event(NamedTuple):
-    """A named tuple because the put path makes one for every write."""
+    """One change of one key. A named tuple, because every write creates one."""
 
     key: bytes
     kv: bytes
@@ -17,13 +17,13 @@ class Event(NamedTuple):
     (spec/watch.md V2)."""
     is_delete: bool
     is_create: bool
-    """A put that began a generation."""
+    """Whether the event is a put that created the key."""
     main: int
     sub: int
 
 
 def event_of(revision: RevisionKey, record: bytes) -> Event:
-    """The event that a record was, when it was written."""
+    """Return the event that wrote a stored record."""
     main = main_of(revision)
     sub = sub_of(revision)
     if is_tombstone(revision):

@@ -13,8 +13,8 @@ from kvserver.wire.key_value import key_of
 
 
 class HashJob:
-    """The hash of the store as of a revision; 0 is the current one. Call `step` until it returns
-    True, then `result` or `hash`."""
+    """Computes the store's hash at a revision, or at the current one for 0. Call `step` until it
+    returns True, then use `result` or `hash`."""
 
     __slots__ = ("_open_read", "_scan", "_store", "hash")
 
@@ -22,7 +22,9 @@ class HashJob:
         self._store = store
         compactions, compact_revision = store.compactions, store.compact_revision
         # The hash of a compaction is found by its exact revision only.
-        self.hash = next((each for each in compactions.hashes if each.revision == revision), None)
+        self.hash = next(
+            (stored for stored in compactions.hashes if stored.revision == revision), None
+        )
         if self.hash is None:
             if revision > store.revision:
                 raise FutureRev
@@ -54,7 +56,7 @@ class HashJob:
 
 
 def _live_at(index: Index, bound: bytes) -> Kept:
-    """The puts in force below `bound`."""
+    """Return a filter for the records that are their key's newest put below `bound`."""
 
     def kept(pairs: list[Pair]) -> list[Pair]:
         return [pair for pair in pairs if index.find(key_of(pair[1]), bound) == pair[0]]

@@ -19,17 +19,19 @@ from kvserver.storage.backend.api import Backend, Pair, Span
 from kvserver.storage.mvcc.revision import FIRST, bound_after, is_tombstone
 
 SEED = extend_crc(0, b"key")
-"""The hash begins with the name of the table."""
+"""The initial hash value: the CRC of the table's name."""
 STEP_RECORDS = 500
-"""For each record, the key may have to be looked up among a million."""
+"""Records hashed per step. Each may need a key lookup in an index of a million keys."""
 STEP_BYTES = 2_000_000
 
 Kept = Callable[[list[Pair]], list[Pair]]
-"""Those of some records that are what their keys are at the hashed revision (the set L of X2)."""
+"""A filter for the records that are their key's live value at the hashed revision (the set L of
+X2)."""
 
 
 class KVHash(NamedTuple):
-    """A hash of the records in (compact_revision, revision] and of what lives below them."""
+    """A hash of the records in (compact_revision, revision], and of older ones that are still
+    live."""
 
     hash: int
     compact_revision: int
@@ -40,12 +42,12 @@ class HashScan:
     """One pass over the records up to a revision, in steps."""
 
     __slots__ = (
-        "_all",
         "_backend",
         "_bound",
         "_compact_bound",
         "_compact_revision",
         "_counted",
+        "_hash_of_all",
         "_kept",
         "_limit",
         "_next",
@@ -64,8 +66,8 @@ class HashScan:
         step_records: int,
         survives: Kept | None = None,
     ) -> None:
-        """`survives`: of records up to the compact revision, those that the compaction leaves; None
-        when it has ended and left no others."""
+        # `survives` selects, among the records up to the compact revision, those that the
+        # compaction keeps. It is None if the compaction has already removed all others.
         self._backend = backend
         self._revision = revision
         self._compact_revision = compact_revision
@@ -79,14 +81,14 @@ class HashScan:
         self.last_read: list[Pair] = []
         """The records that the last step has read."""
         self._counted = SEED
-        self._all: int | None = SEED
-        """The hash if no key should turn out to live at `revision`: then every record counts, not
-        only those above the compact revision. None as soon as a live one is seen."""
+        self._hash_of_all: int | None = SEED
+        """The hash over all records, including those up to the compact revision. It is the result
+        if no key is live at `revision`, and becomes None as soon as a live key is found."""
 
     def step(self) -> bool:
-        """Do one step of the scheduler; True at the end."""
+        """Hash the next records. Return True when the scan is complete."""
         if not self._bound:
-            return True  # a negative revision: the bare word (X3)
+            return True  # for a negative revision, the hash is the seed (X3)
         pairs = self.last_read = self._backend.scan(
             self._next, self._bound, self._limit, STEP_BYTES
         )
@@ -100,34 +102,40 @@ class HashScan:
         return is_last
 
     def skip_to(self, key: bytes) -> None:
-        """Go on at this revision key, for a caller that only needs `last_read`."""
+        """Continue the scan at this revision key. Only for callers that need `last_read` and no
+        hash."""
         self._next = key
 
     def upcoming(self) -> Span:
-        """What the next step reads."""
+        """Return the span of records that the next step reads."""
         return Span(self._next, self._bound, self._limit)
 
     def result(self) -> KVHash:
-        value = self._counted if self._all is None else self._all
+        value = self._counted if self._hash_of_all is None else self._hash_of_all
         return KVHash(value, self._compact_revision, self._revision)
 
     def _add(self, pairs: list[Pair]) -> None:
         below = bisect_left(pairs, self._compact_bound, key=itemgetter(0))
-        if self._all is not None:
-            self._all = None if self._kept(pairs) else _crc(self._lasting(pairs, below), self._all)
+        if self._hash_of_all is not None:
+            self._hash_of_all = (
+                None
+                if self._kept(pairs)
+                else _crc(self._surviving(pairs, below), self._hash_of_all)
+            )
         if below:
             pairs = self._kept(pairs[:below]) + pairs[below:]
         self._counted = _crc(pairs, self._counted)
 
-    def _lasting(self, pairs: list[Pair], below: int) -> list[Pair]:
-        """Leaves out records that a running compaction is going to remove. Otherwise the hashes of
-        members would differ while they compact."""
+    def _surviving(self, pairs: list[Pair], below: int) -> list[Pair]:
+        """Return the records that a running compaction won't remove. Otherwise the members' hashes
+        would differ while they compact."""
         if self._survives is None or not below:
             return pairs
         return self._survives(pairs[:below]) + pairs[below:]
 
     def _without_tombstones_at_compact_revision(self, pairs: list[Pair]) -> list[Pair]:
-        """A member that compacted at this revision earlier has already removed them."""
+        """Drop the tombstones at the compact revision, which a member that compacted at this
+        revision earlier has already removed."""
         if pairs[0][0] >= self._compact_bound:
             return pairs
         at = self._compact_revision.to_bytes(8)

@@ -27,10 +27,10 @@ CHANGES_MAX: Final = 32_768
 """Number of recent creations and deletions of keys that are remembered, to count at a recent
 revision; half of them are dropped at a time. Searching all of them takes about 3 ms."""
 SKIPPED_KEYS: Final = 4000
-"""So many keys in a row are skipped at once if all of them are pending."""
+"""Length of a run of pending keys that is skipped at once."""
 
 Page = tuple[list[RevisionKey], bytes | None]
-"""Revisions in key order, and the key to go on from; None at the end of the interval."""
+"""Revisions in key order, and the key at which to continue (None at the end of the interval)."""
 
 
 class Index:
@@ -42,13 +42,14 @@ class Index:
         self.live = KeyTree()
         self.dead = KeyTree()
         self.deletions: list[LongDelete] = []
-        """Those with pending keys, oldest first. No key is pending in two of them."""
+        """The long deletions that have pending keys, oldest first. No key is pending in two of
+        them."""
         self.changes: list[tuple[int, bytes, int]] = []
         """(main, key, 1) for each creation and (main, key, -1) for each deletion, oldest first."""
         self._deleted: list[tuple[int, list[bytes]]] = []
         """(main, keys) of recent long deletions, which are not in `changes`."""
         self.changes_floor = 0
-        """These two lists are complete above this revision."""
+        """The revision above which `changes` and `_deleted` are complete."""
 
     # Writing
 
@@ -128,17 +129,17 @@ class Index:
     def compactable(
         self, key: bytes, limit: int
     ) -> tuple[list[tuple[bytes, KeyHistory]], bytes | None]:
-        """Look at `limit` live and as many dead keys from `key` on. Returns those that have
-        superseded revisions or a tombstone, ascending, and the key to go on from."""
+        """Examine up to `limit` live and `limit` dead keys, starting at `key`. Return those with
+        superseded revisions or a tombstone in ascending order, and the key at which to continue."""
         stop = self._skip(key, None, limit)
         found = []
         for tree, kept in ((self.live, 1), (self.dead, 0)):
             histories = tree.histories(key, stop)
             if any(histories):
-                for position, each in enumerate(tree.keys(key, stop)):
+                for position, current_key in enumerate(tree.keys(key, stop)):
                     history = histories[position]
                     if history is not None and key_history.length(history) > kept:
-                        found.append((each, history))
+                        found.append((current_key, history))
         found.sort()
         return found, stop
 
@@ -171,11 +172,11 @@ class Index:
         return self._seek(key)
 
     def revision(self, key: bytes) -> RevisionKey | None:
-        """Of its newest put; None if the key isn't live."""
+        """Return the revision of the key's newest put, or None if the key isn't live."""
         return self.live.revision() if self._seek(key) else None
 
     def mod_revision(self, key: bytes) -> int:
-        """0 if the key isn't live."""
+        """Return the key's mod revision, or 0 if the key isn't live."""
         return main_of(self.live.revision()) if self._seek(key) else 0
 
     def generation(self, key: bytes) -> tuple[int, int]:
@@ -183,7 +184,7 @@ class Index:
         return key_history.generation(self._history_at_cursor()) if self._seek(key) else (0, 0)
 
     def find(self, key: bytes, bound: bytes) -> RevisionKey | None:
-        """The newest put of `key` below `bound`, which is `bound_after` some revision."""
+        """Return the key's newest put below `bound`, which must be a result of `bound_after`."""
         if self._seek(key):
             newest = self.live.revision()
             return newest if newest < bound else _find(self.live.history(), bound)
@@ -214,8 +215,8 @@ class Index:
         return keys
 
     def page(self, key: bytes, end: bytes | None, limit: int) -> Page:
-        """At most `limit` revisions from `key` on, as of now. Pending keys count towards the
-        limit, too."""
+        """Return the current revisions of at most `limit` keys, starting at `key`. Pending keys
+        count towards the limit."""
         stop = self.live.skip(key, end, limit)
         following = None if stop == end else stop
         if not self.pending_count(key, stop):
@@ -224,11 +225,11 @@ class Index:
             return [], following
         pending = self._pending(key, stop)
         rows = zip(self.live.keys(key, stop), self.live.revisions(key, stop), strict=True)
-        return [revision for each, revision in rows if each not in pending], following
+        return [revision for current_key, revision in rows if current_key not in pending], following
 
     def page_at(self, key: bytes, end: bytes | None, limit: int, bound: bytes) -> Page:
-        """The newest revisions below `bound` of at most `limit` live and as many dead keys from
-        `key` on. Keys that didn't exist at that time count towards the limit, too."""
+        """Return the newest revisions below `bound` of at most `limit` live and `limit` dead keys,
+        starting at `key`. Keys that didn't exist at that time count towards the limit."""
         stop = self._skip(key, end, limit)
         following = None if stop == end else stop
         live, dead = self.live.revisions(key, stop), self.dead.revisions(key, stop)
@@ -238,12 +239,12 @@ class Index:
         rows: list[tuple[bytes, RevisionKey]] = []
         for tree, revisions in ((self.live, live), (self.dead, dead)):
             histories = tree.histories(key, stop)
-            for position, each in enumerate(tree.keys(key, stop)):
+            for position, current_key in enumerate(tree.keys(key, stop)):
                 if revisions[position] >= bound:
                     if found := _find(histories[position], bound):
-                        rows.append((each, found))
-                elif tree is self.live and not (pending and each in pending):
-                    rows.append((each, revisions[position]))
+                        rows.append((current_key, found))
+                elif tree is self.live and not (pending and current_key in pending):
+                    rows.append((current_key, revisions[position]))
         rows.sort()
         return [revision for _, revision in rows], following
 
@@ -262,8 +263,8 @@ class Index:
     # Counting at a recent revision
 
     def count_at(self, revision: int, key: bytes, end: bytes | None) -> int | None:
-        """The number of keys that the interval had at `revision`: the current number, without the
-        changes since then. None if they are no longer remembered."""
+        """Return the number of keys in the interval at `revision`, by undoing the changes since
+        then. Return None if these are no longer remembered."""
         if revision < self.changes_floor:
             return None
         count = self.count(key, end)
@@ -280,9 +281,9 @@ class Index:
         changes = self.changes
         changes.append((main, key, growth))
         if len(changes) >= CHANGES_MAX:
-            forgotten = len(changes) // 2
-            self.changes_floor = max(self.changes_floor, changes[forgotten - 1][0])
-            del changes[:forgotten]
+            dropped = len(changes) // 2
+            self.changes_floor = max(self.changes_floor, changes[dropped - 1][0])
+            del changes[:dropped]
 
 
 def _find(history: KeyHistory | None, bound: bytes) -> RevisionKey | None:

@@ -13,7 +13,7 @@ from kvserver.wire.key_value import key_of, numbers_of
 
 
 class IndexBuilder:
-    """The index of some records and the leases of its live keys: `add` all of them in revision
+    """Builds the key index and the keys' leases from records. `add` all records in revision
     order."""
 
     __slots__ = ("index", "leases", "newest_revision")
@@ -55,7 +55,8 @@ class ReceivedIndex:
         self._snapshot_index, self._builder = snapshot_index, builder
 
     def take(self, snapshot_index: int) -> IndexBuilder | None:
-        """The index of the database received with this snapshot, once."""
+        """Remove and return the index of the database that was received with this snapshot, if
+        any."""
         builder, self._builder = self._builder, None
         return builder if snapshot_index == self._snapshot_index else None
 

@@ -74,7 +74,7 @@ def find(history: KeyHistory, bound: bytes) -> RevisionKey | None:
 
 
 def removable(history: KeyHistory, revision: int, bound: bytes) -> int:
-    """How many of the oldest revisions no read can need after a compaction at `revision` (Z3).
+    """Return how many of the oldest revisions a compaction at `revision` can remove (Z3).
 
     `bound` is `bound_after(revision)`. The newest record up to it stays if the key is live there,
     or if it is a tombstone at exactly that revision, for watchers that start there.

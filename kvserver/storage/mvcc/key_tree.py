@@ -16,7 +16,7 @@ from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey
 
 LEAF_KEYS_MAX: Final = 256
-"""A longer leaf is split. One that has shrunk to a quarter is merged with a neighbour."""
+"""Maximum number of keys in a leaf. A leaf that shrinks to a quarter is merged with a neighbour."""
 
 _read_revision: Final = Struct(f"{PUT_LENGTH}s").unpack_from
 _write_revision: Final = Struct(f"{PUT_LENGTH}s").pack_into
@@ -24,7 +24,8 @@ _write_revision: Final = Struct(f"{PUT_LENGTH}s").pack_into
 
 @final
 class _Leaf:
-    """Three columns. Revision keys are joined: 17 bytes each, instead of 72 as objects."""
+    """A leaf with three columns: keys, revision keys and histories. The revision keys are joined,
+    so each takes 17 bytes instead of 72."""
 
     __slots__ = ("histories", "keys", "revisions")
 
@@ -42,8 +43,11 @@ class _Leaf:
 
 @final
 class KeyTree:
-    """Single keys are read and changed at a cursor, which `seek` sets and which is valid until a
-    key is inserted or removed. Owner: the event loop."""
+    """An ordered map from keys to their newest revision and history. Owner: the event loop.
+
+    Single keys are read and changed at a cursor, which `seek` sets. It is valid until a key is
+    inserted or removed.
+    """
 
     __slots__ = ("_leaf", "_leaves", "_number", "_position", "_separators", "_sizes", "size")
 
@@ -55,9 +59,10 @@ class KeyTree:
         self._position = 0
         self._leaves = [self._leaf]
         self._separators: list[bytes] = []
-        """Keys of leaf n are below separator n, those of the next leaf are not."""
+        """The keys between the leaves: separator n is above all keys of leaf n, and not above any
+        of the next leaf."""
         self._sizes = [0]
-        """Of the leaves, to count keys without reading the leaves."""
+        """The number of keys in each leaf, for counting without reading the leaves."""
 
     # One key
 
@@ -84,7 +89,8 @@ class KeyTree:
         self._leaf.histories[self._position] = history
 
     def insert(self, key: bytes, revision: RevisionKey, history: KeyHistory | None) -> None:
-        """Add the key that `seek` hasn't found. `revision` has the length of a put's."""
+        """Insert a key at the cursor, after `seek` didn't find it. `revision` must have the length
+        of a put's revision key."""
         leaf, position = self._leaf, self._position
         leaf.keys.insert(position, key)
         leaf.histories.insert(position, history)
@@ -132,8 +138,10 @@ class KeyTree:
         if size > LEAF_KEYS_MAX:
             leaves = [leaf.part(0, size // 2), leaf.part(size // 2, size)]
         self._leaves[number : number + count] = leaves
-        self._sizes[number : number + count] = [len(each.keys) for each in leaves]
-        self._separators[number : number + count - 1] = [each.keys[0] for each in leaves[1:]]
+        self._sizes[number : number + count] = [len(new_leaf.keys) for new_leaf in leaves]
+        self._separators[number : number + count - 1] = [
+            new_leaf.keys[0] for new_leaf in leaves[1:]
+        ]
         self._number, self._leaf = number, leaves[0]
 
     # Intervals

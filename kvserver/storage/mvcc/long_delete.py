@@ -18,13 +18,13 @@ from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
 from kvserver.wire.key_value import encode_tombstone
 
 LONG_KEYS = 500  # not Final: the simulator changes it
-"""Up to so many keys are removed from the index at once."""
+"""The most keys that a deletion removes from the index at once. Above it, it is a long deletion."""
 STEP_KEYS = 100  # not Final: the simulator changes it
-"""Removed in about half a millisecond."""
+"""Keys removed from the index per step, which takes about half a millisecond."""
 
 
 def tombstone_pair(key: bytes, main: int, sub: int) -> tuple[RevisionKey, bytes]:
-    """A deletion as the backend stores it."""
+    """Return the revision key and the record that the backend stores for a deletion."""
     return tombstone_key(main, sub), encode_tombstone(key)
 
 
@@ -43,7 +43,7 @@ class Tombstones(Sequence[Pair]):
         return map(tombstone_pair, self._keys, repeat(self._main), count())
 
     def __getitem__(self, position: Any) -> Any:
-        """By number; no slices."""
+        """Return the record at an integer position. Slices are not supported."""
         return tombstone_pair(self._keys[position], self._main, position % len(self._keys))
 
 
@@ -58,18 +58,19 @@ class LongDelete:
         *,
         is_revoke: bool,
     ) -> None:
-        """`remove(key, tombstone)` removes a key from the index and from its lease."""
+        # `remove(key, tombstone)` removes a key from the index and from its lease.
         self.keys = keys
-        """Ascending, and never changed. The position of a key is the sub of its tombstone."""
+        """The deleted keys in ascending order; never modified. A key's position is the sub revision
+        of its tombstone."""
         self.main = main
         self.is_revoke = is_revoke
         self._remove = remove
         self._is_pending = bytearray(b"\1") * len(keys)
         self._first = 0
-        """No key before this position is pending."""
+        """The position before which no key is pending."""
 
     def step(self) -> bool:
-        """Remove the next keys from the index. True: none is pending any more."""
+        """Remove the next keys from the index. Return True when no key is pending."""
         last = min(self._first + STEP_KEYS, len(self.keys))
         for position in range(self._first, last):
             self._remove_at(position)
@@ -96,7 +97,7 @@ class LongDelete:
         return self._is_pending[self._span(key, end)].count(True)
 
     def without_pending(self, keys: list[bytes]) -> list[bytes]:
-        """Those of the ascending `keys` that are not pending."""
+        """Return the keys that are not pending. `keys` must be sorted."""
         if not keys or not self.pending_count(keys[0], keys[-1] + b"\0"):
             return keys
         deleted, position = self.keys, self._first

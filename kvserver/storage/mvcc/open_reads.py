@@ -6,7 +6,7 @@ from weakref import WeakSet
 
 
 class OpenRead:
-    """A read at `revision`, for as long as its reader keeps this object."""
+    """Marks a read at `revision` as in progress while this object is referenced."""
 
     __slots__ = ("__weakref__", "revision")
 
@@ -15,7 +15,7 @@ class OpenRead:
 
 
 class OpenReads:
-    """All of them. A reader that is abandoned needs no clean-up."""
+    """The reads in progress. An abandoned reader needs no cleanup."""
 
     __slots__ = ("_reads",)
 

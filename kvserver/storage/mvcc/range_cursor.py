@@ -22,7 +22,7 @@ STEP_COST: Final = int(STEP_SECONDS * 1_000_000)
 """Work of one step in units of about a microsecond."""
 
 LARGE_BYTES: Final = 512 * 1024
-"""A response of this size, or one with already joined slices, is sent in parts."""
+"""Size from which a response is sent in parts. So is a response whose slices are already joined."""
 
 
 class RangeCursor:
@@ -40,8 +40,8 @@ class RangeCursor:
         self._slices = slices(store, query, self._answer)
 
     def step(self) -> bool:
-        """Do one step of the scheduler; True when the answer is complete. The first
-        step belongs to the loop turn that made the cursor."""
+        """Do one step. Return True when the response is complete. The first step runs in the loop
+        iteration that created the cursor."""
         spent = 0
         answer = self._answer
         answer.upcoming = []
@@ -70,7 +70,8 @@ class RangeCursor:
         return self._header_revision, b"".join(self._parts(b""))
 
     def response(self, header: Callable[[int], bytes]) -> list[bytes]:
-        """The complete response, in parts if it is large. `header` encodes one for a revision."""
+        """Return the encoded response, in parts if it is large. `header(revision)` encodes its
+        header."""
         parts = self._parts(header(self._header_revision))
         if self._answer.final_parts or sum(map(len, parts)) >= LARGE_BYTES:
             return parts
@@ -87,7 +88,7 @@ def open_range(store: Store, request: rpc_pb2.RangeRequest) -> RangeCursor:
 
 
 def read_range(store: Store, request: rpc_pb2.RangeRequest) -> Result:
-    """Answer a Range without a pause."""
+    """Answer a Range in one call, without yielding to the event loop."""
     if (
         request.range_end
         or request.revision > 0

@@ -9,7 +9,7 @@ from kvserver.storage.mvcc.revision import RevisionKey, main_of
 from kvserver.wire.key_value import create_revision_of
 
 NEWEST: Final = -1
-"""A query for the current state, including changes of the running transaction."""
+"""The revision of a query for the current state, including changes of the running transaction."""
 
 _NONE: Final = rpc_pb2.RangeRequest.NONE
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
@@ -17,7 +17,7 @@ _KEY: Final = rpc_pb2.RangeRequest.KEY
 
 
 def interval_end(key: bytes, range_end: bytes) -> bytes | None:
-    """The exclusive end of an interval, None meaning no end (K1, K2)."""
+    """Return the exclusive end of a request's interval, or None if it is unbounded (K1, K2)."""
     if not range_end:
         return key + b"\0"
     return None if range_end == b"\0" else range_end
@@ -42,19 +42,19 @@ class RangeQuery:
         "filters",
         "is_past",
         "key",
+        "keys_needed",
         "keys_only",
         "limit",
         "revision",
         "target",
-        "wanted",
         "wants_last",
     )
 
     def __init__(
         self, request: rpc_pb2.RangeRequest, revision: int, *, is_past: bool = False
     ) -> None:
-        """`is_past`: a running transaction has left `revision` behind, the store's own number for
-        the current one notwithstanding."""
+        # `is_past`: the running transaction has made changes after `revision`, although the store
+        # still reports it as the current one.
         self.revision = revision
         self.is_past = is_past
         self.key: bytes = request.key
@@ -70,14 +70,14 @@ class RangeQuery:
         is_cut_first = self.filters is None and (
             request.sort_order == _NONE or (self.target == _KEY and not self.descends)
         )
-        self.wanted: int | None = self.limit + 1 if self.limit and is_cut_first else None
+        self.keys_needed: int | None = self.limit + 1 if self.limit and is_cut_first else None
         """Number of keys after which the query can stop; None: all are needed."""
         self.wants_last = bool(
             self.limit and self.filters is None and self.target == _KEY and self.descends
         )
-        """The last limit + 1 keys are enough."""
+        """Whether the query only needs the last limit + 1 keys."""
 
-    def sees_now(self, store_revision: int) -> bool:
+    def reads_newest(self, store_revision: int) -> bool:
         """Whether the query reads the newest revision of every key."""
         if self.revision == NEWEST:
             return True

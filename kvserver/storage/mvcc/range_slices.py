@@ -29,14 +29,14 @@ from kvserver.wire.responses import range_kvs_parts
 PAGE_KEYS: Final = 2000
 """Keys looked at in one slice."""
 PAGE_KEYS_MIN: Final = 200
-"""Of the past: many of the keys there are now may not have lived then."""
+"""Minimum page size at a past revision, where many of the current keys may not exist."""
 FETCH_RECORDS_MIN: Final = 250
 FETCH_BYTES: Final = 1_000_000
 """Records of about this size are fetched in one slice."""
 FETCH_COST_MIN: Final = 250
 """Cost of copying FETCH_BYTES, whatever the number of records."""
 UNJOINED_PARTS_MAX: Final = 1200
-"""Joining more short parts takes less time than sending them one by one."""
+"""Number of parts above which joining them is faster than sending them one by one."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _MOD: Final = rpc_pb2.RangeRequest.MOD
@@ -49,11 +49,11 @@ SORT_FIELDS: Final[dict[int, Callable[[bytes], int | bytes]]] = {
 }
 """The fields of a record that the sort targets stand for, except the key."""
 _BY_REVISION_KEY: Final = frozenset({_KEY, _MOD})
-"""Orders that need no record: the revision key is enough."""
+"""The sort targets that only need the revision key, not the record."""
 
 
 class Answer:
-    """The result so far."""
+    """The partial result of a Range."""
 
     __slots__ = ("count", "final_parts", "kv_count", "more", "parts", "upcoming")
 
@@ -71,7 +71,7 @@ class Answer:
 
 
 def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
-    """All steps, from the index to the encoded response."""
+    """Run a Range from the index to the encoded response, yielding the cost of each slice."""
     revisions: list[RevisionKey] = []
     yield from _collect(store, query, revisions, answer)
     if query.count_only:
@@ -83,7 +83,7 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
         yield from _encode_by_record(store, query, revisions, answer)
         return
     if query.target == _MOD:
-        # Stable and by main alone: ties stay in key order, descending too (R8).
+        # A stable sort by main only, so ties stay in key order, also when descending (R8).
         revisions.sort(key=main_of, reverse=query.descends)
     elif query.descends:
         revisions.reverse()
@@ -96,7 +96,7 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
 
 
 def count(store: Store, query: RangeQuery) -> int:
-    """The count of a query (R4), at once."""
+    """Return the number of keys in the query's interval (R4), without yielding."""
     answer = Answer()
     for _ in _count(store, query, answer):
         pass
@@ -109,20 +109,20 @@ def _collect(
     """Determines the count, and the revisions of as many keys as are needed, in key order."""
     index = store.index
     key, end = query.key, query.end
-    if query.count_only or not query.sees_now(store.revision) or index.pending_count(key, end):
+    if query.count_only or not query.reads_newest(store.revision) or index.pending_count(key, end):
         yield from _count(store, query, answer)
         if answer.count and not query.count_only:
             yield from _walk(store, query, query.key, revisions)
         return
-    wanted = answer.count = index.live.count(key, end)
-    if query.wants_last and wanted > query.limit + 1:
-        key = index.live.skip(key, end, wanted - query.limit - 1) or key
-        wanted = query.limit + 1
-    elif query.wanted is not None:
-        wanted = min(wanted, query.wanted)
-    page, following = index.page(key, end, min(wanted, PAGE_KEYS))
+    keys_needed = answer.count = index.live.count(key, end)
+    if query.wants_last and keys_needed > query.limit + 1:
+        key = index.live.skip(key, end, keys_needed - query.limit - 1) or key
+        keys_needed = query.limit + 1
+    elif query.keys_needed is not None:
+        keys_needed = min(keys_needed, query.keys_needed)
+    page, following = index.page(key, end, min(keys_needed, PAGE_KEYS))
     revisions += page
-    if following is not None and wanted > PAGE_KEYS:
+    if following is not None and keys_needed > PAGE_KEYS:
         yield PAGE_KEYS // 2
         yield from _walk(store, query, following, revisions)
 
@@ -132,30 +132,30 @@ def _walk(
 ) -> Iterator[int]:
     """Continue at `key` until the end of the interval, or until enough keys have been found."""
     following: bytes | None = key
-    wanted = query.wanted
-    while following is not None and (wanted is None or len(revisions) < wanted):
+    keys_needed = query.keys_needed
+    while following is not None and (keys_needed is None or len(revisions) < keys_needed):
         limit = PAGE_KEYS
-        if wanted is not None:
-            limit = min(limit, max(wanted - len(revisions), PAGE_KEYS_MIN))
+        if keys_needed is not None:
+            limit = min(limit, max(keys_needed - len(revisions), PAGE_KEYS_MIN))
         page, following = page_of(store, query, following, limit)
         revisions += page
         yield limit
-    if wanted is not None:
-        del revisions[wanted:]
+    if keys_needed is not None:
+        del revisions[keys_needed:]
 
 
 def page_of(store: Store, query: RangeQuery, key: bytes, limit: int) -> Page:
     """About `limit` keys from `key` on that exist at the query's revision."""
-    if query.sees_now(store.revision):
+    if query.reads_newest(store.revision):
         return store.index.page(key, query.end, limit)
     return store.index.page_at(key, query.end, limit, bound_after(query.revision))
 
 
 def _count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
-    """Count the keys of the interval (R4). Only those of an old revision are counted one by one:
-    Kubernetes and the console ask for each page at the revision of their first one."""
+    """Count the keys of the interval (R4). They are only counted one by one at an old revision;
+    Kubernetes and the console request every page at the revision of their first one."""
     index = store.index
-    if query.sees_now(store.revision):
+    if query.reads_newest(store.revision):
         answer.count = index.count(query.key, query.end)
         return
     recent = index.count_at(query.revision, query.key, query.end)
@@ -190,7 +190,7 @@ def _fetch(store: Store, revisions: list[RevisionKey], answer: Answer) -> Iterat
 def _encode_by_record(
     store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
-    """For filters and sort orders that need fields of the record."""
+    """Filter, sort and encode records, for queries that need fields of the record."""
     filters = query.filters
     records: list[bytes] = []
     for piece in _fetch(store, revisions, answer):

@@ -28,7 +28,7 @@ from kvserver.wire.responses import range_kvs_parts, range_stream_response, rang
 
 FIRST_CHUNK_KEYS: Final = 10
 CHUNK_KEYS_MAX: Final = 4096
-"""More would hold the loop for longer than a slice."""
+"""Maximum keys per chunk. More would block the loop for longer than a slice."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE
@@ -37,10 +37,12 @@ _VALUE: Final = rpc_pb2.RangeRequest.VALUE
 def range_stream(
     store: Store, request: rpc_pb2.RangeRequest, header: Callable[[int], bytes]
 ) -> Iterator[bytes | list[RevisionKey]]:
-    """Encoded RangeStreamResponses, and an empty piece for each slice of work without a message. A
-    list: these records are read next, and their pages may have to come from the disk.
-    Only the last message has more, count and header (S3); the header has the store's revision at
-    the start of the stream."""
+    """Yield the encoded responses of a RangeStream.
+
+    Between them it yields b"" for a slice of work without a message, or a list of the records that
+    it reads next and that may not be in memory. Only the last message has `more`, `count` and the
+    header (S3), which has the store's revision at the start of the stream.
+    """
     check_range_stream(request)
     query = RangeQuery(request, store.readable_revision(request.revision))
     store.counters.ranges += 1
@@ -98,9 +100,9 @@ def _sort(store: Store, query: RangeQuery, found: list[RevisionKey]) -> Iterator
     field = SORT_FIELDS[query.target]
     rows: list[tuple[int | bytes, RevisionKey]] = []
     key: bytes | None = query.key
-    while key is not None and (query.wanted is None or len(rows) < query.wanted):
+    while key is not None and (query.keys_needed is None or len(rows) < query.keys_needed):
         page, key = page_of(store, query, key, PAGE_KEYS_MIN)
         records = _records(store, query, page)
         rows += zip(map(field, records), page, strict=True)
         yield
-    found += (revision for _, revision in sorted(rows[: query.wanted], key=itemgetter(0)))
+    found += (revision for _, revision in sorted(rows[: query.keys_needed], key=itemgetter(0)))

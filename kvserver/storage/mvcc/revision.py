@@ -13,9 +13,9 @@ RevisionKey = bytes
 
 PUT_LENGTH: Final = 17
 TOMBSTONE_LENGTH: Final = PUT_LENGTH + 1
-"""One byte more, and that is the only difference."""
+"""The length of a tombstone's revision key, which has one more byte than a put's."""
 FIRST: Final = b""
-"""Below every revision key."""
+"""A bound below every revision key."""
 
 _SHORT_SUBS: Final = [b"_" + sub.to_bytes(8) for sub in range(256)]
 SUB_ZERO: Final = _SHORT_SUBS[0]
@@ -42,5 +42,6 @@ def sub_of(key: RevisionKey) -> int:
 
 
 def bound_after(main: int) -> bytes:
-    """The least bytes above every revision key whose main is at most `main`; FIRST if negative."""
+    """Return the smallest bound above all revision keys up to `main`, or `FIRST` if `main` is
+    negative."""
     return (main + 1).to_bytes(8) if main >= 0 else FIRST

@@ -55,7 +55,7 @@ class LeaseBinder(Protocol):
 
 
 class Counters:
-    """Plain numbers for the metrics page."""
+    """Counters of store operations, for the metrics."""
 
     __slots__ = ("deletes", "put_bytes", "puts", "ranges", "txns")
 
@@ -69,7 +69,7 @@ class Counters:
 
 
 class Store:
-    """Multi-version keys of one member."""
+    """The multi-version key-value store of one member."""
 
     def __init__(self, backend: Backend, lessor: LeaseBinder) -> None:
         """Creates an empty store. `restore` reads the content of the backend."""
@@ -111,21 +111,21 @@ class Store:
         return self.index.count(b"", None)
 
     def take_events(self) -> Sequence[Event]:
-        """The changes since the last call, in order. Must be called after each applied request,
-        and `take_long_delete` if there are none."""
+        """Remove and return the events since the last call, in order. Must be called after each
+        applied request; if there are none, call `take_long_delete` too."""
         events = self._events
         if events:
             self._events = []
         return events
 
     def take_long_delete(self) -> LongDelete | None:
-        """The last request's deletion of very many keys. `DeletionHistory` has its events, and
-        `PreviousRecords` reads the `prev_kvs` that its response lacks."""
+        """Remove and return the last request's long deletion, if any. `DeletionHistory` has its
+        events, and `PreviousRecords` reads the `prev_kvs` that its response lacks."""
         deletion, self._long_delete = self._long_delete, None
         return deletion
 
     def still_attached(self, keys: list[bytes]) -> list[bytes]:
-        """Those of a lease's keys that are live: the lessor also has pending ones."""
+        """Return the live keys among a lease's `keys`. The lessor also lists pending ones."""
         for deletion in self.index.deletions:
             if not deletion.is_revoke:  # or its keys belong to no existing lease
                 keys = deletion.without_pending(keys)
@@ -177,8 +177,8 @@ class Store:
         return self.revision
 
     def compact(self, revision: int) -> CompactionJob:
-        """Reads below `revision` fail from now on (Z1, Z2). The returned job removes the records
-        that only they needed."""
+        """Compact to `revision`, so that reads below it fail (Z1, Z2). Return the job that removes
+        the records which are no longer needed."""
         if revision <= self.compact_revision:
             raise Compacted
         if revision > self.revision:
@@ -198,7 +198,8 @@ class Store:
     # Shared by requests and the operations of transactions
 
     def check_put_against_state(self, request: rpc_pb2.PutRequest) -> None:
-        """Checks that depend on the state (P2, P3). A missing lease is reported first (P4)."""
+        """Check that the put's lease exists, and its key if required (P2, P3). A missing lease is
+        reported first (P4)."""
         lease = request.lease
         if lease and not self.lessor.exists(lease):
             raise LeaseNotFound
@@ -206,7 +207,7 @@ class Store:
             raise KeyNotFound
 
     def put_op(self, request: rpc_pb2.PutRequest, main: int, sub: int) -> bytes:
-        """A checked put. Returns the body of its response."""
+        """Execute a put that has been checked, and return the body of its response."""
         key = request.key
         value = request.value
         lease = request.lease
@@ -224,7 +225,7 @@ class Store:
     def delete_op(
         self, request: rpc_pb2.DeleteRangeRequest, main: int, sub: int
     ) -> tuple[int, bytes]:
-        """Returns the number of deleted keys and the body of the response."""
+        """Execute a DeleteRange. Return the number of deleted keys and the body of the response."""
         key = request.key
         index = self.index
         if not request.range_end:
@@ -235,7 +236,7 @@ class Store:
             return 0, b""
         body = delete_response(len(keys))
         if request.prev_kv:
-            revisions = [found for each in keys if (found := index.revision(each))]
+            revisions = [found for deleted_key in keys if (found := index.revision(deleted_key))]
             body += prev_kvs(self.backend.get_many(revisions))
         self._write_deletes(keys, main, sub)
         return len(keys), body
@@ -281,12 +282,12 @@ class Store:
             self._bind_lease(key, 0)
 
     def _bind_lease(self, key: bytes, lease: int) -> None:
-        """P6: a key belongs to the lease of its newest put and to no other."""
-        former = self.leases.get(key, 0)
-        if former == lease:
+        """Attach the key to `lease` and detach it from its previous lease (P6)."""
+        old_lease = self.leases.get(key, 0)
+        if old_lease == lease:
             return
-        if former:
-            self.lessor.detach(former, key)
+        if old_lease:
+            self.lessor.detach(old_lease, key)
         if lease:
             self.leases[key] = lease
             self.lessor.attach(lease, key)
@@ -296,7 +297,7 @@ class Store:
     # Reads
 
     def get(self, key: bytes) -> Result:
-        """The response to a Range of one key, without other conditions. Hot."""
+        """Answer a Range of a single key without options. Hot path."""
         self.counters.ranges += 1
         revision = self.index.revision(key)
         if revision is None:
@@ -315,7 +316,7 @@ class Store:
         return revision
 
     def lease_of(self, key: bytes) -> int:
-        """0 if the key has no lease or isn't live."""
+        """Return the key's lease ID, or 0 if it has no lease or isn't live."""
         return self.leases.get(key, 0) if self.index.is_live(key) else 0
 
     def kv_at(self, key: bytes, revision: int) -> bytes | None:
@@ -324,7 +325,7 @@ class Store:
         return None if found is None else self.record(found)
 
     def record(self, revision: RevisionKey) -> bytes:
-        """The record with this key, which exists because the index contains the key."""
+        """Return the record for a revision that is in the index, and so must exist."""
         record = self.backend.get(revision)
         if record is None:
             raise FatalError(

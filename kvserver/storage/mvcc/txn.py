@@ -34,9 +34,9 @@ TXN: Final = "request_txn"
 END: Final = "end"
 
 Path = list[tuple[str, Any]]
-"""The operations of the chosen branches in order, each with its kind. Those of a transaction are
-between `(TXN, whether its compares hold)` and `(END, None)`. The list is flat, because etcd
-proposes deeper transactions than Python's stack holds."""
+"""The operations of the chosen branches in order, each with its kind. A transaction's operations
+are enclosed by `(TXN, whether its compares hold)` and `(END, None)`. The list is flat, because
+recursion would overflow on the deepest transactions that etcd proposes."""
 
 
 def run_txn(store: Store, request: rpc_pb2.TxnRequest | PlainTxn) -> Result:
@@ -65,7 +65,8 @@ def _run_plain(store: Store, request: PlainTxn) -> bytes:
 
 
 def _choose(store: Store, request: rpc_pb2.TxnRequest) -> Path:
-    """T9. The lists are read before anything changes, so no compare sees this transaction."""
+    """Evaluate all compares and return the chosen operations. This happens before any change, so no
+    compare sees the transaction's own writes (T9)."""
     path: Path = []
     pending: Path = [(TXN, request)]  # the next one is the last
     while pending:
@@ -89,7 +90,8 @@ def _choose(store: Store, request: rpc_pb2.TxnRequest) -> Path:
 
 
 def _check(store: Store, path: Path) -> None:
-    """T10: the first failure in op order is the transaction's."""
+    """Check the chosen operations against the state, and raise the first error in their order
+    (T10)."""
     for kind, request in path:
         if kind == PUT:
             store.check_put_against_state(request)
@@ -98,7 +100,7 @@ def _check(store: Store, path: Path) -> None:
 
 
 def check_revision(store: Store, revision: int) -> None:
-    """T10, for a Range."""
+    """Raise an error if a Range in a transaction can't read `revision` (T10)."""
     if revision > store.revision:
         raise FutureRev
     if revision and revision < store.compact_revision:
@@ -110,7 +112,7 @@ def _execute(store: Store, path: Path) -> bytes:
     main, sub = store.revision + 1, 0  # of the next change
     parts: list[bytes] = []
     size = 0
-    begun: list[tuple[int, int]] = []  # of each open transaction: its first part, and `size`
+    open_txns: list[tuple[int, int]] = []  # of each open transaction: its first part, and `size`
     for kind, request in path:
         if kind == PUT:
             part = op_response(PUT_OP, main, store.put_op(request, main, sub))
@@ -124,11 +126,11 @@ def _execute(store: Store, path: Path) -> bytes:
             sub += deleted
             part = op_response(DELETE_OP, main if sub else main - 1, response)
         elif kind == TXN:
-            begun.append((len(parts), size))
+            open_txns.append((len(parts), size))
             part = TXN_SUCCEEDED if request else b""
         else:
-            first, size_before = begun.pop()
-            if begun:
+            first, size_before = open_txns.pop()
+            if open_txns:
                 prefix = nested_txn_prefix(size - size_before)
                 parts[first] = prefix + parts[first]
                 size += len(prefix)

@@ -25,7 +25,7 @@ from kvserver.storage.mvcc.range_query import has_filters
 
 Ops = Iterable[rpc_pb2.RequestOp]
 Interval = tuple[bytes, bytes]
-"""[first, end) of a delete."""
+"""The interval [first, end) that a delete covers."""
 
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE
@@ -69,8 +69,8 @@ def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
 
 
 def check_txn(request: rpc_pb2.TxnRequest, ops_max: int) -> bool:
-    """T1 to T4: the size and the ops of every level, then duplicate keys on the whole. Returns
-    whether it is read-only, which means that all its ops are Ranges (T6)."""
+    """Validate a transaction and return whether it is read-only, which means that it has only
+    Ranges (T6). Checks the size and operations of every level, then duplicate keys (T1 to T4)."""
     check = _LevelCheck(ops_max * NESTED_OPS_FACTOR)
     check.level(request, ops_max)
     if check.changes > 1:
@@ -80,14 +80,16 @@ def check_txn(request: rpc_pb2.TxnRequest, ops_max: int) -> bool:
 
 
 def txn_is_serializable(request: rpc_pb2.TxnRequest) -> bool:
-    """T7, for a read-only transaction: local state may answer it. True when it has no ops."""
+    """Whether a read-only transaction may be answered from local state (T7). True if it has no
+    operations."""
     return all(
         op.request_range.serializable for ops in (request.success, request.failure) for op in ops
     )
 
 
 class _LevelCheck:
-    """`changes` counts the ops that change something, in all branches: one has no duplicate."""
+    """Checks the size and the operations of each level of a transaction. `changes` counts the
+    writes in all branches; a single write can't be a duplicate."""
 
     def __init__(self, ops_max: int) -> None:
         self.changes = 0
@@ -115,8 +117,9 @@ class _LevelCheck:
         self._deleted_from += on_success
 
     def _put(self, put: rpc_pb2.PutRequest) -> None:
-        """etcd members stop at a put that keeps a part of a key which its transaction has deleted.
-        T4 finds all such deletes except the open-ended ones."""
+        """Check a put, and reject it if it keeps the value or lease of a key that its transaction
+        has deleted: that stops etcd members. T4 finds all such deletes except the open-ended
+        ones."""
         check_put(put)
         deleted = self._deleted_from
         if deleted and (put.ignore_value or put.ignore_lease) and put.key >= min(deleted):
@@ -170,15 +173,15 @@ class _DeletedKeys:
 
 
 def _changes(ops: Ops) -> tuple[set[bytes], _DeletedKeys]:
-    """The keys a list of ops may put and the intervals it may delete; DuplicateKey when it changes
-    a key twice. The order of these steps is the rule T4, quirks included."""
-    own_puts: list[bytes] = []
+    """Return the keys that the operations may put and the intervals that they may delete. Raises
+    `DuplicateKey` if they change a key twice. The order of the checks follows T4 exactly."""
+    direct_puts: list[bytes] = []
     deleted = _DeletedKeys()
     children: list[rpc_pb2.TxnRequest] = []
     for op in ops:
         kind = op.WhichOneof("request")
         if kind == "request_put":
-            own_puts.append(op.request_put.key)
+            direct_puts.append(op.request_put.key)
         elif kind == "request_delete_range":
             deleted.add(*_deleted_by(op.request_delete_range))
         elif kind == "request_txn":
@@ -192,14 +195,15 @@ def _changes(ops: Ops) -> tuple[set[bytes], _DeletedKeys]:
         put |= child_put
         for interval in (*success_deleted, *failure_deleted):
             deleted.add(*interval)
-    for key in own_puts:
+    for key in direct_puts:
         _reject_duplicates((key,), put, deleted)
         put.add(key)
     return put, deleted
 
 
 def _deleted_by(request: rpc_pb2.DeleteRangeRequest) -> Interval:
-    """An open end (NUL) gives an empty interval: it overlaps nothing (T4)."""
+    """Return the interval of a delete. An open end (NUL) gives an empty one, which overlaps nothing
+    (T4)."""
     key = request.key
     return key, request.range_end or key + b"\0"
 

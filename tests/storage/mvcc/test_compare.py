@@ -7,24 +7,25 @@ from typing import Any
 import pytest
 
 from kvserver.storage.mvcc.txn import run_txn
-from tests.storage.mvcc.rig import ALL, Compare, Put, Rig, txn
+from tests.storage.mvcc.fakes import ALL, Compare, MemoryStore, Put, txn
 
 EQUAL, GREATER, LESS, NOT_EQUAL = 0, 1, 2, 3
 VERSION, CREATE, MOD, VALUE, LEASE = range(5)
 
 
 @pytest.fixture
-def rig() -> Rig:
-    """a: create 2, mod 3, version 2, value "m", lease 5. b: create = mod 4, version 1, no lease."""
-    rig = Rig(5)
-    rig.put(b"a", b"1")
-    rig.put(b"a", b"m", lease=5)
-    rig.put(b"b", b"n")
-    return rig
+def kv_store() -> MemoryStore:
+    """A store with key a (created at 2, modified at 3, version 2, value "m", lease 5) and key b
+    (created at 4, no lease)."""
+    kv_store = MemoryStore(5)
+    kv_store.put(b"a", b"1")
+    kv_store.put(b"a", b"m", lease=5)
+    kv_store.put(b"b", b"n")
+    return kv_store
 
 
-def holds(rig: Rig, **fields: Any) -> bool:
-    return rig.txn(compare=[Compare(**fields)]).succeeded
+def holds(kv_store: MemoryStore, **fields: Any) -> bool:
+    return kv_store.txn(compare=[Compare(**fields)]).succeeded
 
 
 @pytest.mark.parametrize(
@@ -36,11 +37,13 @@ def holds(rig: Rig, **fields: Any) -> bool:
         (LEASE, "lease", 5),
     ],
 )
-def test_numbers(rig: Rig, target: int, given: str, stored: int) -> None:
-    """C2: stored <op> given."""
+def test_compare_of_numbers_has_the_stored_one_on_the_left(
+    kv_store: MemoryStore, target: int, given: str, stored: int
+) -> None:
+    # C2
     verdicts = {
         number: [
-            holds(rig, key=b"a", target=target, result=result, **{given: number})
+            holds(kv_store, key=b"a", target=target, result=result, **{given: number})
             for result in (EQUAL, GREATER, LESS, NOT_EQUAL)
         ]
         for number in (stored - 1, stored, stored + 1)
@@ -61,76 +64,82 @@ def test_numbers(rig: Rig, target: int, given: str, stored: int) -> None:
         (b"", [False, True, False, True]),
     ],
 )
-def test_values(rig: Rig, value: bytes, expected: list[bool]) -> None:
-    """C2: by bytes."""
+def test_values_are_compared_as_bytes(
+    kv_store: MemoryStore, value: bytes, expected: list[bool]
+) -> None:
+    # C2
     assert [
-        holds(rig, key=b"a", target=VALUE, result=result, value=value)
+        holds(kv_store, key=b"a", target=VALUE, result=result, value=value)
         for result in (EQUAL, GREATER, LESS, NOT_EQUAL)
     ] == expected
 
 
-def test_compare_without_a_value_uses_zero(rig: Rig) -> None:
-    """Compare without a value uses zero (spec/kv.md C2)."""
-    assert holds(rig, key=b"a", target=VERSION, result=GREATER)
-    assert holds(rig, key=b"none", target=VERSION, result=EQUAL, mod_revision=7)
-    rig.put(b"empty")
-    assert holds(rig, key=b"empty", target=VALUE, result=EQUAL, version=7)
+def test_compare_without_a_value_uses_zero(kv_store: MemoryStore) -> None:
+    # spec/kv.md C2
+    assert holds(kv_store, key=b"a", target=VERSION, result=GREATER)
+    assert holds(kv_store, key=b"none", target=VERSION, result=EQUAL, mod_revision=7)
+    kv_store.put(b"empty")
+    assert holds(kv_store, key=b"empty", target=VALUE, result=EQUAL, version=7)
 
 
 @pytest.mark.parametrize("target", [VERSION, CREATE, MOD, LEASE])
-def test_numbers_of_a_missing_key_are_zero(rig: Rig, target: int) -> None:
-    """Numbers of a missing key are zero (spec/kv.md C3)."""
-    assert holds(rig, key=b"none", target=target, result=EQUAL)
-    assert not holds(rig, key=b"none", target=target, result=NOT_EQUAL)
-    assert holds(rig, key=b"none", target=MOD, result=LESS, mod_revision=1)
+def test_revisions_version_and_lease_of_a_missing_key_compare_as_zero(
+    kv_store: MemoryStore, target: int
+) -> None:
+    # spec/kv.md C3
+    assert holds(kv_store, key=b"none", target=target, result=EQUAL)
+    assert not holds(kv_store, key=b"none", target=target, result=NOT_EQUAL)
+    assert holds(kv_store, key=b"none", target=MOD, result=LESS, mod_revision=1)
 
 
 @pytest.mark.parametrize("result", [EQUAL, GREATER, LESS, NOT_EQUAL, 9])
-def test_no_compare_of_a_missing_value_holds(rig: Rig, result: int) -> None:
-    """No compare of a missing value holds (spec/kv.md C3, case 32)."""
-    assert not holds(rig, key=b"none", target=VALUE, result=result, value=b"")
-    assert not holds(rig, key=b"c", range_end=b"d", target=VALUE, result=result, value=b"")
+def test_value_compare_of_a_missing_key_is_always_false(kv_store: MemoryStore, result: int) -> None:
+    # spec/kv.md C3, case 32
+    assert not holds(kv_store, key=b"none", target=VALUE, result=result, value=b"")
+    assert not holds(kv_store, key=b"c", range_end=b"d", target=VALUE, result=result, value=b"")
 
 
-def test_every_key_of_an_interval(rig: Rig) -> None:
-    """Every key of an interval (spec/kv.md C4, case 32)."""
-    assert holds(rig, **ALL, target=VERSION, result=GREATER, version=0)
-    assert not holds(rig, **ALL, target=VERSION, result=GREATER, version=1)
-    assert holds(rig, key=b"a", range_end=b"b", target=VERSION, result=GREATER, version=1)
-    assert holds(rig, **ALL, target=VALUE, result=GREATER, value=b"l")
-    assert not holds(rig, **ALL, target=VALUE, result=GREATER, value=b"m")
-    assert holds(rig, **ALL, target=LEASE, result=LESS, lease=6)
+def test_compare_of_a_range_must_hold_for_every_key(kv_store: MemoryStore) -> None:
+    # spec/kv.md C4, case 32
+    assert holds(kv_store, **ALL, target=VERSION, result=GREATER, version=0)
+    assert not holds(kv_store, **ALL, target=VERSION, result=GREATER, version=1)
+    assert holds(kv_store, key=b"a", range_end=b"b", target=VERSION, result=GREATER, version=1)
+    assert holds(kv_store, **ALL, target=VALUE, result=GREATER, value=b"l")
+    assert not holds(kv_store, **ALL, target=VALUE, result=GREATER, value=b"m")
+    assert holds(kv_store, **ALL, target=LEASE, result=LESS, lease=6)
 
 
-def test_empty_range_is_compared_as_a_missing_key(rig: Rig) -> None:
-    """Empty range is compared as a missing key (spec/kv.md C4, case 32)."""
+def test_empty_range_is_compared_as_a_missing_key(kv_store: MemoryStore) -> None:
+    # spec/kv.md C4, case 32
     empty = {"key": b"c", "range_end": b"d", "target": VERSION}
-    assert not holds(rig, **empty, result=GREATER, version=0)
-    assert holds(rig, **empty, result=EQUAL, version=0)
-    assert holds(rig, key=b"b", range_end=b"a", target=VERSION, result=EQUAL, version=0)
+    assert not holds(kv_store, **empty, result=GREATER, version=0)
+    assert holds(kv_store, **empty, result=EQUAL, version=0)
+    assert holds(kv_store, key=b"b", range_end=b"a", target=VERSION, result=EQUAL, version=0)
 
 
-def test_unknown_targets_and_results(rig: Rig) -> None:
-    """Unknown targets and results (spec/kv.md C5)."""
-    verdicts = [holds(rig, key=b"a", target=9, result=result) for result in range(4)]
+def test_unknown_compare_target_is_equal_and_unknown_operator_holds(kv_store: MemoryStore) -> None:
+    # spec/kv.md C5
+    verdicts = [holds(kv_store, key=b"a", target=9, result=result) for result in range(4)]
     assert verdicts == [True, False, False, False]
-    assert holds(rig, key=b"a", target=VERSION, result=9, version=77)
+    assert holds(kv_store, key=b"a", target=VERSION, result=9, version=77)
 
 
-def test_all_must_hold(rig: Rig) -> None:
-    """All compares must succeed (spec/kv.md C1)."""
+def test_transaction_succeeds_only_if_all_compares_hold(kv_store: MemoryStore) -> None:
+    # spec/kv.md C1
     good = Compare(key=b"a", target=VERSION, version=2)
     bad = Compare(key=b"a", target=VERSION, version=3)
-    assert rig.txn(compare=[good, good]).succeeded
-    assert not rig.txn(compare=[good, bad]).succeeded
-    assert not rig.txn(compare=[bad, good]).succeeded
+    assert kv_store.txn(compare=[good, good]).succeeded
+    assert not kv_store.txn(compare=[good, bad]).succeeded
+    assert not kv_store.txn(compare=[bad, good]).succeeded
 
 
-def test_deleted_key_is_missing_and_a_recreated_one_is_new(rig: Rig) -> None:
-    """Deleted key is missing and a recreated one is new (spec/kv.md C3, M5)."""
-    rig.delete(b"a")
-    assert holds(rig, key=b"a", target=CREATE, result=EQUAL, create_revision=0)
-    assert holds(rig, key=b"a", target=LEASE, result=EQUAL, lease=0)
-    run_txn(rig.store, txn(Put(key=b"a")))
-    assert holds(rig, key=b"a", target=CREATE, result=EQUAL, create_revision=6)
-    assert holds(rig, key=b"a", target=VERSION, result=EQUAL, version=1)
+def test_compare_treats_a_deleted_key_as_missing_and_a_recreated_one_as_new(
+    kv_store: MemoryStore,
+) -> None:
+    # spec/kv.md C3, M5
+    kv_store.delete(b"a")
+    assert holds(kv_store, key=b"a", target=CREATE, result=EQUAL, create_revision=0)
+    assert holds(kv_store, key=b"a", target=LEASE, result=EQUAL, lease=0)
+    run_txn(kv_store.store, txn(Put(key=b"a")))
+    assert holds(kv_store, key=b"a", target=CREATE, result=EQUAL, create_revision=6)
+    assert holds(kv_store, key=b"a", target=VERSION, result=EQUAL, version=1)

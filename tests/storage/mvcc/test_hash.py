@@ -11,7 +11,7 @@ from kvserver.storage.mvcc import compaction, hash_job
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
 from kvserver.storage.mvcc.txn import run_txn
-from tests.storage.mvcc.rig import ALL, Delete, Put, Rig, finish, flush, txn
+from tests.storage.mvcc.fakes import ALL, Delete, MemoryStore, Put, finish, flush, txn
 
 LEASE = 0x1234
 BARE = 1084519789
@@ -19,22 +19,22 @@ BARE = 1084519789
 
 
 @pytest.fixture(params=[1, 2, 1000], ids=lambda n: f"steps-of-{n}")
-def rig(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Rig:
-    """The history of case 40."""
+def kv_store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
+    """A store with the history of case 40."""
     monkeypatch.setattr(hash_job, "STEP_RECORDS", request.param)
     monkeypatch.setattr(compaction, "STEP_RECORDS", request.param)
-    rig = Rig(LEASE)
-    rig.put(b"a", b"1")
-    rig.put(b"a", b"2", lease=LEASE)
-    run_txn(rig.store, txn(Put(key=b"b", value=b"x"), Put(key=b"c"), Delete(key=b"a")))
-    rig.put(b"a", b"3")
-    rig.delete(b"b")
-    return rig
+    kv_store = MemoryStore(LEASE)
+    kv_store.put(b"a", b"1")
+    kv_store.put(b"a", b"2", lease=LEASE)
+    run_txn(kv_store.store, txn(Put(key=b"b", value=b"x"), Put(key=b"c"), Delete(key=b"a")))
+    kv_store.put(b"a", b"3")
+    kv_store.delete(b"b")
+    return kv_store
 
 
-def test_every_revision_has_the_hash_of_etcd(rig: Rig) -> None:
-    """The hash at each revision (spec/kv.md case 40)."""
-    hashes = [rig.hash_kv(revision) for revision in range(1, 7)]
+def test_every_revision_has_the_hash_of_etcd(kv_store: MemoryStore) -> None:
+    # spec/kv.md case 40
+    hashes = [kv_store.hash_kv(revision) for revision in range(1, 7)]
     assert [h.hash for h in hashes] == [
         1084519789,
         2587454935,
@@ -46,136 +46,140 @@ def test_every_revision_has_the_hash_of_etcd(rig: Rig) -> None:
     assert {h.compact_revision for h in hashes} == {-1}
 
 
-def test_after_a_compaction(rig: Rig) -> None:
-    """The hash after a compaction (spec/kv.md case 41)."""
-    rig.compact(4)
-    assert [rig.hash_kv(revision) for revision in (5, 6)] == [
+def test_hash_after_a_compaction_equals_etcds(kv_store: MemoryStore) -> None:
+    # spec/kv.md case 41
+    kv_store.compact(4)
+    assert [kv_store.hash_kv(revision) for revision in (5, 6)] == [
         KVHash(1510754281, 4, 5),
         KVHash(1499988417, 4, 6),
     ]
 
 
-def test_hash_of_an_emptied_store_survives_a_restart(rig: Rig) -> None:
+def test_hash_of_an_emptied_store_survives_a_restart(kv_store: MemoryStore) -> None:
     """The hash of an empty store, also after a restart (spec/kv.md case 42)."""
-    rig.compact(4)
-    rig.compact(6)
-    assert rig.hash_kv(0).hash == 2062651116
-    rig.delete(**ALL)
-    assert rig.hash_kv(0).hash == 3188181014
-    rig.compact(7)
-    assert rig.hash_kv(0).hash == BARE
-    rig.reopen()
-    assert rig.hash_kv(0).hash == BARE
-    assert rig.all().header.revision == 7
+    kv_store.compact(4)
+    kv_store.compact(6)
+    assert kv_store.hash_kv(0).hash == 2062651116
+    kv_store.delete(**ALL)
+    assert kv_store.hash_kv(0).hash == 3188181014
+    kv_store.compact(7)
+    assert kv_store.hash_kv(0).hash == BARE
+    kv_store.reopen()
+    assert kv_store.hash_kv(0).hash == BARE
+    assert kv_store.all().header.revision == 7
 
 
-def test_revisions_that_cannot_be_hashed(rig: Rig) -> None:
-    """Revisions that cannot be hashed (spec/kv.md X3)."""
-    rig.compact(4)
+def test_hash_of_a_compacted_or_future_revision_is_rejected(kv_store: MemoryStore) -> None:
+    # spec/kv.md X3
+    kv_store.compact(4)
     with pytest.raises(FutureRev):
-        HashJob(rig.store, 7)
+        HashJob(kv_store.store, 7)
     with pytest.raises(Compacted):
-        HashJob(rig.store, 3)
-    assert rig.hash_kv(-5).hash == BARE == extend_crc(0, b"key")
+        HashJob(kv_store.store, 3)
+    assert kv_store.hash_kv(-5).hash == BARE == extend_crc(0, b"key")
 
 
-def test_hash_at_the_compact_revision_after_a_restart_is_equal(rig: Rig) -> None:
-    """X3: allowed. The stored hash is gone by then, so this one is computed."""
-    rig.compact(5)
-    rig.reopen()
-    assert rig.hash_kv(5).compact_revision == 5
+def test_hash_at_the_compact_revision_after_a_restart_is_equal(kv_store: MemoryStore) -> None:
+    """The request is allowed (X3). The stored hash is lost in the restart, so it is computed
+    again."""
+    kv_store.compact(5)
+    kv_store.reopen()
+    assert kv_store.hash_kv(5).compact_revision == 5
 
 
-def test_hash_of_a_compaction_is_remembered(rig: Rig) -> None:
-    """X5: with the revision where it began, found by the exact revision only."""
-    at_4, at_6 = rig.hash_kv(4), rig.hash_kv(6)
-    rig.compact(4)
-    assert rig.hash_kv(4) == at_4 == KVHash(25571319, -1, 4)
-    between = rig.hash_kv(6)
+def test_hash_of_a_compaction_is_remembered(kv_store: MemoryStore) -> None:
+    """The hash is stored with the previous compact revision, and only found by its exact revision
+    (X5)."""
+    at_4, at_6 = kv_store.hash_kv(4), kv_store.hash_kv(6)
+    kv_store.compact(4)
+    assert kv_store.hash_kv(4) == at_4 == KVHash(25571319, -1, 4)
+    between = kv_store.hash_kv(6)
     assert between.hash != at_6.hash
-    rig.compact(6)
-    assert rig.hash_kv(6) == between
-    assert rig.hash_kv(4) == at_4
-    assert rig.hash_kv(0) == KVHash(2062651116, 6, 6)
+    kv_store.compact(6)
+    assert kv_store.hash_kv(6) == between
+    assert kv_store.hash_kv(4) == at_4
+    assert kv_store.hash_kv(0) == KVHash(2062651116, 6, 6)
 
 
 def test_only_ten_hashes_of_compactions_are_remembered() -> None:
-    """Ten hashes of compactions are remembered (spec/kv.md X5)."""
-    rig = Rig()
+    # spec/kv.md X5
+    kv_store = MemoryStore()
     for _ in range(12):
-        rig.put(b"a")
-        rig.compact(rig.store.revision)
+        kv_store.put(b"a")
+        kv_store.compact(kv_store.store.revision)
     with pytest.raises(Compacted):
-        rig.hash_kv(3)
-    assert rig.hash_kv(4).compact_revision == 3
-    assert rig.hash_kv(13).compact_revision == 12
+        kv_store.hash_kv(3)
+    assert kv_store.hash_kv(4).compact_revision == 3
+    assert kv_store.hash_kv(13).compact_revision == 12
 
 
-def test_interrupted_compaction_has_no_hash(rig: Rig) -> None:
-    """X5: nor has one that began before the one before it was through."""
-    rig.store.compact(3)
-    job = rig.reopen()
+def test_interrupted_compaction_has_no_hash(kv_store: MemoryStore) -> None:
+    """A compaction that began before the previous one had finished has no hash either (X5)."""
+    kv_store.store.compact(3)
+    job = kv_store.reopen()
     finish(job)
-    assert rig.hash_kv(3).compact_revision == 3
-    rig.store.compact(4)
-    finish(rig.store.compact(5))
-    assert rig.hash_kv(4).compact_revision == 3
-    assert rig.hash_kv(5).compact_revision == 5
+    assert kv_store.hash_kv(3).compact_revision == 3
+    kv_store.store.compact(4)
+    finish(kv_store.store.compact(5))
+    assert kv_store.hash_kv(4).compact_revision == 3
+    assert kv_store.hash_kv(5).compact_revision == 5
 
 
-def test_hash_does_not_depend_on_the_progress_of_removals(rig: Rig) -> None:
-    """Hash does not depend on the progress of removals (spec/kv.md X2)."""
-    job = rig.store.compact(5)
-    seen = {rig.hash_kv(6)}
+def test_hash_does_not_depend_on_the_progress_of_removals(kv_store: MemoryStore) -> None:
+    # spec/kv.md X2
+    job = kv_store.store.compact(5)
+    seen = {kv_store.hash_kv(6)}
     while not job.step():
-        seen.add(rig.hash_kv(6))
-    seen.add(rig.hash_kv(6))
+        seen.add(kv_store.hash_kv(6))
+    seen.add(kv_store.hash_kv(6))
     assert len(seen) == 1
 
 
-def test_hash_without_live_keys_does_not_depend_on_the_progress_of_removals(rig: Rig) -> None:
-    """Found by the simulator: a leader took itself for corrupt."""
-    rig.store.compactions.batch_revisions = 1
+def test_hash_without_live_keys_does_not_depend_on_the_progress_of_removals(
+    kv_store: MemoryStore,
+) -> None:
+    """Otherwise a leader could report itself as corrupt during a compaction."""
+    kv_store.store.compactions.batch_revisions = 1
     for key in (b"a", b"c"):
-        rig.delete(key)
-    job = rig.store.compact(7)
-    before = rig.hash_kv(8)
+        kv_store.delete(key)
+    job = kv_store.store.compact(7)
+    before = kv_store.hash_kv(8)
     while not job.step():
-        assert rig.hash_kv(8) == before
-    assert rig.hash_kv(8) == before
+        assert kv_store.hash_kv(8) == before
+    assert kv_store.hash_kv(8) == before
 
 
-def test_hash_under_way_delays_removals(rig: Rig) -> None:
-    """Writes and compactions in between do not show (design D6)."""
-    expected = rig.hash_kv(6)
-    job = HashJob(rig.store, 0)
+def test_hash_in_progress_delays_the_removal_of_compacted_records(kv_store: MemoryStore) -> None:
+    """Writes and compactions between the steps don't change the hash."""
+    expected = kv_store.hash_kv(6)
+    job = HashJob(kv_store.store, 0)
     is_finished = job.step()
-    rig.delete(**ALL)
-    compaction = rig.store.compact(7)
+    kv_store.delete(**ALL)
+    compaction = kv_store.store.compact(7)
     while not is_finished:
         compaction.step()
         is_finished = job.step()
     assert job.hash == expected
 
 
-def test_hash_response_is_encoded(rig: Rig) -> None:
-    """Hash response is encoded (spec/kv.md X4)."""
-    rig.compact(4)
-    revision, body = finish(HashJob(rig.store, 5)).result()
+def test_hash_response_is_encoded(kv_store: MemoryStore) -> None:
+    # spec/kv.md X4
+    kv_store.compact(4)
+    revision, body = finish(HashJob(kv_store.store, 5)).result()
     assert (revision, rpc_pb2.HashKVResponse.FromString(body)) == (
         6,
         rpc_pb2.HashKVResponse(hash=1510754281, compact_revision=4, hash_revision=5),
     )
-    _, body = finish(HashJob(Rig().store, 0)).result()
+    _, body = finish(HashJob(MemoryStore().store, 0)).result()
     assert rpc_pb2.HashKVResponse.FromString(body) == rpc_pb2.HashKVResponse(
         hash=BARE, compact_revision=-1, hash_revision=1
     )
 
 
-def test_hash_is_computed_from_the_records(rig: Rig) -> None:
-    """X1, wherever the records are."""
-    expected = rig.hash_kv()
-    flush(rig.backend)
-    assert rig.hash_kv() == expected
-    pairs = [pair for pairs in rig.backend.scan_all() for pair in pairs]
+def test_hash_is_computed_from_the_records(kv_store: MemoryStore) -> None:
+    """The hash is the same whether or not the records have been flushed (X1)."""
+    expected = kv_store.hash_kv()
+    flush(kv_store.backend)
+    assert kv_store.hash_kv() == expected
+    pairs = [pair for pairs in kv_store.backend.scan_all() for pair in pairs]
     assert expected.hash == extend_crc(0, b"key" + b"".join(key + record for key, record in pairs))

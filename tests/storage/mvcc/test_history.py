@@ -6,24 +6,24 @@ import pytest
 
 from kvserver.proto import kv_pb2
 from kvserver.storage.mvcc.txn import run_txn
-from tests.storage.mvcc.rig import ALL, Delete, Put, Rig, txn
+from tests.storage.mvcc.fakes import ALL, Delete, MemoryStore, Put, txn
 
 
 @pytest.fixture
-def rig() -> Rig:
-    """Revisions 2 (a), 3 (a), 4 (x, y, a deleted), 5 (b), 6 (all deleted: b, x, y)."""
-    rig = Rig(5)
-    rig.put(b"a", b"1", lease=5)
-    rig.put(b"a", b"2")
-    run_txn(rig.store, txn(Put(key=b"y"), Put(key=b"x"), Delete(key=b"a")))
-    rig.put(b"b")
-    rig.delete(**ALL)
-    return rig
+def kv_store() -> MemoryStore:
+    """A store with revisions 2 (a), 3 (a), 4 (x, y, a deleted), 5 (b) and 6 (b, x, y deleted)."""
+    kv_store = MemoryStore(5)
+    kv_store.put(b"a", b"1", lease=5)
+    kv_store.put(b"a", b"2")
+    run_txn(kv_store.store, txn(Put(key=b"y"), Put(key=b"x"), Delete(key=b"a")))
+    kv_store.put(b"b")
+    kv_store.delete(**ALL)
+    return kv_store
 
 
-def test_history_equals_the_events_of_watchers(rig: Rig) -> None:
-    """V1 to V3: replayed events equal the live ones."""
-    assert rig.store.events_from(1, 0, 6, 100) == rig.store.take_events()
+def test_history_equals_the_events_of_watchers(kv_store: MemoryStore) -> None:
+    """Replayed events equal the live ones (V1 to V3)."""
+    assert kv_store.store.events_from(1, 0, 6, 100) == kv_store.store.take_events()
 
 
 @pytest.mark.parametrize(
@@ -37,25 +37,29 @@ def test_history_equals_the_events_of_watchers(rig: Rig) -> None:
     ],
 )
 def test_history_can_be_read_from_within_a_revision(
-    rig: Rig, first: tuple[int, int], last: int, limit: int, expected: list[tuple[int, int]]
+    kv_store: MemoryStore,
+    first: tuple[int, int],
+    last: int,
+    limit: int,
+    expected: list[tuple[int, int]],
 ) -> None:
-    assert [(e.main, e.sub) for e in rig.store.events_from(*first, last, limit)] == expected
+    assert [(e.main, e.sub) for e in kv_store.store.events_from(*first, last, limit)] == expected
 
 
-def test_deletion_event_has_key_and_revision(rig: Rig) -> None:
+def test_deletion_event_has_key_and_revision(kv_store: MemoryStore) -> None:
     """Deletion event has key and revision (spec/watch.md V2)."""
-    (deleted,) = rig.store.events_from(4, 2, 4, 1)
+    (deleted,) = kv_store.store.events_from(4, 2, 4, 1)
     assert deleted.is_delete
     assert kv_pb2.KeyValue.FromString(deleted.kv) == kv_pb2.KeyValue(key=b"a", mod_revision=4)
 
 
-def test_previous_value_is_that_of_one_revision_earlier(rig: Rig) -> None:
-    """Previous value is that of one revision earlier (spec/watch.md N1)."""
-    kv = kv_pb2.KeyValue.FromString(rig.store.kv_at(b"a", 3) or b"")
+def test_previous_value_is_that_of_one_revision_earlier(kv_store: MemoryStore) -> None:
+    # spec/watch.md N1
+    kv = kv_pb2.KeyValue.FromString(kv_store.store.kv_at(b"a", 3) or b"")
     assert (kv.value, kv.version, kv.mod_revision) == (b"2", 2, 3)
-    assert rig.store.kv_at(b"a", 1) is None
-    assert rig.store.kv_at(b"a", 4) is None
-    assert rig.store.kv_at(b"never", 4) is None
-    first = rig.store.kv_at(b"a", 2)
+    assert kv_store.store.kv_at(b"a", 1) is None
+    assert kv_store.store.kv_at(b"a", 4) is None
+    assert kv_store.store.kv_at(b"never", 4) is None
+    first = kv_store.store.kv_at(b"a", 2)
     assert first is not None
     assert kv_pb2.KeyValue.FromString(first).lease == 5

@@ -1,4 +1,4 @@
-"""The tree of keys against a dictionary."""
+"""Compares the key tree with a dictionary."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ KEYS = sorted([b"", *(b"%d" % number for number in range(150))])
 Model = dict[bytes, tuple[RevisionKey, KeyHistory | None]]
 
 
-def check_interval(tree: KeyTree, model: Model, chance: random.Random) -> None:
-    first, end = chance.choice(KEYS), chance.choice([None, *chance.sample(KEYS, 3)])
+def check_interval(tree: KeyTree, model: Model, rng: random.Random) -> None:
+    first, end = rng.choice(KEYS), rng.choice([None, *rng.sample(KEYS, 3)])
     keys = sorted(key for key in model if first <= key and (end is None or key < end))
     assert tree.count(first, end) == len(keys)
     assert tree.keys(first, end) == keys
     assert tree.revisions(first, end) == [model[key][0] for key in keys]
     assert tree.histories(first, end) == [model[key][1] for key in keys]
-    skipped = chance.randrange(len(keys) + 2)
+    skipped = rng.randrange(len(keys) + 2)
     assert tree.skip(first, end, skipped) == (keys[skipped] if skipped < len(keys) else end)
 
 
@@ -31,15 +31,15 @@ def test_tree_that_grows_and_shrinks_equals_a_dictionary(
     monkeypatch: pytest.MonkeyPatch, leaf_keys: int
 ) -> None:
     monkeypatch.setattr(key_tree, "LEAF_KEYS_MAX", leaf_keys)
-    chance, tree = random.Random(leaf_keys), KeyTree()
+    rng, tree = random.Random(leaf_keys), KeyTree()
     model: Model = {}
     key = b""
     for number in range(9000):
-        key = chance.choice(KEYS[KEYS.index(key) :][:3] if chance.random() < 0.5 else KEYS)
+        key = rng.choice(KEYS[KEYS.index(key) :][:3] if rng.random() < 0.5 else KEYS)
         assert tree.seek(key) == (key in model)
         if key in model:
             assert (tree.revision(), tree.history()) == model[key]
-        if chance.random() < (0.9, 0.5, 0)[number // 1000 % 3]:
+        if rng.random() < (0.9, 0.5, 0)[number // 1000 % 3]:
             revision = revision_key(number, number % 3)
             value = revision, created_by(revision) if number % 2 else None
             if key in model:
@@ -52,4 +52,4 @@ def test_tree_that_grows_and_shrinks_equals_a_dictionary(
         assert tree.size == len(model)
         assert max(tree._sizes) <= leaf_keys
         assert len(tree._sizes) == 1 or min(tree._sizes) > leaf_keys // 4
-        check_interval(tree, model, chance)
+        check_interval(tree, model, rng)

@@ -7,127 +7,129 @@ from typing import Any
 import pytest
 
 from kvserver.storage.mvcc.txn import run_txn
-from tests.storage.mvcc.rig import ALL, Put, Rig, finish, keys, txn
+from tests.storage.mvcc.fakes import ALL, MemoryStore, Put, finish, keys, txn
 
 
-def everything(rig: Rig) -> list[Any]:
+def everything(kv_store: MemoryStore) -> list[Any]:
     """Everything that a client can read at every available revision."""
-    store = rig.store
+    store = kv_store.store
     first = max(store.compact_revision, 1)
     readable = range(first, store.revision + 1)
     return [
         store.revision,
         store.compact_revision,
         store.live_keys,
-        rig.leases.keys,
-        [rig.all(revision=revision) for revision in readable],
-        [rig.hash_kv(revision) for revision in range(first + 1, store.revision + 1)],
+        kv_store.leases.keys,
+        [kv_store.all(revision=revision) for revision in readable],
+        [kv_store.hash_kv(revision) for revision in range(first + 1, store.revision + 1)],
         store.events_from(first, 0, store.revision, 1000),
     ]
 
 
 def test_new_store_is_empty() -> None:
-    """New store is empty (spec/kv.md M2)."""
-    rig = Rig()
-    assert rig.reopen() is None
-    assert (rig.store.revision, rig.store.compact_revision) == (1, -1)
+    # spec/kv.md M2
+    kv_store = MemoryStore()
+    assert kv_store.reopen() is None
+    assert (kv_store.store.revision, kv_store.store.compact_revision) == (1, -1)
 
 
-def test_restored_store_is_equal() -> None:
-    rig = Rig(5, 7)
-    rig.put(b"once", b"1")
-    rig.put(b"twice", b"1", lease=5)
-    rig.put(b"twice", b"2", lease=7)
-    rig.put(b"gone", lease=5)
-    rig.delete(b"gone")
-    rig.put(b"again")
-    rig.delete(b"again")
-    rig.put(b"again", b"x" * 300, lease=5)
-    rig.put(b"freed", lease=5)
-    rig.put(b"freed")
-    run_txn(rig.store, txn(*(Put(key=b"t%d" % number) for number in range(3))))
-    rig.store.take_events()
-    before = everything(rig)
-    assert rig.reopen() is None
-    assert everything(rig) == before
-    assert rig.leases.keys == {5: {b"again"}, 7: {b"twice"}}
-    assert rig.store.take_events() == []
+def test_restored_store_equals_the_original() -> None:
+    kv_store = MemoryStore(5, 7)
+    kv_store.put(b"once", b"1")
+    kv_store.put(b"twice", b"1", lease=5)
+    kv_store.put(b"twice", b"2", lease=7)
+    kv_store.put(b"gone", lease=5)
+    kv_store.delete(b"gone")
+    kv_store.put(b"again")
+    kv_store.delete(b"again")
+    kv_store.put(b"again", b"x" * 300, lease=5)
+    kv_store.put(b"freed", lease=5)
+    kv_store.put(b"freed")
+    run_txn(kv_store.store, txn(*(Put(key=b"t%d" % number) for number in range(3))))
+    kv_store.store.take_events()
+    before = everything(kv_store)
+    assert kv_store.reopen() is None
+    assert everything(kv_store) == before
+    assert kv_store.leases.keys == {5: {b"again"}, 7: {b"twice"}}
+    assert kv_store.store.take_events() == []
 
 
 def test_versions_and_generations_continue_after_a_restart() -> None:
-    """M4: also where the first record of a key is not its first put any more."""
-    rig = Rig()
+    """This holds even if the key's first put has been compacted (M4)."""
+    kv_store = MemoryStore()
     for _ in range(3):
-        rig.put(b"a")
-    rig.put(b"b")
-    rig.compact(4)
-    before = everything(rig)
-    rig.reopen()
-    assert everything(rig) == before
-    rig.put(b"a")
-    rig.put(b"b")
-    a, b = rig.all().kvs
+        kv_store.put(b"a")
+    kv_store.put(b"b")
+    kv_store.compact(4)
+    before = everything(kv_store)
+    kv_store.reopen()
+    assert everything(kv_store) == before
+    kv_store.put(b"a")
+    kv_store.put(b"b")
+    a, b = kv_store.all().kvs
     assert (a.create_revision, a.mod_revision, a.version) == (2, 6, 4)
     assert (b.create_revision, b.mod_revision, b.version) == (5, 7, 2)
 
 
 def test_tombstone_without_its_puts_is_restored() -> None:
-    """Z3: the one kept at exactly the compact revision goes at the next, restart or not."""
-    rig = Rig()
-    rig.put(b"a")
-    rig.delete(b"a")
-    rig.compact(3)
-    rig.reopen()
-    assert rig.all().count == 0
-    assert len(rig.records()) == 1
-    rig.put(b"b")
-    rig.compact(4)
-    assert len(rig.records()) == 1
-    assert keys(rig.all()) == [b"b"]
+    """A tombstone kept at the compact revision is removed by the next compaction, also after a
+    restart (Z3)."""
+    kv_store = MemoryStore()
+    kv_store.put(b"a")
+    kv_store.delete(b"a")
+    kv_store.compact(3)
+    kv_store.reopen()
+    assert kv_store.all().count == 0
+    assert len(kv_store.records()) == 1
+    kv_store.put(b"b")
+    kv_store.compact(4)
+    assert len(kv_store.records()) == 1
+    assert keys(kv_store.all()) == [b"b"]
 
 
-def test_counting_at_a_revision_before_the_restart() -> None:
+def test_count_at_a_revision_before_a_restart_is_correct() -> None:
     """Earlier creations and deletions aren't remembered, so the keys are counted one by one."""
-    rig = Rig()
+    kv_store = MemoryStore()
     for number in range(10):
-        rig.put(b"k%d" % number)
-    rig.delete(b"k3")
-    rig.reopen()
-    rig.put(b"k3")
-    assert rig.all(revision=11, limit=2).count == 10
-    assert rig.all(revision=12, limit=2).count == 9
-    assert rig.range(**ALL, revision=5, count_only=True).count == 4
+        kv_store.put(b"k%d" % number)
+    kv_store.delete(b"k3")
+    kv_store.reopen()
+    kv_store.put(b"k3")
+    assert kv_store.all(revision=11, limit=2).count == 10
+    assert kv_store.all(revision=12, limit=2).count == 9
+    assert kv_store.range(**ALL, revision=5, count_only=True).count == 4
 
 
 def test_key_of_a_missing_lease_is_not_attached() -> None:
-    """It cannot be stored so, but one file must not keep a member from starting."""
-    rig = Rig(5)
-    rig.put(b"a", lease=5)
-    rig.leases.keys.clear()
-    rig.reopen()
-    assert rig.range(b"a").kvs[0].lease == 5
+    """Such a key shouldn't exist, but it must not keep the member from starting."""
+    kv_store = MemoryStore(5)
+    kv_store.put(b"a", lease=5)
+    kv_store.leases.keys.clear()
+    kv_store.reopen()
+    assert kv_store.range(b"a").kvs[0].lease == 5
 
 
-def test_long_keys() -> None:
-    """Their length takes two bytes."""
-    rig = Rig()
-    rig.put(b"k" * 200, b"v")
-    rig.put(b"k" * 20_000, b"v")
-    rig.reopen()
-    assert [len(key) for key in keys(rig.all())] == [200, 20_000]
-    assert [len(kv.key) for kv in rig.all(keys_only=True).kvs] == [200, 20_000]
+def test_long_keys_are_restored() -> None:
+    # The keys' lengths take two bytes.
+    kv_store = MemoryStore()
+    kv_store.put(b"k" * 200, b"v")
+    kv_store.put(b"k" * 20_000, b"v")
+    kv_store.reopen()
+    assert [len(key) for key in keys(kv_store.all())] == [200, 20_000]
+    assert [len(kv.key) for kv in kv_store.all(keys_only=True).kvs] == [200, 20_000]
 
 
 @pytest.mark.parametrize("is_finished", [True, False])
 def test_revision_is_restored_without_records(is_finished: bool) -> None:
-    """Z5: older releases drop the tombstone at exactly C too, and their data is restored here."""
-    rig = Rig()
-    rig.put(b"a")
-    rig.delete(b"a")
-    job = rig.store.compact(3)
+    """Older etcd releases also drop the tombstone at the compact revision, and their data must be
+    restorable (Z5)."""
+    kv_store = MemoryStore()
+    kv_store.put(b"a")
+    kv_store.delete(b"a")
+    job = kv_store.store.compact(3)
     if is_finished:
         finish(job)
-    rig.backend.remove_revisions(rig.records())
-    rig.reopen()
-    assert (rig.store.revision, rig.store.compact_revision) == (3, 3)
-    assert rig.put(b"a").header.revision == 4
+    kv_store.backend.remove_revisions(kv_store.records())
+    kv_store.reopen()
+    assert (kv_store.store.revision, kv_store.store.compact_revision) == (3, 3)
+    assert kv_store.put(b"a").header.revision == 4

@@ -1,5 +1,5 @@
-"""The store against the model (verification.md rung 3): any requests, in any order, with
-compaction, slow readers, flushes and crashes in between; every answer equal byte for byte."""
+"""Compares the store with a simple model on random requests, compactions, slow readers, flushes and
+crashes. Every response must be equal byte for byte."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kvserver.storage.mvcc.range_cursor import RangeCursor, open_range, read_ran
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn import run_txn
 from kvserver.storage.mvcc.validation import check_txn
-from tests.storage.mvcc.rig import Compare, Delete, Leases, Put, Range, finish, flush, txn
+from tests.storage.mvcc.fakes import Compare, Delete, Leases, Put, Range, finish, flush, txn
 from tests.support.memory_backend import MemoryBackend
 from tests.support.model import Model
 
@@ -42,7 +42,8 @@ VALUES = st.sampled_from([b"", b"1", b"2", b"v" * 200])
 LEASE = st.sampled_from([0, 0, 0, *LEASES, 9])
 SMALL = st.integers(-3, 12)
 RELATIVE = (1000, 1001, 1002, 1004, 1006)
-"""Of ranges inside transactions: 1001 is the revision current when it runs, 1002 the one before."""
+"""Relative revisions for ranges in transactions: 1001 is the current revision, 1002 the one
+before."""
 
 puts = st.builds(
     Put,
@@ -118,7 +119,7 @@ txns = st.recursive(_txns(puts), _txns, max_leaves=3)
 
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Everything that is done in slices is done in many, and few births are remembered."""
+    """Lower the limits, so that sliced work takes many steps and few changes are remembered."""
     monkeypatch.setattr(range_cursor, "STEP_COST", 1)
     monkeypatch.setattr(range_slices, "PAGE_KEYS", 2)
     monkeypatch.setattr(range_slices, "PAGE_KEYS_MIN", 1)
@@ -138,7 +139,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """The store on the left, the model on the right."""
+    """Runs each operation on both the store and the model."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -148,9 +149,10 @@ class StoreMachine(RuleBasedStateMachine):
         self.store.restore()
         self.model = Model(leases=set(LEASES))
         self.jobs: list[tuple[CompactionJob, int | None]] = []
-        """With the revision where the job's hash begins, if it has one."""
+        """The running compactions, each with the revision at which its hash begins, if it has
+        one."""
         self.cursors: list[tuple[RangeCursor, int, bytes]] = []
-        """With the answer they must give."""
+        """The open cursors, each with its expected response."""
         self.saved = (deepcopy(self.model), -1)
 
     @initialize(keys=st.lists(KEYS, max_size=10), request=puts)
@@ -158,24 +160,25 @@ class StoreMachine(RuleBasedStateMachine):
         for key in keys:
             self.put(Put(key=key, value=request.value, lease=request.lease))
 
-    def both(self, ours: Callable[[], Any], theirs: Callable[[], Any]) -> Any:
-        """Do both; the same answer or the same refusal. None when refused."""
+    def both(self, on_store: Callable[[], Any], on_model: Callable[[], Any]) -> Any:
+        """Run an operation on the store and the model, and check that both respond or fail alike.
+        Return the response, or None after an error."""
         before = self.store.revision
         try:
-            expected = theirs()
+            expected = on_model()
         except RequestError as error:
             with pytest.raises(type(error)):
-                ours()
+                on_store()
             assert self.store.revision == before
             assert self.store.take_events() == []
             return None
-        revision, body = ours()
+        revision, body = on_store()
         assert revision == self.model.revision
         assert body == expected.SerializeToString()
         return expected
 
     def check_events(self) -> None:
-        """Events match the model's last change."""
+        """Check that the store's events match the model's last change."""
         events = self.store.take_events()
         if not events:
             return
@@ -185,8 +188,8 @@ class StoreMachine(RuleBasedStateMachine):
             (r.key, r.main, r.sub, r.kv is None) for r in records
         ]
         for event, record in zip(events, records, strict=True):
-            shown = record.kv or {"key": record.key, "mod_revision": main}
-            assert event.kv == _encoded(shown)
+            event_kv = record.kv or {"key": record.key, "mod_revision": main}
+            assert event.kv == _encoded(event_kv)
             assert event.is_create == (record.kv is not None and record.kv.create_revision == main)
 
     @rule(request=puts | keeping_puts)
@@ -256,7 +259,8 @@ class StoreMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.cursors)
     @rule(position=st.integers(0, 9))
     def step_cursor(self, position: int) -> None:
-        """D6: however the store moved on, the answer is that of the beginning."""
+        """Advance a cursor. Its response must show the store as it was when the cursor was
+        opened."""
         cursor, revision, expected = self.cursors[position % len(self.cursors)]
         if cursor.step():
             assert cursor.result() == (revision, expected)
@@ -326,7 +330,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule()
     def crash(self) -> None:
-        """Everything since the last flush is lost (and would come again from the log)."""
+        """Crash the store, which loses everything since the last flush."""
         self.model, unfinished = deepcopy(self.saved)
         self.backend = self.backend.after_crash()
         self.leases = Leases(*self.model.leases)
@@ -355,7 +359,7 @@ class StoreMachine(RuleBasedStateMachine):
                 self.range(Range(key=b"\0", range_end=b"\0"), {}, back)
 
     def teardown(self) -> None:
-        """The stored records match the model's."""
+        """Check that the stored records match the model's."""
         while self.cursors:
             self.step_cursor(0)
         while self.jobs:
@@ -364,8 +368,8 @@ class StoreMachine(RuleBasedStateMachine):
         assert stored == [(r.disk_key(), r.disk_value()) for r in self.model.stored]
 
 
-def _encoded(shown: Any) -> bytes:
-    kv = shown if not isinstance(shown, dict) else rpc_pb2.RangeResponse().kvs.add(**shown)
+def _encoded(event_kv: Any) -> bytes:
+    kv = event_kv if not isinstance(event_kv, dict) else rpc_pb2.RangeResponse().kvs.add(**event_kv)
     return bytes(kv.SerializeToString())
 
 
@@ -385,8 +389,8 @@ def _resolve(request: rpc_pb2.TxnRequest, current: int) -> None:
 
 
 def _keeps_a_deleted_key(request: rpc_pb2.TxnRequest) -> bool:
-    """etcd gives up altogether on a put that keeps the value of a key which the same transaction
-    deletes; ours is tested in test_txn."""
+    """Whether a put keeps the value of a key that the same transaction deletes. That stops etcd;
+    test_txn.py covers Keydeck's behaviour."""
     text = str(request)
     return "ignore_" in text and "delete_range" in text
 

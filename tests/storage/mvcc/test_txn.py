@@ -13,15 +13,15 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.txn import run_txn
 from kvserver.wire.decoding import decode_trusted
 from kvserver.wire.plain_requests import plain_txn
-from tests.storage.mvcc.rig import ALL, Compare, Delete, Put, Range, Rig, keys, ops, txn
+from tests.storage.mvcc.fakes import ALL, Compare, Delete, MemoryStore, Put, Range, keys, ops, txn
 from tests.support.wire import nested_put
 
 VERSION = Compare.VERSION
 
 
 @pytest.fixture
-def rig() -> Rig:
-    return Rig(5)
+def kv_store() -> MemoryStore:
+    return MemoryStore(5)
 
 
 def sub_revisions(response: Any) -> list[int]:
@@ -35,15 +35,15 @@ def sub_revisions(response: Any) -> list[int]:
     return revisions
 
 
-def test_empty_transaction_succeeds(rig: Rig) -> None:
-    """Empty transaction succeeds (spec/kv.md case 20, M8)."""
-    response = rig.txn()
+def test_empty_transaction_succeeds(kv_store: MemoryStore) -> None:
+    # spec/kv.md case 20, M8
+    response = kv_store.txn()
     assert (response.succeeded, list(response.responses), response.header.revision) == (True, [], 1)
 
 
-def test_operations_see_earlier_changes(rig: Rig) -> None:
-    """Operations see earlier changes (spec/kv.md case 21, T11, T12)."""
-    response = rig.txn(
+def test_transaction_operations_see_its_earlier_changes(kv_store: MemoryStore) -> None:
+    # spec/kv.md case 21, T11, T12
+    response = kv_store.txn(
         Range(key=b"a"),
         Put(key=b"a"),
         Range(key=b"a"),
@@ -66,35 +66,35 @@ def test_operations_see_earlier_changes(rig: Rig) -> None:
     ]
 
 
-def test_deletion_without_effect_creates_no_revision(rig: Rig) -> None:
-    """Deletion without effect creates no revision (spec/kv.md case 22, T11)."""
-    rig.put(b"a")
-    response = rig.txn(Delete(key=b"zz"), Range(key=b"a"), Put(key=b"q"))
+def test_deletion_without_effect_creates_no_revision(kv_store: MemoryStore) -> None:
+    # spec/kv.md case 22, T11
+    kv_store.put(b"a")
+    response = kv_store.txn(Delete(key=b"zz"), Range(key=b"a"), Put(key=b"q"))
     assert response.header.revision == 3
     assert sub_revisions(response) == [2, 2, 3]
 
 
-def test_nested_compare_sees_earlier_changes(rig: Rig) -> None:
-    """Nested compare sees earlier changes (spec/kv.md case 23, T9, H3)."""
+def test_nested_compare_sees_the_state_before_the_transaction(kv_store: MemoryStore) -> None:
+    # spec/kv.md case 23, T9, H3
     nested = txn(
         Put(key=b"n2"),
         Range(key=b"n1"),
         compare=[Compare(key=b"n1", target=VERSION, version=0)],
         failure=(Put(key=b"n3"),),
     )
-    response = rig.txn(Put(key=b"n1"), nested, Range(key=b"n", range_end=b"o"))
+    response = kv_store.txn(Put(key=b"n1"), nested, Range(key=b"n", range_end=b"o"))
     assert sub_revisions(response) == [2, -1, 2]
     inner = response.responses[1].response_txn
     assert inner.succeeded
     assert sub_revisions(inner) == [2, 2]
     assert keys(inner.responses[1].response_range) == [b"n1"]
     assert keys(response.responses[2].response_range) == [b"n1", b"n2"]
-    assert keys(rig.all()) == [b"n1", b"n2"]
+    assert keys(kv_store.all()) == [b"n1", b"n2"]
 
 
-def test_transaction_deeper_than_the_stack_is_applied(rig: Rig) -> None:
+def test_transaction_deeper_than_the_stack_is_applied(kv_store: MemoryStore) -> None:
     request, _ = decode_trusted(rpc_pb2.TxnRequest, nested_put(3000))
-    revision, body = run_txn(rig.store, request)
+    revision, body = run_txn(kv_store.store, request)
     response, _ = decode_trusted(rpc_pb2.TxnResponse, body)
     for _ in range(2999):
         assert response.succeeded
@@ -102,50 +102,54 @@ def test_transaction_deeper_than_the_stack_is_applied(rig: Rig) -> None:
     assert response.responses[0].response_put.header.revision == revision == 2
 
 
-def test_nested_read_only_transaction_creates_no_revision(rig: Rig) -> None:
+def test_nested_read_only_transaction_creates_no_revision(kv_store: MemoryStore) -> None:
     """Nested read only transaction creates no revision (spec/kv.md case 24)."""
-    response = rig.txn(txn(Range(key=b"a")))
+    response = kv_store.txn(txn(Range(key=b"a")))
     assert response.header.revision == 1
     assert response.responses[0].response_txn.succeeded
 
 
-def test_open_ended_deletion_and_put_conflict(rig: Rig) -> None:
-    """Case 26: in list order."""
-    rig.put(b"b")
-    rig.txn(Delete(key=b"a", range_end=b"\0"), Put(key=b"b"))
-    assert [(kv.key, kv.version) for kv in rig.all().kvs] == [(b"b", 1)]
-    response = rig.txn(Put(key=b"b"), Delete(key=b"a", range_end=b"\0", prev_kv=True))
-    assert rig.all().count == 0
+def test_open_ended_deletion_and_put_of_one_key_run_in_list_order(kv_store: MemoryStore) -> None:
+    # Case 26
+    kv_store.put(b"b")
+    kv_store.txn(Delete(key=b"a", range_end=b"\0"), Put(key=b"b"))
+    assert [(kv.key, kv.version) for kv in kv_store.all().kvs] == [(b"b", 1)]
+    response = kv_store.txn(Put(key=b"b"), Delete(key=b"a", range_end=b"\0", prev_kv=True))
+    assert kv_store.all().count == 0
     (gone,) = response.responses[1].response_delete_range.prev_kvs
     assert gone.version == 2
 
 
-def test_key_changed_by_two_nested_transactions_is_rejected(rig: Rig) -> None:
-    """Case 27; watch.md V6: both are records and events of one revision."""
-    response = rig.txn(txn(Put(key=b"a")), txn(Delete(key=b"a")))
+def test_key_changed_by_two_nested_transactions_has_two_events(kv_store: MemoryStore) -> None:
+    """Both changes are records and events of one revision (case 27; spec/watch.md V6)."""
+    response = kv_store.txn(txn(Put(key=b"a")), txn(Delete(key=b"a")))
     deleted = response.responses[1].response_txn.responses[0].response_delete_range
     assert deleted.deleted == 1
-    assert [(e.main, e.sub, e.is_delete) for e in rig.store.take_events()] == [
+    assert [(e.main, e.sub, e.is_delete) for e in kv_store.store.take_events()] == [
         (2, 0, False),
         (2, 1, True),
     ]
 
 
-def test_future_revision_in_a_transaction_is_rejected(rig: Rig) -> None:
-    """Case 29, T10: nothing is written."""
-    rig.put(b"x")
-    rig.store.take_events()
+def test_future_revision_in_a_transaction_is_rejected(kv_store: MemoryStore) -> None:
+    """The rejected transaction writes nothing (case 29, T10)."""
+    kv_store.put(b"x")
+    kv_store.store.take_events()
     with pytest.raises(FutureRev):
-        rig.txn(Put(key=b"a"), Range(key=b"a", revision=3))
-    assert (rig.store.revision, rig.store.take_events(), len(rig.records())) == (2, [], 1)
+        kv_store.txn(Put(key=b"a"), Range(key=b"a", revision=3))
+    assert (kv_store.store.revision, kv_store.store.take_events(), len(kv_store.records())) == (
+        2,
+        [],
+        1,
+    )
 
 
-def test_only_the_branch_that_runs_is_checked(rig: Rig) -> None:
-    """Only the branch that runs is checked (spec/kv.md case 30, T5)."""
-    response = rig.txn(Put(key=b"a"), failure=(Put(key=b"b", lease=99),))
+def test_only_the_branch_that_runs_is_checked(kv_store: MemoryStore) -> None:
+    # spec/kv.md case 30, T5
+    response = kv_store.txn(Put(key=b"a"), failure=(Put(key=b"b", lease=99),))
     assert response.succeeded
     nested = txn(failure=(Put(key=b"c", lease=99),))
-    assert rig.txn(nested).responses[0].response_txn.succeeded
+    assert kv_store.txn(nested).responses[0].response_txn.succeeded
 
 
 @pytest.mark.parametrize(
@@ -158,33 +162,35 @@ def test_only_the_branch_that_runs_is_checked(rig: Rig) -> None:
         (txn(Put(key=b"a", lease=99)), Range(key=b"a", revision=9), LeaseNotFound),
     ],
 )
-def test_first_error_in_order_is_returned(
-    rig: Rig, first: Any, second: Any, error: type[Exception]
+def test_transaction_fails_with_the_error_of_its_first_invalid_operation(
+    kv_store: MemoryStore, first: Any, second: Any, error: type[Exception]
 ) -> None:
-    """First error in order is returned (spec/kv.md T10, P4)."""
+    # spec/kv.md T10, P4
     with pytest.raises(error):
-        rig.txn(first, second)
-    assert rig.store.revision == 1
+        kv_store.txn(first, second)
+    assert kv_store.store.revision == 1
 
 
-def test_revisions_inside_a_transaction(rig: Rig) -> None:
-    """T10, T11: history is what it was; a negative revision is below a compacted one."""
-    rig.put(b"a", b"1")
-    response = rig.txn(Put(key=b"a", value=b"2"), Range(key=b"a", revision=2), Range(key=b"a"))
+def test_range_in_a_transaction_reads_past_revisions_unless_they_are_compacted(
+    kv_store: MemoryStore,
+) -> None:
+    """In a transaction, a negative revision counts as compacted (T10, T11)."""
+    kv_store.put(b"a", b"1")
+    response = kv_store.txn(Put(key=b"a", value=b"2"), Range(key=b"a", revision=2), Range(key=b"a"))
     assert [r.response_range.kvs[0].value for r in response.responses[1:]] == [b"1", b"2"]
-    rig.compact(3)
-    assert rig.range(b"a", revision=-3).count == 1
+    kv_store.compact(3)
+    assert kv_store.range(b"a", revision=-3).count == 1
     with pytest.raises(Compacted):
-        rig.txn(Range(key=b"a", revision=-3))
+        kv_store.txn(Range(key=b"a", revision=-3))
     with pytest.raises(Compacted):
-        rig.txn(Range(key=b"a", revision=2))
+        kv_store.txn(Range(key=b"a", revision=2))
 
 
-def test_current_revision_reads_the_state_before_the_transaction(rig: Rig) -> None:
-    """T11: revision R, named, is not what the transaction makes of it."""
-    rig.put(b"a", b"1")
-    rig.put(b"b")
-    response = rig.txn(
+def test_current_revision_reads_the_state_before_the_transaction(kv_store: MemoryStore) -> None:
+    """A Range that names the current revision doesn't see the transaction's changes (T11)."""
+    kv_store.put(b"a", b"1")
+    kv_store.put(b"b")
+    response = kv_store.txn(
         Put(key=b"a", value=b"2"), Delete(key=b"b"), Put(key=b"c"), Range(**ALL, revision=3)
     )
     found = response.responses[3].response_range
@@ -192,17 +198,17 @@ def test_current_revision_reads_the_state_before_the_transaction(rig: Rig) -> No
     assert (found.count, found.header.revision) == (2, 4)
 
 
-def test_previous_values_are_those_of_this_transaction(rig: Rig) -> None:
-    """Previous values are those of this transaction (spec/kv.md T11)."""
-    rig.put(b"a", b"1", lease=5)
-    response = rig.txn(txn(Put(key=b"a", value=b"2")), txn(Delete(key=b"a", prev_kv=True)))
+def test_previous_values_are_those_of_this_transaction(kv_store: MemoryStore) -> None:
+    # spec/kv.md T11
+    kv_store.put(b"a", b"1", lease=5)
+    response = kv_store.txn(txn(Put(key=b"a", value=b"2")), txn(Delete(key=b"a", prev_kv=True)))
     (gone,) = response.responses[1].response_txn.responses[0].response_delete_range.prev_kvs
     assert (gone.value, gone.version, gone.mod_revision) == (b"2", 2, 3)
 
 
-def test_failing_compares_run_the_other_branch(rig: Rig) -> None:
-    """Failing compares run the other branch (spec/kv.md T12)."""
-    response = rig.txn(
+def test_failing_compares_run_the_other_branch(kv_store: MemoryStore) -> None:
+    # spec/kv.md T12
+    response = kv_store.txn(
         Put(key=b"a"),
         compare=[Compare(key=b"a", target=VERSION, version=1)],
         failure=(Put(key=b"b"), Range(**ALL)),
@@ -212,36 +218,41 @@ def test_failing_compares_run_the_other_branch(rig: Rig) -> None:
     assert keys(response.responses[1].response_range) == [b"b"]
 
 
-def test_ignore_value_of_a_key_deleted_before_fails(rig: Rig) -> None:
-    """Not covered by the specification (etcd gives up there): the same on every member, and a
-    key that holds nothing keeps nothing."""
-    rig.put(b"a", b"1", lease=5)
-    rig.txn(Delete(key=b"a", range_end=b"\0"), Put(key=b"a", ignore_value=True, ignore_lease=True))
-    (kv,) = rig.all().kvs
+def test_put_keeping_the_value_of_a_key_deleted_in_its_transaction_stores_an_empty_one(
+    kv_store: MemoryStore,
+) -> None:
+    """etcd stops in this case, and the specification doesn't cover it. The result must be the same
+    on every member."""
+    kv_store.put(b"a", b"1", lease=5)
+    kv_store.txn(
+        Delete(key=b"a", range_end=b"\0"), Put(key=b"a", ignore_value=True, ignore_lease=True)
+    )
+    (kv,) = kv_store.all().kvs
     assert (kv.value, kv.lease, kv.version, kv.create_revision) == (b"", 0, 1, 3)
 
 
-def test_transactions_of_kubernetes_work(rig: Rig) -> None:
-    """§15: create, update and delete, each with its other branch."""
+def test_transactions_of_kubernetes_work(kv_store: MemoryStore) -> None:
+    """Kubernetes' create, update and delete transactions work, and so do their failure branches
+    (§15)."""
 
     def mod_is(revision: int) -> list[Compare]:
         return [Compare(key=b"k", target=Compare.MOD, mod_revision=revision)]
 
     get = (Range(key=b"k"),)
-    assert rig.txn(Put(key=b"k", value=b"1"), compare=mod_is(0)).succeeded
-    assert not rig.txn(Put(key=b"k"), compare=mod_is(0), failure=get).succeeded
-    assert rig.txn(Put(key=b"k", value=b"2"), compare=mod_is(2), failure=get).succeeded
-    lost = rig.txn(Put(key=b"k", value=b"3"), compare=mod_is(2), failure=get)
+    assert kv_store.txn(Put(key=b"k", value=b"1"), compare=mod_is(0)).succeeded
+    assert not kv_store.txn(Put(key=b"k"), compare=mod_is(0), failure=get).succeeded
+    assert kv_store.txn(Put(key=b"k", value=b"2"), compare=mod_is(2), failure=get).succeeded
+    lost = kv_store.txn(Put(key=b"k", value=b"3"), compare=mod_is(2), failure=get)
     assert lost.responses[0].response_range.kvs[0].value == b"2"
     assert lost.header.revision == 3
-    assert rig.txn(Delete(key=b"k"), compare=mod_is(3), failure=get).succeeded
-    assert rig.all().count == 0
+    assert kv_store.txn(Delete(key=b"k"), compare=mod_is(3), failure=get).succeeded
+    assert kv_store.all().count == 0
 
 
-def test_ops_keep_their_order_in_the_response(rig: Rig) -> None:
+def test_ops_keep_their_order_in_the_response(kv_store: MemoryStore) -> None:
     request = txn(*(Put(key=b"%d" % n) for n in range(9)))
     assert ops(*[]) == []
-    revision, body = run_txn(rig.store, request)
+    revision, body = run_txn(kv_store.store, request)
     assert (revision, body.count(b"\x12\x04\x0a\x02\x18\x02")) == (2, 9)
 
 
@@ -258,10 +269,12 @@ PLAIN_CHANGES = (Put(value=b"v"), Put(value=b"v", lease=5), Put(value=b"v", leas
         )
     )
 )
-def test_plain_transactions_do_what_others_do(calls: list[tuple[bytes, int, Any, bool]]) -> None:
-    """Those that Kubernetes sends: change a key if its mod revision is as given, or else read it.
-    Lease 6 doesn't exist."""
-    usual, plain = Rig(5), Rig(5)
+def test_plain_transaction_has_the_same_effect_as_its_protobuf_form(
+    calls: list[tuple[bytes, int, Any, bool]],
+) -> None:
+    """Plain transactions change a key if its mod revision matches, and otherwise read it. Lease 6
+    doesn't exist."""
+    usual, plain = MemoryStore(5), MemoryStore(5)
     for key, mod_revision, change, reads in calls:
         change.key = key
         unchanged = Compare(target=Compare.MOD, key=key, mod_revision=mod_revision)
@@ -276,10 +289,10 @@ def test_plain_transactions_do_what_others_do(calls: list[tuple[bytes, int, Any,
         assert getattr(plain.store.counters, name) == getattr(usual.store.counters, name)
 
 
-def outcome(rig: Rig, request: Any) -> Any:
+def outcome(kv_store: MemoryStore, request: Any) -> Any:
     """The response or the error, and the events."""
     try:
-        response: Any = run_txn(rig.store, request)
+        response: Any = run_txn(kv_store.store, request)
     except LeaseNotFound:
         response = LeaseNotFound
-    return response, list(rig.store.take_events())
+    return response, list(kv_store.store.take_events())

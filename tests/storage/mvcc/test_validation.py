@@ -18,7 +18,7 @@ from kvserver.errors import (
     ValueProvided,
 )
 from kvserver.storage.mvcc.validation import check_txn, txn_is_serializable
-from tests.storage.mvcc.rig import Compare, Delete, Op, Put, Range, Txn, txn
+from tests.storage.mvcc.fakes import Compare, Delete, Op, Put, Range, Txn, txn
 
 MAX = 128
 A = Range(key=b"a")
@@ -47,7 +47,8 @@ def delete(key: bytes, end: bytes = b"") -> Delete:
     ],
 )
 def test_maximum_number_of_operations_is_accepted(request_: Txn) -> None:
-    """Case 28, T1, T2: siblings do not share their budget; an empty child needs none."""
+    """Sibling transactions don't share their budget, and an empty one needs none (case 28, T1,
+    T2)."""
     check_txn(request_, MAX)
 
 
@@ -63,8 +64,8 @@ def test_maximum_number_of_operations_is_accepted(request_: Txn) -> None:
         txn(txn(*[A] * 100, txn(*[A] * 27))),
     ],
 )
-def test_too_many_ops(request_: Txn) -> None:
-    """Transactions with too many operations are rejected (spec/kv.md case 28, T1, T2)."""
+def test_transaction_with_too_many_operations_is_rejected(request_: Txn) -> None:
+    # spec/kv.md case 28, T1, T2
     with pytest.raises(TooManyOps):
         check_txn(request_, MAX)
 
@@ -89,14 +90,14 @@ def test_empty_operation_is_rejected() -> None:
     ],
 )
 def test_each_op_is_checked_in_both_branches(op: Any, error: type[Exception]) -> None:
-    """Each op is checked in both branches (spec/kv.md T1, T5)."""
+    # spec/kv.md T1, T5
     for request in (txn(op), txn(failure=(op,)), txn(txn(op))):
         with pytest.raises(error):
             check_txn(request, MAX)
 
 
-def test_checks_have_a_fixed_order() -> None:
-    """T1: compares, then success, then failure; duplicates only after all of that (T4)."""
+def test_transaction_checks_have_a_fixed_order() -> None:
+    """The order is compares, success branch, failure branch (T1), and then duplicate keys (T4)."""
     with pytest.raises(EmptyKey):
         check_txn(txn(Range(key=b"a", sort_order=9), compare=[Compare()]), MAX)
     with pytest.raises(InvalidSortOption):
@@ -129,8 +130,8 @@ def test_checks_have_a_fixed_order() -> None:
         txn(txn(failure=(delete(b"a"),)), txn(put(b"a"))),
     ],
 )
-def test_duplicates(request_: Txn) -> None:
-    """A key may be changed once (spec/kv.md case 25, T4)."""
+def test_transaction_that_changes_a_key_twice_is_rejected(request_: Txn) -> None:
+    # spec/kv.md case 25, T4
     with pytest.raises(DuplicateKey):
         check_txn(request_, MAX)
 
@@ -153,8 +154,8 @@ def test_duplicates(request_: Txn) -> None:
         txn(put(b"a"), A, Range(key=b"a")),
     ],
 )
-def test_no_duplicates(request_: Txn) -> None:
-    """Case 25, T4, the quirks included."""
+def test_transaction_without_duplicate_keys_is_accepted(request_: Txn) -> None:
+    # Case 25, T4, including the duplicates that etcd doesn't detect.
     check_txn(request_, MAX)
 
 
@@ -176,15 +177,17 @@ LOCAL = Range(key=b"a", serializable=True)
         (txn(txn()), False, None),
     ],
 )
-def test_classification(request_: Txn, is_read_only: bool, is_serializable: bool | None) -> None:
-    """Read-only transactions and writes are distinguished (spec/kv.md T6, T7)."""
+def test_transaction_is_classified_as_read_only_and_serializable(
+    request_: Txn, is_read_only: bool, is_serializable: bool | None
+) -> None:
+    # spec/kv.md T6, T7
     assert check_txn(request_, MAX) is is_read_only
     if is_read_only:
         assert txn_is_serializable(request_) is is_serializable
 
 
-def test_ops_of_all_levels_together_are_bounded() -> None:
-    """Each path alone is short enough."""
+def test_total_operations_of_a_nested_transaction_are_limited() -> None:
+    """The transaction is rejected although each of its paths is within the limit."""
     wide = txn(*[txn(*[A] * 50)] * 50)
     with pytest.raises(TooManyOps):
         check_txn(wide, MAX)
@@ -195,8 +198,8 @@ def test_put_is_a_duplicate_exactly_when_a_deleted_range_holds_its_key(
     deleted: list[tuple[bytes, bytes, bool]], key: bytes
 ) -> None:
     inner = txn(*(delete(first, end) for first, end, is_nested in deleted if is_nested))
-    own = (delete(first, end) for first, end, is_nested in deleted if not is_nested)
-    request = txn(inner, *own, put(key))
+    direct = (delete(first, end) for first, end, is_nested in deleted if not is_nested)
+    request = txn(inner, *direct, put(key))
     if any(first <= key < end for first, end, _ in deleted):
         with pytest.raises(DuplicateKey):
             check_txn(request, MAX)

@@ -27,7 +27,7 @@ AnyRequest = Range | Put | Delete | Txn
 
 
 class Leases:
-    """A lessor that knows which leases exist and who holds which key."""
+    """A fake lessor that records the keys of each lease."""
 
     def __init__(self, *known: int) -> None:
         self.keys: dict[int, set[bytes]] = {lease: set() for lease in known}
@@ -42,8 +42,9 @@ class Leases:
         self.keys.get(lease_id, set()).discard(key)
 
 
-class Rig:
-    """A store whose results are messages, with the revision for the header."""
+class MemoryStore:
+    """An in-memory store whose methods return decoded responses, with the revision in the
+    header."""
 
     def __init__(self, *leases: int) -> None:
         self.backend = MemoryBackend()
@@ -72,7 +73,7 @@ class Rig:
         return _with_revision(rpc_pb2.TxnResponse.FromString(body), revision)
 
     def compact(self, revision: int) -> CompactionJob:
-        """And the removal to its end."""
+        """Compact to `revision` and run the job to its end."""
         return finish(self.store.compact(revision))
 
     def hash_kv(self, revision: int = 0) -> KVHash:
@@ -86,7 +87,7 @@ class Rig:
         return [key for pairs in self.backend.scan_all() for key, _ in pairs]
 
     def reopen(self) -> CompactionJob | None:
-        """Stop after a flush, start again; the compaction that goes on, if one was under way."""
+        """Flush and restart the store. Return the interrupted compaction, if any."""
         flush(self.backend)
         self.backend = self.backend.after_crash()
         self.leases = Leases(*self.leases.keys)
