@@ -112,6 +112,12 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"console.{bound}", CALL_SECONDS_MAX)
 
 
+@pytest.fixture(autouse=True)
+def no_cached_timelines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clear the cache by cluster ID, because the test database reuses the IDs."""
+    monkeypatch.setattr("console.monitoring.authors._timelines", {})
+
+
 @pytest.fixture
 def prefix() -> bytes:
     """A key prefix that no other test uses."""

@@ -214,7 +214,7 @@ def test_conf_change_v2_survives_a_round_trip() -> None:
     ],
 )
 @pytest.mark.parametrize("body", [b"\x08", b"\xff\xff\xff", b"\x0a\x7f\x01", b"\x3a\x05abc"])
-def test_malformed_bytes_raise_malformed_message(decode: object, body: bytes) -> None:
+def test_random_bytes_raise_no_error_but_malformed_message(decode: object, body: bytes) -> None:
     with suppress(codec.MalformedMessage):
         decode(body)  # type: ignore[operator]
 

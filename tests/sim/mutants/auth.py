@@ -75,7 +75,7 @@ def keeps_the_old_password(monkeypatch: pytest.MonkeyPatch) -> None:
     def change(self: AuthStore, name: str, password_hash: bytes) -> None:
         self._existing_user(name)
         self.tokens.drop_user(name)
-        self._bump()
+        self._increment_revision()
 
     monkeypatch.setattr(AuthStore, "change_password", change)
 
